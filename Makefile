@@ -9,7 +9,7 @@ IS_USABLE := import ensurepip, os, sys, sysconfig; \
 PYTHON ?= $(shell /usr/bin/python3 -c '$(IS_USABLE)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
 LOG := $(VENV)/make.log
 NATIVE := $(shell find raftcache/native -name '*.[ch]')
-C_FILES := $(shell find raftcache jepsen_like -name '*.[ch]')
+C_FILES := $(shell find raftcache jepsen_like benchmarks -name '*.[ch]')
 CONSTRAINTS := constraints.txt
 PINNED := --constraint $(CONSTRAINTS) --build-constraint $(CONSTRAINTS)
 SMOKE_VENV := $(VENV)/smoke
@@ -116,7 +116,7 @@ format: $(call with,dev) ## Format the code and apply automatic lint fixes
 	@$(BIN)/ruff format .
 	@$(BIN)/clang-format -i $(C_FILES)
 
-bench: $(call with,dev) ## Run the benchmarks and write docs/reference/benchmarks.md (about 20 minutes)
+bench: $(call with,dev) ## Run the benchmarks and write docs/reference/benchmarks.md (about 10 minutes)
 	@$(BIN)/python benchmarks/publish.py $(BENCH_FLAGS)
 
 # uv is installed directly, because the old constraints may conflict with a changed requirement.

@@ -1,290 +1,202 @@
-"""Compare raftcache with other systems on this machine, using three nodes and identical workloads.
+"""Compare raftcache with etcd and Valkey, or with other checkouts and settings.
 
-    python benchmarks/compare.py [--systems raftcache,etcd] [--durable] [--out DIR]
-    python benchmarks/compare.py --list
-
-The compared systems, including raftcache, are defined in ``systems/``. In each round, the script
-starts, measures and stops every installed system in sequence. All systems use the same clients,
-keys, values and durability. The median and range over all rounds are printed as a table and written
-to DIR as ``comparison.txt``, ``.md``, ``.json`` and ``.svg``.
+Specify each system as NAME or NAME:KEY=VALUE,... The names etcd and valkey select those systems,
+whose key `program` is the absolute path of a server. Any other name starts raftcache: `path`
+selects a checkout, `protocol` is http or resp, and every other key is a setting.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
-import os
-import shutil
+import hashlib
+import random
 import signal
-import subprocess
 import sys
-import tempfile
-from collections.abc import Sequence
-from pathlib import Path
-from typing import Any
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
 
-from measuring import machine, prerequisites, report
-from measuring.servers import ServerError
-from measuring.stats import summarize
-from systems import (
-    BenchmarkLoad,
-    ComparedSystem,
-    ComparedSystemError,
-    RunningSystem,
-    SystemSetup,
-    TargetNodes,
-    load_systems,
-)
+import redis
+from measuring import labels, machine
+from measuring.load import NUMBER, Request, generate, read, write
+from measuring.stats import BenchmarkError, RunResult, Runs, interleave, print_tables
+from measuring.systems import System, start_etcd, start_raftcache, start_valkey, wait_for
 
-from raftcache.tools.loadgen.load import BenchError
-from raftcache.tools.loadgen.workload import Workload
+from raftcache.testing.ports import HOST
+from raftcache.tools.loadgen.protocols import resp_command
 
-OPERATIONS = ("set", "get")
-
-
-def build_loads(args: argparse.Namespace) -> list[BenchmarkLoad]:
-    """Return the workloads to run against every system: all combinations of the options."""
-    return [
-        BenchmarkLoad(
-            Workload(op, args.keys, args.value_bytes, 0.0, depth),
-            clients,
-            args.seconds,
-            TargetNodes(args.through),
-        )
-        for clients in args.clients
-        for op in OPERATIONS
-        for depth in args.pipeline
-    ]
+CLIENTS = 48
+KEYS = 10_000
+KEY = b"key:abcd" + NUMBER
+VALUE_BYTES = 100
+FEW_KEYS = 1000
+FULL_KEYS, FULL_VALUE_BYTES = 100_000, 4000
+"""About twice the default capacity."""
+ROUND_TRIP_MS, DELAY_RATE = 30, 300
+ALL, LEADER, FOLLOWERS = (0, 3), (0, 1), (1, 3)
+"""Ranges of ``System.ports``."""
+SCRIPT = b"""local count = redis.call('INCR', KEYS[1])
+if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
+return count"""
+RATE_LIMIT = f"EVALSHA {hashlib.sha1(SCRIPT).hexdigest()} 1 limit:KEY 1000"
 
 
-class Comparison:
-    """Benchmark driver that measures each system repeatedly and collects the results."""
+@dataclass(frozen=True)
+class Load:
+    write_percent: int
+    nodes: tuple[int, int] = ALL
+    command: str = ""
+    """A Redis command to send instead of plain reads or writes. KEY and VALUE are replaced."""
+    pipeline: int = 1
+    clients: int = CLIENTS
+    rate: int = 0
+    keys: int = KEYS
+    value_bytes: int = VALUE_BYTES
 
-    def __init__(self, systems: Sequence[ComparedSystem], args: argparse.Namespace) -> None:
-        self._systems = systems
-        self._args = args
-        self._loads = build_loads(args)
-        self._runs: dict[tuple[str, str, str], list[dict[str, Any]]] = {}
-        self._machine = machine.describe()
-        self.failed: dict[str, str] = {}
+    def _request(self, system: System, writes: bool) -> Request:
+        value = random.randbytes(self.value_bytes // 2).hex().encode()
+        if writes:
+            data, _, size = write(system.protocol, KEY, value)
+        else:
+            data, _, size = read(system.protocol, KEY, 1 if self.keys == FULL_KEYS else len(value))
+        if self.command:
+            words = self.command.encode().replace(b"KEY", KEY).replace(b"VALUE", value).split()
+            data = resp_command(*words)
+        wait = resp_command(b"WAIT", b"1", b"0") if writes and system.needs_wait else b""
+        depth = self.pipeline
+        return Request(data * depth + wait, depth + bool(wait), size * depth)
 
-    def run_round(self, number: int) -> None:
-        """Measure every compared system once.
+    def run(self, system: System, seconds: float = 0, total: int = 0) -> RunResult:
+        requests = [self._request(system, n < self.write_percent) for n in range(100)]
+        targets = [(x, random.sample(requests, 100)) for x in system.ports()[slice(*self.nodes)]]
+        options = {"total": total, "keys": self.keys, "rate": self.rate, "pipeline": self.pipeline}
+        return generate(system.protocol, targets, system.pids, self.clients, seconds, **options)
 
-        ``number`` is the index of this repetition. It selects the system that is measured first, so
-        that the order rotates.
-        """
-        first = number % len(self._systems)
-        for system in [*self._systems[first:], *self._systems[:first]]:
-            directory = Path(tempfile.mkdtemp(prefix="raftcache-compare-", dir=self._args.data_dir))
-            setup = SystemSetup(directory, self._args.durable, self._args.groups)
-            try:
-                with system.start(setup) as running:
-                    for load in self._loads:
-                        self._measure(system, running, load)
-            except (
-                ComparedSystemError,
-                ServerError,
-                BenchError,
-                subprocess.SubprocessError,
-            ) as error:
-                self.failed[system.name] = str(error)
-                log_progress(f"  {system.name}: {error}")
-            finally:
-                shutil.rmtree(directory, ignore_errors=True)
 
-    def _measure(self, system: ComparedSystem, running: RunningSystem, load: BenchmarkLoad) -> None:
-        generators = running.generators(load)
-        if generators and load.workload.reads:
-            running.fill(load)
-        for generator in generators:
-            warm_up = BenchmarkLoad(load.workload, load.clients, self._args.warm_up, load.through)
-            running.run(generator, warm_up)
-            with machine.CpuMonitor(running.pids) as watch:
-                run = dict(running.run(generator, load))
-            run["server_cpu_us_per_op"] = watch.server_cpu_s * 1e6 / max(1, run["operations"])
-            run["other_cpu"] = watch.background_share
-            self._runs.setdefault((load.name, system.name, generator), []).append(run)
-            log_progress(f"  {system.name}: {load.name}, {generator}: {run['ops_per_s']:,.0f}/s")
+@dataclass(frozen=True)
+class Suite:
+    """Loads that run on the same clusters."""
 
-    def results(self) -> dict[str, Any]:
-        """Return the data from which the reports are generated."""
-        args = self._args
-        setup = SystemSetup(Path(), args.durable, args.groups)
-        order = [load.name for load in self._loads]
-        measurements = [
-            {"load": load, "system": system, "generator": generator, **summarize(runs)}
-            for (load, system, generator), runs in self._runs.items()
-        ]
-        measurements.sort(key=lambda row: (order.index(row["load"]), -row["ops_per_s"]["median"]))
-        return {
-            "machine": self._machine,
-            "conditions": {
-                "nodes": 3,
-                "durable": args.durable,
-                "value_bytes": args.value_bytes,
-                "keys": args.keys,
-                "groups": args.groups,
-                "through": args.through,
-                "seconds": args.seconds,
-                "repeats": args.repeats,
-            },
-            "systems": {
-                system.name: {
-                    "description": system.description,
-                    "version": system.version(),
-                    "linearizable": system.linearizable,
-                    "notes": list(system.notes(setup)),
-                }
-                for system in self._systems
-            },
-            "failed": self.failed,
-            "measurements": measurements,
+    protocol: str
+    """raftcache's protocol. With ``resp``, etcd does not take part."""
+    rounds: int
+    seconds: float
+    loads: Mapping[str, Load]
+    round_trip_ms: int = 0
+
+
+MIXES = {"Reads": 0, "90% reads": 10, "Writes": 100}
+full = partial(Load, keys=FULL_KEYS, value_bytes=FULL_VALUE_BYTES)
+SUITES = {
+    "throughput": Suite("http", 5, 0.8, {
+        name + suffix: Load(percent, nodes)
+        for suffix, nodes in (("", ALL), (", routed", LEADER))
+        for name, percent in MIXES.items()
+    }),
+    "latency": Suite("http", 3, 0.5, {
+        "Reads, one client": Load(0, LEADER, clients=1, keys=FEW_KEYS),
+        "Writes, one client": Load(100, LEADER, clients=1, keys=FEW_KEYS),
+    }),
+    "delay": Suite("http", 3, 0.8, {
+        f"{name} at {place}": Load(MIXES[name], nodes, rate=DELAY_RATE, keys=FEW_KEYS)
+        for place, nodes in (("the leader", LEADER), ("followers", FOLLOWERS))
+        for name in ("Reads", "Writes")
+    }, ROUND_TRIP_MS),
+    "full-cache": Suite("resp", 3, 1.5, {"90% reads": full(10), "Writes": full(100)}),
+    "commands": Suite("resp", 3, 0.5, {
+        "GET": Load(0),
+        "GET, pipeline 16": Load(0, pipeline=16),
+        "SET": Load(100),
+        "SET, pipeline 16": Load(100, pipeline=16),
+        "MSET of 10": Load(100, command="MSET" + " KEY VALUE" * 10),
+        "HGETALL": Load(0, command="HGETALL hash:KEY", keys=FEW_KEYS),
+        "HINCRBY": Load(100, command="HINCRBY hash:KEY 0 1", keys=FEW_KEYS),
+        "Rate-limit script": Load(100, command=RATE_LIMIT),
+        "Rate-limit script, pipeline 16": Load(100, command=RATE_LIMIT, pipeline=16),
+    }),
+    # On separate clusters, because the snapshots would disturb other loads.
+    "large-values": Suite("resp", 3, 1.0, {
+        "SET of 50 KB": Load(100, keys=FEW_KEYS, value_bytes=50_000),
+    }),
+}  # fmt: skip
+
+
+def preload(system: System, suite: str) -> None:
+    """Store what the loads of the suite read."""
+    port, count = system.ports()[0], max(load.keys for load in SUITES[suite].loads.values())
+    if suite == "full-cache":
+        full(100, LEADER, pipeline=8).run(system, total=FULL_KEYS * 3 // 4 // 8)
+        with redis.Redis(HOST, port) as client:
+            if not client.info("stats")["evicted_keys"]:
+                raise BenchmarkError("the cache is not full")
+        return
+    keys = [KEY.replace(NUMBER, b"%08d" % n) for n in range(count)]
+    requests = [write(system.protocol, key, b"v" * VALUE_BYTES) for key in keys]
+    if suite == "commands":
+        fields = [b"%d" % (n // 2) for n in range(20)]
+        requests += (Request(resp_command(b"HSET", b"hash:" + x, *fields)) for x in keys[:FEW_KEYS])
+        requests.append(Request(resp_command(b"SCRIPT", b"LOAD", SCRIPT)))
+    store = partial(generate, system.protocol, [(port, requests)], (), 128, total=len(requests))
+    wait_for("all keys to be stored", lambda: "errors" not in store())
+
+
+def start(stack: ExitStack, text: str, suite: Suite) -> tuple[str, System]:
+    name, _, rest = text.partition(":")
+    print(f"  starting {name}", file=sys.stderr, flush=True)
+    options = dict(pair.partition("=")[::2] for pair in rest.split(",") if pair)
+    peers = {"etcd": start_etcd, "valkey": start_valkey}
+    function = peers.get(name.lower(), partial(start_raftcache, protocol=suite.protocol))
+    system = function(stack, suite.round_trip_ms, **options)
+    if suite.protocol == "resp" != system.protocol:
+        raise BenchmarkError(f"cannot measure {name}: this suite needs the Redis protocol")
+    return name, system
+
+
+def measure(
+    name: str, rounds: int, seconds: float, specs: Sequence[str] = (), only: str = ""
+) -> Runs:
+    """Run the loads of a suite whose title contains ``only``."""
+    suite = SUITES[name]
+    specs = specs or [labels.RAFTCACHE, *[labels.ETCD] * (suite.protocol != "resp"), labels.VALKEY]
+
+    def run(load: Load, system: System) -> RunResult:
+        if load.value_bytes > VALUE_BYTES:  # another system may still be writing a snapshot
+            machine.settle([pid for x in systems.values() if x is not system for pid in x.pids])
+        return load.run(system, seconds)
+
+    with ExitStack() as stack:
+        systems = dict(start(stack, text, suite) for text in specs)
+        for system in systems.values():
+            preload(system, name)
+        plan = {
+            title: {
+                label: partial(run, load, system)
+                for label, system in systems.items()
+                if system.ports()[slice(*load.nodes)]
+            }
+            for title, load in suite.loads.items()
+            if only.lower() in title.lower()
         }
-
-
-def select_systems(known: dict[str, ComparedSystem], requested: str | None) -> list[ComparedSystem]:
-    """Return the systems named in the comma-separated ``requested``, or all installed ones if None.
-
-    Raises:
-        ComparedSystemError: A requested system is unknown or not installed.
-    """
-    if requested is None:
-        return [system for system in known.values() if not system.missing()]
-    chosen = []
-    for name in requested.split(","):
-        system = known.get(name)
-        if system is None:
-            raise ComparedSystemError(f"unknown system {name!r}; known systems: {', '.join(known)}")
-        if missing := system.missing():
-            raise ComparedSystemError(f"{name}: {missing}; {system.how_to_install()}")
-        chosen.append(system)
-    return chosen
-
-
-def list_systems(known: dict[str, ComparedSystem]) -> None:
-    """Print every system that can be benchmarked, with its installation status (``--list``)."""
-    for system in known.values():
-        missing = system.missing()
-        state = f"missing ({missing}): {system.how_to_install()}" if missing else system.version()
-        print(f"{system.name:<20}{state}\n{'':<20}{system.description}")
-
-
-def log_progress(text: str) -> None:
-    """Print a progress message to standard error."""
-    print(text, file=sys.stderr, flush=True)
-
-
-def parse_counts(text: str) -> list[int]:
-    """Parse a comma-separated list of positive integers, such as ``1,16``."""
-    counts = [int(part) for part in text.split(",")]
-    if min(counts) < 1:
-        raise ValueError
-    return counts
-
-
-def build_parser() -> argparse.ArgumentParser:
-    """Build the command-line parser."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument(
-        "--systems",
-        help="comma-separated names of the systems to measure (default: all installed systems)",
-    )
-    parser.add_argument(
-        "--system-file",
-        type=Path,
-        action="append",
-        default=[],
-        help="Python file that defines additional systems to measure",
-    )
-    parser.add_argument(
-        "--list", action="store_true", help="list the systems that can be measured and exit"
-    )
-    parser.add_argument(
-        "--install",
-        action="store_true",
-        help="install missing systems with apt-get (requires root)",
-    )
-    durability = parser.add_mutually_exclusive_group()
-    durability.add_argument(
-        "--durable", action="store_true", help="sync writes to disk before acknowledging them"
-    )
-    durability.add_argument("--memory", action="store_true", help="disable persistence (default)")
-    parser.add_argument("--clients", type=parse_counts, default=[50], metavar="N[,N]")
-    parser.add_argument("--pipeline", type=parse_counts, default=[1, 16], metavar="N[,N]")
-    parser.add_argument("--value-bytes", type=int, default=100)
-    parser.add_argument("--keys", type=int, default=10_000)
-    parser.add_argument(
-        "--groups",
-        type=int,
-        default=1,
-        help="number of raftcache's groups, or 0 for the configuration of `make demo`",
-    )
-    parser.add_argument(
-        "--through",
-        choices=[each.value for each in TargetNodes],
-        default=TargetNodes.LEADER.value,
-        help="nodes that clients connect to: the leader (default), one follower, or all",
-    )
-    parser.add_argument(
-        "--seconds", type=float, default=5.0, help="duration of each measurement in seconds"
-    )
-    parser.add_argument(
-        "--warm-up", type=float, default=1.0, help="warm-up before each measurement in seconds"
-    )
-    parser.add_argument(
-        "--repeats", type=int, default=3, help="number of times to measure each system"
-    )
-    parser.add_argument(
-        "--data-dir",
-        type=Path,
-        help="parent directory for the servers' data (default: the temporary directory)",
-    )
-    parser.add_argument("--out", type=Path, metavar="DIR", help="output directory for the reports")
-    parser.add_argument(
-        "--redraw",
-        type=Path,
-        metavar="JSON",
-        help="regenerate the reports from the JSON results of an earlier run",
-    )
-    return parser
+        return interleave({title: each for title, each in plan.items() if each}, rounds)
 
 
 def main() -> int:
-    """Run the comparison, print the table and write the reports."""
-    args = build_parser().parse_args()
-    # Turn SIGTERM into an exception, so that servers are stopped and their data is removed.
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("systems", nargs="*", help="default: raftcache, etcd and valkey")
+    parser.add_argument("--suite", choices=SUITES, default="throughput")
+    parser.add_argument("--only", default="", help="run the loads whose title contains this text")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
+    args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
-        if args.redraw is not None:
-            print(report.write(json.loads(args.redraw.read_text()), args.out))
-            return 0
-        known = load_systems(args.system_file)
-        if args.install:
-            missing = [system for system in known.values() if system.missing()]
-            prerequisites.install_packages(name for each in missing for name in each.packages)
-        if args.list:
-            list_systems(known)
-            return 0
-        comparison = Comparison(select_systems(known, args.systems), args)
-    except (ComparedSystemError, prerequisites.PrerequisiteError) as error:
-        log_progress(f"compare.py: {error}")
-        return 2
-    for name, system in known.items():
-        if missing := system.missing():
-            log_progress(f"skipping {name}: {missing}; {system.how_to_install()}")
-    if os.getloadavg()[0] > machine.MAX_IDLE_LOAD_AVERAGE:
-        log_progress(
-            f"warning: load average is {os.getloadavg()[0]:.1f}; background load will skew the"
-            " results"
-        )
-    for number in range(args.repeats):
-        log_progress(f"round {number + 1} of {args.repeats}")
-        comparison.run_round(number)
-        if args.out is not None:
-            report.write_json(comparison.results(), args.out)
-    print(report.write(comparison.results(), args.out))
-    return 1 if comparison.failed else 0
+        runs = measure(args.suite, args.rounds, args.seconds, args.systems, args.only)
+    except BenchmarkError as error:
+        sys.exit(f"compare.py: {error}")
+    return print_tables(runs, ratios=True, **labels.UNITS)
 
 
 if __name__ == "__main__":

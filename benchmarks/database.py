@@ -21,7 +21,7 @@ from functools import partial
 import cachetools
 import psycopg
 from measuring import machine, stats
-from systems.raftcache_nodes import DEMO
+from measuring.systems import NEAR_CACHE
 
 import raftcache
 from jepsen_like.database.postgres import postgres
@@ -109,7 +109,7 @@ def main() -> int:
         # The CPU time of a worker process would be lost when it exits.
         url = enter(postgres(max_parallel_workers_per_gather=0, autovacuum="off"))
         db = enter(psycopg.connect(url, autocommit=True))
-        cluster = enter(LocalCluster(DEMO))
+        cluster = enter(LocalCluster(NEAR_CACHE))
         cluster.wait_until_ready()
         db.execute(SCHEMA)
         db.execute("VACUUM ANALYZE product")

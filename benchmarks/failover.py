@@ -2,10 +2,10 @@
 
     python benchmarks/failover.py [--trials 20] [--memory]
 
-The cluster has the configuration of ``make demo``, in which one of three nodes leads all groups. In
-each trial, that node receives SIGKILL, SIGTERM or SIGSTOP. Meanwhile, one client for each group and
-each other node writes with a 250 ms timeout. The result of a trial is the longest time for which
-any group acknowledged no write.
+The cluster has default settings, so one of three nodes leads all groups. In each trial, that node
+receives SIGKILL, SIGTERM or SIGSTOP. Meanwhile, one client for each group and each other node
+writes with a 250 ms timeout. The result of a trial is the longest time for which any group
+acknowledged no write.
 """
 
 from __future__ import annotations
@@ -21,9 +21,8 @@ from functools import partial
 
 import uvloop
 from measuring import labels
-from measuring.stats import RunResult, Runs, interleave, print_tables
-from systems import ComparedSystemError
-from systems.raftcache_nodes import DEMO
+from measuring.stats import BenchmarkError, RunResult, Runs, interleave, print_tables
+from measuring.systems import DEFAULTS, group_leaders, leader_first, wait_for
 
 from raftcache.cluster.slots import SlotMap
 from raftcache.testing.local_cluster import LocalCluster
@@ -43,22 +42,12 @@ RESUMED_S = 0.25
 TIMEOUT_S = 20.0
 
 
-def wait_for_first_leader(cluster: LocalCluster) -> int:
-    """Wait until the first node leads all groups, and return the number of groups."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline:
-        groups = cluster.wait_until_ready()["placement"]
-        if all(group["leader"] == cluster.nodes[0].id for group in groups):
-            return len(groups)
-        time.sleep(0.1)
-    raise ComparedSystemError(f"the first node did not lead all groups within {TIMEOUT_S:.0f} s")
-
-
-async def observe(cluster: LocalCluster, groups: int, fault: signal.Signals) -> RunResult:
-    """Send ``fault`` to the first node while clients write through the others."""
-    slots = SlotMap(groups)
+async def observe(cluster: LocalCluster, fault: signal.Signals) -> RunResult:
+    """Send ``fault`` to the leader while clients write through the other nodes."""
+    leader, *followers = leader_first(cluster)
+    slots = SlotMap(len(group_leaders(cluster)))
     keys = {slots.group_of(b"key-%d" % n): f"key-{n}" for n in range(1000)}
-    addresses = [parse_address(url) for url in cluster.urls[1:]]
+    addresses = [parse_address(node.url) for node in followers]
     acknowledged: dict[str, list[float]] = {key: [] for key in keys.values()}
     assignments = [key for key in acknowledged for _ in addresses]
 
@@ -76,14 +65,16 @@ async def observe(cluster: LocalCluster, groups: int, fault: signal.Signals) -> 
     async def wait_for_writes() -> None:
         while not all(x and x[-1] > time.perf_counter() - RESUMED_S for x in acknowledged.values()):
             if load.done():
-                raise ComparedSystemError(f"a group accepted no writes after {TIMEOUT_S:.0f} s")
+                raise BenchmarkError(f"a group accepted no writes after {TIMEOUT_S:.0f} s")
             await asyncio.sleep(0.05)
 
     run = LoadRun(iter(()), depth=1, replies=1)
     load = asyncio.create_task(run_load(Writer, addresses, run, len(assignments), TIMEOUT_S))
     await wait_for_writes()
     await asyncio.sleep(SETTLE_S)
-    cluster.nodes[0].process.send_signal(fault)
+    if {*await asyncio.to_thread(group_leaders, cluster)} != {leader.id}:
+        raise BenchmarkError("the leader changed before the fault")
+    leader.process.send_signal(fault)
     fault_time = time.perf_counter()
     await asyncio.sleep(OBSERVE_S)
     await wait_for_writes()
@@ -104,16 +95,18 @@ def run_trial(fault: signal.Signals, memory: bool) -> RunResult:
 
     A cluster cannot be reused, because leadership does not return to a failed node for 30 s.
     """
-    with LocalCluster(dataclasses.replace(DEMO, memory=memory)) as cluster:
+    with LocalCluster(dataclasses.replace(DEFAULTS, memory=memory)) as cluster:
         try:
-            return uvloop.run(observe(cluster, wait_for_first_leader(cluster), fault))
+            cluster.wait_until_ready()
+            wait_for("one node to lead all groups", lambda: len({*group_leaders(cluster)}) == 1)
+            return uvloop.run(observe(cluster, fault))
         finally:
             cluster.kill()
 
 
 def measure(trials: int, memory: bool = False) -> Runs:
     """Run ``trials`` trials of each fault, alternating between the faults."""
-    label = f"{labels.DEMO}, in memory" if memory else labels.DEMO
+    label = f"{labels.RAFTCACHE}, in memory" if memory else labels.RAFTCACHE
     plan = {name: {label: partial(run_trial, fault, memory)} for name, fault in FAULTS.items()}
     return interleave(plan, trials)
 

@@ -1,7 +1,7 @@
-"""Compare the resident memory of a state machine with its own memory accounting, and with Redis.
+"""Compare the resident memory of a state machine with its own memory accounting, and with Valkey.
 
 By default, a new process stores values of each type and size, and the result is a Markdown table of
-bytes per key. It includes the ``used_memory`` of ``redis-server`` if that is installed.
+bytes per key. It includes the ``used_memory`` of Valkey.
 
 With ``--churn``, a new process fills a state machine with strings under each eviction policy, and
 then churns the keyspace with inserts, reads and overwrites.
@@ -20,21 +20,23 @@ import gc
 import multiprocessing
 import os
 import random
-import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import redis
-from measuring.shapes import SHAPES, Commands, charged_bytes, commands_for_keys, fill, key_name
+from measuring.prerequisites import program
+from measuring.shapes import SHAPES, charged_bytes, commands_for_keys, fill, key_name
 from measuring.stats import Runs, print_tables
+from measuring.systems import start_valkey
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import Configure, LogCommand, Set, encode_command
+from raftcache.tools.loadgen.protocols import resp_command
 
 CASES = [
     ("allkeys-lru", 100, False),
@@ -71,34 +73,15 @@ def measure_shape(shape: str, megabytes: int) -> tuple[int, float, float]:
     return keys, (resident_bytes() - base) / keys, machine.stats.bytes / keys
 
 
-def measure_redis(shape: str, keys: int) -> float | None:
-    """Return the bytes per key that Redis allocates, or None if Redis cannot store the shape."""
-    if shutil.which("redis-server") is None:
-        return None
-    with tempfile.TemporaryDirectory() as directory:
-        path = Path(directory, "socket")
-        options = ["--port", "0", "--unixsocket", str(path), "--save", "", "--dir", directory]
-        with subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL) as server:
-            try:
-                while not path.exists() and server.poll() is None:
-                    time.sleep(0.01)
-                return redis_growth(path, SHAPES[shape](), keys)
-            finally:
-                server.kill()
-
-
-def encode_resp(command: list[bytes]) -> bytes:
-    """Encode a command in RESP."""
-    return b"*%d\r\n" % len(command) + b"".join([b"$%d\r\n%b\r\n" % (len(x), x) for x in command])
-
-
-def redis_growth(socket: Path, commands: Commands, keys: int) -> float | None:
-    """Fill an empty Redis server, and return the growth of ``used_memory`` in bytes per key."""
-    with redis.Redis(unix_socket_path=str(socket)) as client:
+def measure_valkey(shape: str, keys: int) -> float | None:
+    """Return the growth of ``used_memory`` per key, or None if Valkey cannot store the shape."""
+    template = b"".join(resp_command(*each) for each in commands_for_keys(SHAPES[shape](), 1))
+    data = b"".join([template.replace(key_name(0), key_name(n)) for n in range(keys)])
+    with ExitStack() as stack:
+        [port] = start_valkey(stack, replicas=0).ports()
+        client = stack.enter_context(redis.Redis(port=port))
         before = client.info("memory")["used_memory"]
-        template = b"".join(map(encode_resp, commands_for_keys(commands, 1)))
-        data = b"".join([template.replace(key_name(0), key_name(n)) for n in range(keys)])
-        pipe = ["redis-cli", "-s", str(socket), "--pipe"]
+        pipe = [program("valkey-cli"), "-p", str(port), "--pipe"]
         if subprocess.run(pipe, input=data, capture_output=True, check=False).returncode:
             return None
         time.sleep(0.3)  # for incremental rehashing
@@ -106,7 +89,7 @@ def redis_growth(socket: Path, commands: Commands, keys: int) -> float | None:
 
 
 def measure(shapes: Iterable[str], megabytes: int) -> Runs:
-    """Return the resident and the charged bytes per key of each shape, and those of Redis."""
+    """Return the resident and the charged bytes per key of each shape, and those of Valkey."""
     runs: Runs = {}
     for shape in shapes:
         print(f"  {shape}", file=sys.stderr, flush=True)
@@ -114,7 +97,7 @@ def measure(shapes: Iterable[str], megabytes: int) -> Runs:
         runs[shape] = {
             "raftcache, resident": [{"bytes": resident}],
             "raftcache, charged": [{"bytes": charged}],
-            "Redis": [{"bytes": in_new_process(measure_redis, shape, keys)}],
+            "Valkey": [{"bytes": in_new_process(measure_valkey, shape, keys)}],
         }
     return runs
 

@@ -1,8 +1,8 @@
 """Run the published benchmarks, and write the benchmark page, its charts and the README's figures.
 
 This is `make bench`. It installs missing programs and libraries, and then measures each section in
-a process of its own. The results are saved after each section. If the command is run again for the
-same code, it measures only the sections that are missing or that cannot be published.
+a process of its own. The results are saved after each section. A section is skipped if it already
+has publishable results for the same code.
 
 Nothing is published if the tree has uncommitted changes, the machine is busy, or a section fails,
 unless --force is given. The page then carries a warning.
@@ -14,7 +14,6 @@ import argparse
 import json
 import multiprocessing
 import os
-import shlex
 import signal
 import subprocess
 import sys
@@ -24,7 +23,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from measuring import machine, page, prerequisites
+from measuring import machine, page
+from measuring.stats import BenchmarkError
 
 ROOT = Path(__file__).resolve().parents[1]
 OUTPUTS = (page.PAGE, page.RESULTS, page.IMAGES, page.README)
@@ -46,19 +46,14 @@ def changes(*command: str) -> str:
 
 
 def load_results(path: Path, quick: bool) -> dict[str, Any]:
-    """Return the saved results if they are for this code and this machine, or else empty ones."""
+    """Return the saved results if they are for this machine, or else empty ones."""
     host = machine.describe()
     del host["timestamp"], host["load_average_before"]
     if path.exists():
         saved = json.loads(path.read_text())
-        same_code = not changes("diff", "--name-only", saved["commit"], "HEAD")
-        if same_code and (saved["machine"], saved["quick"]) == (host, quick):
+        if (saved["machine"], saved["quick"]) == (host, quick):
             return saved
-    head = git("rev-parse", "HEAD")
-    if head.returncode:
-        raise prerequisites.PrerequisiteError(f"cannot determine the commit: {head.stderr.strip()}")
-    commit = head.stdout.strip()
-    return {"commit": commit, "quick": quick, "machine": host, "versions": {}, "sections": {}}
+    return {"quick": quick, "machine": host, "versions": {}, "sections": {}}
 
 
 def save_results(path: Path, results: dict[str, Any]) -> None:
@@ -89,7 +84,7 @@ def section_process(name: str, quick: bool, pipe: Connection) -> None:
     # Turn SIGTERM into an exception, so that servers are stopped and their data is removed.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
-        runs, parameters = SECTIONS[name][0](quick)
+        runs, parameters = SECTIONS[name](quick)
         pipe.send({"parameters": parameters, "runs": runs})
     except Exception as error:
         traceback.print_exc()
@@ -129,17 +124,20 @@ def measure_section(name: str, quick: bool) -> dict[str, Any]:
 
 def measure(args: argparse.Namespace, path: Path) -> None:
     """Measure the requested sections, or else the outstanding ones, and save them to ``path``."""
-    prerequisites.require(["git"])
     from measuring.sections import prepare
 
     from raftcache.native import ENABLED
 
+    if (head := git("rev-parse", "HEAD")).returncode:
+        raise BenchmarkError(f"cannot determine the commit: {head.stderr.strip()}")
     results = load_results(path, args.quick)
     sections = results["sections"]
     names = args.sections or [
         name
         for name in page.SECTIONS
-        if "runs" not in sections.get(name, ()) or (page.defects(sections[name]) and not args.force)
+        if "runs" not in sections.get(name, ())
+        or (page.defects(sections[name]) and not args.force)
+        or changes("diff", "--name-only", sections[name]["commit"], "HEAD")
     ]
     if not names:
         return
@@ -147,12 +145,10 @@ def measure(args: argparse.Namespace, path: Path) -> None:
     results["versions"] |= prepare(names)
     if not (args.force or args.quick) and (reason := check_conditions()):
         sys.exit(f"publish.py: not measured, because {reason}, or pass --force.")
-    flags = shlex.join(sys.argv[1:])
-    command = f"make bench BENCH_FLAGS={shlex.quote(flags)}" if flags else "make bench"
     for number, name in enumerate(names, 1):
         log(f"[{number}/{len(names)}] {name}")
         section = measure_section(name, args.quick)
-        sections[name] = {"command": command, "c_extension": ENABLED, **section}
+        sections[name] = {"commit": head.stdout.strip(), "c_extension": ENABLED, **section}
         save_results(path, results)
         verdict = "; ".join(page.defects(sections[name])) or "ok"
         log(f"[{number}/{len(names)}] {name}: {section['seconds']:.0f} s, {verdict}")
@@ -193,7 +189,7 @@ def main() -> int:
         if not args.render:
             measure(args, path)
         results = json.loads(path.read_text())
-    except (prerequisites.PrerequisiteError, FileNotFoundError) as error:
+    except (BenchmarkError, FileNotFoundError) as error:
         sys.exit(f"publish.py: {error}")
     warnings = page.warnings(results)
     for warning in warnings:

@@ -1,4 +1,4 @@
-"""Compare the Python client and its near cache with redis-py on a local Redis server.
+"""Compare the Python client and its near cache with redis-py on a local Valkey server.
 
     python benchmarks/python_client.py [--rounds 9] [--holders 10] [--memory]
 
@@ -8,7 +8,7 @@ Three measurements alternate in rounds, so that background load affects both sid
 - The client's CPU time for an uncached ``get`` and ``set``, blocking and with asyncio.
 - The duration of a write to a key cached by other processes, and to an uncached key.
 
-Redis replies before the client has started to wait. raftcache needs a round trip between its nodes,
+Valkey replies before the client starts to wait. raftcache needs a round trip between its nodes,
 after which the client's CPU caches are colder, especially on a machine with few cores.
 """
 
@@ -21,25 +21,22 @@ import dataclasses
 import multiprocessing
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from multiprocessing.connection import Connection
-from pathlib import Path
 
 import cachetools
 import redis
 import redis.asyncio
-from measuring import labels, machine, prerequisites
+from measuring import labels, machine
 from measuring.stats import RunResult, Runs, interleave, print_tables
-from systems import SystemSetup
-from systems.raftcache_nodes import DEMO
-from systems.redis_servers import run_redis
+from measuring.systems import NEAR_CACHE, start_valkey
 
 import raftcache
 from raftcache.cli.demo import NEAR_CACHE_PREFIX
 from raftcache.testing.local_cluster import LocalCluster
+from raftcache.testing.ports import HOST
 
 VALUE = b"x" * 100
 HELD, NOT_HELD, HIT = (NEAR_CACHE_PREFIX + name for name in ("held", "free", "hit"))
@@ -125,17 +122,16 @@ def time_writes(
 
 
 def measure(args: argparse.Namespace) -> Runs:
-    """Start raftcache and Redis, and run all rounds. Only one operation is in flight at a time."""
+    """Start raftcache and Valkey, and run all rounds. Only one operation is in flight at a time."""
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context
-        cluster = enter(LocalCluster(dataclasses.replace(DEMO, memory=args.memory)))
+        cluster = enter(LocalCluster(dataclasses.replace(NEAR_CACHE, memory=args.memory)))
         cluster.wait_until_ready()
-        setup = SystemSetup(Path(enter(tempfile.TemporaryDirectory())), durable=False)
-        [(host, port)] = enter(run_redis(setup, nodes=1)).leader_first()
+        [port] = start_valkey(stack, replicas=0).ports()
         runner = enter(asyncio.Runner())
         plain = enter(raftcache.Client(cluster.urls))
         near = enter(raftcache.Client(cluster.urls, near=cachetools.LRUCache(10)))
-        other, other_async = redis.Redis(host, port), redis.asyncio.Redis(host=host, port=port)
+        other, other_async = redis.Redis(HOST, port), redis.asyncio.Redis(host=HOST, port=port)
         stack.callback(lambda: runner.run(other_async.aclose()))
         for key in (HELD, UNCACHED, HIT):
             plain.set(key, VALUE)
@@ -185,10 +181,6 @@ def build_parser() -> argparse.ArgumentParser:
 def main() -> int:
     """Run the benchmark and return the exit status."""
     args = build_parser().parse_args()
-    try:
-        prerequisites.require(["redis-server"])
-    except prerequisites.PrerequisiteError as error:
-        sys.exit(f"python_client.py: {error}")
     parser_name = "hiredis" if redis.utils.HIREDIS_AVAILABLE else "its Python parser"
     print(machine.format_description(machine.describe()))
     print(f"redis-py {redis.__version__} with {parser_name}\n")

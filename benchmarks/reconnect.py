@@ -1,4 +1,4 @@
-"""Measure how long many clients take to connect at once, compared with Redis.
+"""Measure how long many clients take to connect at once, compared with Valkey.
 
     python benchmarks/reconnect.py [--clients 8000] [--rounds 5] [--baseline CHECKOUT]
 
@@ -10,27 +10,22 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import dataclasses
 import select
 import socket
 import struct
 import sys
-import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import uvloop
-from measuring import machine, prerequisites
-from measuring.servers import HOST, Servers, send_request
+from measuring import labels, machine
 from measuring.stats import RunResult, interleave, print_tables
-from systems.raftcache_nodes import DEMO, checkout_environment
+from measuring.systems import start_raftcache, start_valkey
 
 from raftcache.runtime.process import allow_clients
-from raftcache.testing.local_cluster import LocalCluster
-from raftcache.testing.ports import free_ports
-from raftcache.tools.loadgen.load import measure, parse_address
+from raftcache.testing.ports import HOST
+from raftcache.tools.loadgen.load import measure
 from raftcache.tools.loadgen.protocols import DIALECTS, resp_command
 from raftcache.tools.loadgen.workload import Workload
 
@@ -87,23 +82,14 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--baseline", metavar="CHECKOUT", help="also measure this checkout")
     args = parser.parse_args()
-    prerequisites.require(["redis-server"])
     allow_clients(args.clients)
     print(machine.format_description(machine.describe()))
-    specs = {"raftcache": DEMO}
-    if args.baseline:
-        environment = checkout_environment(args.baseline)
-        specs["baseline"] = dataclasses.replace(DEMO, environment=environment)
     with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        servers, ports = stack.enter_context(Servers(directory)), {"Redis": free_ports(1)[0]}
-        servers.start("redis-server", "--port", str(ports["Redis"]), "--save", "")
-        servers.wait(lambda: bool(send_request(ports["Redis"], b"PING\r\n")), "Redis")
-        for name, spec in specs.items():
-            cluster = stack.enter_context(LocalCluster(spec))
-            cluster.wait_until_ready()
-            ports[name] = parse_address(cluster.resp[0])[1]
-        plan = {name: partial(run_round, port, args.clients) for name, port in ports.items()}
+        systems = {labels.RAFTCACHE: start_raftcache(stack)}
+        systems[labels.VALKEY] = start_valkey(stack, replicas=0)
+        if args.baseline:
+            systems["baseline"] = start_raftcache(stack, path=args.baseline)
+        plan = {name: partial(run_round, x.ports()[0], args.clients) for name, x in systems.items()}
         runs = interleave({f"{args.clients:,} clients": plan}, args.rounds)
     return print_tables(
         runs, reconnect_s="Seconds to connect", max_ms="Slowest established request in ms"

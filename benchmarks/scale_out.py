@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import itertools
 import os
+import random
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -21,16 +21,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import redis
 import uvloop
-from measuring import labels, machine, prerequisites
-from measuring.servers import send_request
-from measuring.stats import RunResult, Runs, interleave, print_tables
-from measuring.wrk import Replay, run_wrk
+from measuring import labels, load, machine
+from measuring.stats import BenchmarkError, RunResult, Runs, interleave, print_tables
 
 from raftcache.cluster.slots import SlotMap
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
 from raftcache.tools.loadgen.load import fill, parse_address
-from raftcache.tools.loadgen.protocols import DIALECTS, http_message, resp_command
+from raftcache.tools.loadgen.protocols import DIALECTS, http_message
 from raftcache.tools.loadgen.workload import Workload
 from raftcache.units import parse_size
 
@@ -85,13 +84,13 @@ def count_keys_held(cluster: LocalCluster, max_memory: int) -> int:
     addresses = [parse_address(each) for each in cluster.resp]
     count = len(addresses) * max_memory // 3 // FILLER_BYTES
     uvloop.run(fill(DIALECTS["resp"], addresses, Workload("get", count, FILLER_BYTES)))
-    port = addresses[0][1]
-    held = int(send_request(port, resp_command(b"DBSIZE"))[1:])
-    send_request(port, resp_command(b"MSET", *(x for key in KEYS for x in (key.encode(), VALUE))))
+    with redis.Redis(*addresses[0]) as client:
+        held = client.dbsize()
+        client.mset(dict.fromkeys(KEYS, VALUE))
     return held
 
 
-def run_load(cluster: LocalCluster, method: str, routed: bool, seconds: int) -> RunResult:
+def run_load(cluster: LocalCluster, method: str, routed: bool, seconds: float) -> RunResult:
     status: Any = cluster_status(cluster.urls[0])
     urls = {node.id: node.url for node in cluster.nodes}
     targets = [(node, KEYS) for node in urls]
@@ -102,18 +101,20 @@ def run_load(cluster: LocalCluster, method: str, routed: bool, seconds: int) -> 
             for group in status["placement"]
             for node in (group["replicas"] if method == "GET" else [group["leader"]])
         ]
-    keys = itertools.chain(*zip(*(keys for _, keys in targets), strict=False))
     body = (VALUE,) if method == "PUT" else ()
-    replay = Replay([http_message(method, f"/v1/keys/{key}", *body) for key in keys], 200)
-    addresses = [parse_address(urls[node]) for node, _ in targets]
-    return run_wrk(addresses, cluster.pids, replay, CONNECTIONS_PER_NODE * len(urls), seconds)
+    requests = {key: load.Request(http_message(method, f"/v1/keys/{key}", *body)) for key in KEYS}
+    plan = [
+        (parse_address(urls[node])[1], [requests[key] for key in random.sample(keys, len(keys))])
+        for node, keys in targets
+    ]
+    return load.generate("http", plan, cluster.pids, CONNECTIONS_PER_NODE * len(urls), seconds)
 
 
 def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--quota", type=float, default=0.12, help="cores per node")
     parser.add_argument("--max-memory", default="64mb")
-    parser.add_argument("--seconds", type=int, default=4, help="duration of each measurement")
+    parser.add_argument("--seconds", type=float, default=4, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=3)
     return parser
 
@@ -121,8 +122,8 @@ def build_parser() -> argparse.ArgumentParser:
 def measure(args: argparse.Namespace) -> Runs:
     """Return the results by workload and cluster size."""
     if os.geteuid() != 0:
-        raise prerequisites.PrerequisiteError("CPU quotas require root")
-    settings = {"max_memory": args.max_memory, "leader_placement": "spread"}
+        raise BenchmarkError("CPU quotas require root")
+    settings = {"max_memory": args.max_memory}
     runs: Runs = {labels.KEYS_HELD: {}}
     with LocalCluster(ClusterSpec(2, GROUPS[3], port=0, settings=settings)) as cluster:
         cluster.wait_until_ready()
@@ -150,7 +151,6 @@ def measure(args: argparse.Namespace) -> Runs:
 def main() -> int:
     """Run the benchmark and print the results."""
     args = build_parser().parse_args()
-    prerequisites.require(["wrk"])
     print(machine.format_description(machine.describe()))
     runs = measure(args)
     print_tables({labels.KEYS_HELD: runs.pop(labels.KEYS_HELD)}, keys="Capacity")

@@ -14,14 +14,7 @@ Bars = Mapping[str, Sequence[float]]
 
 TEXT_COLOR = "#1f2933"
 MUTED_COLOR = "#616e7c"
-COLORS = {
-    "raftcache, one group": "#7fa8e6",
-    "raftcache, in memory": "#7fa8e6",
-    "raftcache, no near cache": "#7fa8e6",
-    "etcd": "#e0a34a",
-    "redis": "#a7b0ba",
-    "": "#3566c4",
-}
+COLORS = {"etcd": "#e0a34a", "valkey": "#a7b0ba", "": "#3566c4"}
 """Colors by lowercase label prefix. The first match applies."""
 STYLE = {
     "font.family": "sans-serif",

@@ -1,21 +1,18 @@
-"""Deployment names, shared by the benchmark scripts and the benchmark page."""
+"""Names of deployments and metrics, shared by the benchmark scripts and the benchmark page."""
 
-DEMO = "raftcache, demo"
-"""The configuration of ``make demo``, with clients connected to all nodes."""
-ONE_GROUP = "raftcache, one group"
-"""One group on disk, with all clients connected to its leader."""
-IN_MEMORY = "raftcache, in memory"
-"""One group in memory, with all clients connected to its leader."""
-ETCD_ALL = "etcd, all members"
-ETCD_LEADER = "etcd, leader"
-REDIS = "Redis alone"
-WAIT_IN_MEMORY = "Redis WAIT, in memory"
-WAIT_ON_DISK = "Redis WAIT, on disk"
-REPLICAS_IN_MEMORY = "Redis replicas, in memory"
-REPLICAS_ON_DISK = "Redis replicas, on disk"
+RAFTCACHE = "raftcache"
+ETCD = "etcd"
+VALKEY = "Valkey"
 NEAR_HIT = "raftcache, near cache hit"
 UNCACHED = "raftcache, no near cache"
-REDIS_PY = "redis-py, Redis alone"
+REDIS_PY = "redis-py, Valkey alone"
 HELD_WRITE = "Write to a near-cache key"
 """Name of the workload that compares writes to keys with and without near cache copies."""
 KEYS_HELD = "Keys held"
+UNITS = {
+    "ops_per_s": "Requests per second",
+    "server_cpu_us_per_op": "Server CPU per request in µs",
+    "p50_ms": "p50 in ms",
+    "p99_ms": "p99 in ms",
+    "generator_percent": "Load generator's share of the CPU in %",
+}

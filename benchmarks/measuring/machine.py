@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Any
 
 _CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
-MAX_IDLE_LOAD_AVERAGE = 0.5
-"""Load average above which results are likely to be noisy."""
 _PF_KTHREAD = 0x00200000
 _CPUCLOCK_SCHED = 2
 _Ticks = dict[int, tuple[int, int]]
@@ -54,7 +52,7 @@ def _cpu_model() -> str:
 def cpu_seconds(pids: Sequence[int]) -> float:
     """Return the total CPU time in seconds of ``pids`` and their children, such as Lua workers.
 
-    Processes that have exited count as 0.
+    A process that has exited counts only if one of these has waited for it.
     """
     total, children = 0.0, list[int]()
     for pid in pids:
@@ -62,9 +60,23 @@ def cpu_seconds(pids: Sequence[int]) -> float:
             children += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
             # The result of clock_getcpuclockid(3). /proc has a resolution of only 10 ms.
             total += time.clock_gettime(~pid << 3 | _CPUCLOCK_SCHED)
+            total += sum(map(int, _stat(pid)[13:15])) / _CLOCK_TICKS_PER_S
         except OSError:
             continue
     return total + (cpu_seconds(children) if children else 0.0)
+
+
+def settle(pids: Sequence[int]) -> None:
+    """Wait up to 3 s until the processes use less than a third of a core."""
+    for _ in range(30):
+        before_s = cpu_seconds(pids)
+        time.sleep(0.1)
+        if cpu_seconds(pids) - before_s < 0.1 / 3:
+            return
+
+
+def _stat(pid: int) -> list[bytes]:
+    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
 
 
 class CpuMonitor:
@@ -116,7 +128,7 @@ def _unrelated_processes() -> _Ticks:
     parents, ticks = {}, {}
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         try:
-            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+            fields = _stat(pid)
         except OSError:
             continue
         if fields and not int(fields[6]) & _PF_KTHREAD:

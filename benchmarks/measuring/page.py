@@ -21,6 +21,7 @@ from .stats import (
     markdown_table,
     metric_table,
     metric_values,
+    round_ratios,
 )
 
 PAGE = "docs/reference/benchmarks.md"
@@ -30,16 +31,21 @@ README = "README.md"
 README_BEGIN = "<!-- begin: written by `make bench` -->\n"
 README_END = "<!-- end: written by `make bench` -->\n"
 SECTIONS = (
-    *("http", "near-cache", "commands", "queues"),
-    *("latency", "failover", "memory", "large-writes", "scale-out", "large-keyspace"),
+    *("throughput", "latency", "delay", "full-cache", "commands", "large-values"),
+    *("queues", "near-cache", "failover", "memory", "scale-out"),
 )
 MAX_BUSY_SHARE = 0.05
 """Maximum fraction of the CPU capacity that other processes may use during a benchmark section.
 
 The same limit applies to steal time.
 """
-PERCENTILES = {"p50_ms": "p50", "p99_ms": "p99", "p999_ms": "p99.9"}
-HTTP_TITLE = "Requests per second against etcd's HTTP gateway, three nodes, synced to disk"
+TITLE = "Requests per second on three nodes, with writes synced to disk"
+_TABS = {
+    "Throughput": "ops_per_s",
+    "Server CPU": "server_cpu_us_per_op",
+    "p50": "p50_ms",
+    "p99": "p99_ms",
+}
 _WIDTH = 120
 
 Json = dict[str, Any]
@@ -91,61 +97,83 @@ def _bullets(*items: str, indent: str = "") -> str:
     return "\n".join(_wrap(item, indent + "- ", indent + "  ") for item in items)
 
 
-def _panels(runs: Runs, metric: str, unit: str = "") -> dict[str, chart.Bars]:
+def _runs(results: Json, section: str) -> Runs:
+    return results["sections"].get(section, {}).get("runs", {})
+
+
+def _panels(runs: Runs, metric: str, names: dict[str, str]) -> dict[str, chart.Bars]:
     return {
-        workload + unit: {name: metric_values(each, metric) for name, each in deployments.items()}
+        workload: {names.get(x, x): metric_values(each, metric) for x, each in deployments.items()}
         for workload, deployments in runs.items()
     }
 
 
-def _select(runs: Runs, *workloads: str) -> Runs:
-    return {workload: runs[workload] for workload in workloads if workload in runs}
+def _split(runs: Runs, workload: str) -> tuple[Runs, Runs]:
+    """Return the other workloads, and ``workload``."""
+    return {x: each for x, each in runs.items() if x != workload}, {workload: runs[workload]}
 
 
-def _ratio_table(runs: Runs, metric: str, unit: str, *pairs: tuple[str, str]) -> str:
-    """Format a table of the ratios between each pair of deployments, computed per round."""
-    rows = []
-    for workload, deployments in runs.items():
-        rows.append([workload])
-        for first, second in pairs:
-            rounds = zip(deployments[first], deployments[second], strict=True)
-            ratios = [a[metric] / b[metric] for a, b in rounds if a.get(metric) and b.get(metric)]
-            rows[-1].append(format_spread(ratios))
-    return markdown_table([unit, *(f"{first} / {second}" for first, second in pairs)], rows)
+def _median(values: Sequence[float]) -> str:
+    return format_rate(statistics.median(values)) if values else "n/a"
 
 
-def _tabs(tables: dict[str, str]) -> str:
-    return "\n\n".join(
-        f'=== "{name}"\n\n{textwrap.indent(table, "    ")}' for name, table in tables.items()
-    )
+def _tabs(runs: Runs, *names: str) -> list[str]:
+    """Format a tab for each of ``names``, followed by the load generator's cost."""
+    blocks = []
+    for name in names:
+        table = metric_table(runs, _TABS[name], labels.UNITS[_TABS[name]], name == "Throughput")
+        blocks += f'=== "{name}"', textwrap.indent(table, "    ")
+    return [*blocks, _generator_share(runs)]
 
 
-def _throughput_tabs(runs: Runs, noun: str, *pairs: tuple[str, str]) -> dict[str, str]:
-    cpu = f"CPU time of all servers per {noun} in µs"
-    return {
-        "Throughput": metric_table(runs, "ops_per_s", f"{noun.title()}s per second"),
-        "Ratios": _ratio_table(runs, "ops_per_s", "Ratio of throughput", *pairs),
-        "Server CPU": metric_table(runs, "server_cpu_us_per_op", cpu),
-    }
+def _generator_share(runs: Runs) -> str:
+    shares: dict[str, list[float]] = {}
+    for bars in _panels(runs, "generator_percent", {}).values():
+        for name, values in bars.items():
+            shares.setdefault(name, []).extend(values)
+    ranges = (f"{min(x):.0f} to {max(x):.0f}% with {name}" for name, x in shares.items() if x)
+    return _wrap(f"Load generator's share of the CPU time: {', '.join(ranges)}.")
 
 
-def _latency_tabs(runs: Runs) -> dict[str, str]:
-    return {name: metric_table(runs, key, f"{name} in ms") for key, name in PERCENTILES.items()}
-
-
-def _load(parameters: Json) -> str:
-    return (
-        "{connections} connections use {keys:,} keys with {value_bytes}-byte values, in {rounds}"
-        " rounds of {seconds} s."
-    ).format(**parameters)
-
-
-_REDIS_PAIRS = (
-    (labels.DEMO, labels.WAIT_ON_DISK),
-    (labels.IN_MEMORY, labels.WAIT_IN_MEMORY),
-    (labels.DEMO, labels.REDIS),
-    (labels.IN_MEMORY, labels.REDIS),
-)
+_ROUNDS = "in {rounds} rounds of {seconds} s"
+_LOAD = "{clients} clients use {keys:,} keys with {value_bytes:,}-byte values, " + _ROUNDS + ". "
+_TEXTS = {
+    "throughput": ("Throughput", _LOAD + """raftcache is measured over HTTP. Clients are spread over
+        all nodes, as behind a load balancer, and *routed* clients all use the leader. Valkey's
+        clients use the primary in both cases."""),
+    "latency": ("Latency", f"One client sends one request at a time to the leader, {_ROUNDS}."),
+    "delay": ("Delay between nodes", """A round trip between nodes takes {round_trip_ms} ms, and
+        clients have no delay. They send {rate} requests per second at random times, """
+        + _ROUNDS + "."),
+    "full-cache": ("Full cache", _LOAD + """They use the Redis protocol. About half of the keys
+        fit. Reading one of the others misses, and writing it evicts. etcd does not evict."""),
+    "commands": ("Redis commands and scripts", _LOAD + """They are not routed. `MSET` of random keys
+        is a [transaction](../concepts/transactions.md) across groups. Hashes have 10 fields. The
+        script calls `INCR` and, for a new key, `PEXPIRE`. The hashes and the 50 KB values use 1,000
+        keys."""),
+    "queues": ("Job queue libraries", """Each library runs trivial jobs in one process that is
+        connected to the leader, in {rounds} rounds. BullMQ adds {BullMQ:,} jobs in bulk and
+        processes 50 at a time. Celery ({Celery} tasks) and RQ ({RQ} jobs) handle one at a time.
+        They do not send `WAIT`, so Valkey replies before a replica has the job."""),
+    "near-cache": ("Near cache", """One Python process makes one call at a time, in {rounds} rounds.
+        raftcache has `near_cache_prefixes` set, and Valkey is a single server in memory. A hit in
+        the [near cache](../develop/near-cache.md) is linearizable and sends no request. In return,
+        a write waits for each *holder*, a process with a copy."""),
+    "failover": ("Failover time", """The node that leads all groups receives a signal while clients
+        write to every group through the other two, with a timeout of 250 ms. The result is the
+        longest time for which any group acknowledged no write, in {rounds} trials of each
+        [failure](../concepts/failure-modes.md#leader-failure)."""),
+    "scale-out": ("Scale-out", """One cluster grows from 3 to 6 to 12 nodes, and from 2 to 4 to 8
+        groups. Each node has {quota:.0%} of a core, `max_memory = {max_memory}` and {connections}
+        HTTP connections, """ + _ROUNDS + """. *Routed* requests go to a node that can serve them,
+        as those of the Python client do. Capacity is measured with {bytes:,}-byte values."""),
+    "memory": ("Bytes per key", """One replica stores {megabytes} MB of each kind of value, once.
+        Keys have 16 bytes. A number without a unit counts the elements, which have 10 bytes.
+        *Resident* is the growth of the process, *charged* is what counts toward `max_memory`, and
+        *Valkey* is the growth of its `used_memory`. The Raft log is
+        [not included](../operate/sizing.md#memory)."""),
+}  # fmt: skip
+"""The heading and the first paragraph of each section, with fields for its parameters."""
 
 
 class Page:
@@ -155,332 +183,124 @@ class Page:
         self._results = results
         self.charts: dict[str, tuple[str, dict[str, chart.Bars], int]] = {}
         blocks = self._introduction()
-        for heading, name, render in (
-            ("HTTP compared with etcd", "http", self._http),
-            ("Near cache", "near-cache", self._near_cache),
-            ("Redis commands and scripts", "commands", self._commands),
-            ("Job queue libraries", "queues", self._queues),
-            ("Latency", "latency", self._latency),
-            ("Failover time", "failover", self._failover),
-            ("Scale-out", "scale-out", self._scale_out),
-            ("Large keyspaces", "large-keyspace", self._large_keyspace),
-            ("Bytes per key", "memory", self._memory),
-            ("Slow cases", "large-writes", self._slow_cases),
-        ):
+        for name, (heading, text) in _TEXTS.items():
             blocks.append(f"## {heading}")
-            if runs := self._runs(name):
-                blocks += render(runs, results["sections"][name]["parameters"])
-                if errors := error_messages(runs):
-                    blocks += ['!!! warning "Errors"', _bullets(*errors, indent="    ")]
-            else:
+            if not (runs := _runs(results, name)):
                 blocks.append("This section was not measured.")
+                continue
+            if name == "commands":
+                runs = runs | _runs(results, "large-values")
+            blocks.append(_wrap(text.format(**results["sections"][name]["parameters"])))
+            blocks += self._figures(name, runs)
+            if errors := error_messages(runs):
+                blocks += ['!!! warning "Errors"', _bullets(*errors, indent="    ")]
         self.text = "\n\n".join([*blocks, *self._environment()]) + "\n"
 
-    def _runs(self, section: str) -> Runs:
-        return self._results["sections"].get(section, {}).get("runs", {})
-
-    def _chart(self, name: str, title: str, panels: dict[str, chart.Bars], columns: int = 2) -> str:
-        self.charts[name] = title, panels, columns
-        return f"![Bar chart: {title}](../images/benchmarks/{name}.svg)"
-
     def _introduction(self) -> list[str]:
-        results, host = self._results, self._results["machine"]
-        dates = sorted({section["started"][:10] for section in results["sections"].values()})
         blocks = [
             "# Benchmarks",
             "<!-- Written by `make bench`. The text is in benchmarks/measuring/page.py. -->",
-            _wrap(f"""These results are for commit `{results["commit"][:8]}`, measured on
-                {" and ".join(dates)} with `make bench`. All servers and the load generator shared
-                {host["cores"]} cores of [one machine](#environment), so the results include
-                competition for the CPU and the disk, but no network latency. Each figure is the
-                median of alternating rounds, followed by the minimum and maximum.
+            _wrap(f"""All servers and the load generator shared {self._results["machine"]["cores"]}
+                cores and the disk of [one machine](#environment). Each figure is the median of
+                alternating rounds, followed by the minimum and maximum.
                 [Benchmarking](../development/benchmarking.md) describes the method."""),
+            _bullets(
+                """**raftcache** is three nodes of `raftcache serve` with default settings and a
+                cluster secret, so it is the only system that encrypts its replication.""",
+                "**etcd** is three members with default settings, measured over gRPC.",
+                """**Valkey** is a primary and two replicas with `appendfsync always`, `allkeys-lru`
+                and raftcache's capacity. `WAIT 1` follows each write or pipeline of writes, and
+                does not count as a request. Unlike the others, Valkey is not linearizable, and can
+                [lose acknowledged writes](../concepts/comparison.md) in a failover.""",
+            ),
         ]
-        if found := warnings(results):
+        if found := warnings(self._results):
             blocks += ['!!! warning "Unreliable results"', _bullets(*found, indent="    ")]
-        rows = [
-            (
-                labels.DEMO,
-                "`make demo`: three nodes, four groups with one leader",
-                "Synced to disk",
-                "All nodes",
-            ),
-            (labels.ONE_GROUP, "Three nodes, one group", "Synced to disk", "The leader"),
-            (labels.IN_MEMORY, "Three nodes, one group", "Memory", "The leader"),
-            ("etcd", "Three members", "Synced to disk", "All members, or the leader"),
-            (
-                "Redis WAIT",
-                "A primary and two replicas, with `WAIT 1` after each write or pipeline of writes",
-                "Memory, or disk with `appendfsync always`",
-                "The primary",
-            ),
-            ("Redis replicas", "The same, without `WAIT`", "The same", "The primary"),
-            (labels.REDIS, "One server", "Memory", "The server"),
-        ]
-        return [
-            *blocks,
-            markdown_table(("Deployment", "Servers", "Storage", "Clients connect to"), rows, 4),
-            _wrap("""One group with all clients on its leader is raftcache's best case on one
-                machine: no request is forwarded, and all writes share log entries. raftcache and
-                etcd are linearizable. Redis is not, and can
-                [lose acknowledged writes](../concepts/comparison.md) in a failover, even with
-                `WAIT`."""),
-        ]
+        return blocks
 
-    def _http(self, runs: Runs, parameters: Json) -> list[str]:
-        pairs = (labels.DEMO, labels.ETCD_ALL), (labels.ONE_GROUP, labels.ETCD_LEADER)
-        tabs = _throughput_tabs(runs, "request", *pairs)
-        tabs["Load generator"] = metric_table(runs, "client_cpu", "Cores used by wrk")
-        return [
-            _wrap(f"{_load(parameters)} `wrk` sends the requests and verifies every response."),
-            self._chart("http", HTTP_TITLE, _panels(runs, "ops_per_s")),
-            _tabs(tabs),
-            _wrap("""etcd is measured through its HTTP gateway, which translates each request to
-                gRPC. Its native gRPC clients avoid that cost. On etcd, `If-Match` is a transaction
-                with a comparison, and an `Idempotency-Key` is a transaction that also checks and
-                writes a second key."""),
-        ]
-
-    def _near_cache(self, runs: Runs, parameters: Json) -> list[str]:
-        calls = {name: each for name, each in runs.items() if name != labels.HELD_WRITE}
-        reads = _panels(_select(runs, "Read", "Read, asyncio"), "us")
-        return [
-            _wrap(f"""One Python process makes one call at a time, in {parameters["rounds"]} rounds.
-                raftcache has the demo's settings. A hit in the
-                [near cache](../develop/near-cache.md) is linearizable and sends no request. In
-                return, a write must revoke the copies, which is one of the
-                [slow cases](#slow-cases)."""),
-            self._chart("near-cache", "Microseconds per read in Python (lower is better)", reads),
-            _tabs(
-                {
-                    "Duration": metric_table(calls, "us", "Duration in µs"),
-                    "Client CPU": metric_table(calls, "cpu_us", "Client CPU time in µs"),
+    def _figures(self, section: str, runs: Runs) -> list[str]:
+        match section:
+            case "throughput":
+                versions = self._results["versions"]
+                names = {
+                    labels.RAFTCACHE: "raftcache, HTTP",
+                    labels.ETCD: f"etcd {versions['etcd']}, gRPC",
+                    labels.VALKEY: f"Valkey {versions['Valkey']}, WAIT 1",
                 }
-            ),
-        ]
-
-    def _commands(self, runs: Runs, parameters: Json) -> list[str]:
-        title = "Redis protocol requests per second (higher is better)"
-        return [
-            _wrap(f"""{_load(parameters)} Hashes have 10 fields. The rate-limit script calls `INCR`
-                and, for a new key, `PEXPIRE`. A lock is redis-py's `SET NX PX` and its release
-                script, which count as two requests. `WAIT` is not counted as a request."""),
-            self._chart("commands", title, _panels(runs, "ops_per_s")),
-            _tabs(_throughput_tabs(runs, "request", *_REDIS_PAIRS) | _latency_tabs(runs)),
-            _wrap("""With pipelining, the latency is that of the whole pipeline. The load generator
-                is one Python process, which limits the highest rates. The throughput of Redis alone
-                is therefore a lower bound, and the ratios to it favor raftcache. For the difference
-                in cost, compare the server CPU time."""),
-        ]
-
-    def _queues(self, runs: Runs, parameters: Json) -> list[str]:
-        pairs = (
-            (labels.DEMO, labels.REPLICAS_ON_DISK),
-            (labels.IN_MEMORY, labels.REPLICAS_IN_MEMORY),
-        )
-        jobs = parameters["jobs"]
-        return [
-            _wrap(f"""Each library enqueues and processes trivial jobs in one process, in
-                {parameters["rounds"]} rounds. It connects to the leader or primary."""),
-            _bullets(
-                f"BullMQ adds {jobs['BullMQ']:,} jobs in bulk, and processes 50 at a time.",
-                f"Celery sends {jobs['Celery']:,} tasks one at a time, and waits for each result.",
-                f"RQ enqueues {jobs['RQ']:,} jobs one at a time, and then runs one worker.",
-            ),
-            _wrap("""These libraries do not send `WAIT`, so Redis replicates asynchronously here and
-                replies before a replica has the job. raftcache waits for a majority."""),
-            self._chart(
-                "queues", "Jobs per second (higher is better)", _panels(runs, "ops_per_s"), 3
-            ),
-            _tabs(_throughput_tabs(runs, "job", *pairs, *_REDIS_PAIRS[2:])),
-        ]
-
-    def _latency(self, runs: Runs, parameters: Json) -> list[str]:
-        runs = {
-            name.replace("SET", "Write").replace("GET", "Read"): each for name, each in runs.items()
-        }
-        panels = {
-            f"{workload}: {name}": _panels(runs, metric)[workload]
-            for workload in runs
-            for metric, name in PERCENTILES.items()
-        }
-        samples = metric_table(runs, "operations", "Requests per round")
-        return [
-            _wrap(
-                """raftcache and etcd are measured over HTTP, and all systems sync writes to disk.
-                Clients use {keys:,} keys, in {rounds} rounds of {seconds} s. A single client
-                connects to the leader. Each client sends its next request when it has received a
-                response, so a stall delays only the requests in flight. With few samples,
-                p99.9 is close to the maximum.""".format(**parameters)
-            ),
-            self._chart("latency", "Latency in milliseconds (lower is better)", panels, 3),
-            _tabs(_latency_tabs(runs) | {"Samples": samples}),
-        ]
-
-    def _failover(self, runs: Runs, parameters: Json) -> list[str]:
-        gaps, failed = (
-            {name: metric_values(each[labels.DEMO], metric) for name, each in runs.items()}
-            for metric in ("gap_ms", "failed_requests")
-        )
-        rows = [(name, format_spread(gaps[name]), f"{sum(failed[name]):,}") for name in runs]
-        title = "Milliseconds without writes after the leader fails (lower is better)"
-        return [
-            _wrap(f"""With the demo's settings, one node leads all groups. It receives a signal
-                while clients write to every group through the other two nodes, with a timeout of
-                250 ms. The result is the longest time for which any group acknowledged no write.
-                There are {parameters["rounds"]} trials of each
-                [failure](../concepts/failure-modes.md#leader-failure)."""),
-            self._chart("failover", title, {"": gaps}, 1),
-            markdown_table(("Failure", "Time in ms", "Failed requests in all trials"), rows),
-        ]
-
-    def _scale_out(self, runs: Runs, parameters: Json) -> list[str]:
-        held = _select(runs, labels.KEYS_HELD)
-        loads = {name: each for name, each in runs.items() if name not in held}
-        panels = _panels(loads, "ops_per_s") | _panels(held, "keys")
-        tabs = _throughput_tabs(loads, "request", ("6 nodes", "3 nodes"), ("12 nodes", "3 nodes"))
-        return [
-            _wrap(
-                """One cluster grows from 3 to 6 to 12 nodes, and from 2 to 4 to 8 groups. Each node
-                has {quota:.0%} of a core, `max_memory = {max_memory}` and {connections} HTTP
-                connections, in {rounds} rounds of {seconds} s. *Routed* requests go to a node that
-                can serve them, as those of the Python client do. The others go to any node, as
-                behind a load balancer. Capacity is measured with {bytes:,}-byte values.""".format(
-                    **parameters
-                )
-            ),
-            self._chart("scale-out", "Throughput and capacity (higher is better)", panels),
-            _tabs(tabs | {"Capacity": metric_table(held, "keys", "Keys")}),
-        ]
-
-    def _large_keyspace(self, runs: Runs, parameters: Json) -> list[str]:
-        prefixes = {name: each for name, each in runs.items() if "10 keys" in name}
-        loads = {name: each for name, each in runs.items() if name not in prefixes}
-        units = {"p99_ms": "p99", "p50_ms": "p50", "max_ms": "Maximum"}
-        return [
-            _wrap(
-                """Clients send {rate} HTTP requests per second to three nodes, half of them writes.
-                Each case is one run of up to {seconds} s. State checks and snapshots run on all
-                replicas at once, and {expiring:,} keys expire at the same time. The second cluster
-                starts just after the files of the first were deleted, which can disturb its first
-                case. Use the lower result for an empty cluster as the baseline.""".format(
-                    **parameters
-                )
-            ),
-            _tabs({name: metric_table(loads, key, f"{name} in ms") for key, name in units.items()}),
-            "Listing and deleting keys by prefix takes the following time:",
-            metric_table(prefixes, "ms", "Duration in ms"),
-        ]
-
-    def _memory(self, runs: Runs, parameters: Json) -> list[str]:
-        resident, charged = "raftcache, resident", "raftcache, charged"
-        compared = {
-            shape: {"raftcache": each[resident], "Redis": each["Redis"]}
-            for shape, each in runs.items()
-        }
-        pairs = (resident, "Redis"), (charged, resident)
-        return [
-            _wrap(f"""One replica stores {parameters["megabytes"]} MB of each kind of value, once.
-                Keys have 16 bytes. A number without a unit counts the elements, which have 10
-                bytes. *Resident* is the growth of the process, *charged* is what counts toward
-                `max_memory`, and *Redis* is the growth of its `used_memory`. The Raft log is
-                [not included](../operate/sizing.md#memory)."""),
-            self._chart("memory", "Bytes per key (lower is better)", _panels(compared, "bytes"), 3),
-            _tabs(
-                {
-                    "Bytes": metric_table(runs, "bytes", "Bytes per key"),
-                    "Ratios": _ratio_table(runs, "bytes", "Ratio of bytes", *pairs),
-                }
-            ),
-        ]
-
-    def _slow_cases(self, runs: Runs, parameters: Json) -> list[str]:
-        requests = runs | _select(self._runs("commands"), "Rate-limit script")
-        held = _select(self._runs("near-cache"), labels.HELD_WRITE)
-        panels = _panels(requests, "ops_per_s", ": requests/s")
-        panels |= _panels(_select(self._runs("queues"), "RQ"), "ops_per_s", ": jobs/s")
-        title = "Throughput in the slow cases (higher is better)"
-        return [
-            "These workloads need extra copying or coordination:",
-            _bullets(
-                "`MSET` of 10 random keys is a [transaction](../concepts/transactions.md) across"
-                " groups with the demo's settings.",
-                "A 50 KB value is copied to the log of each replica, and again in each snapshot.",
-                "Without pipelining, a client waits for one round of replication per script.",
-                "RQ sends several writes per job, and waits for one reply after another.",
-                "A write to a key in near caches waits until each *holder*, a process with a copy,"
-                " has acknowledged the revocation. The holders share the cores with the nodes.",
-            ),
-            _wrap(
-                """`MSET` and the 50 KB values use {connections} connections, in {rounds} rounds of
-                {seconds} s. The other results are from the sections above.""".format(**parameters)
-            ),
-            self._chart("slow-cases", title, panels),
-            _tabs(_throughput_tabs(requests, "request", *_REDIS_PAIRS) | _latency_tabs(requests)),
-            *([metric_table(held, "us", "Duration in µs")] if held else []),
-        ]
+                self.charts[section] = TITLE, _panels(runs, "ops_per_s", names), 3
+                image = f"![Bar chart: {TITLE}](../images/benchmarks/{section}.svg)"
+                return [image, *_tabs(runs, "Throughput", "Server CPU", "p99")]
+            case "latency" | "delay":
+                return _tabs(runs, "p50", "p99")
+            case "full-cache":
+                return _tabs(runs, "Throughput", "p99")
+            case "commands":
+                return _tabs(runs, "Throughput", "Server CPU")
+            case "queues":
+                return [metric_table(runs, "ops_per_s", "Jobs per second", ratios=True)]
+            case "near-cache":
+                parts = _split(runs, labels.HELD_WRITE)
+                return [metric_table(part, "us", "Duration in µs") for part in parts]
+            case "failover":
+                rows = []
+                for name, each in runs.items():
+                    gaps = metric_values(each[labels.RAFTCACHE], "gap_ms")
+                    failed = metric_values(each[labels.RAFTCACHE], "failed_requests")
+                    rows.append((name, format_spread(gaps), f"{sum(failed):,}"))
+                return [markdown_table(("Failure", "Time in ms", "Failed requests in total"), rows)]
+            case "scale-out":
+                loads, held = _split(runs, labels.KEYS_HELD)
+                rates = metric_table(loads, "ops_per_s", "Throughput")
+                return [metric_table(held, "keys", "Capacity"), rates, _generator_share(loads)]
+            case _:
+                return [metric_table(runs, "bytes", "Bytes per key")]
 
     def _environment(self) -> list[str]:
-        results = self._results
+        results, sections = self._results, self._results["sections"]
         software = ", ".join(f"{name} {number}" for name, number in results["versions"].items())
-        rows = [
-            (
-                f"`{name}`",
-                f"`{section['command']}`",
-                section["started"][:16].replace("T", " "),
-                f"{section['seconds']:.0f} s",
-                f"{section['other_cpu']:.1%}",
-                f"{section['steal']:.1%}",
-            )
-            for name in SECTIONS
-            if (section := results["sections"].get(name))
-        ]
-        headers = "Section", "Command", "Start (UTC)", "Duration", "Other processes", "Steal time"
+        origins: dict[str, list[str]] = {}
+        for name, section in sections.items():
+            origin = f"Commit `{section['commit'][:8]}`, measured on {section['started'][:10]}"
+            origins.setdefault(origin, []).append(f"`{name}`")
+        other, steal = (max(x[key] for x in sections.values()) for key in ("other_cpu", "steal"))
         return [
             "## Environment",
             _bullets(
-                f"Commit: `{results['commit']}`",
+                *(f"{origin} with `make bench`: {', '.join(x)}" for origin, x in origins.items()),
                 "Hardware: {cores} cores ({cpu}), {memory_gib} GiB".format(**results["machine"]),
                 "Software: Linux {kernel}, Python {python}, ".format(**results["machine"])
                 + software,
-                f"Raw results of every round: `{RESULTS}`",
+                f"Highest load in a section: other processes {other:.1%}, steal time {steal:.1%}",
+                f"Raw results of every round, with more metrics: `{RESULTS}`",
             ),
-            _wrap(f"""The last two columns are the shares of the CPU capacity that unrelated
-                processes and the hypervisor took. Above {MAX_BUSY_SHARE:.0%}, a section counts as
-                unreliable."""),
-            markdown_table(headers, rows, 3),
         ]
 
 
 def render_readme(results: Json, readme: str) -> str:
     """Return ``readme`` with the text between its markers replaced."""
 
-    def median(section: str, workload: str, name: str, metric: str = "ops_per_s") -> str:
-        runs = results["sections"].get(section, {}).get("runs", {})
-        values: Sequence[float] = metric_values(runs.get(workload, {}).get(name, ()), metric)
-        return format_rate(statistics.median(values)) if values else "n/a"
+    def rounds(section: str, workload: str, name: str = labels.RAFTCACHE) -> list[Any]:
+        return _runs(results, section).get(workload, {}).get(name, [])
 
-    def versus(section: str, workload: str, other: str = labels.WAIT_ON_DISK) -> str:
-        own, theirs = (median(section, workload, name) for name in (labels.DEMO, other))
-        return f"{own} against {theirs}"
+    def ratio(workload: str, other: str, section: str = "throughput") -> str:
+        own, theirs = rounds(section, workload), rounds(section, workload, other)
+        values = round_ratios(own, theirs, "ops_per_s")
+        return f"{statistics.median(values):#.2g}".rstrip(".") if values else "n/a"
 
-    hit_us = median("near-cache", "Read", labels.NEAR_HIT, "us")
-    gap_ms = median("failover", "Crash (SIGKILL)", labels.DEMO, "gap_ms")
-    text = f"""Servers and clients share {results["machine"]["cores"]} cores. With the demo's
-        settings, a near cache hit takes {hit_us} µs, and writes resume {gap_ms} ms after the
-        leader crashes. `SET` reaches {median("commands", "SET", labels.DEMO)} per second,
-        against {median("commands", "SET", labels.WAIT_ON_DISK)} for Redis on disk with two
-        replicas and `WAIT 1`. The slow cases include unpipelined scripts
-        ({versus("commands", "Rate-limit script")}), cross-group `MSET`
-        ({versus("large-writes", "MSET of 10")}) and RQ jobs
-        ({versus("queues", "RQ", labels.REPLICAS_ON_DISK)} without `WAIT`). See
-        [Benchmarks]({PAGE}) for all results of commit `{results["commit"][:8]}`."""
+    hit_us = _median(metric_values(rounds("near-cache", "Read", labels.NEAR_HIT), "us"))
+    gap_ms = _median(metric_values(rounds("failover", "Crash (SIGKILL)"), "gap_ms"))
+    text = f"""raftcache and etcd have default settings, and servers and clients share
+        {results["machine"]["cores"]} cores. *Routed* clients use the leader, as Valkey's always do.
+        Without routing, raftcache reaches {ratio("Reads", labels.ETCD)} times etcd's reads and
+        {ratio("Writes", labels.ETCD)} times its writes. Against Valkey, which is not linearizable,
+        the ratios are {ratio("Reads", labels.VALKEY)} and {ratio("Writes", labels.VALKEY)}, and
+        {ratio("Rate-limit script", labels.VALKEY, "commands")} for scripts. A near cache hit takes
+        {hit_us} µs, and writes resume {gap_ms} ms after the leader crashes. See
+        [Benchmarks]({PAGE}) for all results."""
     if warnings(results):
         text += " **That page marks some as unreliable.**"
-    caption = """*The chart shows etcd's HTTP gateway, which is slower than its native gRPC, and the
-        demo's settings, which are faster than raftcache's defaults. Both favor raftcache.*"""
-    image = f"![Bar chart: {HTTP_TITLE}]({IMAGES}/http.svg)\n{_wrap(caption)}\n\n"
-    if "runs" not in results["sections"].get("http", ()):
+    image = f"![Bar chart: {TITLE}]({IMAGES}/throughput.svg)\n\n"
+    if not _runs(results, "throughput"):
         image = ""
     start, end = readme.index(README_BEGIN) + len(README_BEGIN), readme.index(README_END)
     return f"{readme[:start]}{image}{_wrap(text)}\n{readme[end:]}"

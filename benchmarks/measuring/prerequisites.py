@@ -1,51 +1,62 @@
-"""Installation of the programs that the benchmarks run."""
+"""The newest packaged etcd and Valkey.
+
+On Debian, they are unpacked from the unstable distribution with all their libraries, which needs no
+root and does not change the system. Elsewhere, they must be on ``PATH``.
+"""
 
 from __future__ import annotations
 
-import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable
+import tempfile
+from pathlib import Path
 
-PACKAGES = {
-    "etcd": "etcd-server",
-    "git": "git",
-    "redis-cli": "redis-tools",
-    "redis-server": "redis-server",
-    "wrk": "wrk",
-}
-"""The Debian package of each program that ``publish.py`` needs."""
+from .stats import BenchmarkError
 
-
-class PrerequisiteError(Exception):
-    """A program or library is missing. The message gives the remedy."""
+CACHE = Path.home() / ".cache/raftcache-benchmarks"
+KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
+SOURCE = f"deb [signed-by={KEYRING} target=Packages] http://deb.debian.org/debian unstable main\n"
+PACKAGES = {"etcd": "etcd-server", "valkey-server": "valkey-server", "valkey-cli": "valkey-tools"}
 
 
-def require(programs: Iterable[str]) -> None:
-    """Install any of ``programs`` (keys of ``PACKAGES``) that are not on ``PATH``."""
-    install_packages(PACKAGES[name] for name in programs if shutil.which(name) is None)
+def program(name: str) -> str:
+    """Return the path of a program of ``PACKAGES``, downloading it if necessary."""
+    if not (CACHE / name).exists() and KEYRING.exists() and shutil.which("apt-get"):
+        _download()
+    if found := shutil.which(CACHE / name) or shutil.which(name):
+        return str(found)
+    raise BenchmarkError(f"cannot find {name}; install it and add it to PATH")
 
 
-def install_packages(names: Iterable[str]) -> None:
-    """Install Debian packages.
+def version_of(path: str | Path) -> str:
+    return re.findall(r"\d+\.\d+\.\d+", run(path, "--version"))[0]
 
-    Raises:
-        PrerequisiteError: The process is not root, apt-get is unavailable, or it failed.
-    """
-    if not (packages := " ".join(sorted(set(names)))):
-        return
-    if os.geteuid() != 0 or shutil.which("apt-get") is None:
-        raise PrerequisiteError(f"programs are missing; run: sudo apt-get install {packages}")
-    print(f"Installing {packages} ...", file=sys.stderr, flush=True)
-    environment = os.environ | {"DEBIAN_FRONTEND": "noninteractive", "RUNLEVEL": "1"}
-    for command in ("update", f"install -y --no-install-recommends {packages}"):
-        result = subprocess.run(
-            ["apt-get", "-qq", "-o", "DPkg::Lock::Timeout=300", *command.split()],
-            env=environment,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-    if result.returncode != 0:
-        raise PrerequisiteError(f"apt-get {command} failed: {result.stderr.strip()[-400:]}")
+
+def run(*command: str | Path) -> str:
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise BenchmarkError(f"{command[0]} failed: {result.stderr.strip()[-400:]}")
+    return result.stdout.strip()
+
+
+def _download() -> None:
+    print(f"Downloading etcd and Valkey into {CACHE} ...", file=sys.stderr, flush=True)
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory() as scratch:
+        Path(scratch, "sources.list").write_text(SOURCE)
+        Path(scratch, "lists").mkdir()
+        apt = ["apt-get", "-qq", "-oDebug::NoLocking=1", "-oDir::State::status=/dev/null"]
+        apt += f"-oDir::Etc::SourceList={scratch}/sources.list", "-oDir::Etc::SourceParts=-"
+        apt += f"-oDir::State={scratch}", f"-oDir::Cache={scratch}"
+        run(*apt, "update")
+        run(*apt, "install", "--download-only", "--no-install-recommends", *PACKAGES.values())
+        for archive in Path(scratch).rglob("*.deb"):
+            run("dpkg", "--extract", archive, CACHE)
+    loader = next(CACHE.glob("usr/lib/*/ld-linux*"))
+    for name in PACKAGES:
+        command = map(str, (loader, "--library-path", loader.parent, CACHE / "usr/bin" / name))
+        (CACHE / name).write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+        (CACHE / name).chmod(0o755)

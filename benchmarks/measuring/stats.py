@@ -8,22 +8,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 RunResult = Mapping[str, Any]
-"""The result of one run: all or some fields of
-``raftcache.tools.loadgen.report.LoadResult.summary``.
-"""
+"""The metrics of one run. If requests failed, it also has ``errors`` and ``first_error``."""
 
 Runs = dict[str, dict[str, list[RunResult]]]
 """The result of each round, by workload and then by deployment."""
 
-MEDIAN_FIELDS = (
-    "p50_ms",
-    "p99_ms",
-    "p999_ms",
-    "server_cpu_us_per_op",
-    "client_cpu_us_per_op",
-    "other_cpu",
-)
-SUM_FIELDS = ("errors", "misses")
+
+class BenchmarkError(Exception):
+    """A system could not be installed, started or measured."""
 
 
 def interleave(plan: Mapping[str, Mapping[str, Callable[[], RunResult]]], rounds: int) -> Runs:
@@ -65,28 +57,10 @@ def metric_values(runs: Sequence[RunResult], metric: str) -> list[float]:
     return [run[metric] for run in runs if run.get(metric) is not None]
 
 
-def median_and_range(values: Sequence[float]) -> dict[str, float]:
-    """Return the median, minimum and maximum of ``values``."""
-    return {"median": statistics.median(values), "min": min(values), "max": max(values)}
-
-
-def summarize(runs: Sequence[RunResult]) -> dict[str, Any]:
-    """Aggregate repeated runs.
-
-    Throughput is reported with its range, error and miss counts are summed, and other metrics are
-    medians. A metric that the load generator does not report is None.
-    """
-    summary: dict[str, Any] = {"ops_per_s": median_and_range([run["ops_per_s"] for run in runs])}
-    for name in MEDIAN_FIELDS:
-        values = metric_values(runs, name)
-        summary[name] = round(statistics.median(values), 3) if values else None
-    for name in SUM_FIELDS:
-        summary[name] = sum(run.get(name, 0) for run in runs)
-    summary["first_error"] = next(
-        (run["first_error"] for run in runs if run.get("first_error")), ""
-    )
-    summary["runs"] = [dict(run) for run in runs]
-    return summary
+def round_ratios(own: Sequence[RunResult], other: Sequence[RunResult], metric: str) -> list[float]:
+    """Return the ratio of ``metric`` in each round that both deployments completed."""
+    rounds = zip(own, other, strict=False)
+    return [a[metric] / b[metric] for a, b in rounds if a.get(metric) and b.get(metric)]
 
 
 def format_number(value: float | None, digits: int = 0) -> str:
@@ -106,7 +80,7 @@ def format_spread(values: Sequence[float]) -> str:
     """Format the median of ``values``, followed by their range if there are several."""
     if not values:
         return "-"
-    median, low, high = map(format_rate, median_and_range(values).values())
+    median, low, high = map(format_rate, (statistics.median(values), min(values), max(values)))
     return f"{median} ({low} to {high})" if len(values) > 1 else median
 
 
@@ -132,20 +106,22 @@ def markdown_table(headers: Row, rows: Sequence[Row], left: int = 1) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in [headers, rule, *rows])
 
 
-def metric_table(runs: Runs, metric: str, unit: str) -> str:
-    """Format a Markdown table of ``metric``, with one column per deployment."""
+def metric_table(runs: Runs, metric: str, unit: str, ratios: bool = False) -> str:
+    """Format a Markdown table of ``metric``, with one column per deployment.
+
+    ``ratios`` adds the ratio of the first deployment to each of the others.
+    """
     names = list(dict.fromkeys(name for deployments in runs.values() for name in deployments))
-    rows = [
-        [workload, *(format_spread(metric_values(each.get(name, ()), metric)) for name in names)]
-        for workload, each in runs.items()
-    ]
-    return markdown_table([unit, *names], rows)
+    others, rows = names[1:] if ratios else [], []
+    for workload, each in runs.items():
+        cells = [metric_values(each.get(name, ()), metric) for name in names]
+        cells += (round_ratios(each.get(names[0], ()), each.get(x, ()), metric) for x in others)
+        rows.append([workload, *map(format_spread, cells)])
+    return markdown_table([unit, *names, *(f"{names[0]} / {name}" for name in others)], rows)
 
 
-def print_tables(runs: Runs, **units: str) -> int:
+def print_tables(runs: Runs, ratios: bool = False, **units: str) -> int:
     """Print a table for each metric in ``units``, and any errors. Return the exit status."""
     errors = error_messages(runs)
-    print(
-        *(metric_table(runs, metric, unit) for metric, unit in units.items()), *errors, sep="\n\n"
-    )
+    print(*(metric_table(runs, *each, ratios) for each in units.items()), *errors, sep="\n\n")
     return int(bool(errors))

@@ -17,6 +17,5 @@ occasionally:
 
 etcd and Redis run in network namespaces, which require root. Their nodes advertise one address to
 all peers, so the fault proxy cannot identify the source of a connection. PySyncObj runs on loopback
-behind the fault proxy. ``benchmarks/`` uses these classes to start etcd and Redis on plain
-loopback.
+behind the fault proxy.
 """

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from benchmarks.measuring import labels, page
-from benchmarks.measuring.stats import interleave
+from benchmarks.measuring.stats import interleave, metric_table
 from tests.support.docs.pages import read
 from tests.support.paths import ROOT
 
@@ -26,7 +26,7 @@ def test_published_page_and_readme_match_the_saved_results() -> None:
 def results_with_failover(**changes: Any) -> dict[str, Any]:
     trials = [{"gap_ms": gap, "failed_requests": 1} for gap in (30.0, 1234.0, 20.0)]
     section = {
-        "command": "make bench",
+        "commit": "0" * 40,
         "started": "2030-01-02T03:04:05+00:00",
         "seconds": 1.0,
         "c_extension": True,
@@ -34,12 +34,11 @@ def results_with_failover(**changes: Any) -> dict[str, Any]:
         "other_cpu": 0.01,
         "steal": 0.01,
         "parameters": {"rounds": 3},
-        "runs": {"Crash (SIGKILL)": {labels.DEMO: trials}},
+        "runs": {"Crash (SIGKILL)": {labels.RAFTCACHE: trials}},
     }
     host = {"cores": 2, "cpu": "test", "memory_gib": 1, "kernel": "6", "python": "3"}
     sections = {"failover": section | changes}
     return {
-        "commit": "0" * 40,
         "quick": False,
         "machine": host,
         "versions": {},
@@ -51,7 +50,7 @@ def test_page_shows_median_and_range_and_marks_missing_sections() -> None:
     results = results_with_failover()
     text = page.Page(results).text
     assert "| Crash (SIGKILL) | 30.0 (20.0 to 1,230) | 3 |" in text
-    assert "Section `http`: not measured." in text
+    assert "Section `throughput`: not measured." in text
     assert "Section `failover`" not in text
     assert "unreliable" in page.render_readme(results, read(page.README))
 
@@ -65,13 +64,19 @@ def test_page_shows_median_and_range_and_marks_missing_sections() -> None:
         ({"c_extension": False}, "the C extension was disabled"),
         ({"failure": "timeout", "runs": {}}, "the measurement failed"),
         (
-            {"runs": {"Crash": {labels.DEMO: [{"errors": 1, "first_error": "refused"}]}}},
+            {"runs": {"Crash": {labels.RAFTCACHE: [{"errors": 1, "first_error": "refused"}]}}},
             "some requests or runs failed",
         ),
     ],
 )
 def test_page_warns_about_a_defective_section(changes: dict[str, Any], reason: str) -> None:
     assert f"Section `failover`: {reason}" in page.Page(results_with_failover(**changes)).text
+
+
+def test_ratios_pair_the_rounds_and_skip_failed_ones() -> None:
+    own, other = [{"x": 2}, {"errors": 1}, {"x": 40}], [{"x": 1}, {"x": 5}, {"x": 10}]
+    table = metric_table({"load": {"a": own, "b": other}}, "x", "", ratios=True)
+    assert table.endswith("| 3.00 (2.00 to 4.00) |")
 
 
 def test_interleave_rotates_the_order_and_survives_a_failure() -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -35,13 +35,6 @@ def test_script_prints_usage(script: str) -> None:
     assert run(script, "--help").startswith(f"usage: {script}")
 
 
-def test_compare_measures_a_cluster_and_writes_reports(tmp_path: Path) -> None:
-    short = ["--seconds", "0.3", "--warm-up", "0.1", "--repeats", "1"]
-    small = ["--clients", "4", "--keys", "100", "--pipeline", "1"]
-    run("compare.py", "--systems", "raftcache-http", *short, *small, "--out", tmp_path)
-    rows = json.loads((tmp_path / "comparison.json").read_text())["measurements"]
-    assert [row["load"] for row in rows] == ["SET, 4 clients", "GET, 4 clients"]
-    for row in rows:
-        assert row["ops_per_s"]["median"] > 0
-        assert (row["errors"], row["misses"]) == (0, 0)
-    assert {path.suffix for path in tmp_path.iterdir()} == {".txt", ".md", ".json", ".svg"}
+def test_compare_measures_a_cluster() -> None:
+    output = run("compare.py", "new", "--suite", "latency", "--rounds", "1", "--seconds", "0.1")
+    assert re.search(r"per second \| new \|\n.*\n\| Reads, one client \| \d", output)

@@ -64,10 +64,7 @@ async def measure(
     """
     if workload.reads and fill_first:
         await fill(dialect, addresses, workload, progress)
-    trailer = dialect.trailer(workload.name)
-    pipelines = requests(workload, dialect.request, trailer)
-    depth = workload.pipeline
-    run = LoadRun(pipelines, depth, depth + bool(trailer), only_reads=workload.name == "get")
+    run = LoadRun(requests(workload, dialect.request), workload.pipeline, workload.pipeline)
     return await run_load(dialect.client, addresses, run, clients, seconds, warm_up, progress)
 
 

@@ -28,13 +28,10 @@ class LoadRun:
     replies. Latencies are recorded in ``report`` while ``recording`` is true.
     """
 
-    def __init__(
-        self, requests: Iterator[bytes], depth: int, replies: int, only_reads: bool = False
-    ) -> None:
+    def __init__(self, requests: Iterator[bytes], depth: int, replies: int) -> None:
         self.next_request = requests.__next__
         self.depth = depth
         self.replies = replies
-        self.only_reads = only_reads
         self.report = LoadResult()
         self.recording = False
         self.stopped = False
@@ -206,18 +203,12 @@ def http_request(op: str, number: str, value: bytes) -> bytes:
     return http_message("PUT", path, value, fields)
 
 
-def _no_trailer(name: str) -> bytes:
-    return b""
-
-
 @dataclass(frozen=True, slots=True)
 class Dialect:
     """A protocol adapter: ``request`` encodes requests, and ``client`` creates a connection."""
 
     client: Callable[[LoadRun], LoadClient]
     request: RequestEncoder
-    trailer: Callable[[str], bytes] = _no_trailer
-    """Maps a workload name to a request that ends each pipeline and is not counted."""
     fill_pipeline: int = 1
     """Pipeline depth used to populate the keyspace before the measurement."""
 

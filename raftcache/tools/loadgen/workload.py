@@ -68,10 +68,10 @@ def key_numbers(rng: random.Random, keys: int, zipf: float) -> Iterator[float]:
     return map(order.__getitem__, map(rank, map(weights[-1].__mul__, samples)))
 
 
-def requests(workload: Workload, encode: RequestEncoder, trailer: bytes = b"") -> Iterator[bytes]:
-    """Return an infinite iterator of pipelines, each followed by ``trailer``."""
+def requests(workload: Workload, encode: RequestEncoder) -> Iterator[bytes]:
+    """Return an infinite iterator of pipelines."""
     rng = random.Random(SEED)
-    templates = itertools.cycle(list(_templates(workload, encode, trailer, rng)))
+    templates = itertools.cycle(list(_templates(workload, encode, rng)))
     return _format_requests(
         templates, key_numbers(rng, workload.keys, workload.zipf), workload.pipeline
     )
@@ -86,17 +86,15 @@ def fill_requests(workload: Workload, encode: RequestEncoder, pipeline: int) -> 
     return _format_requests(itertools.repeat(template), all_keys, pipeline)
 
 
-def _templates(
-    workload: Workload, encode: RequestEncoder, trailer: bytes, rng: random.Random
-) -> Iterator[bytes]:
-    value, end = workload.value(), trailer.replace(b"%", b"%%")
+def _templates(workload: Workload, encode: RequestEncoder, rng: random.Random) -> Iterator[bytes]:
+    value = workload.value()
     if workload.name != "mixed":
-        yield _template(workload.name, value, encode) * workload.pipeline + end
+        yield _template(workload.name, value, encode) * workload.pipeline
         return
     read, write = _template("get", value, encode), _template("set", value, encode)
     for _ in range(_MIXED_TEMPLATES):
         is_read = (rng.random() < MIXED_READ_RATIO for _ in range(workload.pipeline))
-        yield b"".join(read if reads else write for reads in is_read) + end
+        yield b"".join(read if reads else write for reads in is_read)
 
 
 def _template(op: str, value: bytes, encode: RequestEncoder) -> bytes:

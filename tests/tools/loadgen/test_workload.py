@@ -57,8 +57,8 @@ def test_template_preserves_percent_signs() -> None:
     def make(op: str, number: str, value: bytes) -> bytes:
         return f"100% of {number} %d".encode()
 
-    chunk = next(requests(Workload("set", 1, pipeline=2), make, trailer=b"5%"))
-    assert chunk == b"100% of 000000000000 %d" * 2 + b"5%"
+    chunk = next(requests(Workload("set", 1, pipeline=2), make))
+    assert chunk == b"100% of 000000000000 %d" * 2
 
 
 @given(st.integers(1, 500), st.integers(1, 64))
