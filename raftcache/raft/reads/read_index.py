@@ -41,6 +41,8 @@ HEDGE_DELAY_S: Final = 0.005
 """Time without a quorum's replies after which a leader checks all voters."""
 MAX_ROUNDS: Final = 256
 """Unconfirmed rounds at which new reads wait for a reply or a retry, so a lost group is cheap."""
+STALL_TIMEOUTS: Final = 10
+"""Election timeouts without progress after which reads fail, which frees the abandoned ones."""
 
 ReadCallback = Callable[[bool], None]
 """Callback that receives True when the state machine may be read, or False on failure."""
@@ -80,6 +82,8 @@ class GroupReads:
         self._failed: list[ReadCallback] = []
         self._fresh_at = NEVER
         """This replica has applied every entry committed before this monotonic time."""
+        self._progress, self._stalled_at = (0, NEVER), math.inf
+        """The applied index and ``_fresh_at``, and since when reads have waited for a change."""
         self._voters: frozenset[str] = frozenset()
         self._ranking = PeerRanking(())
         self._retrying = self._lease_requested = False
@@ -118,8 +122,9 @@ class GroupReads:
 
         The commit index must still be applied first, because followers may have applied it already.
         """
+        now = self._runtime.now()  # the process may be suspended after the check
         if self.lease_valid():
-            self._finish_when_applied(self._group.commit_index, self._runtime.now(), [callback])
+            self._finish_when_applied(self._group.commit_index, now, [callback])
         else:
             self._wait(callback)
             self._lease_requested = True
@@ -312,9 +317,20 @@ class GroupReads:
 
     def on_timer(self) -> None:
         """Retry if the last round is overdue, because a recovering replica may have ignored it."""
-        rounds = self._rounds
-        if rounds and self._runtime.now() - rounds[-1].started >= self._options.heartbeat_s:
+        now = self._runtime.now()
+        self._fail_if_stalled(now)
+        if self._rounds and now - self._rounds[-1].started >= self._options.heartbeat_s:
             self._retry()
+
+    def _fail_if_stalled(self, now: float) -> None:
+        progress = self._group.applied_index, self._fresh_at
+        if self.idle or progress != self._progress or self._group.machine.applying:
+            self._progress, self._stalled_at = progress, math.inf
+        elif now - self._stalled_at < STALL_TIMEOUTS * self._options.election_timeout_s:
+            self._stalled_at = min(self._stalled_at, now)
+        else:
+            self._stalled_at = math.inf
+            self._fail_all()
 
     def on_up(self, node: str) -> None:
         if node in self._voters and self._group.is_leader:

@@ -135,3 +135,32 @@ def test_reads_beyond_the_round_limit_resume_after_a_reply_or_a_retry(lost: bool
     reads = [c["b"].read_local() for _ in range(MAX_ROUNDS + 5)]
     assert len((c.drop if lost else c.pending)("b", "a", wire.ReadRound)) == MAX_ROUNDS
     c.until(lambda: all(read.confirmed for read in reads), 0.1 if lost else 0.005)
+
+
+@pytest.mark.parametrize("name", "ab")
+def test_reads_do_not_accumulate_under_a_leader_that_cannot_confirm_them(name: str) -> None:
+    c = started()
+    term, clock = c["a"].term, c["a"].machine.clock
+    clock.unverified = True
+    oldest = c[name].read_local()
+    for _ in range(5):
+        c[name].read_local()
+        c.run_for(1.0)
+    assert oldest.confirmed is False and c["a"].is_leader and c["a"].term == term
+    read = c[name].read_local()
+    c.run_for(1.0)
+    clock.unverified = False
+    c.until(lambda: read.confirmed is True)
+
+
+def test_pause_during_a_lease_read_counts_as_staleness(monkeypatch: pytest.MonkeyPatch) -> None:
+    c = started()
+    reads, resumed_at = c["a"].group.reads, c["a"].runtime.now() + 60.0
+
+    def pause_after_check() -> bool:
+        monkeypatch.setattr(c["a"].runtime, "now", lambda: resumed_at)
+        return True
+
+    monkeypatch.setattr(reads, "lease_valid", pause_after_check)
+    assert c["a"].read(lease=True).confirmed
+    assert not reads.is_fresh(1.0)
