@@ -151,9 +151,15 @@ class PreferredLeaders:
         many_routed = significant and all_routed > all_plain / 2
         few_routed = significant and all_routed <= all_plain / 5
         self._spreads.update(set_if=many_routed, clear_if=few_routed)
+        # HTTP clients that locate leaders follow a claim, so they must not sustain it. They still
+        # send requests elsewhere for the groups that this node does not host, if there are any.
+        node, placement = self._topology.node, self._topology.placement
+        unhosted = sum(node not in voters for voters in placement)
+        expected = all_plain * unhosted / len(placement) if unhosted else all_plain
+        elsewhere = all_plain - plain
         self._claims.update(
-            set_if=few_routed and plain >= all_plain * 0.8,
-            clear_if=many_routed or (significant and plain < all_plain / 2),
+            set_if=few_routed and elsewhere <= expected / 5,
+            clear_if=many_routed or (significant and elsewhere > expected / 2),
         )
 
     def _update_shared(self) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from raftcache.cluster.control.leader_balancer import (
     CLAIM_AFTER_INTERVALS,
     FLAPPING_INTERVALS,
@@ -12,6 +14,7 @@ from raftcache.cluster.control.leader_balancer import (
     SPREAD_AFTER_INTERVALS,
     PreferredLeaders,
 )
+from raftcache.cluster.messages import LoadReport
 from raftcache.cluster.placement import place_groups
 from tests.support.cluster.stage import topology_of
 
@@ -155,6 +158,16 @@ def test_claim_covers_only_hosted_groups() -> None:
         preferred.on_interval(9000 * i, 0)
     for group, holders in enumerate(placement):
         assert preferred.leader_for(group) == ("n1" if "n1" in holders else holders[0])
+
+
+@pytest.mark.parametrize("size", [4, 5, 6])
+def test_clients_that_follow_the_leaders_do_not_sustain_a_claim(size: int) -> None:
+    """They all used the shared leader before the cluster grew."""
+    preferred = preferred_at("n1", tuple(f"n{i + 1}" for i in range(size)), groups=size)
+    reports = (preferred.on_interval(3000 * i, 0).claims_all for i in range(1, 50))
+    assert any(reports)
+    preferred.on_load_report("n2", LoadReport(1000 * (size - 3), 0, claims_all=False, ready=True))
+    assert sum(reports) == RELEASE_AFTER_INTERVALS - 1
 
 
 def test_leadership_never_ping_pongs() -> None:
