@@ -478,7 +478,7 @@ class Call:
         return connection
 
     def _node_timeout(self) -> float:
-        """Return the ``timeout`` parameter, or 0 so that the node can use its C fast path."""
+        """Return the ``timeout`` parameter, or 0 for the node's extensible default."""
         request = self._request
         if request.is_stream and self._fails_fast:  # a node delays a watch even without a quorum
             return HEDGE_AFTER_S / 2

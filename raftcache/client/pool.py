@@ -110,7 +110,7 @@ class Pool:
         self.is_healthy = False
         """Whether the last attempt received a final response.
 
-        If so, requests omit the ``timeout`` parameter, which a node's C fast path does not support.
+        If so, requests omit the ``timeout`` parameter, so that they can share a node's batches.
         Otherwise they include it, so that a node without a quorum reports in time that nothing was
         applied.
         """
