@@ -32,6 +32,7 @@ from raftcache.cluster.messages import GroupReport, HandoffOffer, Touches
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.interfaces import ReplicaHost
 from raftcache.cluster.replica.replica import Replica
+from raftcache.config import Settings
 from raftcache.raft import messages as wire
 from raftcache.raft.repair.recovery import reply_without_replica
 from raftcache.runtime.buggify import mark
@@ -43,6 +44,7 @@ _log = structlog.get_logger()
 class ReplicaOwner(ReplicaHost, Protocol):
     """The node interface that ``ReplicaManager`` requires."""
 
+    settings: Settings
     replicas: dict[int, Replica]
     """The voting replicas that serve clients, by group."""
 

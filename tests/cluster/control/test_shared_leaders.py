@@ -39,11 +39,10 @@ def stage() -> Stage:
     ("placement", "expected"),
     [
         ("bca cab abc bca", "aaaa"),
-        ("abc def bca efd", "adad"),
-        ("abc bcd cab dbc", "adad"),  # these host the fewest groups
+        ("abc bcd cab dbc bda cda", "adadbc"),
         ("abc bda cda dbc abc bda cda dbc", "abcdabcd"),
         ("bc bc ac ac ab ab", "bbccaa"),  # the second set makes room for the third
-        ("abc bca cab def efd fde", "abcdef"),  # sharing would triple a leader's load
+        ("abc def bca efd", "adbe"),  # sharing would double a leader's load
     ],
 )
 def test_replica_sets_get_different_leaders(placement: str, expected: str) -> None:
@@ -51,7 +50,7 @@ def test_replica_sets_get_different_leaders(placement: str, expected: str) -> No
 
 
 @pytest.mark.parametrize(("replication", "zones"), [(3, 99), (3, 3), (3, 2), (5, 99), (5, 3)])
-def test_sharing_adds_at_most_one_group_to_the_busiest_leader(replication: int, zones: int) -> None:
+def test_sharing_adds_no_group_to_the_busiest_leader(replication: int, zones: int) -> None:
     for size in range(replication + 1, 13):
         zone_of = {f"n{number}": number % zones for number in range(size)}
         nodes = {name: NodeState(2**30, str(zone)) for name, zone in zone_of.items()}
@@ -63,7 +62,7 @@ def test_sharing_adds_at_most_one_group_to_the_busiest_leader(replication: int, 
             for placement in initial, tuple(grown):
                 shared, spread = shared_leaders(placement), Counter(x[0] for x in placement)
                 assert all(x in voters for x, voters in zip(shared, placement, strict=True))
-                assert max(Counter(shared).values()) <= max(spread.values()) + 1
+                assert max(Counter(shared).values()) <= max(spread.values())
 
 
 def test_new_groups_elect_the_shared_leader(stage: Stage) -> None:
