@@ -232,7 +232,7 @@ def test_revocation_ends_waiting_http_requests_without_input(stage: Stage, line:
     assert stream.data.endswith(b"\r\n0\r\n\r\n") == revoked
     Client(stage).pipeline(f"RPUSH {pop.key.decode()} later", f"SET {poll.key.decode()} later")
     upload.send_bytes(b"2")
-    stage.wait(6 if revoked else 0.5)  # a failed login is delayed
+    stage.wait(0.5)
     assert [*map(was_rejected, (poll, pop, upload))] == [revoked] * 3
     served = [b"later" in poll.data, b"later" in pop.data, poll.key in stream.data]
     assert [*served, any(upload.stored())] == [not revoked] * 4
