@@ -153,8 +153,10 @@ class Call:
             self._latest = None
             pool.demote(latest, may_be_slow=True)
             candidates = self._candidates() or candidates
-        node = next((each for each in candidates if each is not latest), candidates[0])
-        if self._may_start(node, now):
+        first, *others = [each for each in candidates if each is not latest] or candidates
+        # After a failure, the first node may be frozen, and never permit another connection.
+        spares = [x for x in others if not pool.is_healthy and self._process.idle.get(x.url)]
+        if node := next((x for x in (first, *spares) if self._may_start(x, now)), None):
             self._progress_at = now
             self._start(node)
             return min(wake_at, self._due_at)
@@ -274,7 +276,7 @@ class Call:
                     continue
                 if response.status < 500 or not response.error().problem:
                     pool.check_cluster(probe.node, response)
-                pool.put_idle(self._process, cast(Connection, response.stream))
+                    pool.put_idle(self._process, cast(Connection, response.stream))
                 previous, probe.node.failure = probe.node.failure, None
                 if previous and (
                     previous.is_timeout or (probe.node.reached and not previous.was_sent)
@@ -449,6 +451,8 @@ class Call:
             raise
         if response.stream is None:
             connection.reusable &= is_complete
+            if not connection.reusable and response.status < 500:  # permit a replacement
+                node.prompt_opening = min(node.openings, node.prompt_opening + 1)
             pool.put_idle(self._process, connection, request.renewer)
         return response
 

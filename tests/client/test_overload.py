@@ -12,10 +12,10 @@ CAPACITY = 100
 CALLS = 50
 
 
-def warm_up(model: Model, urls: int = 3) -> AsyncClient:
+def warm_up(model: Model, urls: int = 3, timeout: float = 10) -> AsyncClient:
     """Return a client with a connection for each of ``CALLS``."""
-    client, node = model.client(urls=urls), model.servers[0]
-    node.delay_s = 0.5
+    client, node = model.client(timeout, urls=urls), model.servers[0]
+    node.delay_s = timeout / 20
     model.finish(*(client.get("k") for _ in range(CALLS)))
     node.delay_s = node.requests = 0
     model.run(1)
@@ -85,6 +85,33 @@ def test_all_calls_leave_a_failed_node(fault: str) -> None:
         model.begin(client.get("k"))
     assert model.finish().keys() == {"ok"}
     assert max(x.seconds for x in model.outcomes) < (1.2 if "frozen" in fault else 0.2)
+
+
+def test_retries_do_not_wait_for_a_connection_to_the_frozen_leader() -> None:
+    client = warm_up(model := Model(), timeout=1)
+    model.servers[0].is_frozen = True
+    for _ in range(CALLS):
+        model.begin(client.set("k", b""))
+    for status in 503, 200:
+        for node in model.servers:
+            node.status, node.delay_s = status, 0.01
+        for _ in range(9):
+            model.begin(client.set("k", b""))
+            model.run(0.05)
+    assert "OutcomeUnknown" not in model.finish()
+
+
+@pytest.mark.parametrize(("status", "outcome"), [(200, "ok"), (401, "Forbidden")])
+def test_closed_connections_are_replaced_after_latency_has_risen(
+    status: int, outcome: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = warm_up(model := Model(), urls=1, timeout=1)
+    model.servers[0].replace("own", status)
+    model.servers[0].headers = "Connection: close\r\n"
+    monkeypatch.setattr(model, "work", lambda _: 0.11)
+    model.run(1)
+    for _ in range(10):
+        assert model.finish(client.get("k")) == {outcome: 1}
 
 
 def test_calls_share_probes_during_outage() -> None:

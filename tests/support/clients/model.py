@@ -29,7 +29,7 @@ class Outcome(NamedTuple):
 class Node:
     def __init__(self) -> None:
         self.cluster, self.status, self.delay_s, self.is_frozen = "own", 200, 0.0, False
-        self.requests = 0
+        self.requests, self.headers = 0, ""
         self.connections: list[Connection] = []
 
     def replace(self, cluster: str, status: int = 200) -> None:
@@ -64,7 +64,7 @@ class Connection(asyncio.Protocol):
             self.transport.close()
         elif not (node.is_frozen or self.is_frozen):
             delay_s = self.model.work(1) + (0 if is_check else node.delay_s)
-            response = f"{head}\r\n{body}".encode()
+            response = f"{head}{node.headers}\r\n{body}".encode()
             self.model.scheduler.call_later(delay_s, self.transport.write, response)
 
 
