@@ -34,6 +34,12 @@ if TYPE_CHECKING:
 
 SLICE_BYTES: Final = 2 * tls.RECORD_BYTES
 """Limits each call to OpenSSL, whose buffers grow to the largest size passed and never shrink."""
+PAUSE_FACTOR: Final = 0.5
+"""Pause after handshake steps, relative to their CPU time.
+
+A request needs many event-loop iterations. With a handshake in each, it would time out, and its
+client would open yet another connection.
+"""
 
 _MODES: Final = {"no": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "yes": ssl.CERT_REQUIRED}
 _log: Final = structlog.get_logger()
@@ -134,21 +140,25 @@ class TlsManager:
             if not handshakes:
                 del self._handshakes[client.network]
 
-    def defer(self, step: Callable[[], None]) -> None:
-        """Defer a handshake step. Together, all steps get no more time than one client."""
+    def schedule(self, step: Callable[[], None], *, is_second: bool) -> None:
+        """Queue a handshake step. The second, which is normally the last, overtakes the others."""
         if not self._steps:
             self.runtime.tick.defer(self._run_steps)
-        self._steps.append(step)
+        if is_second:
+            self._steps.appendleft(step)
+        else:
+            self._steps.append(step)
 
     def _run_steps(self) -> None:
-        steps, tick = self._steps, self.runtime.tick
+        steps, runtime = self._steps, self.runtime
+        started = runtime.cpu_time()
         try:
             steps.popleft()()
-            while steps and not tick.exhausted:
+            while steps and not runtime.tick.exhausted:
                 steps.popleft()()
         finally:
             if steps:
-                tick.defer(self._run_steps)
+                runtime.call_later(PAUSE_FACTOR * (runtime.cpu_time() - started), self._run_steps)
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
@@ -169,6 +179,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._files: TlsFiles | None = None
         """The files that were loaded when the handshake started, or None before that."""
         self._handshake_started = self._open = self._failed = self._eof_received = False
+        self._steps, self._queued = 0, b""
+        """The number of handshake steps scheduled so far, and the input of the pending one."""
         self._timer: Cancellable | None = None
         self._unsent: deque[memoryview] = deque()
         """Plaintext that is waiting for socket buffer space, still shared with the cache."""
@@ -209,11 +221,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             return
         self._handshake_started = True
         self._start_timer()
-        if self._shared.runtime.tick.exhausted:
+        if self._steps:  # until then, keep reading to notice a client that has given up
             self._socket.pause_reading()
-            self._shared.defer(partial(self._step_deferred, data))
-        else:
-            self._step(data)
+        if not self._queued:
+            self._steps += 1
+            self._shared.schedule(self._step, is_second=self._steps == 2)
+        self._queued += data
 
     def _switch_to_plaintext(self, data: bytes) -> None:
         """Remove the TLS layer for a plaintext client, and reject it if ``tls_only`` is set."""
@@ -227,12 +240,11 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         else:
             connection.data_received(data)
 
-    def _step_deferred(self, data: bytes) -> None:
-        if not self._socket.is_closing():
-            self._socket.resume_reading()
-            self._step(data)
-
-    def _step(self, data: bytes) -> None:
+    def _step(self) -> None:
+        data, self._queued = self._queued, b""
+        if self._socket.is_closing():
+            return
+        self._socket.resume_reading()
         if self._files is None:
             self._shared.begin_handshake(self)
             self._files = self._shared.files

@@ -1,0 +1,64 @@
+"""The scheduling of TLS handshakes, with a TLS library that only records its input."""
+
+from __future__ import annotations
+
+import ssl
+from unittest.mock import MagicMock
+
+import pytest
+
+from raftcache.server.net import tls
+from tests.support.jepsen.world import World
+
+STEP_S = 0.01
+PAUSE_S = STEP_S * tls.PAUSE_FACTOR
+
+
+class Server(World):
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__()
+        self.runtime, self.steps = self.start("a"), list[bytes]()
+        monkeypatch.setattr(self.runtime, "cpu_time", lambda: STEP_S * len(self.steps))
+        monkeypatch.setattr(tls, "WatchedFiles", files := MagicMock())
+        files().value.context.wrap_bio = self._wrap_bio
+        settings = MagicMock(max_tls_handshakes=10, tls_handshake_timeout=10)
+        self._manager = tls.TlsManager(self.runtime, settings, lambda _: None)
+
+    def _wrap_bio(self, incoming: ssl.MemoryBIO, *_: object) -> MagicMock:
+        def do_handshake() -> None:
+            self.steps.append(incoming.read().removeprefix(b"\x16"))
+            self.runtime.tick.spend(STEP_S)
+            raise ssl.SSLWantReadError
+
+        return MagicMock(do_handshake=do_handshake)
+
+    def connect(self, name: bytes) -> tuple[tls.TlsTransport, MagicMock]:
+        client, socket = self._manager.wrap(MagicMock(host="10.0.0.1")), MagicMock()
+        socket.is_closing.return_value = False
+        client.connection_made(socket)
+        client.data_received(b"\x16" + name)
+        return client, socket
+
+
+def test_steps_are_paced_and_only_the_second_overtakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    server = Server(monkeypatch)
+    (client, _), *_ = map(server.connect, (b"a1", b"b1", b"c1"))
+    server.run(PAUSE_S / 2)
+    assert server.steps == [b"a1"]
+    for data in b"a2", b"a3":
+        client.data_received(data)
+        server.run(PAUSE_S)
+    server.run(1)
+    assert server.steps == [b"a1", b"a2", b"b1", b"c1", b"a3"]
+
+
+def test_queued_handshake_of_closed_connection_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    server = Server(monkeypatch)
+    _, socket = server.connect(b"gone")
+    socket.pause_reading.assert_not_called()
+    socket.is_closing.return_value = True
+    client, socket = server.connect(b"frag")
+    client.data_received(b"mented")
+    socket.pause_reading.assert_called_once()
+    server.run(1)
+    assert server.steps == [b"fragmented"]
