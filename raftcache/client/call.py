@@ -29,7 +29,7 @@ from typing import Final, cast
 from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
 from raftcache.client.drivers import Driver, backoff_s, propagate_interruption
 from raftcache.client.errors import Error, Forbidden, Unavailable, Unreachable
-from raftcache.client.pool import Pool, probe_node
+from raftcache.client.pool import HANDSHAKE_WAIT_S, Pool, probe_node
 from raftcache.client.request import RejectedError, Request, Retry, get
 from raftcache.client.subtasks import Subtask, wait_for_any
 
@@ -326,7 +326,7 @@ class Call:
             if node not in self._probed and (pool.may_connect(node) or not node.failure):
                 self._probed.add(node)
                 pool.update_credentials(node)
-                deadline = self.deadline + pool.timeout
+                deadline = self.deadline + max(pool.timeout, HANDSHAKE_WAIT_S if node.tls else 0)
                 probe = partial(probe_node, deadline=deadline, pool_timeout=pool.timeout)
                 self._probes.append(Subtask(self._driver, node, probe))
         return self._probed.issuperset(due)

@@ -92,6 +92,8 @@ class Node:
         self.openings = self.prompt_opening = 0
         """The number of connections begun, and the ordinal of the latest that opened promptly."""
         self.opening_at, self.fastest_opening_s = -math.inf, math.inf
+        self.unopened: set[int] = set()
+        """The ordinals of the connections that are still being opened."""
         self.rank = b""
         """A random position in the order of replicas for reads."""
         self.is_verified = False

@@ -52,6 +52,8 @@ time out, which closes them again. *Promptly* is within 10% of the timeout of th
 """
 OPENING_INTERVAL_S: Final = 1.0
 """Interval between further connections."""
+HANDSHAKE_WAIT_S: Final = 5.0
+"""Replaces that interval while a TLS connection is being opened. A probe lasts at least as long."""
 RETRIES_PER_S: Final = 5
 RETRY_BURST: Final = 10
 _NO_CLUSTER: Final = b"e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
@@ -141,7 +143,8 @@ class Pool:
     def may_connect(self, node: Node) -> bool:
         if node.openings - node.prompt_opening < OPENINGS_PER_TIMEOUT_S * max(1, self.timeout):
             return True
-        return self.monotonic() >= node.opening_at + OPENING_INTERVAL_S
+        interval_s = HANDSHAKE_WAIT_S if node.tls and node.unopened else OPENING_INTERVAL_S
+        return self.monotonic() >= node.opening_at + interval_s
 
     def route(self, request: Request) -> Node:
         """Set and return ``request.node``. A request never waits for a member's verification."""
@@ -381,6 +384,7 @@ async def probe_node(
     node.openings = ordinal = node.openings + 1
     node.opening_at = started_at = driver.monotonic()
     try:
+        node.unopened.add(ordinal)
         connection = await Connection.open(driver, node, deadline)
         anonymous = Node(node.url, b"", node.tls)
         response = await get(driver, connection, anonymous, b"/healthz", deadline, headers)
@@ -388,6 +392,8 @@ async def probe_node(
         if not failure.is_timeout:
             node.prompt_opening = max(node.prompt_opening, ordinal)
         raise
+    finally:
+        node.unopened.discard(ordinal)
     elapsed_s = driver.monotonic() - started_at
     node.fastest_opening_s = min(node.fastest_opening_s, elapsed_s)
     if elapsed_s < node.fastest_opening_s + pool_timeout / 10:

@@ -127,3 +127,17 @@ def test_calls_share_probes_during_outage() -> None:
         node.is_frozen = False
     model.run(1)
     assert model.finish(*(client.set("k", b"") for _ in range(CALLS))) == {"ok": CALLS}
+
+
+def test_slow_tls_handshakes_are_awaited_instead_of_repeated() -> None:
+    client = (model := Model()).client(timeout=1, scheme="https")  # no handshake ever ends
+
+    def count_connections(seconds: float) -> int:
+        before, end = model.connections, model.scheduler.now + seconds
+        while model.scheduler.now < end:
+            model.finish(client.set("k", b""))
+            model.run(0.1)
+        return model.connections - before
+
+    count_connections(5)
+    assert len(model.servers) <= count_connections(20) <= 8 * len(model.servers)

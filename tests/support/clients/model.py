@@ -88,8 +88,13 @@ class Model(World):
         self._idle_at = max(self._idle_at, self.scheduler.now) + requests * self._cost_s
         return self._idle_at - self.scheduler.now
 
-    def client(self, timeout: float = 10, slots: int = 64, urls: int = 3) -> AsyncClient:
-        driver, seeds = SimDriver(self._process, slots), [f"http://{x}:80" for x in NODES[:urls]]
+    def client(
+        self, timeout: float = 10, slots: int = 64, urls: int = 3, scheme: str = "http"
+    ) -> AsyncClient:
+        driver, seeds = (
+            SimDriver(self._process, slots),
+            [f"{scheme}://{x}:80" for x in NODES[:urls]],
+        )
         dispatcher = Dispatcher(seeds, {"timeout": timeout, "discover": False}, driver)
         return AsyncClient._sharing(dispatcher, driver)
 
