@@ -180,19 +180,19 @@ def architecture() -> str:
         text(60, 176, "Front ends", bold=True),
         text(60, 232, "Routing", bold=True),
     ]
-    for group, leader in enumerate(columns):
+    for group in range(3):
         y = 298 + 60 * group
         elements += [
             rectangle(middle, y, span, 48, WHITE, BLUE),
             text(60, y, f"Raft group {group}", bold=True),
         ]
         for x in columns:
-            if x == leader:
+            if x == columns[0]:
                 elements.append(box(x, y, 130, "Leader", BLUE))
                 continue
             elements.append(box(x, y, 130, "Follower", LIGHT_BLUE))
-    caption = "Each group replicates its keys through its own log. Three of the six default groups"
-    elements.append(text(middle, 474, f"{caption} are shown."))
+    caption = "Each group has its own log. Groups with the same replicas share a leader."
+    elements.append(text(middle, 474, caption))
     return document("Architecture of a three-node raftcache cluster", 496, elements)
 
 
