@@ -266,7 +266,7 @@ class Router:
         self.total_operations += count
         self.operations += count
         self.bytes += size
-        if kind is _READ and not (ops.heavy or self.revocations.draining):
+        if kind is _READ and ops.has_only_gets and not self.revocations.draining:
             replica = self._replicas.get(owner_of(arc))
             if replica is not None and replica.raft.caught_up and arc == replica.arc:
                 read = DirectRead(
