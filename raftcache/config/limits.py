@@ -77,8 +77,7 @@ class Limits(Tuning):
     max_command_time: Duration = setting(
         "Limits",
         "Maximum elapsed time of the evaluation of one Redis command, transaction or script. Beyond"
-        " it, the request is rejected and has no effect. Writes to its group wait meanwhile. The"
-        " first attempt of a cross-group command blocks no key, and may take twice as long.",
+        " it, the request is rejected and has no effect. Writes to its group wait meanwhile.",
         default=5.0,
         gt=0,
     )

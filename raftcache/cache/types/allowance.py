@@ -36,15 +36,15 @@ class Allowance:
 class Claim:
     """The use of an ``Allowance`` by consecutive operations. The owner must call ``release``."""
 
-    __slots__ = ("_allowance", "_before", "_measure", "_started", "exceeded", "max_s", "on_trial")
+    __slots__ = ("_allowance", "_before", "_measure", "_started", "exceeded", "on_trial", "spent_s")
 
     def __init__(self, allowance: Allowance) -> None:
         self._allowance = allowance
         self._measure: Callable[[], int] | None = None
         self._started, self._before = 0.0, 0
         self.on_trial = self.exceeded = False
-        self.max_s = allowance.max_s
-        """The time limit of each operation."""
+        self.spent_s = 0.0
+        """Time of earlier attempts that counts toward the deadline."""
 
     def begin(self, measure: Callable[[], int]) -> None:
         """Start an operation. ``measure`` returns a running total of allocated bytes."""
@@ -64,7 +64,7 @@ class Claim:
             return
         allowance = self._allowance
         elapsed_s = allowance.now() - self._started
-        if elapsed_s > self.max_s:
+        if self.spent_s + elapsed_s > allowance.max_s:
             raise self._exceed(f"max_command_time ({allowance.max_s:g} s)")
         if self.on_trial and (elapsed_s > TRIAL_S or buggify("trial expires early")):
             raise TrialExpiredError(b"")

@@ -70,8 +70,6 @@ from raftcache.runtime.buggify import buggify, mark
 
 SHARED_S: Final = 0.02
 """Evaluation time after which the remaining operations are left to the next commit."""
-UNLOCKED_TIME_FACTOR: Final = 2
-"""The first attempt blocks no key, so it may run for this multiple of ``max_command_time``."""
 HOLD_FACTOR: Final = 2
 """A retry holds its locks beyond ``RECOVER_MS`` for this multiple of the last evaluation time."""
 
@@ -172,7 +170,7 @@ class _Evaluation:
         """The keys that the operations declare, and any others that earlier attempts have used."""
         self._lock: _LockingRead | None = None
         self._evaluation_s = 0.0
-        """Duration of the previous attempt's evaluation, up to ``max_command_time``."""
+        """Duration of the previous attempt's evaluation, in seconds."""
         self._pending = 1
         """Steps left before ``on_end``: delivering the results, and each decision in flight."""
         self._on_end: Callable[[], None] = lambda: None
@@ -182,9 +180,7 @@ class _Evaluation:
         assert Idempotent not in map(type, self._ops), "the effects would omit the session"
         self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
         locking = buggify("cross-group evaluation locks its keys at once")
-        max_s = self._owner.allowance.max_s
         while self._runtime.now() < self._deadline:
-            self.claim.max_s = max_s if locking else UNLOCKED_TIME_FACTOR * max_s
             reader = KeyReader(self._transactions, self._owner.replicas, lambda: self._deadline)
             if locking and self._keys:
                 self._read_locked(reader)
@@ -194,7 +190,7 @@ class _Evaluation:
             mark("cross-group command retried after a conflict")
             self._unlock()
             if locking:
-                max_s -= self._evaluation_s  # all retries share one deadline
+                self.claim.spent_s += self._evaluation_s  # all retries share one deadline
                 sleep(self._runtime, coordinator.LOCK_RETRY_DELAY_S)
             locking = True
         return [_UNAVAILABLE]
@@ -344,7 +340,7 @@ class _Evaluation:
                 break
         self._ops = self._ops[: len(results)]
         self._keys = dict.fromkeys(checkpointed(overlay.used_keys))
-        self._evaluation_s = min(self._runtime.now() - started, self._owner.allowance.max_s)
+        self._evaluation_s = self._runtime.now() - started
         return overlay, results
 
     def _validate(self, parts: Sequence[tuple[int, Effects]]) -> bool:

@@ -177,16 +177,6 @@ def test_requests_outlast_the_locks_of_a_retried_evaluation(
     assert not scene.reply(scene.start(parse(line)), parse(line)).startswith(b"-")
 
 
-def test_attempt_without_locks_gets_twice_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    scene, commands = Scene(monkeypatch, max_command_time=1), SLOW["cross-group command"]
-    scene.sort_s = 1.8
-    assert scene.reply(scene.start(commands), commands) == b":0\r\n"
-    client = scene.start(commands)
-    scene.stage.wait(1)
-    scene.client.pipeline(*parse("RPUSH %list 1"))  # forces a retry with locks
-    assert b"max_command_time" in scene.reply(client, commands)
-
-
 def test_retries_of_an_evaluation_share_one_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each attempt reads another key, which the locks of the retry therefore do not cover."""
     scene = Scene(monkeypatch)
