@@ -77,7 +77,8 @@ class Limits(Tuning):
     max_command_time: Duration = setting(
         "Limits",
         "Maximum elapsed time of the evaluation of one Redis command, transaction or script. Beyond"
-        " it, the request is rejected and has no effect. Writes to its group wait meanwhile.",
+        " it, the request is rejected and has no effect. Writes to its group wait meanwhile. The"
+        " time before the first such write does not count, up to the same limit.",
         default=5.0,
         gt=0,
     )

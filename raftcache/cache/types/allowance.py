@@ -36,10 +36,15 @@ class Allowance:
 class Claim:
     """The use of an ``Allowance`` by consecutive operations. The owner must call ``release``."""
 
-    __slots__ = ("_allowance", "_before", "_measure", "_started", "exceeded", "on_trial", "spent_s")
+    __slots__ = (
+        "_allowance", "_alone_s", "_before", "_is_alone", "_measure", "_started", "exceeded",
+        "on_trial", "spent_s",
+    )  # fmt: skip
 
-    def __init__(self, allowance: Allowance) -> None:
-        self._allowance = allowance
+    def __init__(self, allowance: Allowance, is_alone: Callable[[], bool] | None = None) -> None:
+        self._allowance, self._is_alone = allowance, is_alone
+        self._alone_s = 0.0
+        """Time for which the operation delayed no other. Up to ``max_s`` of it does not count."""
         self._measure: Callable[[], int] | None = None
         self._started, self._before = 0.0, 0
         self.on_trial = self.exceeded = False
@@ -49,6 +54,7 @@ class Claim:
     def begin(self, measure: Callable[[], int]) -> None:
         """Start an operation. ``measure`` returns a running total of allocated bytes."""
         self._measure, self._before, self._started = measure, measure(), self._allowance.now()
+        self._alone_s = 0.0
 
     def end(self) -> None:
         """Stop enforcing the limits. The operation's effects still hold their memory."""
@@ -64,7 +70,12 @@ class Claim:
             return
         allowance = self._allowance
         elapsed_s = allowance.now() - self._started
-        if self.spent_s + elapsed_s > allowance.max_s:
+        if self._is_alone is not None and TRIAL_S < elapsed_s <= allowance.max_s:
+            if self._is_alone():
+                self._alone_s = elapsed_s
+            else:
+                self._is_alone = None  # a declined transaction continues to wait elsewhere
+        if self.spent_s + elapsed_s - self._alone_s > allowance.max_s:
             raise self._exceed(f"max_command_time ({allowance.max_s:g} s)")
         if self.on_trial and (elapsed_s > TRIAL_S or buggify("trial expires early")):
             raise TrialExpiredError(b"")

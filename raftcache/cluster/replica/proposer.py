@@ -528,9 +528,13 @@ class Proposer:
             self._propose_cleanup()
 
     @property
+    def has_queue(self) -> bool:
+        return bool(self._small or self._large)
+
+    @property
     def idle(self) -> bool:
         """Whether no log entry is in flight or about to be proposed."""
-        queued = (self._small or self._large) and not self._replica.demand.holding
+        queued = self.has_queue and not self._replica.demand.holding
         return not (queued or self._in_flight.in_flight or self._settings_writer.due)
 
     # -- time and key versions

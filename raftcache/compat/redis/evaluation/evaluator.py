@@ -373,12 +373,25 @@ class CommandEvaluator(Evaluator):
             mark("queued commands rejected after a split")
             submission.due, is_older = True, submission.batch.is_older_than(arc)
             self._end_if_due(submission, now, ProposalOutcome.SPLIT if is_older else _NOT_APPLIED)
-        evaluation = self._evaluation = _Evaluation(now, Claim(self._host.allowance), arc)
         prepares = bool(self.prepares) and (self._prepares_next or not self._runnable)
+        claim = Claim(self._host.allowance, lambda: not prepares and self._has_one_client())
+        evaluation = self._evaluation = _Evaluation(now, claim, arc)
         self._prepares_next = not prepares
         run = self._evaluate_prepares if prepares else self._evaluate_pipelines
         evaluation.fiber = Fiber(self._runtime.tick, partial(self._run, run, evaluation))
         evaluation.fiber.start()
+
+    def _has_one_client(self) -> bool:
+        """Return whether only one pipeline waits for this group's log."""
+        leader = self._leader
+        if (
+            len(self._submissions) > 1
+            or self.prepares
+            or leader.proposer.has_queue
+            or leader.locked
+        ):
+            return False
+        return all(len(each.pipelines) == 1 for each in self._submissions)
 
     def _run(self, run: Callable[[_Evaluation], None], evaluation: _Evaluation) -> None:
         try:

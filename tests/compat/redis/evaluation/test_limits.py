@@ -177,6 +177,19 @@ def test_requests_outlast_the_locks_of_a_retried_evaluation(
     assert not scene.reply(scene.start(parse(line)), parse(line)).startswith(b"-")
 
 
+@pytest.mark.parametrize("write", WRITES[:4], ids=lambda commands: commands[0][0])
+@pytest.mark.parametrize(("after_s", "is_applied"), [(0.3, False), (0.9, True)])
+def test_time_limit_starts_when_another_write_waits(
+    monkeypatch: pytest.MonkeyPatch, write: Commands, after_s: float, is_applied: bool
+) -> None:
+    scene, commands = Scene(monkeypatch, max_command_time=1), SLOW["command"]
+    scene.sort_s = 1.6
+    client = scene.start(commands)
+    scene.stage.wait(after_s)
+    scene.start(write)
+    assert (b":0" if is_applied else b"max_command_time") in scene.reply(client, commands)
+
+
 def test_retries_of_an_evaluation_share_one_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each attempt reads another key, which the locks of the retry therefore do not cover."""
     scene = Scene(monkeypatch)
