@@ -708,11 +708,11 @@ class Operations(Generic[V]):
                 del pending[:count]
             if not errors:
                 return changed
-            first = next(iter(errors.values()))
+            key, first = next(iter(errors.items()))
             if len(errors) == len(operations):
                 raise first
             partial = PartiallyApplied(
-                f"{len(errors)} of {len(operations)} keys failed. First: {first}"
+                f"{len(errors)} of {len(operations)} keys failed. For {key!r:.100}: {first}"
             )
             partial.errors = errors
             raise partial
