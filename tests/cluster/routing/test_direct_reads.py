@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raftcache.cache.command_batch import CommandBatch
-from raftcache.cache.ops import REVOKED, Get, Result, Status
+from raftcache.cache.command_batch import CommandBatch, decode_commands
+from raftcache.cache.ops import REVOKED, Get, Query, Result, Status
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft import messages as wire
@@ -88,6 +88,13 @@ def test_direct_read_is_counted_and_limited_without_a_batch(via: str) -> None:
     assert read.result().status is Status.NOT_FOUND
     assert (router.operations, router.bytes) == (0, 0)
     assert (metrics.read_seconds.count - before, metrics.follower_reads) == (1, via == "n2")
+
+
+def test_batch_with_a_collection_query_is_not_direct() -> None:
+    for op in Get(b"k"), Query("hgetall", b"k", ()):
+        batch = CommandBatch([Get(b"k"), op])
+        for each in batch, decode_commands(batch.encode()):
+            assert each.has_only_gets == (type(op) is Get)
 
 
 def test_direct_read_ends_at_its_deadline(stage: Stage) -> None:
