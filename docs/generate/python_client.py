@@ -97,6 +97,6 @@ def render() -> str:
     for title, names in SECTIONS.items():
         blocks += [f"## {title}", *(block for name in names.split() for block in _class(name))]
     blocks += ["## PostgreSQL", POSTGRES_INTRODUCTION]
-    for name in ("PostgresCache", "AsyncPostgresCache", "InvalidationFailed"):
+    for name in ("PostgresCache", "AsyncPostgresCache", "Installation", "InvalidationFailed"):
         blocks += _class(name, postgres)
     return join(*blocks)

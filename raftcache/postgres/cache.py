@@ -1,67 +1,76 @@
 """Cached query results that are never older than the last commit.
 
-- A writer takes a shared advisory lock for a key and then deletes the key, both before ``COMMIT``.
-  PostgreSQL releases the lock after the commit has become visible.
-- After a miss, a reader obtains the key's refresh lease, tests the lock, and then queries. It
-  stores the result with the lease's token only if the lock was free.
+A *tag* stands for a listed table, an explicit key, or everything. It has an advisory lock in the
+database, and a random *generation* in the cache. A result is stored with the generations of its
+tags, and is valid while they all exist.
+
+- A writer takes a tag's lock in shared mode and then deletes its generation, both before
+  ``COMMIT``. PostgreSQL releases the lock after the commit has become visible.
+- After a miss, a reader obtains the generations of all tags that it may need, tests their locks,
+  and then queries. ``pg_locks`` shows which tables it has read. It stores the result only if the
+  locks of its tags were free.
 
 A query that missed a commit follows a test that preceded the commit. If the lock was free, the
-writer had not taken it yet, so its deletion follows the grant of the lease. The deletion therefore
-removes the result or ends the lease, before the commit. This needs no clock and no work after the
-commit. It is the protocol of Ghandeharizadeh, Yap and Nguyen ("Strong consistency in cache
-augmented SQL systems", Middleware 2014), with the quarantine lease held in the database.
+writer had not taken it yet, so it deletes the reader's generation before it commits. A generation
+never returns, so evicting one is safe. This needs no clock and no work after the commit. It follows
+Ghandeharizadeh, Yap and Nguyen ("Strong consistency in cache augmented SQL systems", Middleware
+2014), with the quarantine lease held in the database. The refresh lease only prevents stampedes.
 
-A *tag* has a random *generation*, which is cached under the same protocol. A result with tags is
-stored under a name that depends on their generations, and its key counts as one of its tags.
+The database records the cluster and the prefix of the tables' generations, so all adapters use the
+same ones. A change of the installation invalidates everything, as a writer would. A reader detects
+a change that preceded its lock test by reading the installation again after the query.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
+import logging
+import math
 import zlib
-from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final, Generic, TypeVar, cast
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftcache.client import (
     AsyncNamespace,
+    Conflict,
     Error,
+    Forbidden,
     InvalidRequest,
     Namespace,
+    OutcomeUnknown,
+    OutOfMemory,
+    PartiallyApplied,
     Unavailable,
     Uncached,
 )
 from raftcache.client.drivers import run
 from raftcache.client.operations import Key
 from raftcache.client.options import Duration
-from raftcache.postgres.connections import Database, adapt
+from raftcache.postgres import sql
+from raftcache.postgres.connections import LOAD, Database, Load, adapter_for, current_load
 
 V = TypeVar("V")
+T = TypeVar("T")
+Tags = dict[bytes, int]
+"""The lock of each tag, by the name of its generation."""
 
-LOCK_CLASS: Final = int.from_bytes(b"rcac")
+EVERYTHING: Final = 0
 LOCKS: Final = 1024
-"""Keys share this many advisory locks, so that a large transaction cannot fill the lock table.
+"""Explicit keys share this many locks, so that a large transaction cannot fill the lock table.
 
 A collision only prevents a result from being stored.
 """
-TAG_SUFFIX: Final = b"\x1ftag"
-"""Follows a key in the name of its generation. nginx would reject NUL as the separator."""
-TAG_TTL_S: Final = 86_400
-"""The results that share a tag can have different TTLs, and all become unreachable with it."""
+SEPARATOR: Final = b"\x1f"
+"""Follows a key in the names of its results and its generation. nginx would reject NUL."""
+TAG_TTL_MS: Final = 86_400_000
+"""The results that share a tag can have different TTLs, and all become invalid with it."""
 DEFAULT_LEASE_S: Final = 10
-
-# A session's own lock does not fail its test, so the transaction ID must mark it as a writer.
-LOCK: Final = f"""SELECT pg_current_xact_id()::text::bigint,
-    count(pg_advisory_xact_lock_shared({LOCK_CLASS}, n)) FROM unnest(ARRAY{{locks}}::int[]) n"""
-MAY_STORE: Final = f"""SELECT CASE
-    WHEN pg_is_in_recovery() THEN false
-    WHEN current_setting('transaction_isolation') <> 'read committed' THEN false
-    WHEN pg_current_xact_id_if_assigned() IS NOT NULL THEN false
-    WHEN pg_try_advisory_lock({LOCK_CLASS}, {{lock}})
-        THEN pg_advisory_unlock({LOCK_CLASS}, {{lock}})
-    ELSE false END"""
-TRANSACTION_ID: Final = "SELECT pg_current_xact_id_if_assigned()::text::bigint"
-ABORT: Final = "DO $$BEGIN RAISE EXCEPTION 'raftcache: invalidation failed'; END$$"
+LOG_AFTER: Final = 3
+LOG_INTERVAL_S: Final = 60
+_OTHER_CLUSTER: Final = "the database is set up for another cache cluster"
+_log: Final = logging.getLogger("raftcache.postgres")
 
 
 class InvalidationFailed(Error):  # noqa: N818
@@ -71,209 +80,541 @@ class InvalidationFailed(Error):  # noqa: N818
     """
 
 
-def _lock_of(name: bytes) -> int:
-    return zlib.crc32(name) % LOCKS
+class Installation(NamedTuple):
+    """What `PostgresCache.install` has recorded in a database.
+
+    Attributes:
+        prefix: The prefix of the keys that hold the tables' generations.
+        cluster: The SHA-256 digest of the cache's cluster ID.
+        suspended: Whether caching and enforcement are suspended.
+        tables: The tag of each table that has a working trigger, by the table's name in SQL.
+    """
+
+    prefix: bytes
+    cluster: str
+    suspended: bool
+    tables: dict[str, int]
 
 
-class _Protocol(Generic[V]):
+def _parse(row: Any) -> Installation | None:
+    return row and Installation(bytes.fromhex(row[0]), row[1], row[2], row[3] or {})  # type: ignore[no-any-return]
+
+
+def _table_tags(prefix: bytes, numbers: Iterable[int]) -> Tags:
+    # With the hash tag, a commit writes to one group, however many tables it has changed.
+    return {b"%b%b{tables}%d" % (prefix, SEPARATOR, number): number for number in numbers}
+
+
+class Protocol(Generic[V]):
     """The implementation of ``PostgresCache`` and ``AsyncPostgresCache``."""
 
-    def __init__(self, values: AsyncNamespace[V], lease: Duration) -> None:
+    _readers: tuple[str, ...]
+
+    def __init__(
+        self,
+        values: AsyncNamespace[V],
+        lease: Duration,
+        release: str,
+        database: str | None,
+        enabled: bool,
+    ) -> None:
         self._values, self._driver, self._lease = values, values._driver, lease
+        self._release, self._address, self._enabled = release, database, enabled
         self._raw = AsyncNamespace[bytes](values._dispatcher, values._driver)
         self._raw._ttl_ms = values._ttl_ms
+        self._identities: dict[str, str] = {}
+        """The database last seen at each address, so that a hit needs no query."""
+        self._unstored: dict[str, tuple[int, float]] = {}
+        """For each reason, the number of results since it was logged, and the time of that."""
+
+    def _adapt(self, connection: Any) -> Database:
+        if not isinstance(connection, Database):
+            connection = adapter_for(connection, *self._readers).adapt(connection, self._driver)
+        return connection  # type: ignore[no-any-return]
+
+    def _cluster(self) -> str:
+        return self._raw._dispatcher._cluster.decode()
 
     def _name(self, key: Key) -> bytes:
-        if TAG_SUFFIX in (name := self._values._name(key)):
-            raise InvalidRequest(f"The key {key!r} contains {TAG_SUFFIX!r}, which is reserved.")
-        return name
+        if SEPARATOR in (name := self._values._name(key)):
+            raise InvalidRequest(f"The key {key!r} contains {SEPARATOR!r}, which is reserved.")
+        return name + SEPARATOR
 
-    async def _invalidate(self, database: Database, keys: Iterable[Key]) -> None:
-        had_begun = database.in_transaction()
-        try:
-            names = [*map(self._name, keys)]
-            locked_in = await database.scalar(LOCK.format(locks=sorted({*map(_lock_of, names)})))
-            await self._delete(names)
-            # This comes last, so that data that was already committed is still invalidated.
-            if not had_begun or await database.scalar(TRANSACTION_ID) != locked_in:
-                raise InvalidRequest(
-                    "Cannot invalidate outside a transaction. Call invalidate in the transaction"
-                    " that changes the data, before it commits."
-                )
-        except BaseException:
-            with contextlib.suppress(Exception):
-                await database.scalar(ABORT)  # the application may ignore the error
-            raise
+    def _explicit_tags(self, keys: Iterable[Key]) -> Tags:
+        return {name: 1 + zlib.crc32(name) % LOCKS for name in map(self._name, keys)}
 
-    async def _delete(self, names: list[bytes]) -> None:
+    # -- writers
+
+    async def _before_commit(self, database: Database) -> None:
+        changed = await database.scalar(
+            "SET CONSTRAINTS ALL IMMEDIATE", f"SELECT to_json({sql.CHANGED})::text"
+        )
+        if changed:
+            await self._invalidate(database, tables := json.loads(changed), {})
+            await database.scalar(f"SELECT raftcache.confirm(ARRAY{tables}::int[])")
+
+    async def _invalidate(self, database: Database, tables: list[int], explicit: Tags) -> None:
+        # A session's own lock does not fail its test, so a transaction ID must mark it as a writer.
+        state, *_ = await database.select(
+            "raftcache.pin()", sql.lock([*tables, *explicit.values()]), "pg_current_xact_id()"
+        )
+        if state is None:
+            raise InvalidationFailed(
+                "Cannot invalidate the cache, because raftcache.state is empty in this transaction."
+                " Retry it. After a schema-only restore, run: python -m raftcache.postgres install"
+            )
+        if not state["suspended"]:
+            tags = _table_tags(bytes.fromhex(state["prefix"]), tables) | explicit
+            await self._delete(tags, state["cluster"])
+
+    async def _delete(self, tags: Tags, cluster: str | None) -> None:
+        before = self._cluster()  # the client can move to another cluster during the request
         try:
-            await self._raw.delete_many([*names, *(name + TAG_SUFFIX for name in names)])
+            await self._raw.delete_many(tags)
         except Error as error:
             raise InvalidationFailed(
                 f"Cannot invalidate the cache ({type(error).__name__}), so the database transaction"
                 f" was aborted. Roll it back. The cache reported: {error}"
             ) from error
+        if tags and cluster and {before or cluster, self._cluster()} != {cluster}:
+            raise InvalidationFailed(
+                f"The transaction was aborted, because {_OTHER_CLUSTER}. Check the cache's URL. If"
+                " no reader uses the previous cluster any more, run python -m raftcache.postgres"
+                " suspend --without-cache, and then resume."
+            )
+
+    @contextlib.asynccontextmanager
+    async def _aborting(self, database: Database) -> AsyncIterator[None]:
+        try:
+            yield
+        except BaseException:
+            with contextlib.suppress(Exception):
+                await database.scalar(sql.ABORT)  # the application may ignore the error
+            raise
+
+    async def _invalidate_keys(self, database: Database, keys: Iterable[Key]) -> None:
+        had_begun = database.in_transaction()
+        async with self._aborting(database):
+            tags = self._explicit_tags(keys)
+            installed, transaction = await database.select(sql.INSTALLED, "pg_current_xact_id()")
+            if installed:
+                await self._invalidate(database, [], tags)
+            else:  # ``install`` may commit before this transaction
+                await database.select(sql.lock(tags.values()))
+                await self._delete(tags, None)
+            # This comes last, so that data that was already committed is still invalidated.
+            if not had_begun or await database.select(sql.TRANSACTION_ID) != [transaction]:
+                raise InvalidRequest(
+                    "Cannot invalidate outside a transaction. Call invalidate in the transaction"
+                    " that changes the data, before it commits."
+                )
+
+    # -- readers
 
     async def _read(
         self,
         database: Database,
         key: Key,
-        load: Callable[[], Any],
+        load: Callable[[Any], Any],
         tags: Iterable[Key],
         ttl: Duration | None,
     ) -> V:
         if isinstance(tags, str | bytes):
             raise TypeError("tags must be a collection of tags, not a single tag.")
-        name, tag_names = self._name(key), {*map(self._name, tags)}
-
-        async def query() -> bytes:  # encoding evaluates lazy results
-            return self._values._encode(await self._driver.call(load))
-
-        stored_as = name
-        if tag_names:
-            ttls = dict.fromkeys(tag_names, TAG_TTL_S) | {name: ttl}
-            if (generations := await self._generations(database, ttls)) is None:
-                return self._values._decode(await query())
-            stored_as += TAG_SUFFIX + hashlib.sha256(generations).hexdigest()[:32].encode()
-        data = await self._get_or_fill(database, stored_as, query, ttl)
-        return self._values._decode(await query() if data is None else data)
-
-    async def _generations(
-        self, database: Database, ttls: dict[bytes, Duration | None]
-    ) -> bytes | None:
-        """Return the concatenated generations of tags, or None if one of them cannot be stored."""
-        try:
-            found = await self._raw.get_many(name + TAG_SUFFIX for name in ttls)
-        except Unavailable:
-            return None
-
-        async def generate() -> bytes:
-            return self._driver.urandom(16)
-
-        generations = b""
-        for name, ttl in sorted(ttls.items()):
-            tag = name + TAG_SUFFIX
-            generation = found.get(tag) or await self._get_or_fill(database, tag, generate, ttl)
-            if generation is None:
-                return None
-            generations += generation
-        return generations
-
-    async def _get_or_fill(
-        self,
-        database: Database,
-        name: bytes,
-        query: Callable[[], Awaitable[bytes]],
-        ttl: Duration | None,
-    ) -> bytes | None:
-        """Return the stored or queried value, or None if the caller must query without storing."""
-        may_store = MAY_STORE.format(lock=_lock_of(name.partition(TAG_SUFFIX)[0]))
-
-        async def fill() -> object:
-            if not await database.scalar(may_store):
-                return Uncached(None)  # release the lease, so that no reader waits for the query
-            data = await query()
-            if database.in_transaction() and await database.scalar(TRANSACTION_ID) is not None:
-                return Uncached(data)  # the query itself has written
-            return data
-
-        # A writer must not wait for a lease, whose holder may be waiting for the writer's locks.
-        if database.in_transaction():
-            try:
-                value = await self._raw.get(name)
-            except Unavailable:
-                return None
-            if value is not None or not await database.scalar(may_store):
-                return value
-        value = await self._raw.get_or_compute(
-            name, lambda: self._driver.expose(fill()), ttl=ttl, lease=self._lease
+        if not database.is_attached():
+            raise InvalidRequest("Cannot read. First pass the connection or its engine to attach.")
+        if explicit := self._explicit_tags(tags):
+            explicit |= self._explicit_tags([key])
+        read = _Read(self, database, self._name(key), load, explicit, ttl)
+        if (outer := current_load()) and not explicit.keys() <= outer.tags:
+            outer.obstacle = "the key or a tag of a nested read is missing from tags"
+        # A nested hit would hide its tables from the outer read.
+        return self._values._decode(
+            await (read.load() if outer or not self._enabled else read.get())
         )
-        return cast(bytes | None, value)
 
 
-class PostgresCache(_Protocol[V]):
-    """Caches query results of PostgreSQL 13 or later. Threads may share the object.
+class _Read:
+    """One call of ``read``. Its methods return encoded results."""
 
-    If every writer invalidates what it changes, a read that starts after `COMMIT` returns the
-    committed data or newer data, and no client reads uncommitted data from the cache.
+    def __init__(
+        self,
+        cache: Protocol[Any],
+        database: Database,
+        key: bytes,
+        load: Callable[[Any], Any],
+        explicit: Tags,
+        ttl: Duration | None,
+    ) -> None:
+        self._cache, self._raw, self._database = cache, cache._raw, database
+        self._key, self._load, self._explicit, self._ttl = key, load, explicit, ttl
+        self._earlier_locks: list[list[str]] = []
+
+    async def load(self) -> bytes:
+        """Call ``load``. Encoding evaluates a lazy result."""
+        return await self._database.load(self._load, self._cache._values._encode)
+
+    async def get(self) -> bytes:
+        cache, database = self._cache, self._database
+        identity, status = cache._identities.get(database.address()), None
+        if identity is None or database.in_transaction():
+            identity, *status = await database.select(*sql.STATUS)
+        address = database.address()
+        cache._identities[address] = identity
+        scope = (cache._address or address, identity, cache._release, sorted(self._explicit))
+        name = self._key + hashlib.sha256(repr(scope).encode()).hexdigest()[:32].encode()
+        try:
+            entry = None if status and status[0] else await self._raw.entry(name)
+            if entry and (data := await self._if_valid(entry.value)) is not None:
+                return data
+            if entry:
+                with contextlib.suppress(Conflict):
+                    await self._raw.delete(name, if_version=entry.version)
+            is_available = True
+        except (Unavailable, OutcomeUnknown):
+            is_available = False
+        if not is_available:
+            return self._unstored(await self.load(), "the cache is unavailable")
+        if status is None:
+            current, *status = await database.select(*sql.STATUS)
+            if current != identity:
+                cache._identities.pop(address, None)
+                return await self.get()
+        _, obstacle, installed = status
+        found = installed and _parse(*await database.select(sql.INSTALLATION))
+        if not found or found.suspended:
+            reason = "caching is suspended" if found else "raftcache.postgres is not installed"
+            return self._unstored(await self.load(), reason)
+        if not database.autocommits():
+            (self._earlier_locks,) = await database.select(sql.LOCKED_TABLES)
+        if unlisted := self._unlisted(self._earlier_locks, found):  # load could read them unnoticed
+            obstacle = obstacle or f"the transaction has used unlisted tables: {unlisted}"
+        # A writer must not wait for a lease, whose holder may be waiting for the writer's locks.
+        if obstacle or found.cluster != cache._cluster():
+            return self._unstored((await self._query(found))[0], obstacle or _OTHER_CLUSTER)
+        return await self._fill(name, found)
+
+    async def _if_valid(self, stored: bytes) -> bytes | None:
+        header, _, data = stored.partition(b"\n")
+        cluster, *words = header.decode().split()
+        fields = [*map(bytes.fromhex, words)]
+        generations = dict(zip(fields[::2], fields[1::2], strict=True))
+        is_current = await self._raw.get_many(generations) == generations
+        return data if is_current and cluster == self._cache._cluster() else None
+
+    async def _fill(self, name: bytes, found: Installation) -> bytes:
+        cache, data = self._cache, None
+
+        async def compute() -> object:
+            nonlocal data
+            tags = _table_tags(found.prefix, [EVERYTHING, *found.tables.values()]) | self._explicit
+            generations = await self._generations(tags)
+            (free,) = await self._database.select(sql.free_locks(tags.values()))
+            data, used, obstacle = await self._query(found)
+            if not {*used.values()} <= {*free}:
+                obstacle = obstacle or "a writer was committing"
+            if not used.keys() <= generations.keys():
+                obstacle = obstacle or "the cache is full or unavailable"
+            if obstacle:
+                return Uncached(self._unstored(data, obstacle))
+            header = " ".join(f"{tag.hex()} {generations[tag].hex()}" for tag in used)
+            return f"{found.cluster} {header}\n".encode() + data
+
+        stored = await self._raw.get_or_compute(
+            name, lambda: cache._driver.expose(compute()), ttl=self._ttl, lease=cache._lease
+        )
+        if data is None:  # the query of another reader may have begun before this call
+            with contextlib.suppress(Unavailable):
+                data = await self._if_valid(stored)
+        return await self.load() if data is None else data
+
+    async def _generations(self, tags: Tags) -> dict[bytes, bytes]:
+        """Return the generations that exist or can be created."""
+        raw, found = self._raw, {}
+        ttls = {self._key: raw._milliseconds(self._ttl)}
+        with contextlib.suppress(Unavailable, OutcomeUnknown):
+            found = await raw.get_many(tags)
+            add = {"op": "set", "if_absent": True, "value": raw._driver.urandom(12).hex()}
+            missing = {
+                x: add | {"ttl_ms": ttls.get(x) or TAG_TTL_MS} for x in tags if x not in found
+            }
+            with contextlib.suppress(Conflict, OutOfMemory, PartiallyApplied):
+                await raw._write_many(missing)
+            found |= await raw.get_many(missing)
+        return found
+
+    async def _query(self, found: Installation) -> tuple[bytes, Tags, str | None]:
+        """Call ``load``. Return the result, its tags, and the reason not to store it, if any."""
+        database, marker = self._database, self._raw._driver.urandom(8).hex()
+        async with database.atomic(self._cache):
+            await database.select(f"set_config('raftcache.load', '{marker}', true)")
+            token = LOAD.set(load := Load(database.identity(), {*self._explicit}))
+            try:
+                data = await self.load()
+            finally:
+                load.is_running = False
+                LOAD.reset(token)
+            locks, kept, obstacle, installation = await database.select(
+                sql.LOCKED_TABLES,
+                "current_setting('raftcache.load', true)",
+                sql.OBSTACLE,
+                sql.INSTALLATION,
+            )
+        if kept != marker:
+            return data, {}, "load ended the transaction"
+        if _parse(installation) != found:
+            return data, {}, "the installation has changed"
+        if load.obstacle:
+            return data, {}, load.obstacle
+        new_locks = [each for each in locks if each not in self._earlier_locks]
+        if not (new_locks or (locks and load.has_queried)):
+            raise InvalidRequest(
+                f"Cannot cache {self._key[:-1]!r}, because load read no table. It must query the"
+                " database, because objects that were loaded earlier may be outdated."
+            )
+        if unlisted := self._unlisted(new_locks, found):
+            raise InvalidRequest(
+                f"Cannot cache {self._key[:-1]!r}, because load read tables that are not listed"
+                f" or lack a working trigger: {unlisted}. List them, or use explicit keys."
+            )
+        numbers = [found.tables[table] for table, _ in locks if table in found.tables]
+        return data, _table_tags(found.prefix, [EVERYTHING, *numbers]) | self._explicit, obstacle
+
+    def _unlisted(self, locks: list[list[str]], found: Installation) -> str:
+        tables = {table for table, _ in locks} - found.tables.keys()
+        return "" if self._explicit else ", ".join(sorted(tables))
+
+    def _unstored(self, data: bytes, reason: str) -> bytes:
+        count, logged_at = self._cache._unstored.get(reason, (0, -math.inf))
+        count, now = count + 1, self._raw._driver.monotonic()
+        if count >= LOG_AFTER and now - logged_at >= LOG_INTERVAL_S:
+            _log.warning(
+                "results not stored: count=%d last_key=%r reason=%s", count, self._key[:-1], reason
+            )
+            count, logged_at = 0, now
+        self._cache._unstored[reason] = count, logged_at
+        return data
+
+
+class PostgresCache(Protocol[V]):
+    """Caches query results of PostgreSQL 13 or later. Create it once. Threads may share it.
+
+    A write to a listed table, by any program, either invalidates every result that read the table,
+    or fails. No client reads uncommitted data from the cache.
+
+    A `connection` is a `Connection` of psycopg 3, or a `Connection` or `Session` of SQLAlchemy 2.
+    Anything else raises `TypeError`. The methods run in its transaction, which the caller commits
+    unless the connection is in autocommit mode.
 
     Args:
-        namespace: Provides the prefix, the codec and the default TTL. Nothing else may store values
-            under its keys.
+        namespace: Provides the prefix, the codec and the default TTL.
         lease: Time for which readers wait for another reader's query, in seconds or as a
             `timedelta`. The result of a slower query is not stored. Defaults to 10 seconds.
+        release: The version of the application. Releases invalidate each other's results, but do
+            not read them.
+        database: A name that replaces the address of the connections, so that standbys and poolers
+            share the results of their primary. By default, each address has its own results.
+        enabled: If false, `read` only calls `load`. Writers still invalidate.
     """
 
-    def __init__(self, namespace: Namespace[V], *, lease: Duration = DEFAULT_LEASE_S) -> None:
+    _readers = ("psycopg.Connection", "sqlalchemy.Connection", "sqlalchemy.Session")
+
+    def __init__(
+        self,
+        namespace: Namespace[V],
+        *,
+        lease: Duration = DEFAULT_LEASE_S,
+        release: str = "",
+        database: str | None = None,
+        enabled: bool = True,
+    ) -> None:
         if not isinstance(namespace, Namespace):
             raise TypeError("PostgresCache needs a Namespace. For asyncio, use AsyncPostgresCache.")
-        super().__init__(namespace._keys, lease)
+        super().__init__(namespace._keys, lease, release, database, enabled)
+
+    def attach(self, target: T) -> T:
+        """Prepare a psycopg `Connection` or a SQLAlchemy `Engine` for reads and writes. Return it.
+
+        A commit then invalidates the listed tables that it changes. If that fails, it rolls back
+        and raises `InvalidationFailed`.
+        """
+        adapter_for(target, "psycopg.Connection", "sqlalchemy.Engine").attach(target, self)
+        return target
 
     def read(
         self,
         connection: Any,
         key: Key,
-        load: Callable[[], Any],
+        load: Callable[[Any], Any],
         *,
         tags: Iterable[Key] = (),
         ttl: Duration | None = None,
     ) -> V:
-        """Return the cached result of `load()`, or call it. A hit does not contact the database.
+        """Return the cached result of `load(connection)`, or call it.
 
-        The result is not stored while a writer holds the key, on a standby, above `READ COMMITTED`,
-        in a transaction that has written, or while the cache is unavailable or full.
+        A hit contacts the database only in a transaction, and the first time for an address. The
+        logger `raftcache.postgres` reports why results are repeatedly not stored.
 
         Args:
-            connection: A `Connection` of psycopg 3 or SQLAlchemy 2.
-            load: Must query `connection`, and must neither reuse earlier results nor roll back.
-            tags: Further keys whose invalidation invalidates this result.
+            load: Must take all data from its argument. In place of a `Session`, it receives a new
+                one in the same transaction.
+            tags: Explicit keys. If there are any, `load` may read unlisted tables, whose writers
+                must pass `key` or one of the tags to `invalidate`.
             ttl: Seconds or a `timedelta`. Defaults to the namespace's TTL.
 
         Returns:
             The result. It always passes through the codec, so a hit and a miss have the same type.
 
         Raises:
-            TypeError: The connection or its database is not supported.
+            InvalidRequest: The connection is not attached, or `load` read no table, or it used an
+                unlisted table, another connection or a session that already had objects.
         """
-        return run(self._read(adapt(connection, "Connection", self._driver), key, load, tags, ttl))
+        return run(self._read(self._adapt(connection), key, load, tags, ttl))
 
     def invalidate(self, connection: Any, *keys: Key) -> None:
-        """Invalidate keys or tags, in the transaction and savepoint that changes their data.
+        """Invalidate explicit keys, in the transaction and savepoint that changes their data.
 
-        If it fails or is interrupted, it aborts the transaction, as a failed statement does.
-
-        Args:
-            connection: A `Connection` of psycopg 3 or SQLAlchemy 2.
+        If it fails or is interrupted, it aborts the transaction, as a failed statement does. So do
+        `invalidate_all`, `install`, `remove`, `suspend` and `resume`.
 
         Raises:
-            InvalidationFailed: The cache is unavailable or rejected the deletion.
+            InvalidationFailed: The cache is unavailable, or is not the database's cache.
             InvalidRequest: The connection has no open transaction.
-            TypeError: The connection or its database is not supported.
         """
-        run(self._invalidate(adapt(connection, "Connection", self._driver), keys))
+        run(self._invalidate_keys(self._adapt(connection), keys))
+
+    def invalidate_all(self, connection: Any) -> None:
+        """Invalidate all results. Call it in the transaction of a migration."""
+        if self.installation(connection):
+            self._change(connection)
+
+    def installation(self, connection: Any) -> Installation | None:
+        """Return what is installed in the database, if anything, without contacting the cache."""
+        select = self._adapt(connection).select
+        return _parse(*run(select(sql.INSTALLATION))) if run(select(sql.INSTALLED))[0] else None
+
+    def install(self, connection: Any, *tables: str) -> None:
+        """Add tables to the list or repair their triggers, and invalidate all results.
+
+        The first call creates the schema `raftcache`, and records the cluster and the prefix.
+
+        Args:
+            tables: Names as in SQL. The connection's role must own the tables.
+
+        Raises:
+            InvalidRequest: A table is not of a supported kind.
+        """
+        found = self.installation(connection)
+        statements = (
+            []
+            if found
+            else [sql.CREATE, sql.INITIALIZE.format(self._values._prefix.hex(), self._contact())]
+        )
+        for name, is_supported in self._resolve(connection, tables):
+            if not is_supported:
+                raise InvalidRequest(
+                    f"Cannot list {name}. It must be an ordinary logged table without partitioning,"
+                    " inheritance or a subscription. List a view's tables, or use explicit keys."
+                )
+            if not found or name not in found.tables:
+                statements += [each.format(name) for each in sql.CREATE_TRIGGER]
+        self._change(connection, before=statements)
+
+    def remove(self, connection: Any, *tables: str) -> None:
+        """Invalidate all results, and drop the triggers of `tables`, or else the installation."""
+        if self.installation(connection):
+            drops = [sql.DROP_TRIGGER.format(name) for name, _ in self._resolve(connection, tables)]
+            self._change(connection, after=drops or sql.DROP)
+
+    def suspend(self, connection: Any, *, without_cache: bool = False) -> None:
+        """Invalidate all results. Until `resume`, none are stored, and any program may write.
+
+        Args:
+            without_cache: Do not invalidate. All readers must already have `enabled=False`, or they
+                return old results once they reach the cache.
+        """
+        if without_cache:
+            self._change(connection, before=[sql.SUSPEND])
+        else:
+            self._change(connection, after=[sql.SUSPEND])
+
+    def resume(self, connection: Any) -> None:
+        """Wait for the writers in progress, invalidate all results, and end a suspension.
+
+        A suspended database adopts this object's cluster.
+        """
+        self._change(connection, before=[each.format(self._contact()) for each in sql.RESUME])
+
+    def _change(
+        self, connection: Any, before: Iterable[str] = (), after: Iterable[str] = ()
+    ) -> None:
+        """Run statements in one transaction, before and after it invalidates everything."""
+
+        async def change(database: Database) -> None:
+            async with database.atomic(self), self._aborting(database):
+                for statement in before:
+                    await database.scalar(statement)
+                await self._invalidate(database, [EVERYTHING], {})
+                for statement in after:
+                    await database.scalar(statement)
+
+        run(change(self._adapt(connection)))
+
+    def _resolve(self, connection: Any, tables: Iterable[str]) -> list[Any]:
+        return [run(self._adapt(connection).select(sql.resolve(table)))[0] for table in tables]
+
+    def _contact(self) -> str:
+        """Return the digest of the cluster that answers now."""
+        try:
+            run(self._values.exists(SEPARATOR))
+        except Forbidden:  # the user may be limited to the recorded prefix
+            if not self._cluster():
+                raise
+        if not self._cluster():
+            raise InvalidRequest("Cannot identify the cluster. A proxy must forward GET /healthz.")
+        return self._cluster()
 
 
-class AsyncPostgresCache(_Protocol[V]):
-    """A `PostgresCache` for an `AsyncNamespace` and an `AsyncConnection`."""
+class AsyncPostgresCache(Protocol[V]):
+    """A `PostgresCache` for an `AsyncNamespace`, with `attach`, `read` and `invalidate`.
 
-    def __init__(self, namespace: AsyncNamespace[V], *, lease: Duration = DEFAULT_LEASE_S) -> None:
+    It takes the asyncio classes of psycopg and SQLAlchemy. `attach` is not awaited.
+    """
+
+    _readers = tuple(name.replace(".", ".Async") for name in PostgresCache._readers)
+
+    def __init__(
+        self,
+        namespace: AsyncNamespace[V],
+        *,
+        lease: Duration = DEFAULT_LEASE_S,
+        release: str = "",
+        database: str | None = None,
+        enabled: bool = True,
+    ) -> None:
         if not isinstance(namespace, AsyncNamespace):
             raise TypeError("AsyncPostgresCache needs an AsyncNamespace, such as namespace.aio.")
-        super().__init__(namespace, lease)
+        super().__init__(namespace, lease, release, database, enabled)
+
+    def attach(self, target: T) -> T:
+        """Prepare an `AsyncConnection` or an `AsyncEngine`. See `PostgresCache.attach`."""
+        adapter_for(target, "psycopg.AsyncConnection", "sqlalchemy.AsyncEngine").attach(
+            target, self
+        )
+        return target
 
     async def read(
         self,
         connection: Any,
         key: Key,
-        load: Callable[[], Awaitable[Any]],
+        load: Callable[[Any], Awaitable[Any]],
         *,
         tags: Iterable[Key] = (),
         ttl: Duration | None = None,
     ) -> V:
-        """Return the cached result of `await load()`. See `PostgresCache.read`."""
-        database = adapt(connection, "AsyncConnection", self._driver)
-        return await self._read(database, key, load, tags, ttl)
+        """Return the cached result of `await load(connection)`. See `PostgresCache.read`."""
+        return await self._read(self._adapt(connection), key, load, tags, ttl)
 
     async def invalidate(self, connection: Any, *keys: Key) -> None:
-        """Invalidate keys or tags. See `PostgresCache.invalidate`."""
-        await self._invalidate(adapt(connection, "AsyncConnection", self._driver), keys)
+        """Invalidate explicit keys. See `PostgresCache.invalidate`."""
+        await self._invalidate_keys(self._adapt(connection), keys)

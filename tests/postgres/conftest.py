@@ -73,4 +73,12 @@ def secure() -> Iterator[Cluster]:
 async def row(secure: Cluster, database_url: str) -> AsyncIterator[Row]:
     secure.heal()
     async with contextlib.AsyncExitStack() as stack:
-        yield Row(secure, database_url, stack)
+        row = Row(secure, database_url, stack)
+        row.install()
+        yield row
+
+
+@pytest.fixture(scope="module")
+def other_cluster() -> Iterator[Cluster]:
+    with Cluster(1, memory=True, groups=1) as cluster:
+        yield cluster

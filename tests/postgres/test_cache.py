@@ -7,6 +7,8 @@ import contextlib
 import functools
 import itertools
 import sqlite3
+from collections.abc import Callable
+from typing import Any
 
 import psycopg
 import pytest
@@ -26,11 +28,12 @@ ADVISORY_LOCKS = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg-async"], ids=["threads", "tasks"])
-@pytest.mark.parametrize(("tagging", "prefix"), [("plain", "remote:"), ("tag", "near:")])
+@pytest.mark.parametrize(("tagging", "prefix"), [("table", "remote:"), ("tag", "near:")])
 async def test_shared_client_returns_no_stale_row(
     row: Row, pgbouncer_url: str, driver: str, tagging: str, prefix: str
 ) -> None:
     row.driver, row.tagging, row.prefix, row.url = driver, tagging, prefix, pgbouncer_url
+    row.install()
     client, committed = row.client(), [0]
 
     async def work(reader: Session, writer: Session) -> None:
@@ -89,31 +92,36 @@ async def test_writer_does_not_wait_for_fill(row: Row) -> None:
 async def test_tag_outlives_short_result(row: Row) -> None:
     reader = await row.session()
     read = functools.partial(reader.cache.read, reader.connection, tags=[row.key])
-    read(f"{row.key}:short", lambda: 1, ttl=1)
-    read(f"{row.key}:long", lambda: 2, ttl=300)
-    while read(f"{row.key}:short", lambda: 0):
+
+    def constant(value: int) -> Callable[[Any], int]:
+        return lambda db: db.execute(f"SELECT {value}, count(*) FROM versions").fetchone()[0]
+
+    read(f"{row.key}:short", constant(1), ttl=1)
+    read(f"{row.key}:long", constant(2), ttl=300)
+    while read(f"{row.key}:short", constant(0)):
         await asyncio.sleep(0.1)
     assert read(f"{row.key}:long", pytest.fail) == 2
 
 
-@pytest.mark.parametrize("tagging", ["plain", "tag"])
+@pytest.mark.parametrize("tagging", ["table", "tag"])
 async def test_hit_does_not_contact_database(row: Row, tagging: str) -> None:
     row.tagging = tagging
-    reader = await row.session()
-    await reader.read()
-    reader.connection.close()
+    reader = await row.session(autocommit=True)
+    await reader.read_until_hit()
+    reader.connection.cursor = None
     assert await reader.read() == 0
 
 
 async def test_name_serves_as_key_and_tag(row: Row) -> None:
     session = await row.session()
     for version in range(2):
-        for row.tagging in ("plain", "tag", "key"):
+        for row.tagging in ("tag", "key"):
             assert await session.read_until_hit() == {version}
         await session.write()
 
 
 async def test_lock_is_independent_of_namespace(row: Row) -> None:
+    row.tagging = "key"
     reader, writer = await row.session(), await row.session()
     await writer.update()
     PostgresCache(writer.client).invalidate(writer.connection, (row.prefix + row.key).encode())
@@ -141,6 +149,7 @@ async def test_failed_load_raises_its_own_error(row: Row, driver: str) -> None:
 
 
 async def test_pipeline_mode_holds_lock(row: Row) -> None:
+    row.tagging = "key"
     reader, writer = await row.session(), await row.session(autocommit=True)
     with writer.connection.pipeline(), writer.connection.transaction():
         await writer.change()
@@ -166,27 +175,33 @@ async def test_outage_serves_reads_and_prevents_commits(row: Row) -> None:
     row.cluster.pause(1, 2, 3)
     for row.driver in DRIVERS:
         session = await row.session(client=client)
-        for row.tagging in ("tag", "plain"):
+        for row.tagging in ("tag", "table"):
             assert await session.read() == 0
         assert session.loads == 2
-        with pytest.raises(InvalidationFailed, match="transaction"):
-            await session.change()
-        await session.commit()
-        assert await reader.select() == 0
+        for row.tagging in ("tag", "table"):
+            with pytest.raises(InvalidationFailed, match="transaction"):
+                await session.write()
+            with contextlib.suppress(sqlalchemy.exc.SQLAlchemyError):
+                await session.commit()
+            await session.rollback()
+            assert await session.select() == 0
+        await session.execute("DELETE FROM versions WHERE false")
+        await session.commit()  # changes no listed table
     row.cluster.heal()
     await reader.write()
     assert await reader.read_until_hit() == {1}
 
 
 @pytest.mark.parametrize("driver", ["psycopg-async", "sqlalchemy-async"])
-async def test_canceled_invalidation_prevents_commit(row: Row, driver: str) -> None:
-    row.driver = driver
+@pytest.mark.parametrize("tagging", ["table", "key"])
+async def test_canceled_invalidation_prevents_commit(row: Row, driver: str, tagging: str) -> None:
+    row.driver, row.tagging = driver, tagging
     reader, writer = await row.session(), await row.session()
     await writer.update()
     row.cluster.pause(1, 2, 3)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(writer.invalidate(), 0.3)
-    with contextlib.suppress(sqlalchemy.exc.PendingRollbackError):
+        await asyncio.wait_for(writer.commit() if tagging == "table" else writer.invalidate(), 0.3)
+    with contextlib.suppress(sqlalchemy.exc.SQLAlchemyError):
         await writer.commit()
     assert await reader.select() == 0
 
@@ -194,6 +209,7 @@ async def test_canceled_invalidation_prevents_commit(row: Row, driver: str) -> N
 @pytest.mark.parametrize("policy", ["allkeys-lru", "noeviction"])
 async def test_full_cache_returns_no_stale_row(row: Row, policy: str) -> None:
     with secure_cluster(nodes=1, groups=1, max_memory="1mb", policy=policy) as row.cluster:
+        row.install()
         reader, writer = await row.session(), await row.session()
         names = map(str, itertools.count())
 
@@ -206,7 +222,7 @@ async def test_full_cache_returns_no_stale_row(row: Row, policy: str) -> None:
             await flood()
             await writer.write()
 
-        for row.tagging in ("plain", "tag", "key"):
+        for row.tagging in ("table", "tag", "key"):
             await reader.read(after_query=flood_and_write)
             assert await reader.read() == await reader.select()
             version = await writer.change()

@@ -5,21 +5,25 @@ After a schedule, the cache must return the committed version.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-import inspect
+import importlib
 import os
 import signal
 import subprocess
 import sys
-import types
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from pathlib import Path
 
+import psycopg
 import pytest
+import sqlalchemy
 
-import raftcache.postgres.cache
+import raftcache.postgres
 from raftcache.client.drivers import run
-from tests.support.postgres import UPDATE, Row, Session
+from raftcache.testing.cluster import Cluster
+from tests.support.postgres import SELECT, UPDATE, Row, Session
 
 pytestmark = pytest.mark.e2e
 
@@ -27,7 +31,7 @@ CRASHING_WRITER = """
 import signal, sys, psycopg, raftcache.postgres
 database_url, cache_url, statement, key = sys.argv[1:]
 cache = raftcache.postgres.PostgresCache(raftcache.Client(cache_url, timeout=60))
-connection = psycopg.connect(database_url)
+connection = cache.attach(psycopg.connect(database_url))
 connection.execute(statement)
 cache.invalidate(connection, key)
 connection.commit()
@@ -41,6 +45,7 @@ class Race:
     reader: Session
     writer: Session
     standby_url: str
+    other_cluster: Cluster
 
 
 Schedule = Callable[[Race], Awaitable[None]]
@@ -58,7 +63,12 @@ async def read_after_commit(race: Race) -> None:
 async def writer_killed(race: Race) -> None:
     await race.reader.read_until_hit()
     row = race.row
-    arguments = [row.url, row.cluster.http_url, UPDATE.format(row.key), row.prefix + row.key]
+    arguments = [
+        row.url,
+        row.cluster.http_url,
+        UPDATE.format(row.table, row.key),
+        row.prefix + row.key,
+    ]
     writer = subprocess.run(  # noqa: ASYNC221
         [sys.executable, "-c", CRASHING_WRITER, *arguments],
         env=os.environ | row.cluster.environment,
@@ -110,7 +120,11 @@ async def invalidation_before_update(race: Race) -> None:
 
 
 async def lagging_standby(race: Race) -> None:
-    standby = await race.row.session(race.standby_url)
+    standby = await race.row.session(race.standby_url, database="shop")
+    position = await race.writer.scalar("SELECT pg_current_wal_flush_lsn()::text")
+    while await standby.scalar(f"SELECT pg_last_wal_replay_lsn() < '{position}'"):
+        await standby.execute("SELECT pg_sleep(0.01)")
+    await standby.commit()
     await standby.execute("SELECT pg_wal_replay_pause()")
     try:
         while await standby.scalar("SELECT pg_get_wal_replay_pause_state()") != "paused":
@@ -149,8 +163,9 @@ async def ignored_failure(race: Race) -> None:
     await race.reader.read_until_hit()
     writer = await race.row.session(client=race.row.client(password="wrong", near=None))
     with contextlib.suppress(raftcache.Error):
-        await writer.change()
-    await writer.commit()
+        await writer.write()
+    with contextlib.suppress(sqlalchemy.exc.SQLAlchemyError):
+        await writer.commit()
 
 
 async def released_savepoint(race: Race) -> None:
@@ -174,14 +189,19 @@ async def rolled_back_savepoint(race: Race) -> None:
 
 async def prepared_transaction(race: Race) -> None:
     await race.writer.change()
-    await race.writer.execute(f"PREPARE TRANSACTION '{race.row.key}'")
+    prepare = race.writer.execute(f"PREPARE TRANSACTION '{race.row.key}'")
+    if race.row.tagging == "table":
+        with pytest.raises(Exception, match="cannot PREPARE"):
+            await prepare
+        return
+    await prepare
     await race.writer.read()
     coordinator = await race.row.session(autocommit=True)
     await coordinator.execute(f"COMMIT PREPARED '{race.row.key}'")
 
 
 async def fill_before_each_statement(race: Race) -> None:
-    """A fill precedes each statement of ``invalidate``. This requires the driver ``psycopg``."""
+    """A fill precedes each statement of the protocol. This requires the driver ``psycopg``."""
     await race.writer.update()
     cursor = race.writer.connection.cursor
 
@@ -204,22 +224,265 @@ async def autocommit(race: Race) -> None:
         await writer.update()
 
 
-async def is_correct(schedule: Schedule, row: Row, standby_url: str) -> bool:
-    race = Race(row, await row.session(), await row.session(), standby_url)
-    await schedule(race)
-    return await race.reader.read_until_hit() == {await race.reader.select()}
+# -- Listed tables, with the driver ``psycopg``
+
+
+def write_unattached(row: Row, template: str = "{}") -> None:
+    with contextlib.suppress(psycopg.errors.ObjectNotInPrerequisiteState):
+        row.plain.execute(template.format(UPDATE.format(row.table, row.key)))
+
+
+def read_with(race: Race, load: Callable[[psycopg.Connection], object], key: str = "") -> object:
+    with contextlib.suppress(raftcache.InvalidRequest):
+        tags = [race.row.key + ":other"] if race.row.tagging == "key" else []
+        return race.reader.cache.read(race.reader.connection, key or race.row.key, load, tags=tags)
+
+
+def select(race: Race) -> int:
+    return run(race.reader.select())
+
+
+async def unattached_writer(race: Race) -> None:
+    await race.reader.read_until_hit()
+    write_unattached(race.row)
+    write_unattached(race.row, "SET LOCAL session_replication_role = replica; {}")
+    write_unattached(race.row, "BEGIN; {}; SET CONSTRAINTS ALL IMMEDIATE; RESET ALL; COMMIT")
+    write_unattached(race.row, "BEGIN; SAVEPOINT s; {0}; ROLLBACK TO s; {0}; RELEASE s; COMMIT")
+    write_unattached(race.row, "DO $$DECLARE n int; BEGIN {} INTO n; COMMIT; END$$")
+
+
+async def second_table(race: Race) -> None:
+    await race.reader.read_until_hit()
+    await race.writer.update()
+    await race.writer.execute("DELETE FROM other")
+    await race.writer.commit()
+
+
+async def write_during_invalidation(race: Race) -> None:
+    await race.reader.read_until_hit()
+    await race.writer.execute("DELETE FROM other")
+    race.writer.cache._raw.delete_many = lambda _: race.writer.update()
+    with contextlib.suppress(psycopg.OperationalError):
+        await race.writer.commit()
+
+
+async def own_write(race: Race) -> None:
+    await race.reader.read_until_hit()
+    assert await race.writer.update() == await race.writer.read()
+
+
+async def own_snapshot(race: Race) -> None:
+    await race.writer.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+    await race.writer.select()
+    await race.reader.write()
+    await race.reader.read_until_hit()
+    assert await race.writer.read() == 0
+
+
+async def generation_recreated(race: Race) -> None:
+    await read_after_commit(race)
+    read_with(race, lambda _: select(race), race.row.key + ":second")
+
+
+async def result_of_slow_reader(race: Race) -> None:
+    """An outdated result arrives between the miss and the request for the lease."""
+    await race.reader.read_until_hit()
+    client, raw = race.reader.client, race.reader.cache._raw
+    results = client.get_many(client.keys(race.row.prefix + race.row.key))
+    await race.writer.write()
+    compute = raw.get_or_compute
+    raw.get_or_compute = lambda *args, **kwargs: (
+        client.set_many(results) or compute(*args, **kwargs)
+    )
+    assert await race.reader.read() == 1
+    del raw.get_or_compute
+
+
+async def read_is_hidden(race: Race, read: Callable[[psycopg.Connection], object]) -> None:
+    """``load`` obtains the row in a way that leaves no lock, and then reads another table."""
+    await race.reader.commit()
+    read_with(race, lambda db: [read(db), db.execute("TABLE other")][0])
+    await race.writer.write()
+
+
+async def rollback_block_in_load(race: Race) -> None:
+    def read(db: psycopg.Connection) -> int:
+        with db.transaction(force_rollback=True):
+            return select(race)
+
+    await read_is_hidden(race, read)
+
+
+async def rollback_statement_in_load(race: Race) -> None:
+    await read_is_hidden(
+        race, lambda db: [db.execute("SAVEPOINT s"), select(race), db.execute("rollback to s")][1]
+    )
+
+
+async def commit_in_load(race: Race) -> None:
+    await read_is_hidden(race, lambda db: [select(race), db.commit()][0])
+
+
+async def other_connection_in_load(race: Race) -> None:
+    await read_is_hidden(race, lambda _: run(race.writer.select()))
+
+
+async def nested_hit(race: Race) -> None:
+    def inner(_: object) -> object:
+        return read_with(race, lambda _: select(race), race.row.key + ":inner")
+
+    inner(None)
+    await read_is_hidden(race, inner)
+
+
+async def nested_explicit_key(race: Race) -> None:
+    race.row.tagging = "key"
+    read_with(race, lambda _: read_with(race, lambda _: select(race), "inner"))
+    await race.writer.update()
+    race.writer.cache.invalidate(race.writer.connection, "inner")
+    await race.writer.commit()
+
+
+async def load_without_query(race: Race) -> None:
+    old = await race.reader.select()
+    await race.writer.write()
+    read_with(race, lambda _: old)
+
+
+async def unlisted_table(race: Race) -> None:
+    query = SELECT.format("versions", race.row.key)
+    for _ in range(2):  # the second time, the table is already locked
+        read_with(race, lambda db: db.execute(query).fetchone()[0] - 1)
+
+
+async def disabled_trigger(race: Race) -> None:
+    race.row.plain.execute("ALTER TABLE listed DISABLE TRIGGER raftcache")
+    read_with(race, lambda _: select(race))
+    write_unattached(race.row)
+    race.row.plain.execute("ALTER TABLE listed ENABLE ALWAYS TRIGGER raftcache")
+
+
+async def other_release(race: Race) -> None:
+    other = await race.row.session(database="shop", release="2")
+    other.cache.read(other.connection, race.row.key, lambda _: [run(other.select())])
+    assert await race.reader.read() == 0
+    await other.write()
+
+
+async def other_prefix(race: Race) -> None:
+    await race.reader.read_until_hit()
+    race.row.prefix = "elsewhere:"
+    await (await race.row.session()).write()
+
+
+async def other_database(race: Race) -> None:
+    race.row.plain.execute(f"CREATE DATABASE x{race.row.key}")
+    url = f"{race.row.url.rpartition('/')[0]}/x{race.row.key}"
+    other = await race.row.session(url, autocommit=True, database="shop")
+    await other.execute(f"CREATE TABLE listed AS SELECT '{race.row.key}' AS key, 9 AS version")
+    other.cache.install(other.connection, "listed")
+    assert await other.read_until_hit() == {9}
+
+
+async def writer_of_other_cluster(race: Race) -> None:
+    await race.reader.read_until_hit()
+    with race.other_cluster.client(timeout=60) as client, contextlib.suppress(raftcache.Error):
+        await (await race.row.session(client=client)).write()
+
+
+async def reader_of_copied_cluster(race: Race) -> None:
+    await race.reader.read_until_hit()
+    with race.other_cluster.client(timeout=60) as client:
+        client.set_many(race.reader.client.get_many(race.reader.client.keys()))
+        reader = await race.row.session(client=client, database="shop")
+        for _ in range(2):
+            assert await race.writer.write() == await reader.read()
+
+
+async def suspension(race: Race) -> None:
+    row = race.row
+    await race.reader.read_until_hit()
+    row.operator.suspend(row.plain)
+    for version in (1, 2):
+        write_unattached(row)
+        assert await race.reader.read() == version
+    row.operator.resume(row.plain)
+
+
+async def suspension_before_lease(race: Race) -> None:
+    row, raw = race.row, race.reader.cache._raw
+    compute = raw.get_or_compute
+    raw.get_or_compute = lambda *args, **kwargs: (
+        row.operator.suspend(row.plain) or compute(*args, **kwargs)
+    )
+    await race.reader.read()
+    del raw.get_or_compute
+    write_unattached(row)
+    assert await race.reader.read() == 1
+    row.operator.resume(row.plain)
+
+
+async def commit_during(race: Race, operation: Callable[[], None]) -> None:
+    """Commit the writer's change once ``operation`` waits for it, or else after a read."""
+    waits = "SELECT count(*) FROM pg_locks WHERE NOT granted"
+    task = asyncio.create_task(asyncio.to_thread(operation))
+    while not task.done() and not await race.reader.scalar(waits):
+        await asyncio.sleep(0.01)
+    if task.done():
+        await race.reader.read()
+    await race.writer.commit()
+    await task
+
+
+async def writer_during_resume(race: Race) -> None:
+    await race.reader.read_until_hit()
+    race.row.operator.suspend(race.row.plain, without_cache=True)
+    await race.writer.change()
+    await commit_during(race, lambda: race.row.operator.resume(race.row.plain))
+
+
+async def writer_during_install(race: Race) -> None:
+    await race.reader.read_until_hit()
+    await race.reader.commit()
+    race.row.operator.remove(race.row.plain, "listed")
+    await race.writer.update()
+    await commit_during(race, lambda: race.row.operator.install(race.row.plain, "listed"))
+
+
+async def snapshot_from_suspension(race: Race) -> None:
+    race.row.operator.suspend(race.row.plain)
+    await race.writer.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+    await race.writer.select()
+    race.row.operator.resume(race.row.plain)
+    await race.reader.read_until_hit()
+    with contextlib.suppress(psycopg.errors.SerializationFailure):
+        await race.writer.write()
+
+
+Check = Callable[[Schedule], Awaitable[None]]
+
+
+@pytest.fixture
+def check(row: Row, standby_url: str, other_cluster: Cluster) -> Check:
+    async def check(schedule: Schedule) -> None:
+        if row.prefix == "near:" or row.module is not raftcache.postgres:
+            row.install()
+        reader, writer = [await row.session(database="shop") for _ in range(2)]
+        await schedule(Race(row, reader, writer, standby_url, other_cluster))
+        await reader.commit()
+        assert await reader.read_until_hit() == {await reader.select()}
+
+    return check
 
 
 @pytest.mark.parametrize(
     "variant",
     [
-        "psycopg plain remote:",
-        "psycopg tag remote:",
+        "psycopg table remote:",
         "psycopg key remote:",
-        "psycopg plain near:",
-        "psycopg-async tag near:",
-        "sqlalchemy key near:",
-        "sqlalchemy-async plain remote:",
+        "psycopg-async table near:",
+        "sqlalchemy table remote:",
+        "sqlalchemy-async tag near:",
     ],
 )
 @pytest.mark.parametrize(
@@ -245,10 +508,10 @@ async def is_correct(schedule: Schedule, row: Row, standby_url: str) -> bool:
     ],
 )
 async def test_schedule_is_correct(
-    row: Row, standby_url: str, schedule: Schedule, variant: str
+    row: Row, check: Check, schedule: Schedule, variant: str
 ) -> None:
     row.driver, row.tagging, row.prefix = variant.split()
-    assert await is_correct(schedule, row, standby_url)
+    await check(schedule)
 
 
 @pytest.mark.parametrize(
@@ -265,59 +528,104 @@ async def test_schedule_is_correct(
     ],
 )
 async def test_schedule_is_correct_with_pgbouncer(
-    row: Row, standby_url: str, pgbouncer_url: str, schedule: Schedule
+    row: Row, check: Check, pgbouncer_url: str, schedule: Schedule
 ) -> None:
     row.url = pgbouncer_url
-    assert await is_correct(schedule, row, standby_url)
+    await check(schedule)
 
 
 @dataclass
 class Mutant:
-    """Replacements in the source of the protocol, and the schedule that must detect them."""
+    """A replacement in the source of the package, and the schedule that must detect it."""
 
     schedule: Schedule
-    replacements: dict[str, str]
-    tagging: str = "plain"
+    old: str
+    new: str
+    tagging: str = "table"
     driver: str = "psycopg"
 
 
-NO_TRANSACTION_CHECK = {"await database.scalar(TRANSACTION_ID) != locked_in": "False"}
+LOCK_TEST = "(free,) = await self._database.select(sql.free_locks(tags.values()))"
+GENERATIONS = "generations = await self._generations(tags)"
+QUERY = "data, used, obstacle = await self._query(found)"
 MUTANTS = {
-    "lock": Mutant(fill_before_commit, {"pg_advisory_xact_lock_shared": "greatest"}),
+    "lock": Mutant(fill_before_each_statement, "pg_advisory_xact_lock_shared", "greatest"),
     "lock before deletion": Mutant(
         fill_before_each_statement,
-        {
-            "await self._delete(names)": "pass",
-            "locked_in = ": "await self._delete(names); locked_in = ",
-        },
+        "        state, *_ = ",
+        "        await self._delete(explicit, None); explicit = {'x': max([0, *explicit.values()])}"
+        "; state, *_ = ",
+        "key",
     ),
-    "lock assigns an ID": Mutant(
-        invalidation_before_update, {"pg_current_xact_id()": "0", **NO_TRANSACTION_CHECK}
-    ),
-    "lock test": Mutant(fill_before_commit, {"ELSE false": "ELSE true"}),
-    "test under the lease": Mutant(
-        fill_before_commit, {"if not await database.scalar(may_store):": "if False:"}
-    ),
-    "lock test for tags": Mutant(fill_before_commit, {".partition(TAG_SUFFIX)[0]": ""}, "tag"),
-    "standby": Mutant(lagging_standby, {"pg_is_in_recovery()": "false"}),
-    "isolation": Mutant(old_snapshot, {"<> 'read committed'": "IS NULL"}),
-    "write before load": Mutant(load_rolls_back, {"IS NOT NULL THEN": "= NULL THEN"}),
-    "write in load": Mutant(load_writes, {"return Uncached(data)": "pass"}),
-    "abort": Mutant(ignored_failure, {"await database.scalar(ABORT)": "pass"}),
-    "transaction": Mutant(autocommit, NO_TRANSACTION_CHECK, driver="sqlalchemy"),
-    "key deletion": Mutant(slow_fill, {"[*names, ": "["}),
-    "tag deletion": Mutant(slow_fill, {", *(name + TAG_SUFFIX for name in names)]": "]"}, "tag"),
-    "key is a tag": Mutant(read_after_commit, {" | {name: ttl}": ""}, "key"),
-    "new generation": Mutant(read_after_commit, {"self._driver.urandom": "bytes"}, "tag"),
+    "lock test": Mutant(fill_before_each_statement, "not {*used.values()} <= {*free}", "False"),
+    "lock test before query": Mutant(commit_during_fill, QUERY, f"{QUERY}; {LOCK_TEST}", "key"),
+    "generations before query": Mutant(slow_fill, QUERY, f"{QUERY}; {GENERATIONS}"),
+    "new generation": Mutant(generation_recreated, "raw._driver.urandom(12)", "bytes(12)"),
+    "deletion": Mutant(read_after_commit, "await self._raw.delete_many(tags)", "pass"),
+    "awaited result": Mutant(result_of_slow_reader, "await self._if_valid(stored)", "stored[-1:]"),
+    "standby": Mutant(lagging_standby, "pg_is_in_recovery()", "false"),
+    "isolation": Mutant(old_snapshot, "WHEN {_HAS_SNAPSHOT}", "WHEN false"),
+    "uncommitted data": Mutant(load_writes, "WHEN {TRANSACTION_ID}", "WHEN NULL"),
+    "own lock": Mutant(invalidation_before_update, "WHEN {TRANSACTION_ID}", "WHEN NULL", "key"),
+    "own write": Mutant(own_write, "{CHANGED} IS NOT NULL OR", ""),
+    "own snapshot": Mutant(own_snapshot, "OR {_HAS_SNAPSHOT}", ""),
+    "abort": Mutant(ignored_failure, "await database.scalar(sql.ABORT)", "pass", "key"),
+    "transaction": Mutant(autocommit, "!= [transaction]", "is None", "key", "sqlalchemy"),
+    "key is a tag": Mutant(read_after_commit, "self._explicit_tags([key])", "{}", "key"),
+    "guard": Mutant(unattached_writer, "CURSOR WITH HOLD", "CURSOR"),
+    "all changed tables": Mutant(second_table, "(changed || tag)", "ARRAY[tag]"),
+    "confirmation": Mutant(write_during_invalidation, "invalidated = {CHANGED}", "true"),
+    "rollback block": Mutant(rollback_block_in_load, 'observe(self, "ROLLBACK")', "pass"),
+    "rollback statement": Mutant(rollback_statement_in_load, "_ROLLBACK.search(statement)", "0"),
+    "one transaction": Mutant(commit_in_load, "kept != marker", "False"),
+    "one connection": Mutant(other_connection_in_load, "identity is not load.identity", "False"),
+    "nested read": Mutant(nested_hit, "if outer or", "if"),
+    "nested tags": Mutant(nested_explicit_key, "explicit.keys() <= outer.tags", "True"),
+    "query": Mutant(load_without_query, " and load.has_queried", ""),
+    "unlisted table": Mutant(unlisted_table, "_unlisted(new_locks,", "_unlisted([],"),
+    "earlier locks": Mutant(unlisted_table, "_unlisted(self._earlier_locks,", "_unlisted([],"),
+    "working trigger": Mutant(disabled_trigger, "tgenabled = 'A'", "true"),
+    "release": Mutant(other_release, "cache._release,", ""),
+    "prefix": Mutant(other_prefix, 'bytes.fromhex(state["prefix"])', "self._values._prefix"),
+    "database": Mutant(other_database, "or address, identity,", "or address,"),
+    "writer's cluster": Mutant(writer_of_other_cluster, 'state["cluster"]', "None"),
+    "reader's cluster": Mutant(reader_of_copied_cluster, "cluster == self._cache._cluster()", "1"),
+    "everything": Mutant(suspension, "[EVERYTHING, *numbers]", "numbers"),
+    "suspended reader": Mutant(suspension, "not found or found.suspended", "not found"),
+    "same installation": Mutant(suspension_before_lease, "_parse(installation) != found", "False"),
+    "resume waits": Mutant(writer_during_resume, "IN EXCLUSIVE MODE", "IN ROW SHARE MODE"),
+    "current state": Mutant(snapshot_from_suspension, "WHERE {_HAS_SNAPSHOT}", "WHERE false"),
 }
+CONTROLS = {(x.schedule, x.tagging, x.driver): None for x in MUTANTS.values()}
+
+
+@pytest.mark.parametrize(
+    ("schedule", "tagging", "driver"),
+    [
+        *CONTROLS,
+        (writer_during_install, "table", "psycopg"),
+        (writer_during_resume, "key", "psycopg"),
+    ],
+)
+async def test_schedule_is_correct_without_mutant(
+    row: Row, check: Check, schedule: Schedule, tagging: str, driver: str
+) -> None:
+    row.tagging, row.driver = tagging, driver
+    await check(schedule)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=MUTANTS)
-async def test_safety_condition_is_necessary(row: Row, standby_url: str, mutant: Mutant) -> None:
-    source = inspect.getsource(raftcache.postgres.cache)
-    for old, new in mutant.replacements.items():
-        assert source.count(old) == 1, f"port the mutant: {old}"
-        source = source.replace(old, new)
-    row.module, row.tagging, row.driver = types.ModuleType("mutant"), mutant.tagging, mutant.driver
-    exec(source, vars(row.module))
-    assert not await is_correct(mutant.schedule, row, standby_url)
+async def test_safety_condition_is_necessary(
+    row: Row, check: Check, mutant: Mutant, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sources = {x.name: x.read_text() for x in Path(*raftcache.postgres.__path__).glob("*.py")}
+    assert "".join(sources.values()).count(mutant.old) == 1, "port the mutant"
+    (package := tmp_path / f"mutant_{row.key}").mkdir()
+    for name, source in sources.items():
+        mutated = source.replace(mutant.old, mutant.new)
+        (package / name).write_text(mutated.replace("raftcache.postgres", package.name))
+    monkeypatch.syspath_prepend(tmp_path)
+    row.module = importlib.import_module(package.name)
+    row.tagging, row.driver = mutant.tagging, mutant.driver
+    with pytest.raises(AssertionError):
+        await check(mutant.schedule)

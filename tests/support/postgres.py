@@ -22,10 +22,17 @@ from raftcache.client.drivers import run
 from raftcache.testing.cluster import Cluster
 from tests.support.waiting import wait_until
 
-DRIVERS: Final = ("psycopg", "sqlalchemy", "psycopg-async", "sqlalchemy-async")
-SCHEMA: Final = "CREATE TABLE versions (key text PRIMARY KEY, version int)"
-SELECT: Final = "SELECT coalesce(max(version), 0) FROM versions WHERE key = '{}'"
-UPDATE: Final = """INSERT INTO versions VALUES ('{}', 1)
+DRIVERS: Final = (
+    "psycopg",
+    "sqlalchemy",
+    "psycopg-async",
+    "sqlalchemy-async",
+    "sqlalchemy-psycopg-async",
+)
+SCHEMA: Final = """CREATE TABLE versions (key text PRIMARY KEY, version int);
+    CREATE TABLE listed (LIKE versions INCLUDING ALL); CREATE TABLE other (n int)"""
+SELECT: Final = "SELECT coalesce(max(version), 0) FROM {} WHERE key = '{}'"
+UPDATE: Final = """INSERT INTO {} AS versions VALUES ('{}', 1)
     ON CONFLICT (key) DO UPDATE SET version = versions.version + 1 RETURNING version"""
 
 Hook = Callable[[], Awaitable[object]]
@@ -39,16 +46,28 @@ class Row:
     """A new database row, whose version starts at 0, and the way in which it is cached.
 
     Attributes:
-        tagging: What writers invalidate: the key of a result without tags (``plain``), a ``tag``,
-            or the ``key`` of a result with tags.
+        tagging: What writers invalidate: a listed ``table``, an explicit ``tag``, or the ``key`` of
+            a result with tags.
         module: Provides the cache classes.
     """
 
     def __init__(self, cluster: Cluster, url: str, stack: contextlib.AsyncExitStack) -> None:
         self.cluster, self.url, self._stack = cluster, url, stack
         self.key = uuid.uuid4().hex
-        self.driver, self.tagging, self.prefix = "psycopg", "plain", "remote:"
+        self.driver, self.tagging, self.prefix = "psycopg", "table", "remote:"
         self.module: Any = raftcache.postgres
+
+    @property
+    def table(self) -> str:
+        return "listed" if self.tagging == "table" else "versions"
+
+    def install(self) -> None:
+        """Replace the installation. ``plain`` is the connection of a program without an adapter."""
+        self.plain = psycopg.connect(self.url, autocommit=True, prepare_threshold=None)
+        self._stack.callback(self.plain.close)
+        self.plain.execute("DROP SCHEMA IF EXISTS raftcache CASCADE")
+        self.operator = self.module.PostgresCache(self.client(near=None).namespace(self.prefix))
+        self.operator.install(self.plain, "listed", "other")
 
     def client(self, **options: Any) -> raftcache.Client:
         """Return a new client. By default, it has a connected near cache if the row uses one."""
@@ -60,12 +79,16 @@ class Row:
         return client
 
     async def session(
-        self, url: str = "", client: raftcache.Client | None = None, autocommit: bool = False
+        self,
+        url: str = "",
+        client: raftcache.Client | None = None,
+        autocommit: bool = False,
+        **options: Any,
     ) -> Session:
         """Return a new session, which is closed after the test."""
         connection = await resolve(self._connect(url or self.url, autocommit))
         self._stack.push_async_callback(lambda: resolve(connection.close()))
-        return Session(self, connection, client or self.client())
+        return Session(self, connection, client or self.client(), **options)
 
     def _connect(self, url: str, autocommit: bool) -> Any:
         if self.driver.startswith("psycopg"):
@@ -75,22 +98,29 @@ class Row:
         options: dict[str, Any] = {"poolclass": sqlalchemy.NullPool}
         if autocommit:
             options["isolation_level"] = "AUTOCOMMIT"
-        if self.driver == "sqlalchemy":
-            return sqlalchemy.create_engine(url.replace("://", "+psycopg://"), **options).connect()
-        return create_async_engine(url.replace("://", "+asyncpg://"), **options).connect()
+        if self.driver == "sqlalchemy-async":
+            options["connect_args"] = {
+                "prepared_statement_cache_size": 0,
+                "prepared_statement_name_func": lambda: uuid.uuid4().hex,
+            }
+            return create_async_engine(url.replace("://", "+asyncpg://"), **options).connect()
+        create = sqlalchemy.create_engine if self.driver == "sqlalchemy" else create_async_engine
+        options["connect_args"] = {"prepare_threshold": None}
+        return create(url.replace("://", "+psycopg://"), **options).connect()
 
 
 class Session:
     """A database connection and a cache, which read and write one row."""
 
-    def __init__(self, row: Row, connection: Any, client: raftcache.Client) -> None:
+    def __init__(self, row: Row, connection: Any, client: raftcache.Client, **options: Any) -> None:
         self._row, self.connection, self.client = row, connection, client
         self._is_async = row.driver.endswith("async")
         namespace = client.namespace(row.prefix, codec=json, ttl=600)
         if self._is_async:
-            self.cache = row.module.AsyncPostgresCache(namespace.aio)
+            self.cache = row.module.AsyncPostgresCache(namespace.aio, **options)
         else:
-            self.cache = row.module.PostgresCache(namespace)
+            self.cache = row.module.PostgresCache(namespace, **options)
+        self.cache.attach(getattr(connection, "engine", connection))
         self.loads = 0
 
     async def execute(self, statement: str) -> Any:
@@ -101,10 +131,10 @@ class Session:
         return (await resolve((await self.execute(statement)).fetchone()))[0]
 
     async def select(self) -> int:
-        return await self.scalar(SELECT.format(self._row.key))
+        return await self.scalar(SELECT.format(self._row.table, self._row.key))
 
     async def update(self) -> int:
-        return await self.scalar(UPDATE.format(self._row.key))
+        return await self.scalar(UPDATE.format(self._row.table, self._row.key))
 
     async def commit(self) -> None:
         await resolve(self.connection.commit())
@@ -116,9 +146,10 @@ class Session:
         await resolve(self.cache.invalidate(self.connection, self._row.key))
 
     async def change(self) -> int:
-        """Update and invalidate the row without committing, and return its version."""
+        """Update the row and invalidate its explicit key, if any. Return the new version."""
         version = await self.update()
-        await self.invalidate()
+        if self._row.tagging != "table":
+            await self.invalidate()
         return version
 
     async def write(self) -> int:
@@ -127,19 +158,28 @@ class Session:
         return version
 
     async def read(self, before_query: Hook | None = None, after_query: Hook | None = None) -> int:
-        async def load() -> int:
+        async def load(_: object) -> int:
             self.loads += 1
             if before_query:
-                await before_query()
+                await self._interleave(before_query)
             version = await self.select()
             if after_query:
-                await after_query()
+                await self._interleave(after_query)
             return version
 
         own, other = self._row.key, self._row.key + ":other"
-        key, *tags = {"plain": [own], "tag": [other, own], "key": [own, other]}[self._row.tagging]
-        function = load if self._is_async else lambda: run(load())
+        key, *tags = {"table": [own], "tag": [other, own], "key": [own, other]}[self._row.tagging]
+        function = load if self._is_async else lambda each: run(load(each))
         return await resolve(self.cache.read(self.connection, key, function, tags=tags))
+
+    async def _interleave(self, hook: Hook) -> None:
+        """Run ``hook`` as another thread would, so that it does not count as part of ``load``."""
+        variable = self._row.module.connections.LOAD
+        token = variable.set(None)
+        try:
+            await hook()
+        finally:
+            variable.reset(token)
 
     async def read_until_hit(self) -> set[int]:
         """Return the versions read until the cache provides one."""
