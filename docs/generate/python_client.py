@@ -27,7 +27,8 @@ POSTGRES_INTRODUCTION: Final = (
     "Import these names from `raftcache.postgres`. See [Cache a database](../develop/database.md)."
 )
 SECTIONS: Final = {
-    "Clients": "Client AsyncClient Namespace AsyncNamespace Entry Codec CachedFunction Uncached",
+    "Clients": "Client AsyncClient Namespace AsyncNamespace Entry Codec CachedFunction Uncached"
+    " Stats",
     "Locks": "Lock AsyncLock",
     "Transactions": "Transaction AsyncTransaction",
     "Watches": "Watch AsyncWatch Changed Removed Resync",

@@ -21,7 +21,7 @@ The package imports no server code. Members with a leading underscore are privat
 - ``drivers``, ``asyncio_driver``: waiting in a thread or in an asyncio task.
 - ``threads``: background threads, also under gevent and eventlet.
 - ``options``: the arguments of a client. ``credentials``: its password and TLS files.
-- ``errors``: the exceptions.
+- ``errors``: the exceptions. ``stats``: the counters.
 """
 
 from raftcache.client.asynchronous import AsyncClient, AsyncNamespace
@@ -46,6 +46,7 @@ from raftcache.client.errors import (
 )
 from raftcache.client.locks import AsyncLock, Lock
 from raftcache.client.operations import Codec, Entry
+from raftcache.client.stats import Stats
 from raftcache.client.transactions import AsyncTransaction, Transaction
 from raftcache.client.watch import AsyncWatch, Changed, Removed, Resync, Watch
 
@@ -75,6 +76,7 @@ __all__ = [
     "PartiallyApplied",
     "Removed",
     "Resync",
+    "Stats",
     "TooLarge",
     "Transaction",
     "Unavailable",

@@ -16,6 +16,7 @@ from raftcache.client.locks import AsyncLock
 from raftcache.client.operations import Codec, Key, Operations, json_request, to_base64, to_bytes
 from raftcache.client.options import Duration, Options, seconds
 from raftcache.client.request import Request, Retry
+from raftcache.client.stats import Stats
 from raftcache.client.transactions import AsyncTransaction, position_of_transaction, transact
 from raftcache.client.watch import AsyncWatch
 
@@ -211,6 +212,12 @@ class AsyncClient(AsyncNamespace[bytes]):
         client = cls.__new__(cls)
         AsyncNamespace.__init__(client, dispatcher, driver)
         return client
+
+    @property
+    def stats(self) -> Stats:
+        """A snapshot of the client's hits, misses and retries."""
+        self._dispatcher.process()  # detects a fork
+        return Stats(*(getattr(self._counters, name) for name in Stats._fields))
 
     async def command(
         self,

@@ -27,6 +27,7 @@ from raftcache.client.operations import (
 )
 from raftcache.client.options import Duration, Options
 from raftcache.client.request import Request, Retry
+from raftcache.client.stats import Stats
 from raftcache.client.transactions import Transaction, position_of_transaction, transact
 from raftcache.client.watch import Watch
 
@@ -70,10 +71,14 @@ class Namespace(Generic[V]):
     def get(self, key: Key, default: T) -> V | T: ...
     def get(self, key: Key, default: Any = None) -> Any:
         keys = self._keys
-        simple = type(key) is str and key.isascii() and key
-        name = keys._prefix + key.encode() if simple else keys._name(key)  # type: ignore[union-attr]
+        try:
+            name = keys._prefix + key.encode() if type(key) is str and key else keys._name(key)
+        except UnicodeEncodeError:
+            name = keys._name(key)
         if (near := keys._near) is not None and (copy := near.get(name)) is not None:
-            value = copy.value
+            if (value := copy.value) is not None:
+                keys._counters.near_hits += 1
+                return value if keys._codec is None else keys._codec.loads(value)
         elif near is not None and (near.holder is None or name.startswith(near.prefixes)):
             return run(keys.get(key, default))
         else:
@@ -83,7 +88,9 @@ class Namespace(Generic[V]):
             else:
                 entry = entry_of(run(keys._send(request)))
                 value = None if entry is None else entry.value
+            keys._counters.remote_hits += value is not None
         if value is None:
+            keys._counters.misses += 1
             return default
         return value if keys._codec is None else keys._codec.loads(value)
 
@@ -255,6 +262,11 @@ class Client(Namespace[bytes]):
     def aio(self) -> AsyncClient:
         """This client with an asyncio interface. Both objects share their connections."""
         return self._keys._using(self._keys._dispatcher.asyncio)
+
+    @property
+    def stats(self) -> Stats:
+        """A snapshot of the client's hits, misses and retries, as `Stats`."""
+        return self._keys.stats
 
     def command(
         self,

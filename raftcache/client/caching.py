@@ -102,8 +102,9 @@ class Recaching:
         entry = None
         for waits_left in range(MAX_WAITS, -1, -1):
             try:
-                entry = await keys._read(name)
+                entry = await keys._read(name, counts=waits_left == MAX_WAITS)
             except Unavailable:
+                keys._counters.misses += waits_left == MAX_WAITS
                 break
             if entry is not None and self._is_fresh(entry):
                 break
@@ -192,7 +193,7 @@ class Recaching:
                 raise
             with contextlib.suppress(Error):
                 # The old value may have been invalidated or have expired since it was read.
-                if entry := await keys._read(name):
+                if entry := await keys._read(name, counts=False):
                     log_warning("refresh failed: key=%r", name, exc_info=error)
                     return keys._decode(entry.value)
             raise

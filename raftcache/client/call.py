@@ -228,6 +228,7 @@ class Call:
         self._latest = Subtask(self._driver, node, self._attempt)
         self._attempts.append(self._latest)
         self._lost.discard(node)
+        self._pool.counters.retries += self._count > 0
         self._count += 1
         self._needs_budget = not request.wait
         surplus = max(0, len(self._attempts) - min(2, len(self._pool.nodes)))

@@ -63,6 +63,7 @@ class Dispatcher(Pool):
         if self.near is not None:
             self.near.after_fork()
         self._process = ProcessState()
+        self.counters.reset()
 
     def close(self) -> None:
         """Close the idle connections and reject further requests."""

@@ -204,6 +204,7 @@ class Operations(Generic[V]):
         self._codec: Codec[V] | None = None
         self._ttl_ms = 0
         self._near = None if dispatcher.near is None else dispatcher.near.cache
+        self._counters = dispatcher.counters
 
     # -- for the modules of this package
 
@@ -254,19 +255,27 @@ class Operations(Generic[V]):
     def _send(self, request: Request) -> Coroutine[Any, Any, Response]:
         return self._dispatcher.send(self._driver, request)
 
-    async def _read(self, name: bytes) -> Entry[bytes] | None:
+    async def _read(self, name: bytes, *, counts: bool = True) -> Entry[bytes] | None:
         """Read a key linearizably. The result may come from the near cache."""
+        holder = None
         if (listener := self._dispatcher.near) is not None:
             self._dispatcher.process()  # detects a fork
             near = listener.cache
             if (found := near.get(name)) is not None:
                 if found.value is None:
+                    self._counters.misses += counts
                     return None
+                self._counters.near_hits += counts
                 ttl = found.ttl and max(0.0, found.ttl - (near.now() - found.read_at))
                 return Entry(found.value, found.version, ttl)
-            if (holder := await listener.holder_for(self._driver, name)) is not None:
-                return await self._read_with_lease(near, holder, name)
-        return entry_of(await self._send(Request(Retry.READ, b"GET", key_target(name))))
+            holder = await listener.holder_for(self._driver, name)
+        if holder is None:
+            entry = entry_of(await self._send(Request(Retry.READ, b"GET", key_target(name))))
+        else:
+            entry = await self._read_with_lease(near, holder, name)
+        if counts:
+            self._counters.count_reads(1, entry is not None)
+        return entry
 
     async def _read_with_lease(
         self, near: NearCache, holder: str, name: bytes
@@ -357,14 +366,20 @@ class Operations(Generic[V]):
         """
         name = self._name(key)
         if (near := self._near) is not None and (found := near.get(name)) is not None:
-            return default if found.value is None else self._decode(found.value)
+            if found.value is None:
+                self._counters.misses += 1
+                return default
+            self._counters.near_hits += 1
+            return found.value if self._codec is None else self._codec.loads(found.value)
         if near is not None and (near.holder is None or name.startswith(near.prefixes)):
             entry = await self._read(name)
         else:
             request = Request(Retry.READ, b"GET", key_target(name))
             if result := await attempt_with(self._driver, self._dispatcher, request):
+                self._counters.count_reads(1, result[0] is not None)
                 return self._decode(result[1]) if result[0] else default
             entry = entry_of(await self._send(request))
+            self._counters.count_reads(1, entry is not None)
         return default if entry is None else self._decode(entry.value)
 
     async def entry(
@@ -391,6 +406,7 @@ class Operations(Generic[V]):
             request = Request(Retry.READ, b"GET", target)
             request.needs_quorum = consistency != "stale"
             entry = entry_of(await self._send(request))
+            self._counters.count_reads(1, entry is not None)
         return entry and Entry(self._decode(entry.value), entry.version, entry.ttl)
 
     async def exists(self, key: Key) -> bool:
@@ -400,9 +416,11 @@ class Operations(Generic[V]):
         """
         request = Request(Retry.READ, b"GET", key_target(self._name(key)), IF_ABSENT)
         try:
-            return (await self._send(request)).status != 404
+            exists = (await self._send(request)).status != 404
         except WrongType:
-            return True
+            exists = True
+        self._counters.count_reads(1, exists)
+        return exists
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Read several keys from the near cache, or with `POST /v1/batch/get`.
@@ -420,7 +438,7 @@ class Operations(Generic[V]):
         """
         wanted, found = _key_list(keys), dict[bytes, bytes]()
         names = [*map(self._name, wanted)]
-        unread = [*dict.fromkeys(names)]
+        unread = distinct = [*dict.fromkeys(names)]
         if (listener := self._dispatcher.near) is not None:
             self._dispatcher.process()  # detects a fork
             copies = {name: listener.cache.get(name) for name in unread}
@@ -428,10 +446,12 @@ class Operations(Generic[V]):
             found = {
                 x.key: x.value for x in copies.values() if x is not None and x.value is not None
             }
+        near_hits = len(found)
         while unread:
             batches, unread = _split(unread, map(len, unread)), []
             for batch in batches:
                 unread += await self._read_batch(batch, found)
+        self._counters.count_reads(len(distinct), len(found), near_hits)
         pairs = zip(wanted, names, strict=True)
         return {key: self._decode(found[name]) for key, name in pairs if name in found}
 

@@ -29,6 +29,7 @@ from raftcache.client.options import (
 )
 from raftcache.client.request import Request, get
 from raftcache.client.routes import Routes
+from raftcache.client.stats import Counters
 from raftcache.client.subtasks import Subtask
 
 MAX_IDLE_S: Final = 50.0
@@ -103,6 +104,7 @@ class Pool:
         self.nodes = tuple(map(self._node, seeds))
         """The nodes in the order in which they are tried."""
         self.closed = False
+        self.counters = Counters()
         self.outage_since: float | None = None
         self.node_returned_at = -math.inf
         self.group_outage_until = self._group_logged_at = -math.inf
