@@ -20,6 +20,7 @@ from xdist.scheduler import LoadScopeScheduling
 pytest.register_assert_rewrite("tests.support")
 
 import raftcache.compat.install  # noqa: E402, F401  (declares all commands and endpoints)
+from raftcache.native import core  # noqa: E402
 from tests.support import programs  # noqa: E402
 from tests.support.repetitions import EXAMPLES  # noqa: E402
 
@@ -131,6 +132,11 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Allow external programs only in ``TIERS``."""
     programs.forbidden = not _tiers(item)
+
+
+def pytest_runtest_teardown() -> None:
+    """Restore the random hash seeds, which a simulated cluster turns off."""
+    core.set_knob("random_hash_seed", 1)
 
 
 def pytest_sessionstart() -> None:

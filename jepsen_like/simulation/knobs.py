@@ -233,16 +233,6 @@ def restore_throughput() -> None:
 
 
 @contextlib.contextmanager
-def production_knobs() -> Iterator[None]:
-    """Keep all limits, and only make the C extension deterministic."""
-    previous = core.set_knob("random_hash_seed", 0)
-    try:
-        yield
-    finally:
-        core.set_knob("random_hash_seed", previous)
-
-
-@contextlib.contextmanager
 def randomized_knobs(
     seed: int, fraction: float, focus: Sequence[str] = (), *, small_stages: bool = True
 ) -> Iterator[None]:
@@ -262,7 +252,7 @@ def randomized_knobs(
     def knob_rng(name: str) -> random.Random:
         return random.Random(f"{seed}/limits/{name}")
 
-    with production_knobs(), contextlib.ExitStack() as restore:
+    with contextlib.ExitStack() as restore:
 
         def set_knob(name: str, limit: str, value: float) -> None:
             *path, limit = limit.split(".")
@@ -273,6 +263,7 @@ def randomized_knobs(
         def set_native_knob(limit: str, value: int) -> None:
             restore.callback(core.set_knob, limit, core.set_knob(limit, value))
 
+        set_native_knob("random_hash_seed", 0)
         set_knob("client.locks", "MIN_TTL_FACTOR", 0)  # locks must be able to expire within a run
         for name, limits in KNOBS.items():
             if name == "cache.engine.staging" and not small_stages:

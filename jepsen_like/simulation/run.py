@@ -56,7 +56,7 @@ from jepsen_like.simulation.focus import (
 )
 from jepsen_like.simulation.invariants.membership import unfinished_splits
 from jepsen_like.simulation.invariants.raft import InvariantChecker
-from jepsen_like.simulation.knobs import production_knobs, randomized_knobs, restore_throughput
+from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.lasting.run import LastingRun
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import SLOWNESS, STALL_FACTOR, Options
@@ -547,7 +547,7 @@ def _run(
         no_process_metrics = patch.object(ProcessCollector, "collect", lambda collector: ())
         with (
             simulated(sim_run.marks),
-            production_knobs()
+            nullcontext()
             if options.lasting
             else randomized_knobs(
                 seed,

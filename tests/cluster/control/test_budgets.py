@@ -149,7 +149,8 @@ def test_recent_keys_of_one_tag_displace_older_keys_of_other_groups() -> None:
     stage.wait(1)
     fill_cache(client, FULL * 8 // 10, "{tag}")
     keys = [f"{{tag}}:{n}" for n in range(FULL * 8 // 10)]
-    assert int(client.pipeline(("EXISTS", *keys))[0][1:]) >= 0.95 * len(keys)
+    # Idle times are sampled, so some hash seeds cost 7%. A fixed budget would keep only 21%.
+    assert int(client.pipeline(("EXISTS", *keys))[0][1:]) >= 0.9 * len(keys)
 
 
 def test_impossible_write_evicts_nothing() -> None:
