@@ -1,28 +1,44 @@
-"""A cache backend for Django: ``"BACKEND": "raftcache.django.Cache"``."""
+"""A cache backend (``raftcache.django.Cache``) and a session engine for Django."""
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import pickle
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from importlib import import_module
 from typing import Any, Final
 from urllib.parse import quote
 
 from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.contrib.sessions.backends import cache as sessions
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
+from django.utils.functional import cached_property
 
 from raftcache.client import (
     Client,
     Conflict,
+    Error,
+    Forbidden,
     InvalidRequest,
     OutcomeUnknown,
+    OutOfMemory,
     PartiallyApplied,
+    TooLarge,
     Transaction,
+    Unavailable,
     WrongType,
 )
+from raftcache.client.errors import log_warning
 
+# Nodes protect these prefixes from eviction. A ``KEY_PREFIX`` has its ``@`` percent-encoded.
+_SESSIONS: Final = "@session:"
+_LOCKS: Final = "@lock:"
+_OUTAGE: Final = (Unavailable, OutcomeUnknown)
+_NO_ROOM: Final = (OutOfMemory, TooLarge)
 _clients: Final[dict[str, Client]] = {}
 """The clients of this process by their configuration. Django creates a backend per thread."""
 _creating: Final[dict[int, threading.RLock]] = {}
@@ -55,10 +71,14 @@ def _create_client(identity: str, urls: str | list[str], near: Any, options: Any
             _clients.setdefault(identity, Client(urls or None, near=near, **options))
 
 
+def _has_session(*names: str) -> bool:
+    return any(name.startswith(_SESSIONS) for name in names)
+
+
 def _in_thread(name: str) -> Callable[..., Awaitable[Any]]:
     """Return the ``async`` form of a method. Pickling can run queries, so it needs a thread."""
 
-    async def method(self: Cache, *args: Any, **kwargs: Any) -> Any:
+    async def method(self: object, *args: Any, **kwargs: Any) -> Any:
         return await sync_to_async(getattr(self, name))(*args, **kwargs)
 
     return method
@@ -73,14 +93,20 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     - `add`, `incr` and `incr_version` are atomic. Incrementing a missing key is a `ValueError`.
     - `get_or_set` has the guarantees of `Namespace.get_or_compute`, with the default lease.
-    - `set_many` is not atomic. If only some of the values cannot be stored, it returns their keys.
-    - `clear` deletes the keys with this cache's `KEY_PREFIX`, in all versions.
+    - `set_many` is not atomic. If only some of the values cannot be stored, it deletes and returns
+      their keys.
+    - `clear` deletes the keys with this cache's `KEY_PREFIX`, in all versions, except for sessions
+      and `lock:` keys.
+    - `get`, `get_many`, `has_key` and `get_or_set` treat an outage as a miss, except for sessions.
 
     Args:
         location: `LOCATION`: base URLs, as a list or separated by commas or semicolons. If it is
             empty, the defaults of `Client` apply.
         params: The rest of the `CACHES` entry. `OPTIONS` holds the arguments of `Client`, where
             `near` may also be a number of keys. `MAX_ENTRIES` and `CULL_FREQUENCY` are ignored.
+            With the option `ignore_failed_fills`, `set`, `set_many` and `add` return normally if
+            the cluster is unavailable or has no room for the value, except for sessions. An older
+            value can then be readable after an outage.
 
     Attributes:
         client: The client, for locks and other features. Its keys have no prefix. Backends with the
@@ -88,8 +114,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         namespace: The `Namespace` of this cache's values. Its keys are the results of `make_key`.
 
     Raises:
-        NotApplied: A method failed and changed nothing. Only `get_or_set` treats an outage as a
-            miss.
+        NotApplied: A method failed and stored nothing.
         OutcomeUnknown: A write may have been applied.
         PartiallyApplied: `delete_many` deleted only some of the keys.
     """
@@ -102,6 +127,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         options = dict(params.get("OPTIONS", {}))
         for name in ("MAX_ENTRIES", "CULL_FREQUENCY"):  # the cluster's eviction policy applies
             options.pop(name, None)
+        self._ignores_failed_fills = options.pop("ignore_failed_fills", False)
         # The representation of a ``cachetools`` cache changes with its contents.
         near = options.pop("near", None)
         identity = repr((urls, options, near if isinstance(near, int) else id(near)))
@@ -116,13 +142,38 @@ class Cache(BaseCache):  # type: ignore[misc]
         """Return the start of this cache's keys. No scope is a prefix of another."""
         return quote(str(key_prefix), safe="") + ("/" if self._custom_key_func else ":")
 
+    @cached_property  # type: ignore[untyped-decorator]
+    def _session_prefixes(self) -> tuple[str, str]:
+        engine = import_module(settings.SESSION_ENGINE) if settings.configured else sessions
+        custom = getattr(engine.SessionStore, "cache_key_prefix", None)
+        return "django.contrib.sessions.", custom or sessions.KEY_PREFIX
+
     def _scoped_key(self, key: Any, key_prefix: Any, version: Any) -> str:
+        scope, text = self._scope(key_prefix), str(key)
+        if text.startswith(self._session_prefixes):
+            scope, version = _SESSIONS + scope, 1  # a new VERSION must not sign users out
+        elif text.startswith("lock:"):
+            scope = _LOCKS + scope
         if self._custom_key_func:
-            return f"{self._scope(key_prefix)}{self._custom_key_func(key, key_prefix, version)}"
-        return f"{self._scope(key_prefix)}{version}:{key!s}"
+            return f"{scope}{self._custom_key_func(key, key_prefix, version)}"
+        return f"{scope}{version}:{text}"
 
     def _key(self, key: Any, version: int | None) -> str:
         return str(self.make_and_validate_key(key, version=version))
+
+    def _check_fill(self, error: Error, *names: str) -> None:
+        """Raise the error of a write, unless ``ignore_failed_fills`` covers it."""
+        is_covered = isinstance(error, _OUTAGE + _NO_ROOM) and not _has_session(*names)
+        if not (self._ignores_failed_fills and is_covered):
+            raise error
+        if isinstance(error, _NO_ROOM):  # the client logs outages
+            log_warning("value not stored: key=%.200r error=%s", names[0], error)
+
+    def _discard(self, names: Iterable[str]) -> None:
+        """Delete the values that a write has failed to replace."""
+        ignored = (Error,) if self._ignores_failed_fills else ()
+        with contextlib.suppress(*ignored):
+            self.namespace.delete_many(names)
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float:
         """Return the TTL in seconds. It is infinite for None, and 0 if the key expires at once."""
@@ -130,30 +181,50 @@ class Cache(BaseCache):  # type: ignore[misc]
         return math.inf if timeout is None else max(0.0, float(timeout))
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return self.namespace.get(self._key(key, version), default)
+        name = self._key(key, version)
+        try:
+            return self.namespace.get(name, default)
+        except Unavailable:
+            if _has_session(name):
+                raise
+            return default
 
     def get_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
-        if ttl := self.get_backend_timeout(timeout):
-            function = default if callable(default) else lambda: default
-            return self.namespace.get_or_compute(self._key(key, version), function, ttl=ttl)
-        return super().get_or_set(key, default, timeout, version)  # stores nothing
+        name, ttl = self._key(key, version), self.get_backend_timeout(timeout)
+        if not ttl or _has_session(name):
+            return super().get_or_set(key, default, timeout, version)
+        function = default if callable(default) else lambda: default
+        return self.namespace.get_or_compute(name, function, ttl=ttl)
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        if ttl := self.get_backend_timeout(timeout):
-            return self.namespace.add(self._key(key, version), value, ttl=ttl)
-        return not self.has_key(key, version)
+        if not (ttl := self.get_backend_timeout(timeout)):
+            return not self.has_key(key, version)
+        name = self._key(key, version)
+        try:
+            return self.namespace.add(name, value, ttl=ttl)
+        except Error as error:
+            self._check_fill(error, name)
+            return False
 
     def set(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        if ttl := self.get_backend_timeout(timeout):
-            self.namespace.set(self._key(key, version), value, ttl=ttl)
-        else:
+        if not (ttl := self.get_backend_timeout(timeout)):
             self.delete(key, version)
+            return
+        name = self._key(key, version)
+        try:
+            self.namespace.set(name, value, ttl=ttl)
+        except Error as error:
+            # ``cached_db`` ignores the error, but has the session in the database.
+            is_only_copy = _has_session(name) and "cached_db" not in str(key)
+            if isinstance(error, _NO_ROOM) and not is_only_copy:
+                self._discard([name])
+            self._check_fill(error, name)
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if ttl := self.get_backend_timeout(timeout):
@@ -164,7 +235,13 @@ class Cache(BaseCache):  # type: ignore[misc]
         return self.namespace.delete(self._key(key, version))
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        return self.namespace.exists(self._key(key, version))
+        name = self._key(key, version)
+        try:
+            return self.namespace.exists(name)
+        except Unavailable:
+            if _has_session(name):
+                raise
+            return False
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         name = self._key(key, version)
@@ -204,7 +281,12 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
-        return {names[name]: value for name, value in self.namespace.get_many(names).items()}
+        try:
+            return {names[name]: value for name, value in self.namespace.get_many(names).items()}
+        except Unavailable:
+            if _has_session(*names):
+                raise
+            return {}
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -216,7 +298,15 @@ class Cache(BaseCache):  # type: ignore[misc]
         try:
             self.namespace.set_many({name: data[key] for name, key in names.items()}, ttl=ttl)
         except PartiallyApplied as error:
+            if _has_session(*error.errors):
+                raise
+            self._discard(error.errors)
             return [names[name] for name in error.errors]
+        except Error as error:
+            self._check_fill(error, *names)
+            if isinstance(error, _NO_ROOM):
+                self._discard(names)
+            return [*data]
         return []
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
@@ -239,3 +329,27 @@ class Cache(BaseCache):  # type: ignore[misc]
     aget_many = _in_thread("get_many")
     aset_many = _in_thread("set_many")
     adelete_many = _in_thread("delete_many")
+
+
+class SessionStore(sessions.SessionStore):  # type: ignore[misc]
+    """Django's `cache` sessions, which survive an outage: `SESSION_ENGINE = "raftcache.django"`.
+
+    Django's own engine treats any error as a missing session, and then deletes the user's cookie.
+
+    Raises:
+        Unavailable: The session could not be read.
+        Forbidden: The cluster rejected the client's credentials.
+    """
+
+    def load(self) -> Any:
+        try:
+            if (data := self._cache.get(self.cache_key)) is not None:
+                return data
+        except (Unavailable, Forbidden):
+            raise
+        except Exception:
+            pass  # an invalid key, or a value that this release cannot unpickle
+        self._session_key = None
+        return {}
+
+    aload = _in_thread("load")

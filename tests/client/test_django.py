@@ -1,20 +1,22 @@
-"""Tests of invalidation and isolation in the Django backend."""
+"""Tests of invalidation, isolation and failures in the Django backend."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.conf import LazySettings
 from django.utils.asyncio import async_unsafe
 
-from raftcache import Client
-from raftcache.cache.keyspace.protection import protected_keys
+from raftcache import Client, Error, Forbidden, OutOfMemory, TooLarge, Unavailable
 from raftcache.client.dispatcher import Dispatcher
-from raftcache.django import Cache
+from raftcache.client.operations import BATCH_BYTES
+from raftcache.django import Cache, SessionStore
 from raftcache.testing.cluster import Cluster
+from tests.support.processes.secure import credentials_of, secure_cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.integration
@@ -29,11 +31,15 @@ INVALIDATIONS = {
     "incr_version": ("k",),
     "decr_version": ("k",),
 }
+SESSION = "django.contrib.sessions.cacheabcdefgh"
+CACHED_DB_SESSION = "django.contrib.sessions.cached_dbabcdefgh"
+OVERSIZED = bytes(BATCH_BYTES)
+"""Exceeds ``max_value_bytes``, and is sent in a batch of its own."""
 
 
-def backend(cluster: Cluster, prefix: str, function: Any = None) -> Cache:
+def backend(cluster: Cluster, prefix: str, function: Any = None, **options: Any) -> Cache:
     params = {"KEY_PREFIX": prefix, "KEY_FUNCTION": function}
-    return Cache(cluster.http_url, {**params, "OPTIONS": {"timeout": WAIT_TIMEOUT_S}})
+    return Cache(cluster.http_url, {**params, "OPTIONS": {"timeout": WAIT_TIMEOUT_S} | options})
 
 
 @pytest.fixture
@@ -100,12 +106,107 @@ def test_clear_deletes_only_own_keys(shared: Cluster) -> None:
     assert caches[0].client.get_many(foreign) == foreign
 
 
-def test_sessions_are_protected_from_eviction(shared: Cluster) -> None:
-    cache = backend(shared, "")
-    cache.set("django.contrib.sessions.cache-protected", 1)
-    names = cache.client.keys()
-    (name,) = (each for each in names if each.endswith("cache-protected"))
-    assert name.encode() in protected_keys((), built_in=True)
+@pytest.fixture(scope="module")
+def small_cluster() -> Iterator[Cluster]:
+    limits = {"max_memory": "16mb", "max_value_bytes": "512kb"}
+    with secure_cluster(1, groups=1, memory=True, **limits) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def small(small_cluster: Cluster) -> Iterator[Cluster]:
+    with credentials_of(small_cluster):
+        small_cluster.client().flush()
+        yield small_cluster
+
+
+def test_sessions_and_locks_survive_eviction_and_clear(
+    small: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = LazySettings()
+    settings.configure(SESSION_ENGINE="raftcache.django")
+    monkeypatch.setattr("raftcache.django.settings", settings)
+    monkeypatch.setattr(SessionStore, "cache_key_prefix", "custom")
+    kept = [SESSION, CACHED_DB_SESSION, "custom1", "lock:a"]
+    caches = [
+        backend(small, prefix, function)
+        for prefix in ("", "shop", "@session")
+        for function in (None, lambda *parts: repr(parts).encode().hex())
+    ]
+    for number, each in enumerate(caches):
+        each.set_many(dict.fromkeys([*kept, "page"], number))
+    for number in range(64):
+        caches[0].set(f"page:{number}", bytes(500_000))
+    for number, each in enumerate(caches):
+        assert "page" not in each
+        each.clear()
+        assert each.get_many(kept) == dict.fromkeys(kept, number)
+        each.version += 1
+        assert each.get(SESSION) == number
+
+
+@pytest.mark.parametrize("ignore", [False, True])
+def test_rejected_value_leaves_no_older_one(small: Cluster, ignore: bool) -> None:
+    cache = backend(small, "", ignore_failed_fills=ignore)
+    cache.set_many(dict.fromkeys([*"abcde", SESSION, CACHED_DB_SESSION], "old"))
+    assert cache.set_many({"a": OVERSIZED, "b": "new"}) == ["a"]
+    assert cache.get_many("ab") == {"b": "new"}
+    with suppress() if ignore else pytest.raises(TooLarge):
+        cache.set("c", OVERSIZED)
+    assert "c" not in cache
+    with suppress() if ignore else pytest.raises(TooLarge):
+        assert cache.set_many({"d": OVERSIZED}) == ["d"] and "d" not in cache
+    with suppress() if ignore else pytest.raises(TooLarge):
+        assert not cache.add("e", OVERSIZED)
+    for key in SESSION, CACHED_DB_SESSION:
+        with pytest.raises(Error):
+            cache.set_many({key: OVERSIZED, "b": "new"})
+        with pytest.raises(TooLarge):
+            cache.set(key, OVERSIZED)
+    assert cache.get_many(["e", SESSION, CACHED_DB_SESSION]) == {"e": "old", SESSION: "old"}
+
+
+def test_cache_full_of_sessions_ignores_only_fills(small: Cluster) -> None:
+    cache = backend(small, "", ignore_failed_fills=True)
+    with pytest.raises(OutOfMemory):
+        for number in range(64):
+            cache.set(f"{SESSION}{number}", bytes(400_000))
+    cache.set("page", "old")
+    cache.set("page", bytes(500_000))
+    assert "page" not in cache
+
+
+def test_wrong_password_is_not_an_outage(small: Cluster) -> None:
+    cache = backend(small, "", ignore_failed_fills=True, password="wrong")
+    for call in cache.get, cache.set:
+        with pytest.raises(Forbidden):
+            call("k", 1)
+
+
+@pytest.mark.parametrize("ignore", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_outage_hides_only_reads_and_fills(dead_url: str, ignore: bool, is_async: bool) -> None:
+    cache = Cache(dead_url, {"OPTIONS": {"ignore_failed_fills": ignore}})
+
+    def call(name: str, *args: Any) -> Any:
+        try:
+            method = getattr(cache, "a" * is_async + name)
+            return (async_to_sync(method) if is_async else method)(*args)
+        except Unavailable:
+            return Unavailable
+
+    def reads(key: str) -> list[Any]:
+        many = call("get_many", ["other", key])
+        return [call("get", key, 7), many, call("has_key", key), call("get_or_set", key, 7)]
+
+    def fills(key: str) -> list[Any]:
+        return [call("set", key, 1), call("set_many", {key: 1}), call("add", key, 1)]
+
+    assert reads("k") == [7, {}, False, 7]
+    assert fills("k") == ([None, ["k"], False] if ignore else [Unavailable] * 3)
+    assert reads(SESSION) + fills(SESSION) == [Unavailable] * 7
+    for name, args in [*INVALIDATIONS.items(), ("incr", ["k"]), ("touch", ["k"])]:
+        assert call(name, *args) is Unavailable
 
 
 def test_backend_can_be_created_during_creation_of_another(

@@ -64,6 +64,32 @@ cache.client.set("not django", "kept")
 cache.clear()
 assert cache.get_many(["b", "near:flag"]) == {} and cache.client.get("not django") == b"kept"
 """
+DJANGO_OUTAGE = """
+from django.http import HttpResponse
+from django.test import Client
+from django.urls import path
+from django.views.decorators.cache import cache_page
+from raftcache.django import Cache
+
+
+async def whoami(request):
+    return HttpResponse(await request.session.asetdefault("user", request.GET.get("user")))
+
+
+urlpatterns = [
+    path("public", cache_page(60)(lambda request: HttpResponse())),
+    path("blocking", lambda request: HttpResponse(request.session.get("user"))),
+    path("async", whoami),
+]
+browser, working = Client(raise_request_exception=False), caches["default"]
+browser.get("/async", {"user": "ann"})
+caches["default"] = Cache(sys.argv[2], {"OPTIONS": {"ignore_failed_fills": True}})
+assert [browser.get(x).status_code for x in ("/public", "/blocking", "/async")] == [200, 500, 500]
+caches["default"] = working
+assert browser.get("/blocking").text == "ann"
+browser.cookies["sessionid"] = "x" * 40_000
+assert browser.get("/blocking").text == "None"
+"""
 DJANGO_USERS = """
 from django.http import HttpResponse
 from django.test import Client
@@ -111,6 +137,11 @@ def django_command(cluster: Cluster, code: str) -> list[str]:
 
 def test_django_backend_implements_cache_api(shared: Cluster) -> None:
     subprocess.run(django_command(shared, DJANGO_API), check=True, timeout=WAIT_TIMEOUT_S)
+
+
+def test_django_outage_signs_nobody_out(shared: Cluster, dead_url: str) -> None:
+    command = [*django_command(shared, DJANGO_OUTAGE), dead_url]
+    subprocess.run(command, check=True, timeout=WAIT_TIMEOUT_S)
 
 
 def test_django_users_stay_signed_in_when_their_node_is_killed(shared: Cluster) -> None:

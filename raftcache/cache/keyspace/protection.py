@@ -42,7 +42,7 @@ BUILT_IN_PREFIXES: Final = (
     b"locked:",  # cashews
     b"lock-signal:",  # python-redis-lock
     b":1:lock:",  # django-redis
-    b"django::1:lock:",
+    b"django:@lock:",
     b"_lock",  # dogpile.cache appends the key without a separator
     b"redlock:",  # pottery
     b"nextid:",
@@ -51,7 +51,7 @@ BUILT_IN_PREFIXES: Final = (
     b"user-session:",
     b"sess:",  # connect-redis
     b":1:django.contrib.sessions.",
-    b"django::1:django.contrib.sessions.",
+    b"django:@session:",
     b"starsessions.",
     b"_session_id:",  # Rails
     b"rack:session:",

@@ -156,7 +156,7 @@ def test_only_unprotected_near_keys_wait_while_eviction_lags() -> None:
     restore = node.write(Restore(b"near:h", page, evict=True), node.now() + 5)
     rounds = 0
     while scene.scheduler.now < until - 0.5:
-        for key in ("session:a", "lock:a", "near:keep:a", "django::1:django.contrib.sessions.a"):
+        for key in ("session:a", "lock:a", "near:keep:a", "django:@session:a"):
             started = scene.scheduler.now
             replies = other.pipeline(("SET", key, VALUE), ("SET", "page", VALUE), ("HLEN", "h"))
             assert replies[:2] == [b"+OK\r\n"] * 2 and scene.scheduler.now - started < PROMPT_S
