@@ -27,7 +27,7 @@ MODULES = {
 }
 """The distributions whose module has another name."""
 EXTRAS_BY_PATH = {
-    r"raftcache/(postgres/)?django\.py": ["django"],
+    r"raftcache/(postgres/)?django": ["django"],
     r"raftcache/postgres/sqlalchemy\.py": ["dev"],  # imported only for SQLAlchemy's own objects
     r"raftcache/postgres/(psycopg|__main__)\.py": ["postgres"],
     r"raftcache/(client/|postgres/|\w+__|hash_tags|installation|network_errors)": [],

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterator
 
 import psycopg
 import pytest
 
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
-from tests.support.docs.commands import PYTHON, run_python
+from tests.support.docs.commands import run_python
 from tests.support.docs.pages import blocks
-from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.e2e
 
@@ -61,8 +59,3 @@ def test_documented_examples_run(demo: LocalCluster) -> None:
     (sql,) = blocks(GUIDE, "sql")
     parts = [*guide, ASYNCIO, f"MAY_STORE = {sql.text!r}", OTHER_LANGUAGE, *readme]
     run_python(demo, "\n".join(parts))
-
-
-def test_django_project_passes(demo: LocalCluster) -> None:
-    command = [PYTHON, "-m", "pytest", "--noconftest", "tests/postgres/django_project.py"]
-    subprocess.run(command, cwd=ROOT, check=True, timeout=300)

@@ -1,0 +1,24 @@
+"""The configuration that Django loads for the entry in ``INSTALLED_APPS``."""
+
+from django.apps import AppConfig
+from django.core import checks
+from django.db import connections
+from django.db.backends.signals import connection_created
+from django.db.models.signals import post_migrate
+
+from raftcache.postgres.django import models
+from raftcache.postgres.django.connections import UNLISTED, attach
+
+
+class Config(AppConfig):  # type: ignore[misc]
+    name, label = "raftcache.postgres.django", "raftcache"
+
+    def ready(self) -> None:
+        connection_created.connect(attach)
+        for connection in connections.all(initialized_only=True):
+            attach(connection)
+        post_migrate.connect(models.after_migrate, sender=self)
+        checks.register(models.check, checks.Tags.caches)
+        if listed := models.listed_models():
+            UNLISTED.update(each._meta.db_table for each in models.all_models())
+            UNLISTED.difference_update(each._meta.db_table for each in listed)

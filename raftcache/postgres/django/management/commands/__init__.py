@@ -1,0 +1,1 @@
+"""Management commands, which Django finds by their file names."""

@@ -1,0 +1,1 @@
+"""A Django project, which ``test_django`` runs in its own processes."""
