@@ -82,6 +82,7 @@ nav:
       - Backup and restore: operate/backup-restore.md
       - Migrate from Redis: operate/migration.md
       - Monitoring and alerts: operate/monitoring.md
+      - See what the cache holds: operate/usage.md
       - Troubleshooting: operate/troubleshooting.md
       - Disaster recovery: operate/disaster-recovery.md
   - Concepts:

@@ -20,8 +20,10 @@ from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.keyspace.ring import Arc, owner_of
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
+    Atomic,
     Configure,
     Get,
+    Idempotent,
     Read,
     ReadUnchanged,
     Result,
@@ -74,6 +76,8 @@ from raftcache.cluster.txn.coordinator import Transactions, combine_atomic, spli
 from raftcache.cluster.txn.rerouting import ReroutedPipeline
 from raftcache.cluster.txn.resolver import Resolver
 from raftcache.cluster.txn.sequencer import Sequencer
+from raftcache.cluster.usage.reporter import UsageReporter
+from raftcache.cluster.usage.requests import sample, sample_batch
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
 from raftcache.config.memory import capacity_bytes, reserve_bytes
@@ -199,7 +203,6 @@ class Node:
         self.transactions = Transactions(runtime, topology, self.replicas, self.router)
         self.sequencer = Sequencer(self.transactions, self.holders.prefixes)
         self.router.forwarder.to_sequencer = self.sequencer.submit
-        self.atomically, self.sequence = self.sequencer.atomically, self.router.sequence
         self.note_disconnect = self.router.note_disconnect
         self.router.resolver = Resolver(self.transactions, self.clock)
         self.router.reroute = partial(ReroutedPipeline, self.transactions, self.sequencer)
@@ -212,6 +215,7 @@ class Node:
             peers, self.router, self.replicas, topology, self.clock, settings, file
         )
         self.controller.awaited_members = self.users.awaited_members
+        self.usage = UsageReporter(runtime, peers, topology, manager.replicas)
         self.watches = Watches(self, settings)
         self.client_memory.sources.append(self._shared_client_bytes)
 
@@ -283,6 +287,7 @@ class Node:
             self.watches,
             self.watches.recorder,
             self.overviews,
+            self.usage,
             self.balancer,
             self.balancer.preferred,
         )
@@ -444,6 +449,7 @@ class Node:
     def on_group_change(self, group: int) -> None:
         self.topology.changing = True
         self.replica_manager.update(group)
+        self.usage.on_group_change(group)
         if group in self.replicas:
             self.router.on_change(group)
             self.balancer.on_change(group)
@@ -563,7 +569,7 @@ class Node:
         max_staleness: float | None = None,
         caller: Caller | None = None,
     ) -> None:
-        kind = _READ_KINDS[consistency]
+        kind, finish = _READ_KINDS[consistency], sample(self.usage.traffic, ops, finish)
         self.router.submit(
             ops, deadline, finish, group, max_staleness, kind, caller=caller, arc=arc, slots=slots
         )
@@ -579,7 +585,29 @@ class Node:
     ) -> None:
         if owner_of(arc) not in self.replicas and type(ops[len(ops) - 1]) is ReadUnchanged:
             finish = partial(self._note_version, arc, finish)
+        finish = sample_batch(self.usage.traffic, ops, callers, finish)
         self.router.submit_batch(arc, ops, callers, deadline, finish, kind)
+
+    def atomically(
+        self,
+        op: Atomic | Idempotent,
+        deadline: float,
+        finish: FinishCallback,
+        caller: Caller | None = None,
+        fall_back: bool = True,
+    ) -> None:
+        finish = sample(self.usage.traffic, (op,), finish)
+        self.sequencer.atomically(op, deadline, finish, caller, fall_back)
+
+    def sequence(
+        self,
+        ops: Sequence[Read | Write],
+        deadline: float,
+        finish: FinishCallback,
+        caller: Caller | None = None,
+        group: int = 0,
+    ) -> None:
+        self.router.sequence(ops, deadline, sample(self.usage.traffic, ops, finish), caller, group)
 
     def _note_version(self, arc: Arc, finish: FinishCallback, results: Sequence[Result]) -> None:
         """Record a remote group's version counter for ``known_versions``, then ``finish``."""

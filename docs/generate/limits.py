@@ -124,6 +124,11 @@ _CONSTANTS: Final = {
         "cache.ops:MAX_SCAN_BYTES": "Total size of the keys in a page of `GET /v1/keys`",
         "server.http.api.keyspace:MAX_PREFIX_BYTES": "Length of `prefix` in `/v1/keys` or"
         " `/v1/watch`",
+        "cluster.usage.reporter:MAX_WAITING": "Different usage reports that wait to start on a node"
+        " (`max_usage_reports`). Further ones get status 503.",
+        "cluster.usage.traffic:MAX_NAME_BYTES": "Length of a prefix in a usage report. Longer key"
+        " names are truncated.",
+        "server.http.api.usage:MAX_PATTERNS": "Key patterns of a user that one usage report covers",
         "server.http.api.keyspace:MAX_DELETIONS": "Concurrent deletions by prefix per node"
         " (`max_prefix_deletions`). Further ones get status 503.",
         "server.http.api.multi_get:MAX_KEYS": "Keys in a request to `/v1/batch/get`",

@@ -56,6 +56,7 @@ from jepsen_like.simulation.focus import (
 )
 from jepsen_like.simulation.invariants.membership import unfinished_splits
 from jepsen_like.simulation.invariants.raft import InvariantChecker
+from jepsen_like.simulation.invariants.usage import usage_problems
 from jepsen_like.simulation.knobs import randomized_knobs, restore_throughput
 from jepsen_like.simulation.lasting.run import LastingRun
 from jepsen_like.simulation.marks import Marks
@@ -334,6 +335,8 @@ class SimRun:
         self.pipelines.check()
         for problem in self.invariants.convergence_problems():
             scheduler.violation("replicas did not converge", problem)
+        for problem in () if scheduler.violations else usage_problems(cluster):
+            scheduler.violation("wrong usage report", problem)
 
     def _limit_s(self, expected_s: float) -> float:
         """Return how long to wait for progress. A run that has already failed ends sooner."""

@@ -7,6 +7,7 @@
 - ``ready``: the health check for containers.
 - ``keys``: get, set, del, incr, ttl, expire, keys and flush.
 - ``status``, ``remove_node``, ``force_recovery``, ``skip_entry``: cluster administration.
+- ``top``: keys, memory and traffic by prefix.
 - ``backup``: backup, restore and verify-backup.
 - ``migrate``: import from and export to Redis-compatible servers.
 - ``bench``: measures throughput and latency.
@@ -63,6 +64,7 @@ def build(command: str | None) -> typer.Typer:
         serve,
         skip_entry,
         status,
+        top,
     )
     from raftcache.cli.command import Command, Group
     from raftcache.cli.options import with_connection_options
@@ -95,7 +97,7 @@ def build(command: str | None) -> typer.Typer:
     serve.add_to(app, with_flags=command == "serve")
     app.command()(demo.demo)
     app.command()(init.init)
-    add_clients(bootstrap.bootstrap, status.status)
+    add_clients(bootstrap.bootstrap, status.status, top.top)
     ready.add_to(app)
     add_clients(remove_node.remove_node, force_recovery.force_recovery, skip_entry.skip_entry)
     add_clients(backup.backup, backup.restore)

@@ -6,6 +6,7 @@ Layers, each of which may import only those listed after it:
 - ``service``: ``Service``, the interface for the front ends. ``raftcache.node`` implements it.
 - ``overview``, ``status``, ``memory_pressure``: statistics, readiness and ``GET /v1/cluster``.
 - ``backup``: point-in-time snapshots of all groups. ``watch``: resumable streams of key changes.
+  ``usage``: keys and traffic by prefix.
 - ``txn``, ``metadata``: features that span groups or nodes.
 - ``routing``: delivers requests to leaders. ``control``: membership and rebalancing.
 - ``replica``: the replicas on this node.

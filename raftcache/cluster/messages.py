@@ -864,6 +864,36 @@ class ReleaseLeases(Message, tag=102):
     holder: str
 
 
+class UsageQuery(Message, tag=120):
+    """Request for the receiver's traffic, and for the keys of ``arcs`` (see ``cluster.usage``)."""
+
+    id: int
+    prefix: bytes
+    scopes: tuple[bytes, ...]
+    arcs: list[Arc] = []
+
+
+class UsageReply(Message, tag=121):
+    """The reply to the ``UsageQuery`` with the same ``id``.
+
+    Attributes:
+        total: The figures of all scopes (see ``usage.traffic.FIGURES``).
+        rows: The common prefix of each row's keys, and its figures.
+        hottest: Reads and writes by name.
+        largest: Costs and names.
+        groups: The groups whose keys are included.
+        exact: Whether the keys and bytes of all rows are exact.
+    """
+
+    id: int
+    total: list[int]
+    rows: dict[bytes, tuple[bytes, list[int]]] = {}
+    hottest: dict[bytes, tuple[int, int]] = {}
+    largest: list[tuple[int, bytes]] = []
+    groups: list[int] = []
+    exact: bool = True
+
+
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(reduce(or_, Message.__subclasses__()))
 

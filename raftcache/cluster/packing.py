@@ -144,6 +144,13 @@ def read_operations(chunks: Iterable[bytes], ops: list[Simple]) -> Iterator[None
         yield
 
 
+def operations_in(chunk: bytes) -> tuple[Simple, ...]:
+    """Decode one chunk, without the arguments that continue an earlier command."""
+    items, ops = _decode_chunk(chunk)
+    pairs = tuple([each for each in items if isinstance(each, tuple)])
+    return (SetMany(pairs),) if pairs else tuple(ops)
+
+
 def unpack(op: Packed) -> Atomic:
     """Decode the original transaction, letting the event loop run between chunks."""
     ops: list[Simple] = []

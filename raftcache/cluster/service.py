@@ -35,6 +35,7 @@ from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.status_schema import ClusterStatus
 from raftcache.cluster.topology import Topology
+from raftcache.cluster.usage.reporter import UsageReporter
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.effects import Runtime
@@ -84,6 +85,7 @@ class Service(Protocol):
     removals: RemovalClient
     replica_manager: ReplicaManager
     reporter: StatusReporter
+    usage: UsageReporter
 
     def now(self) -> float:
         """Return the monotonic time in seconds."""

@@ -247,6 +247,8 @@ class Table:
     ghosts: Ghosts
     near_prefixes: tuple[bytes, ...]
     evicted: list[bytes] | None
+    on_eviction: Callable[[bytes], int] | None
+    unreported_evictions: int
     changed: list[bytes] | None
     events: list[tuple[str, bytes]] | None
     removals: dict[int, int]  # reading returns a copy
@@ -289,6 +291,9 @@ class Table:
     def walk(
         self, hashed: bool, rank: int, start: bytes, count: int, /
     ) -> list[table.IndexItem]: ...
+    def survey(
+        self, first: table.IndexItem, end: table.IndexItem, points: int, name_bytes: int, /
+    ) -> table.Survey: ...
     def oldest(self) -> tuple[bytes, int] | None: ...
     def store(
         self, key: bytes, entry: table.Entry, pinned: bool, space_reserved: bool, /
@@ -396,6 +401,8 @@ class Client:
     def unparsed(self) -> bytes | None: ...
     @property
     def last_command(self) -> int: ...
+    @property
+    def attempts(self) -> int: ...
     @property
     def pending_operations(self) -> int: ...
     def data_received(self, data: bytes, /) -> None: ...

@@ -584,6 +584,7 @@ static PyMemberDef client_members[] = {
     {"resp3", T_BOOL, offsetof(Client, resp3), 0, NULL},
     {"cluster_aware", T_BOOL, offsetof(Client, cluster_aware), 0, NULL},
     {"database", T_UBYTE, offsetof(Client, database), 0, NULL},
+    {"attempts", T_UBYTE, offsetof(Client, attempts), READONLY, NULL},
     {"last_command", T_UBYTE, offsetof(Client, last_command), READONLY, NULL},
     {"python_has_input", T_BOOL, offsetof(Client, python_has_input), 0, NULL},
     {"disconnected", T_BOOL, offsetof(Client, disconnected), 0, NULL},

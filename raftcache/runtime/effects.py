@@ -49,6 +49,11 @@ class Listener(Protocol):
     def close(self) -> None: ...
 
 
+def statistical_random(seed: str) -> Callable[[], float]:
+    """Return a fast, predictable source for sampling, which leaves ``Runtime.random`` untouched."""
+    return random.Random(seed).random
+
+
 class Runtime(Protocol):
     """A node's interface to clocks, randomness, tasks, network and disk.
 

@@ -134,6 +134,7 @@ def observe(machine: Machine, entry: ops.LogCommand, keys: list[bytes]) -> dict[
         "evicted": evicted,
         "changed": {*changed},
         "bytes": (cache.table.used, cache.table.pinned_bytes),
+        "surveys": [x.survey((0, min(keys)), (1, b""), 4, 2) for x in cache.tables],
         "leases": cache.refresh_leases.table,
         "work": cache.meter.work,
         "next cleanup": machine.next_deadline_ms(),

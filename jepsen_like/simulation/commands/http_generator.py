@@ -19,6 +19,7 @@ EXCLUDED: Final = {
     "/v1/commands": "forwards commands to the Redis front end, which has its own test clients",
     "/v1/watch": "covered by the watch workload",
     "/v1/leases": "covered by the near cache workload",
+    "/v1/usage": "covered by the check at the end of each run",
     "/v1/flush": "deletes the keys of all other clients",
     "/v1/backups": "covered by the backup workload",
     "/v1/backups/{backup}": "covered by the backup workload",

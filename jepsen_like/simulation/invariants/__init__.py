@@ -18,4 +18,5 @@
 - ``at_most_once``: no write is applied more often than clients submitted it.
 - ``monotonic_time``: the Unix time that all nodes share never decreases noticeably on any node.
 - ``divergence``: state digests differ only after injected corruption, which is repaired.
+- ``usage``: the sizes in the usage report match the tables.
 """

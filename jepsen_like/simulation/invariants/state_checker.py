@@ -114,8 +114,8 @@ class StateChecker:
         """Instrument a new node so that its replies are checked."""
         node.submit = partial(self._submit, node, node.submit)  # type: ignore[method-assign]
         node.submit_batch = partial(self._submit_batch, node, node.submit_batch)  # type: ignore[method-assign]
-        node.sequence = partial(self._sequence, node.sequence)
-        node.atomically = partial(self._atomically, node.atomically)
+        node.sequence = partial(self._sequence, node.sequence)  # type: ignore[method-assign]
+        node.atomically = partial(self._atomically, node.atomically)  # type: ignore[method-assign]
         node.redis.waits.claim = partial(self._claim, node.redis.waits.claim)  # type: ignore[method-assign]
         for listener in self.node_listeners:
             listener(node)

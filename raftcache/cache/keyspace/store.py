@@ -69,7 +69,7 @@ COUNTERS: Final = ("hits", "misses", "evictions", "evictions_early", "expiration
 CARRIED_OVER: Final = (
     *COUNTERS,
     *("time_ms", "version", "cleared", "entry_bytes", "budget", "evicted"),
-    *("changed", "events", "near_prefixes", "seed"),
+    *("changed", "events", "near_prefixes", "seed", "on_eviction"),
 )
 """Attributes that are copied to the new, empty ``Table`` when all entries are deleted."""
 _STEPS_PER_MOVE: Final = 8

@@ -36,6 +36,8 @@ _SLACK: Final = 256
 
 RANDOM_PROBES: Final = 4096
 """Bounds ``random_key``, because millions of expired entries may still be in memory."""
+MAX_SURVEYED: Final = 4096
+"""The Python table extrapolates a ``survey`` of more entries. The C table is always exact."""
 OLDER: Final = 2
 UNCLASSIFIED: Final = 3
 """Values of ``queue`` in ``Table.add`` for entries that predate a policy change.
@@ -95,6 +97,8 @@ new_entry: Final[Callable[[tuple[Any, ...]], Entry]] = partial(tuple.__new__, En
 
 IndexItem = tuple[int, bytes]
 """A rank and a key, by which the ordered index is sorted (see ``scan``)."""
+Survey = tuple[tuple[int, int, int], list[tuple[int, bytes]]]
+"""The number, cost and pinned cost of some entries, and the costs and names of a sample."""
 
 
 def index_item(key: bytes, hashed: bool, seed: int) -> IndexItem:
@@ -239,6 +243,9 @@ class Table:
         """The ordered index, by ``hashed``."""
         self.evicted: list[bytes] | None = None
         """If not None, collects the keys of the policy's victims."""
+        self.on_eviction: Callable[[bytes], int] | None = None
+        """Receives an evicted key, and returns how many evictions to skip before the next call."""
+        self.unreported_evictions = 0
         self.changed: list[bytes] | None = None
         """If not None, collects the keys that are written or removed.
 
@@ -341,6 +348,26 @@ class Table:
         items = self._sorted.get(hashed, [])
         first = bisect_left(items, (rank, start))
         return items[first : first + count]
+
+    def survey(self, first: IndexItem, end: IndexItem, points: int, name_bytes: int) -> Survey:
+        """Measure a range in key order, and sample its ends and up to ``points`` other entries.
+
+        An entry's chance depends half on its cost, so the sample covers both the ranges with many
+        entries and those with many bytes. Names are truncated to ``name_bytes``.
+        """
+        items = self._sorted.get(False, [])
+        span = range(bisect_left(items, first), bisect_left(items, end))
+        if not (count := min(len(span), MAX_SURVEYED)):
+            return (0, 0, 0), []
+        keys = [items[span[x * (len(span) - 1) // max(1, count - 1)]][1] for x in range(count)]
+        costs = [*map(self.cost, keys)]
+        size, pinned, position, sample = sum(costs), 0, 0, []
+        for key, cost in zip(keys, costs, strict=True):
+            pinned += cost if key in self.pinned_keys or key in self.unclassified_keys[1] else 0
+            passed, position = divmod(position + cost + size // count, 2 * size // points + 1)
+            if passed or key in (keys[0], keys[-1]):
+                sample.append((cost, key[:name_bytes]))
+        return (len(span), size * len(span) // count, pinned * len(span) // count), sample
 
     def _index(self, key: bytes) -> None:
         for hashed, items in self._sorted.items():
@@ -464,6 +491,9 @@ class Table:
 
     def remove_evicted(self, key: bytes) -> None:
         """Remove an existing entry and record the eviction."""
+        if self.on_eviction is not None:
+            left = self.unreported_evictions
+            self.unreported_evictions = left - 1 if left else self.on_eviction(key)
         self.evictions += 1
         self.evictions_early += self.deadline(key) > self.time_ms
         self.remove(key)

@@ -111,7 +111,8 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
     clear_cached_hash(object_of(entry));
     if (!apply_patches((uint8_t *)PyBytes_AS_STRING(object_of(entry)), size, patches))
         return NULL;
-    entry->value_bytes = (uint32_t)size, entry->version = version, heap.other_bytes += (size_t)delta;
+    sorted_update(&table->sorted, entry, (uint32_t)size, entry->pinned);
+    entry->version = version, heap.other_bytes += (size_t)delta;
     set_token(entry, 0);
     table->used += delta, queue_of(&table->order, entry)->bytes += delta;
     return entry->pinned || touch_entry(table, entry) ? Py_NewRef(Py_None) : PyErr_NoMemory();

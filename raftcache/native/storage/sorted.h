@@ -20,11 +20,18 @@ typedef struct __attribute__((packed, may_alias)) {
     uint32_t rank;
 } SortedItem;
 
+/* The bytes of some entries' keys and values, and the bytes and number of the pinned ones. */
+typedef struct {
+    int64_t bytes, pinned_bytes, pinned;
+} Sizes;
+
 typedef struct {
     uint8_t *items;
     /* A copy of the first item, which saves a cache miss. No page is empty. */
     SortedItem first;
     uint32_t count;
+    /* Zero in hash order. */
+    Sizes sizes;
 } SortedPage;
 
 typedef struct {
@@ -51,6 +58,33 @@ static inline SortedItem load_item(const SortedList *list, const uint8_t *stored
 {
     const SortedItem *item = (const SortedItem *)stored;
     return (SortedItem){item->address, list->hashed ? item->rank : stored[offsetof(SortedItem, rank)]};
+}
+
+static inline Entry *entry_of_page(const SortedList *list, const SortedPage *page, size_t offset)
+{
+    return entry_in(load_item(list, page->items + offset * item_width(list)).address);
+}
+
+static inline Sizes sizes_of(const SortedList *list, const Entry *entry)
+{
+    int64_t bytes = (int64_t)entry->key_bytes + entry->value_bytes;
+    return list->hashed ? (Sizes){0} : (Sizes){bytes, bytes * entry->pinned, entry->pinned};
+}
+
+static inline void add_sizes(Sizes *sum, Sizes sizes, int sign)
+{
+    sum->bytes += sign * sizes.bytes, sum->pinned_bytes += sign * sizes.pinned_bytes;
+    sum->pinned += sign * sizes.pinned;
+}
+
+static Sizes sizes_in(const SortedList *list, const SortedPage *page, size_t from, size_t to)
+{
+    if (list->hashed || to - from == page->count)
+        return page->sizes;
+    Sizes sum = {0};
+    for (; from < to; from++)
+        add_sizes(&sum, sizes_of(list, entry_of_page(list, page, from)), 1);
+    return sum;
 }
 
 /* Like ``index_item`` in ``table.py``. */
@@ -120,9 +154,9 @@ static int splice_page(const SortedList *list, SortedPage *page, size_t offset, 
 }
 
 /* Insert a page with a copy of ``items``, which invalidates pointers to pages. Returns false if out of memory. */
-static int insert_page(SortedList *list, size_t number, const void *items, size_t count)
+static int insert_page(SortedList *list, size_t number, const void *items, size_t count, Sizes sizes)
 {
-    SortedPage page = {0}, *pages;
+    SortedPage page = {.sizes = sizes}, *pages;
     if (!splice_page(list, &page, 0, 0, items, count)
         || (pages = fit_array(list->pages, list->count, list->count + 1, sizeof page)) == NULL) {
         raw_free(page.items);
@@ -148,23 +182,31 @@ static void merge_page(SortedList *list, size_t number)
         return;
     SortedPage *page = &list->pages[number], *previous = page - 1;
     if (previous->count + page->count <= knobs.page_items / 2
-        && splice_page(list, previous, previous->count, 0, page->items, page->count))
+        && splice_page(list, previous, previous->count, 0, page->items, page->count)) {
+        add_sizes(&previous->sizes, page->sizes, 1);
         remove_page(list, number);
+    }
 }
 
 static int insert_item(SortedList *list, Entry *entry)
 {
     SortedItem item = item_for(list, entry);
     if (list->count == 0)
-        return insert_page(list, 0, &item, 1);
+        return insert_page(list, 0, &item, 1, sizes_of(list, entry));
     size_t offset;
     SortedPage *page = sorted_find(list, item.rank, key_span(entry), &offset);
     if (!splice_page(list, page, offset, 0, &item, 1))
         return 0;
+    add_sizes(&page->sizes, sizes_of(list, entry), 1);
+    if (page->count <= knobs.page_items)
+        return 1;
     /* If memory does not suffice for the split, the next insertion repeats it. */
     size_t number = (size_t)(page - list->pages), kept = page->count / 2, moved = page->count - kept;
-    if (page->count > knobs.page_items && insert_page(list, number + 1, page->items + kept * item_width(list), moved))
+    Sizes sizes = sizes_in(list, page, kept, page->count);
+    if (insert_page(list, number + 1, page->items + kept * item_width(list), moved, sizes)) {
         splice_page(list, &list->pages[number], kept, moved, "", 0);
+        add_sizes(&list->pages[number].sizes, sizes, -1);
+    }
     return 1;
 }
 
@@ -174,6 +216,7 @@ static void remove_item(SortedList *list, Entry *entry)
     SortedPage *page = sorted_find(list, item_for(list, entry).rank, key_span(entry), &offset);
     size_t number = (size_t)(page - list->pages);
     splice_page(list, page, offset, 1, "", 0);
+    add_sizes(&page->sizes, sizes_of(list, entry), -1);
     if (page->count == 0)
         remove_page(list, number);
     merge_page(list, number + 1);
@@ -206,7 +249,24 @@ static void sorted_replace(SortedIndex *index, Entry *entry)
         SortedItem item = item_for(list, entry);
         size_t offset;
         SortedPage *page = sorted_find(list, item.rank, key_span(entry), &offset);
+        add_sizes(&page->sizes, sizes_of(list, entry_of_page(list, page, offset)), -1);
+        add_sizes(&page->sizes, sizes_of(list, entry), 1);
         splice_page(list, page, offset, 1, &item, 1);
+    }
+}
+
+/* Set the fields of an indexed entry on which the sizes of its page depend. */
+static void sorted_update(SortedIndex *index, Entry *entry, uint32_t value_bytes, int pinned)
+{
+    const SortedList *list = &index->lists[0];
+    Sizes before = sizes_of(list, entry);
+    int changes = entry->value_bytes != value_bytes || entry->pinned != pinned;
+    entry->value_bytes = value_bytes, entry->pinned = pinned != 0;
+    if (index->enabled && changes) {
+        size_t offset;
+        SortedPage *page = sorted_find(list, item_for(list, entry).rank, key_span(entry), &offset);
+        add_sizes(&page->sizes, before, -1);
+        add_sizes(&page->sizes, sizes_of(list, entry), 1);
     }
 }
 

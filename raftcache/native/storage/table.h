@@ -73,6 +73,9 @@ typedef struct {
     PyObject *near_prefixes;
     /* List that receives the keys of the policy's victims, or None. */
     PyObject *evicted;
+    /* ``Table.on_eviction``, or NULL. */
+    PyObject *on_eviction;
+    int64_t unreported_evictions;
     /* Lists that receive all written or removed keys, and ``expired`` and ``evicted`` events, or None. */
     PyObject *changed, *events;
     int64_t time_ms, entry_bytes, budget, used;
@@ -559,8 +562,21 @@ static void remove_expired(Table *table, Entry *entry)
     table->expirations++;
 }
 
+/* An error loses only the sample, so that this replica matches the others. */
+static void sample_eviction(Table *table, Span key)
+{
+    if (table->on_eviction == NULL || table->on_eviction == Py_None || table->unreported_evictions-- > 0)
+        return;
+    PyObject *gap = PyObject_CallFunction(table->on_eviction, "y#", key.data, (Py_ssize_t)key.length);
+    table->unreported_evictions = gap == NULL ? 0 : PyLong_AsLongLong(gap);
+    Py_XDECREF(gap);
+    if (PyErr_Occurred())
+        PyErr_WriteUnraisable(table->on_eviction);
+}
+
 static void remove_evicted(Table *table, Entry *entry)
 {
+    sample_eviction(table, key_span(entry));
     table->evictions++;
     table->evictions_early += entry->deadline > table->time_ms;
     report_event(table, "evicted", key_span(entry));
@@ -722,7 +738,8 @@ static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
         heap_remove(deadlines_of(table, entry), entry);
     queue_remove(&table->order, entry);
     table->used += is_condemned(table, entry) ? cost_of(table, entry) : 0;
-    entry->policy_epoch = table->policy_epoch, entry->pinned = pinned != 0, entry->condemned = 0;
+    entry->policy_epoch = table->policy_epoch, entry->condemned = 0;
+    sorted_update(&table->sorted, entry, entry->value_bytes, pinned);
     queue_push(&table->order, queue, entry, 0);
     if (in_heap)
         heap_add(deadlines_of(table, entry), entry);

@@ -4,6 +4,7 @@
 
 #include "edit.h"
 #include "snapshots.h"
+#include "survey.h"
 #include "defragment.h"
 
 /* Convert a policy name to its number. Returns -1 on a Python error. */
@@ -87,6 +88,7 @@ static void table_dealloc(Table *table)
         raw_free(table->retired[i].data);
     Py_XDECREF(table->ghosts);
     Py_XDECREF(table->evicted);
+    Py_XDECREF(table->on_eviction);
     Py_XDECREF(table->near_prefixes);
     Py_XDECREF(table->changed);
     Py_XDECREF(table->events);
@@ -593,11 +595,11 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     Entry *entry = new_entry_block(table, key, &content);
     if (entry == NULL)
         return NULL;
+    entry->pinned = pinned != 0, entry->condemned = condemned != 0;
     if (!sorted_add(&table->sorted, entry)) {
         free_block(entry);
         return PyErr_NoMemory();
     }
-    entry->pinned = pinned != 0, entry->condemned = condemned != 0;
     entry->policy_epoch ^= unclassified;
     queue_push(&table->order, queue, entry, (unsigned)mark);
     index_add(&table->index, entry, hash);
@@ -635,6 +637,7 @@ static PyMethodDef table_methods[] = {
     {"versions", (PyCFunction)table_versions, METH_O, NULL},
     {"random_key", (PyCFunction)table_random_key, METH_O, NULL},
     {"walk", (PyCFunction)table_walk, METH_VARARGS, NULL},
+    {"survey", (PyCFunction)table_survey, METH_VARARGS, NULL},
     {"oldest", (PyCFunction)table_oldest, METH_NOARGS, NULL},
     {"store", FAST(table_store), NULL},
     {"edit", FAST(table_edit), NULL},
@@ -684,6 +687,8 @@ static PyMemberDef table_members[] = {
     {"cleared", T_ULONGLONG, offsetof(Table, cleared), 0, NULL},
     {"ghosts", T_OBJECT, offsetof(Table, ghosts), 0, NULL},
     {"evicted", T_OBJECT, offsetof(Table, evicted), 0, NULL},
+    {"on_eviction", T_OBJECT, offsetof(Table, on_eviction), 0, NULL},
+    INT64_MEMBER(unreported_evictions, 0),
     {"changed", T_OBJECT, offsetof(Table, changed), 0, NULL},
     {"events", T_OBJECT, offsetof(Table, events), 0, NULL},
     {NULL, 0, 0, 0, NULL},

@@ -15,6 +15,7 @@ from raftcache.server.http.api import (
     keyspace,  # noqa: F401
     leases,  # noqa: F401
     multi_get,  # noqa: F401
+    usage,  # noqa: F401
     watch,  # noqa: F401
 )
 from raftcache.server.http.endpoint import ENDPOINTS, Endpoint

@@ -22,9 +22,9 @@ Json = dict[str, Any]
 Handler = Callable[..., Awaitable[web.StreamResponse]]
 """An endpoint handler, called with the ``web.Request`` and its parsed query."""
 
-_DATA_PATHS: Final = tuple(
-    f"/v1/{name}"
-    for name in ("keys", "watch", "leases", "batch", "commands", "flush", "backups", "restore")
+_DATA_PATHS: Final = (
+    *("/v1/keys", "/v1/watch", "/v1/leases", "/v1/batch", "/v1/commands", "/v1/flush"),
+    *("/v1/backups", "/v1/restore", "/v1/usage"),
 )
 CACHE_CONTROL: Final[Json] = {"Cache-Control": {"schema": {"type": "string"}}}
 """OpenAPI description of the ``Cache-Control`` header, for ``Content.headers``."""

@@ -53,6 +53,7 @@ _TAG_BY_PREFIX: Final = {
     "/v1/backups": "backup",
     "/v1/restore": "backup",
     "/v1/cluster": "cluster",
+    "/v1/usage": "monitoring",
     "/v1/": "keys",
     "/": "monitoring",
 }

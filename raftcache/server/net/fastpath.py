@@ -54,6 +54,8 @@ class PythonClient:
     """Set when the fast path handles a command, and cleared by ``sync_activity``."""
     last_command = 0
     """The last fast-path command, as an index into ``native.REDIS_COMMANDS``."""
+    attempts = 0
+    """Number of earlier attempts of the current cross-group read."""
     write: Callable[[bytes], None] | None = None
     """The function that writes replies to the client, or None after the client has disconnected."""
     writelines: Callable[[list[bytes]], None] | None = None

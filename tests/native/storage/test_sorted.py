@@ -57,6 +57,10 @@ def test_index_equals_python_specification() -> None:
         for hashed in (False, True):
             query = hashed, *index_item(key, hashed, 0), rng.randrange(50)
             assert native.walk(*query) == python.walk(*query)
+        if step % 5 == 0:
+            end = rng.choice((0, 15, 16)), rng.choice((b"a", key + b"a"))
+            span = index_item(key, False, 0), end, rng.randint(1, 20), rng.randrange(12)
+            assert native.survey(*span) == python.survey(*span)
 
 
 @pytest.mark.usefixtures("small_pages")

@@ -44,6 +44,8 @@ from raftcache.cluster.status_schema import (
 )
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import split_result
+from raftcache.cluster.usage.reporter import Report
+from raftcache.cluster.usage.summary import Summary
 from raftcache.config import Member
 from raftcache.raft.member_list import BootstrapConfig, MemberList, NodeProfile
 from raftcache.runtime.effects import AsyncioRuntime
@@ -85,10 +87,17 @@ class FakeService:
         self.client_memory = ClientMemory(self.now, 2**27)
         self.balancer = self.overviews = self.replica_manager = self.reporter = self
         self.bootstrapper = SimpleNamespace(request=self.bootstrap)
+        self.usage = SimpleNamespace(request=self.report_usage)
         self.removals = SimpleNamespace(submit=self.remove_nodes)
         self.forced_recovery = SimpleNamespace(
             groups_of=self.groups_to_recover, force=self.force_recovery
         )
+
+    def report_usage(self, prefix: bytes, scopes: tuple[bytes, ...]) -> Report:
+        report = Report(Summary(0, prefix), self._loop.create_future())
+        list(report.summary.add_keys(scopes, self.machine.cache, 1))
+        report.done.set_result(None)
+        return report
 
     def stored(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, bypassing HTTP."""

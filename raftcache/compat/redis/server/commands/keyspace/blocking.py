@@ -24,6 +24,7 @@ from raftcache.cache.types.lists import List
 from raftcache.cache.types.sorted_sets import SortedSet
 from raftcache.cache.types.streams import Stream, pack_id
 from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.usage.requests import sample
 from raftcache.compat.redis.blocking.blocked_clients import Waiter
 from raftcache.compat.redis.blocking.wait_queues import memory_of
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec
@@ -194,7 +195,7 @@ class BlockedCommand:
                 retries = not (waiter.result or waiter.outdated)
                 outcome = (yield from self._on_wakeup()) if retries else None
                 if outcome is None:
-                    outcome = self._served_reply(waiter)
+                    outcome = self._served_reply(waiter, [*ops.values()])
                 if outcome is not None or waiter.outdated:
                     return outcome
                 waits.resume(waiter)
@@ -202,11 +203,13 @@ class BlockedCommand:
             self._session.blocked = self._waiter = None  # both form reference cycles
             waits.end(waiter)
 
-    def _served_reply(self, waiter: Waiter) -> bytes | None:
+    def _served_reply(self, waiter: Waiter, ops: list[ExecuteMany | Query]) -> bytes | None:
         """Return the reply if a leader has executed the command and found elements."""
         result, waiter.result = waiter.result, None
         if result is None:
             return None
+        # These operations did not pass through ``Service``.
+        sample(self._backend.service.usage.traffic, ops, lambda _: None)([result] * len(ops))
         if not self._spec.writes:
             self._backend.context.access.check_lease()
             if (denial := self._denial_reply()) is not None:

@@ -1,0 +1,115 @@
+"""The ``top`` command, which shows the usage report."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import time
+from base64 import b64decode
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Annotated, Any, Final
+from urllib.parse import urlencode
+
+import typer
+
+from raftcache.cli.options import UrlsOption
+from raftcache.cli.status import new_table
+from raftcache.tools import http_client
+from raftcache.tools.errors import EXIT_FAILURE, UsageError
+from raftcache.tools.formatting import format_list
+from raftcache.units import format_bytes
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
+REFRESH_S: Final = 2.0
+_COLUMNS: Final = ("keys", "bytes", "protected_bytes", "reads", "writes", "hit_ratio", "evictions")
+_ESCAPE: Final = re.compile(rb"\\x([0-9a-fA-F]{2})")
+
+
+def top(
+    prefix: Annotated[
+        str,
+        typer.Argument(
+            metavar="[PREFIX]", help="The prefix to open, as it is printed.", show_default=False
+        ),
+    ] = "",
+    limit: Annotated[int, typer.Option(metavar="N", help="Maximum number of prefixes.")] = 20,
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh until interrupted.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
+    url: UrlsOption = None,
+) -> None:
+    """Show keys, memory and traffic by prefix, and the hottest and largest keys.
+
+    The report covers all nodes and protocols. Traffic is that of the last minute, and ~ marks an
+    estimate. Unprintable bytes and backslashes in names are printed as hexadecimal escapes.
+
+    Exit status: 0 on success; 1 if the report is partial; 2 on a usage error; 3 if no node is
+    reachable or the request is denied.
+    """
+    from rich.console import Console
+
+    urls, console = http_client.base_urls(url), Console(highlight=False, markup=False, emoji=False)
+    if not console.is_terminal:
+        console.width = 10_000  # one line per row
+    name = _ESCAPE.sub(lambda match: bytes([int(match[1], 16)]), os.fsencode(prefix))
+    path = f"/v1/usage?{urlencode({'prefix': name, 'limit': limit})}"
+    while True:
+        response = http_client.request(urls, "GET", path)
+        if response.status != 200:
+            error = UsageError if response.status == 400 else http_client.UnavailableError
+            raise error(response.detail)
+        report = response.json
+        if as_json:
+            typer.echo(json.dumps(report, indent=None if watch else 2))
+        else:
+            if watch:
+                console.clear()
+            console.print(*_render(report), sep="\n")
+        if not watch:
+            raise typer.Exit(
+                EXIT_FAILURE if report["missing_nodes"] + report["missing_groups"] else 0
+            )
+        time.sleep(REFRESH_S)
+
+
+def _render(report: Mapping[str, Any]) -> Iterator[RenderableType]:
+    sums = [{"prefix": f"({name})", **report[name]} for name in ("other", "total")]
+    for title, field, rows, columns, estimated in (
+        ("Prefixes", "prefix", report["prefixes"] + sums, _COLUMNS, report["estimated"]),
+        ("Hottest sampled keys", "key", report["hottest"], ("reads", "writes"), _COLUMNS),
+        ("Largest sampled keys", "key", report["largest"], ("bytes",), ()),
+    ):
+        headings = [each.removesuffix("_bytes").replace("_", " ") for each in columns]
+        table = new_table(title, [field], headings)
+        table.min_width = len(title)
+        for row in rows:
+            table.add_row(_name(row, field), *(_cell(x, row[x], x in estimated) for x in columns))
+        if rows:
+            yield table
+    yield f"Traffic is that of the last {report['window_s']} s. ~ marks an estimate."
+    if report["restricted"]:
+        yield "Only the prefixes that this user may read are included."
+    if nodes := report["missing_nodes"]:
+        yield f"Partial report: the traffic of {format_list(nodes)} is missing."
+    if groups := report["missing_groups"]:
+        yield f"Partial report: the keys of these groups are missing: {format_list(groups)}."
+
+
+def _cell(column: str, value: Any, estimated: bool) -> str:
+    if value is None:
+        return "-"
+    number = format(value, ".1%" if column == "hit_ratio" else ",")
+    return "~" * estimated + (format_bytes(value) if column.endswith("bytes") else number)
+
+
+def _name(row: Mapping[str, Any], field: str) -> str:
+    """Return a name without any character that could control the terminal."""
+    name = row[field].encode() if field in row else b64decode(row[f"{field}_base64"])
+    return "".join(
+        each
+        if each.isprintable() and each != "\\"
+        else "".join(f"\\x{byte:02x}" for byte in each.encode(errors="surrogateescape"))
+        for each in name.decode(errors="surrogateescape")
+    ) + ("..." if row.get("truncated") else "")

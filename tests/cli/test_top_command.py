@@ -1,0 +1,42 @@
+"""Tests of ``raftcache top``."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from raftcache.testing.cluster import Cluster
+from tests.support.cli.runner import invoke
+from tests.support.cli.stub import StubFactory
+
+pytestmark = pytest.mark.integration
+
+HOSTILE = "\x1b[2J\x9b\u202e\n[red]\\".encode() + b"\xff:"
+ESCAPED = r"\x1b[2J\xc2\x9b\xe2\x80\xae\x0a[red]\x5c\xff:"
+
+
+def test_top_shows_hot_key_and_escapes_names(
+    monkeypatch: pytest.MonkeyPatch, stub: StubFactory
+) -> None:
+    with Cluster(1, password="a long enough password") as cluster:
+        cache, url = cluster.client(), cluster.node(1).http_url
+        for key in "item:0", "item:1", "x" + "é" * 150, HOSTILE + b"1":
+            cache.set(key, "v")
+        for _ in range(9):
+            cache.get("item:0")
+        assert invoke("top", "--url", url).exit_code == 3
+        monkeypatch.setenv("RAFTCACHE_PASSWORD", "a long enough password")
+        result = invoke("top", "--url", url)
+        report = json.loads(invoke("top", ESCAPED, "--json", "--url", url).stdout)
+        assert invoke("top", "x" * 201, "--url", url).exit_code == 2
+    assert result.exit_code == 0
+    assert ESCAPED in result.stdout and "é..." in result.stdout
+    assert result.stdout.replace("\n", "").isprintable()
+    assert result.stdout.partition("Hottest")[2].split()[6] == "item:0"
+    assert report["total"]["keys"] == 1
+
+    partial = json.dumps(report | {"missing_nodes": ["n2"]}).encode()
+    result = invoke("top", "--url", stub(200, partial).url)
+    assert result.exit_code == 1
+    assert "the traffic of n2 is missing" in result.stdout
