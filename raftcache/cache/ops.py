@@ -533,8 +533,12 @@ class Inspect(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
     key: bytes
 
 
-class Frequency(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=90):
-    """Return ``Table.frequency`` as the result's ``number``, without counting as an access."""
+class Peek(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=90):
+    """Return a key's metadata without counting as an access.
+
+    The result's ``value`` is the size of the value in decimal, ``flags`` is the number of its type,
+    and ``number`` is ``Table.frequency``.
+    """
 
     key: bytes
 
@@ -683,7 +687,7 @@ Simple = (
     | Eval
     | Export
     | Inspect
-    | Frequency
+    | Peek
     | Check
     | Restore
 )
@@ -973,7 +977,7 @@ class WriteUsers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=71)
 
 TwoPhaseCommit = Prepare | QueryVote | Decide | Forget | Fence
 """The steps of a cross-group transaction. Each step is idempotent."""
-Read = Get | Query | Export | AcquireLease | ReadUnchanged | Count | Scan | RandomKey | Frequency
+Read = Get | Query | Export | AcquireLease | ReadUnchanged | Count | Scan | RandomKey | Peek
 Write = (
     Simple
     | Clear

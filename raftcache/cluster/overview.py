@@ -35,6 +35,16 @@ def quantile_ms(latencies: Sequence[int], fraction: float) -> float | None:
     return round(1000 * quantile(SECONDS, latencies, fraction), 3) if any(latencies) else None
 
 
+def _increase(old: NodeStatistics, new: NodeStatistics) -> tuple[int, int, int]:
+    """Return the hits, misses and evictions between two reports of a node."""
+    hits, misses, before = new.hits - old.hits, new.misses - old.misses, old.memory.evictions
+    # A new leader's total includes the evictions that its predecessor has reported.
+    led = new.memory.evictions.items()
+    evictions = sum(max(0, count.total - before.get(group, count).total) for group, count in led)
+    # A replica that leaves the node takes its counters along.
+    return (hits, misses, evictions) if min(hits, misses) >= 0 else (0, 0, evictions)
+
+
 class OverviewCollector:
     """Collector of the statistics of all nodes.
 
@@ -59,7 +69,8 @@ class OverviewCollector:
         """Cumulative request count of each latency bucket at the time of the previous report."""
         self._loads: dict[str, NodeStatistics] = {}
         """The latest statistics of this node and of each connected peer."""
-        self._history: deque[tuple[float, float | None, float | None]] = deque(maxlen=STEPS)
+        self._increases: dict[str, tuple[int, int, int]] = {}
+        self._history: deque[tuple[float | None, ...]] = deque(maxlen=STEPS)
 
     @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
@@ -73,8 +84,10 @@ class OverviewCollector:
         self.on_load(self._topology.node, load)
         histograms = (load.latencies for load in self._loads.values())
         latencies = [sum(each) for each in zip(*histograms, strict=False)]
-        rate = sum(latencies) / STEP_S
-        self._history.append((rate, quantile_ms(latencies, 0.5), quantile_ms(latencies, 0.99)))
+        rate, quantiles = sum(latencies) / STEP_S, (quantile_ms(latencies, x) for x in (0.5, 0.99))
+        hits, misses, evictions = map(sum, zip(*self._increases.values(), strict=True))
+        hit_ratio = round(hits / (hits + misses), 4) if hits or misses else None
+        self._history.append((rate, *quantiles, hit_ratio, evictions / STEP_S))
 
     def _measure(self) -> NodeStatistics:
         counts, clients = self._clients()
@@ -94,26 +107,28 @@ class OverviewCollector:
 
     @handles(NodeStatistics)
     def on_load(self, node: str, load: NodeStatistics) -> None:
+        self._increases[node] = _increase(self._loads.get(node, load), load)
         self._loads[node] = load
         if node != self._topology.node:
             self._memory.on_statistics(node, load.memory)
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
+        self._increases.pop(node, None)
         self._loads.pop(node, None)
         self._memory.on_down(node)
 
     def overview(self) -> Overview:
         """Return the response body of ``GET /v1/cluster/overview``."""
         topology, status = self._topology, self._status.status()
-        rates, medians, p99s = zip(*self._history, strict=True) if self._history else ((),) * 3
+        series = zip(*self._history, strict=True) if self._history else ((),) * 5
         return Overview(
             cluster=self._peers.options.cluster,
             node=topology.node,
             version=__version__,
             nodes=tuple(map(self._node_overview, status.members)),
             groups=tuple(map(self._group_overview, range(topology.groups))),
-            history=History(STEP_S, STEPS, rates, medians, p99s),
+            history=History(STEP_S, STEPS, *series),
             move=status.move,
             split=status.split,
             rebalance_blocked_reason=status.rebalance_blocked_reason,

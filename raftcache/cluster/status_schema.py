@@ -355,7 +355,7 @@ class GroupOverview(msgspec.Struct, frozen=True):
 
 
 class History(msgspec.Struct, frozen=True):
-    """Cluster-wide request rate and latency over time.
+    """Cluster-wide request rate, latency, hit ratio and evictions over time.
 
     Each series has one value per ``step_s`` seconds, at most ``steps`` values, newest last.
     Latencies are ``null`` for intervals without requests.
@@ -371,6 +371,10 @@ class History(msgspec.Struct, frozen=True):
     """Median request latency, in milliseconds."""
     p99_ms: tuple[float | None, ...]
     """99th percentile of the request latency, in milliseconds."""
+    hit_ratio: tuple[float | None, ...]
+    """Fraction of the reads that found their key; ``null`` for intervals without reads."""
+    evictions_per_s: tuple[float, ...]
+    """Keys evicted per second."""
 
 
 class Overview(msgspec.Struct, frozen=True):
@@ -387,7 +391,7 @@ class Overview(msgspec.Struct, frozen=True):
     groups: tuple[GroupOverview, ...]
     """Statistics of each group."""
     history: History
-    """Recent request rate and latency."""
+    """Recent request rate, latency, hit ratio and evictions."""
     move: MoveStatus | None = None
     """The replica move in progress, if any."""
     rebalance_blocked_reason: str | None = None

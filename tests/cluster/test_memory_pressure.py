@@ -66,3 +66,19 @@ def test_evictions_are_reported_by_every_node_without_an_alarm() -> None:
         memory = node.status().memory
         assert (memory.alarm, memory.fullest_group) == (None, 1)
         assert memory.groups[1].evictions == memory.groups[1].recent_evictions == evicted
+
+
+def test_history_counts_evictions_once_despite_a_restart_of_the_leader() -> None:
+    stage = small_stage(policy="cache-lru")
+    stage.wait(2 * STEP_S)
+    for number in range(40):
+        stage.set(stage.key_of(1, number), VALUE)
+    stage.wait(2 * STEP_S)
+    leader, followers = stage.leader(1), stage.followers(1)
+    stage.cluster.crash(leader, power=False)
+    stage.wait(2 * STEP_S)
+    stage.cluster.start(leader)
+    stage.wait(3 * STEP_S)
+    for name in followers:
+        rates = stage.node(name).overviews.overview().history.evictions_per_s
+        assert sum(rates) * STEP_S == 40 - len(stage.scan(1)) > 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftcache.cache.ops import Get, Peek
 from raftcache.cluster.overview import STEP_S, STEPS, quantile_ms
 from raftcache.cluster.status_schema import Overview
 from raftcache.runtime.counters import SECONDS, Histogram
@@ -56,6 +57,28 @@ def test_overview_node_is_not_ready_before_first_report(stage: Stage) -> None:
         == "no status report received yet"
     )
     assert settled_overview(stage, "n2").nodes[0].not_ready_reason is None
+
+
+def test_history_has_the_hit_ratio_of_each_step(stage: Stage) -> None:
+    key = stage.key_of(0)
+    stage.set(key, b"value")
+    for hits in (3, 0):
+        stage.wait(2.1 * STEP_S - stage.node().now() % STEP_S)
+        stage.batch([Get(key)] * hits + [Get(stage.key_of(0, 1))])
+    stage.wait(2 * STEP_S)
+    stage.node(stage.leader(0)).replicas[0].machine.cache.table.hits = 0
+    for name in stage.cluster.names:
+        ratios = settled_overview(stage, name).history.hit_ratio
+        assert [each for each in ratios if each is not None] == [0.75, 0.0]
+
+
+def test_peek_is_not_a_hit_and_sees_the_current_ttl(stage: Stage) -> None:
+    stage.set(b"key", b"value", ttl_ms=5000)
+    stage.wait(1.0)
+    for name in stage.cluster.names:
+        found, missing = stage.batch([Peek(b"key"), Peek(b"missing")], via=name)
+        assert (found.value, missing.version) == (b"5", 0) and 0 < found.ttl_ms <= 4010
+    assert not any(node.hits + node.misses for node in settled_overview(stage, "n1").nodes)
 
 
 @pytest.mark.slow

@@ -10,12 +10,14 @@ import asyncio
 import base64
 import io
 import os
+import random
 import re
 import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +27,7 @@ from PIL import Image
 from jepsen_like.checkers.history import Operation
 from jepsen_like.checkers.linearizability import check
 from jepsen_like.report import timeline
+from raftcache import Client
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from raftcache.testing.ports import free_ports
 from tests.support.paths import ROOT
@@ -32,6 +35,13 @@ from tests.support.programs import program
 
 IMAGES: Final = ROOT / "docs" / "images"
 SECONDS: Final = 70
+SHOP: Final = {
+    "search:%d": (6000, 4000, 8),
+    "page:%d": (2400, 24_000, 25),
+    "product:%d": (16_000, 2000, 45),
+    "session:%d": (8000, 600, 22),
+}
+"""The workload of ``ui.png``: the number of keys, their typical size, and their share of reads."""
 VIOLATION: Final = (
     (0, "set", ("a",), None, 0, 3),
     (1, "get", (), "a", 2, 5),
@@ -87,34 +97,40 @@ def violation(directory: Path) -> str:
 
 def failover(directory: Path) -> bytes:
     """Kill a node of a cluster under load, and return a screenshot of ``/ui`` in PNG format."""
-    spec = ClusterSpec(port=0, settings={"leader_placement": "spread"})
+    spec = ClusterSpec(port=0, settings={"max_memory": "64MB"})
     with LocalCluster(spec) as cluster, ExitStack() as stack:
         cluster.wait_until_ready()
+        client, rng = stack.enter_context(Client(cluster.urls[1:])), random.Random(1)
+        for name, (count, size, _) in SHOP.items():
+            client.set_many({name % n: bytes(size) for n in range(count // 2)}, ttl=3600)
+        started = time.monotonic()
+        for fraction in (0.7, 1):
+            while time.monotonic() < started + fraction * SECONDS:
+                visit_shop(client, rng)
+            cluster.nodes[0].process.kill()
         (port,) = free_ports(1)
-        processes = [start_browser(cluster.urls[1], port, directory)]
-        processes += [start_clients(address) for address in cluster.urls[1:]]
-        for each in processes:
-            stack.callback(stack.enter_context(each).terminate)
-        time.sleep(SECONDS * 0.7)
-        cluster.nodes[0].process.kill()
-        time.sleep(SECONDS * 0.3)
-        return asyncio.run(screenshot(port))
+        chromium = stack.enter_context(start_browser(cluster.urls[1], port, directory))
+        stack.callback(chromium.terminate)
+        picture = stack.enter_context(ThreadPoolExecutor()).submit(asyncio.run, screenshot(port))
+        while not picture.done():
+            visit_shop(client, rng)
+        return picture.result()
 
 
-def start_clients(url: str) -> subprocess.Popen[bytes]:
-    """Start an HTTP load generator against one node."""
-    flags = (
-        f"--protocol http --workload mixed --clients 4 --keys 500 --seconds {2 * SECONDS} --address"
-    )
-    command = [sys.executable, "-m", "raftcache", "bench", *flags.split(), url.partition("//")[2]]
-    return subprocess.Popen(command, stdout=subprocess.DEVNULL)
+def visit_shop(client: Client, rng: random.Random) -> None:
+    """Read a key with skewed popularity, and fill it after a miss."""
+    (name,) = rng.choices([*SHOP], [share for _, _, share in SHOP.values()])
+    count, size, _ = SHOP[name]
+    key = name % int(count * rng.random() ** (1 if "search" in name else 8))
+    if client.get(key) is None:
+        client.set(key, bytes(int(size * rng.lognormvariate(0, 0.5))), ttl=3600)
 
 
 def start_browser(url: str, port: int, directory: Path) -> subprocess.Popen[bytes]:
     """Start a headless browser that displays ``/ui`` and accepts DevTools connections on
     ``port``.
     """
-    flags = ["--window-size=1100,1250", f"--remote-debugging-port={port}"]
+    flags = ["--window-size=1240,1250", f"--remote-debugging-port={port}"]
     return subprocess.Popen([*browser(directory), *flags, f"{url}/ui"], stderr=subprocess.DEVNULL)
 
 
@@ -125,17 +141,23 @@ def browser(directory: Path) -> list[str]:
 
 
 async def screenshot(port: int) -> bytes:
-    """Capture the page down to the list of nodes, using the Chrome DevTools Protocol."""
-    bottom = "document.all.nodes.getBoundingClientRect().bottom"
-    async with aiohttp.ClientSession() as session:
-        pages = await (await session.get(f"http://127.0.0.1:{port}/json")).json()
-        page = next(each for each in pages if each["type"] == "page")
+    """Capture the page down to the prefixes, using the Chrome DevTools Protocol."""
+    bottom = "document.all.p50 && document.all.samples.getBoundingClientRect().top"
+    async with asyncio.timeout(120), aiohttp.ClientSession() as session:
+        page = height = None
+        while not page:
+            await asyncio.sleep(1)
+            with suppress(aiohttp.ClientError):
+                pages = await (await session.get(f"http://127.0.0.1:{port}/json")).json()
+                page = next((each for each in pages if each["type"] == "page"), None)
         async with session.ws_connect(page["webSocketDebuggerUrl"]) as devtools:
-            await devtools.send_json(
-                {"id": 1, "method": "Runtime.evaluate", "params": {"expression": bottom}}
-            )
-            height = (await devtools.receive_json())["result"]["result"]["value"] + 20
-            clip = {"x": 0, "y": 0, "width": 1100, "height": height, "scale": 1.5}
+            while not height:
+                await asyncio.sleep(5)
+                await devtools.send_json(
+                    {"id": 1, "method": "Runtime.evaluate", "params": {"expression": bottom}}
+                )
+                height = (await devtools.receive_json())["result"]["result"].get("value")
+            clip = {"x": 0, "y": 0, "width": 1240, "height": height, "scale": 1.5}
             await devtools.send_json(
                 {"id": 2, "method": "Page.captureScreenshot", "params": {"clip": clip}}
             )

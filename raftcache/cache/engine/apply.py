@@ -24,11 +24,11 @@ from raftcache.cache.ops import (
     Check,
     Delete,
     Expire,
-    Frequency,
     Get,
     Incr,
     Inspect,
     Match,
+    Peek,
     Result,
     Rewrite,
     Set,
@@ -72,11 +72,17 @@ def _get(cache: Cache, op: Get, entry: Entry | None, version: int) -> Evaluated:
     return read_entry(cache, entry, cache.time_ms), Effect.READ
 
 
-@operation(Frequency, reads=True, may_miss=True)
-def _frequency(cache: Cache, op: Frequency, entry: Entry | None, version: int) -> Evaluated:
-    if entry is None:
-        return Result(Status.NOT_FOUND), Effect.NONE
-    return Result(Status.OK, entry.version, number=cache.table.frequency(op.key)), Effect.NONE
+@operation(Peek, reads=True, may_miss=True)
+def _peek(cache: Cache, op: Peek, entry: Entry | None, version: int) -> Evaluated:
+    return peek(cache, op.key, entry, cache.time_ms), Effect.NONE
+
+
+def peek(cache: Cache, key: bytes, entry: Entry | None, now_ms: int) -> Result:
+    if entry is None or 0 < entry.deadline <= now_ms:
+        return Result(Status.NOT_FOUND)
+    read, size = read_entry(cache, entry, now_ms), b"%d" % length_of(entry.value)
+    kind = read.flags if _is_collection(entry) else 0
+    return Result(_OK, entry.version, size, read.ttl_ms, kind, cache.table.frequency(key))
 
 
 @operation(Inspect, reads=True, may_miss=True, native="apply_inspect")

@@ -23,7 +23,7 @@ from raftcache.cache.engine import (
     snapshot,
     staging,
 )
-from raftcache.cache.engine.apply import MAX_FLAGS, Effect, Evaluated, events_of, read_entry
+from raftcache.cache.engine.apply import MAX_FLAGS, Effect, Evaluated, events_of, peek, read_entry
 from raftcache.cache.engine.effects import install
 from raftcache.cache.engine.export import to_export_result
 from raftcache.cache.engine.long_replies import LongReplies
@@ -73,10 +73,10 @@ from raftcache.cache.ops import (
     Export,
     Fence,
     Forget,
-    Frequency,
     Get,
     Idempotent,
     LogCommand,
+    Peek,
     Prepare,
     Query,
     QueryVote,
@@ -779,10 +779,10 @@ class Machine:
             return self.read_meter.run(
                 to_export_result, result, self.cache.table.get(op.key), self.long_replies
             ), expiry_pending
-        if type(op) is Frequency:
-            result, expiry_pending = self._query_one(Get(op.key), now_ms, None)
-            entry = self.cache.table.get(op.key) if result.version else None
-            return spec_of(op).function(self.cache, op, entry, 0)[0], expiry_pending
+        if type(op) is Peek:
+            entry = self.cache.table.get(op.key)
+            result = peek(self.cache, op.key, entry, max(now_ms, self.cache.time_ms))
+            return result, entry is not None and not result.version
         if type(op) is not Get and type(op) is not AcquireLease:
             return self._query_other(op), False
         result = self.read(op.key, now_ms)

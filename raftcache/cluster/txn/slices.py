@@ -23,8 +23,8 @@ from raftcache.cache.ops import (
     Atomic,
     Execute,
     Export,
-    Frequency,
     Inspect,
+    Peek,
     Result,
     Set,
     SetMany,
@@ -49,7 +49,7 @@ Each level uses the next byte of a cryptographic hash, so all transactions still
 """
 _MAX_LEVELS: Final = 6
 
-SINGLE_KEY: Final = LIGHT | {Append, Execute, Export, Frequency, Inspect}
+SINGLE_KEY: Final = LIGHT | {Append, Execute, Export, Peek, Inspect}
 """The types of the operations that use exactly one key."""
 
 _REPLACEABLE: Final = (Status.OK, Status.CREATED, Status.ABORTED)

@@ -22,10 +22,10 @@ from raftcache.cache.ops import (
     Atomic,
     Check,
     Eval,
-    Frequency,
     Get,
     Idempotent,
     Packed,
+    Peek,
     Query,
     ReadUnchanged,
     Restore,
@@ -42,7 +42,7 @@ MAX_CHUNKS: Final = 8
 """Limits on the samples of one request, and on the chunks of a ``Packed`` that are decoded."""
 
 _LOOKUPS: Final = frozenset((Get, AcquireLease))
-_IGNORED: Final = frozenset((Check, Frequency, Restore))
+_IGNORED: Final = frozenset((Check, Peek, Restore))
 _EXECUTED: Final = frozenset(
     (Status.OK, Status.CREATED, Status.NOT_FOUND, Status.PRECONDITION_FAILED, Status.WRONG_TYPE)
 )

@@ -308,9 +308,10 @@ def test_prefix_deletion_requires_permission_on_whole_prefix(
     assert status(http_request(env, "DELETE /v1/keys?prefix=none:", AS_USER)) == expected
 
 
-def test_listing_with_values_omits_keys_that_get_denies(env: World) -> None:
+@pytest.mark.parametrize("flag", ["values", "metadata"])
+def test_listing_with_values_omits_keys_that_get_denies(env: World, flag: str) -> None:
     env.set_user("user", ["+@all", "%R~a:s", "%W~a:n", "(+scan ~b:*)"])
-    page = body(http_request(env, "GET /v1/keys?values=true", AS_USER))
+    page = body(http_request(env, f"GET /v1/keys?{flag}=true", AS_USER))
     assert page["keys"] == [entry["key"] for entry in page["entries"]] == ["a:s"]
     env.set_user("user", ["+@all", "-get", "~*"])
-    assert status(http_request(env, "GET /v1/keys?values=true", AS_USER)) == 403
+    assert status(http_request(env, f"GET /v1/keys?{flag}=true", AS_USER)) == 403

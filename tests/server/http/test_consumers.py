@@ -1,4 +1,4 @@
-"""Tests of the programs that consume the OpenAPI document: ``/docs`` and client generators."""
+"""Tests of the programs that consume the HTTP API: ``/ui``, ``/docs`` and client generators."""
 
 from __future__ import annotations
 
@@ -26,6 +26,19 @@ GENERATORS = {
     "hey_api": "openapi-ts -i {url}/openapi.json",
     "openapi_fetch": "openapi-typescript {url}/openapi.json -o generated.ts",
 }
+HOSTILE_NAMES = {
+    b" a  b ": r"\x20a  b\x20",
+    b"%41+&#?/": "%41+&#?/",
+    b"..": "..",
+    b"<img src=x onerror=alert(1)>": "<img src=x onerror=alert(1)>",
+    rb"\xff": r"\\xff",
+    b"a\0\n\x1b\x1f": r"a\x00\x0a\x1b\x1f",
+    "b\u202egnp.é😀".encode(): r"b\xe2\x80\xaegnp.é😀",
+    b"\xed\xa0\x80": r"\xed\xa0\x80",
+    "\ufeffbom".encode(): r"\xef\xbb\xbfbom",
+    b"\xff": r"\xff",
+}
+"""Keys in ascending order, and how the dashboard shows them."""
 
 
 @pytest.fixture
@@ -67,6 +80,22 @@ def test_docs_page_executes_every_operation(
     assert others == {name: str(status) for name, status in expected.items()}
     assert "event: resync" in responses["watch"]
     assert '"holder"' in responses["holdLeases"]
+
+
+def test_dashboard_browses_hostile_keys_within_permissions(node: Callable[..., str]) -> None:
+    browser = program("chromium", "chromium")
+    with Cluster(1, groups=2, memory=True, password="sesame", tls=True) as cluster:
+        client = cluster.client()
+        client.set_many({name: name.hex() for name in HOSTILE_NAMES})
+        client.set_many({b"\xff<b>:%02d" % n: bytes(2048) for n in range(45)}, ttl=37_800)
+        client.command("HSET", "shop:cart", "<i>", b"\xfe")
+        client.set_many({"shop:" + "w" * 30_000: "", "secret:1": ""})
+        rules = "on", ">sesame", "+info", "+@read", "%R~shop:*", "%W~secret:*"
+        client.command("ACL", "SETUSER", "shop", *rules)
+        client.command("ACL", "SETUSER", "no-scan", *rules, "-scan")
+        names = json.dumps([(text, name.hex()) for name, text in HOSTILE_NAMES.items()])
+        node("dashboard.mjs", browser, cluster.http_url, names)
+        assert HOSTILE_NAMES.keys() - client.get_many(HOSTILE_NAMES).keys() == {b".."}
 
 
 @pytest.mark.parametrize("name", GENERATORS)

@@ -114,6 +114,19 @@ async def test_list_with_values_returns_versions_ttls_and_binary_data(http: Runn
     ]
 
 
+async def test_list_with_metadata_returns_types_sizes_and_ttls(http: RunningServer) -> None:
+    apply, table = http.service.apply, http.service.machine.cache.table
+    apply(Set(b"large", bytes(SMALL.max_response_bytes + 1), ttl_ms=5000, flags=3))
+    large = table.used
+    apply(operation_for(COMMANDS_BY_NAME["sadd"], [b"\xff", b"member"]))
+    (page,) = await list_pages(http, "metadata=true")
+    assert all(entry.pop("version") for entry in page["entries"])
+    assert page["entries"] == [
+        {"key": "large", "type": "string", "memory_bytes": large, "ttl_ms": 5000},
+        {"key_base64": "/w==", "type": "set", "memory_bytes": table.used - large},
+    ]
+
+
 async def test_list_with_values_bounds_bytes_per_page(http: RunningServer) -> None:
     limit = SMALL.max_response_bytes
     sizes = {f"k{number}": limit // 3 for number in range(7)} | {"large": limit + 1}

@@ -49,7 +49,6 @@ from raftcache.cache.ops import (
     Execute,
     Expire,
     Forget,
-    Frequency,
     Get,
     Idempotent,
     Incr,
@@ -57,6 +56,7 @@ from raftcache.cache.ops import (
     Match,
     Move,
     Op,
+    Peek,
     Prepare,
     ReadUnchanged,
     Restore,
@@ -88,14 +88,14 @@ SCENARIO_PROBABILITY: Final = 0.2
 """Probability that a log entry starts a scenario of several entries, if none is in progress."""
 NAMES: Final = (b"plain", b"other", b"keep:a", b"session:a", b"lock", b"locksmith")
 """Keys that are evictable, protected by a configured prefix, or protected by a built-in rule."""
-# The result of a ``Frequency`` depends on the LFU order, which the model does not specify.
+# The result of a ``Peek`` depends on the LFU order, which the model does not specify.
 _NOT_GENERATED: Final = (
     Scan,
     ReadUnchanged,
     Eval,
     Effects,
     Stage,
-    Frequency,
+    Peek,
     Divide,
     Detach,
     Adopt,

@@ -23,7 +23,9 @@ from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
 from raftcache.cache.keyspace.ring import Arc
-from raftcache.cache.ops import MAX_SCAN_BYTES, Clear, Get, Result, Scan, Status, decode_keys
+from raftcache.cache.keyspace.store import ENTRY_BYTES
+from raftcache.cache.ops import MAX_SCAN_BYTES, Clear, Get, Peek, Result, Scan, Status, decode_keys
+from raftcache.cache.types.collection import type_name
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.prefix_deletion import PrefixDeletion
 from raftcache.cluster.service import results_from_arcs
@@ -95,6 +97,13 @@ class ListQuery(BatchQuery, frozen=True):
     values: Annotated[
         bool, Meta(description="Also return the value, version and TTL of each key, in `entries`.")
     ] = False
+    metadata: Annotated[
+        bool, Meta(description="Return `entries` with each key's type and size, and no values.")
+    ] = False
+
+    @property
+    def has_entries(self) -> bool:
+        return self.values or self.metadata
 
 
 class DeleteQuery(TimeoutQuery, frozen=True, kw_only=True):
@@ -122,7 +131,7 @@ class FlushQuery(TimeoutQuery, frozen=True):
 
 
 class KeyEntry(msgspec.Struct, omit_defaults=True, kw_only=True):
-    """A listed key with its value. Fields that do not apply are omitted."""
+    """A listed key with its value or metadata. Fields that do not apply are omitted."""
 
     key: Annotated[str | None, Meta(description="Name of the key, if it is valid UTF-8.")] = None
     key_base64: Annotated[
@@ -146,6 +155,10 @@ class KeyEntry(msgspec.Struct, omit_defaults=True, kw_only=True):
         int, Meta(description="Opaque integer that a client stored with the key's value.")
     ] = 0
     fencing_token: Annotated[int, Meta(description="The key's fencing token.")] = 0
+    type: Annotated[str, Meta(description="With `metadata`, the key's type, as in `TYPE`.")] = ""
+    memory_bytes: Annotated[
+        int, Meta(description="With `metadata`, the key's size, as in `MEMORY USAGE`.")
+    ] = 0
 
 
 class KeyPage(msgspec.Struct, omit_defaults=True):
@@ -171,7 +184,7 @@ class KeyPage(msgspec.Struct, omit_defaults=True):
     ]
     entries: Annotated[
         list[KeyEntry] | None,
-        Meta(description="The listed keys with their values. Present only with `values=true`."),
+        Meta(description="The listed keys. Present only with `values=true` or `metadata=true`."),
     ] = None
 
 
@@ -200,18 +213,19 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
     With `values=true`, the user also needs the ACL rule `+get`, and keys that the user may not
     read are omitted. Each key is read linearizably, but a page is not a snapshot. A page ends
     before its values exceed {max_response_bytes} bytes. A larger value gets a page of its own.
+    `metadata=true` needs the same permissions, but counts neither as a hit nor for eviction.
     """
     service, merged = server_of(request).service, _MergedKeys(request, query)
-    if query.values:
+    if query.has_entries:
         require(request, RequiredPermissions("get", databases=(0,)))
     keys: list[bytes] = []
-    reader, more = _ValueReader(request), False
+    reader, more = _ValueReader(request, Peek if query.metadata else Get), False
     while merged.prefixes and not more:
         # One additional key shows whether there is another page.
         found = await merged.step(query.limit - len(keys) + 1)
         while not reader.is_full and (count := merged.fitting(keys, found)):
             taken, found = found[:count], found[count:]
-            keys += await reader.read(taken, merged.deadline) if query.values else taken
+            keys += await reader.read(taken, merged.deadline) if query.has_entries else taken
         more = bool(found or reader.is_full or (keys and merged.prefixes and merged.is_slow))
     cursor = urlsafe_b64encode(keys[-1] + b"\0").decode().rstrip("=") if more else None
     # A response is charged to the client only once it is written.
@@ -219,11 +233,11 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
         if service.tick.exhausted:
             await service.tick.pause()
         listing = _page(keys, cursor)
-        if not query.values:
+        if not query.has_entries:
             return json_response(listing)
         entries: list[Any] = []
         for key, result in zip(keys, reader.results, strict=True):
-            entry = _entry(key, result, binary=query.encoding == "base64")
+            entry = _entry(key, result, query)
             entries.append(msgspec.Raw(msgspec.json.encode(entry)))
             if service.tick.exhausted:
                 await service.tick.pause()
@@ -285,7 +299,7 @@ class _MergedKeys:
         else:
             del self.prefixes[0]
         visible = user.visible_keys(keys, 0)
-        if self._query.values and not user.unrestricted:
+        if self._query.has_entries and not user.unrestricted:
             required = zip(visible, permissions_for_keys("get", visible), strict=True)
             visible = [key for key, permissions in required if user.denial(permissions) is None]
         if len(visible) < len(keys) and service.now() >= self._search_until:
@@ -304,8 +318,8 @@ def _is_disconnected(request: web.Request) -> bool:
 class _ValueReader:
     """Reader of the values for one page of a listing, up to ``max_response_bytes`` in total."""
 
-    def __init__(self, request: web.Request) -> None:
-        self._request = request
+    def __init__(self, request: web.Request, op: type[Get | Peek]) -> None:
+        self._request, self._op = request, op
         self._bytes = 0
         self.results: list[Result] = []
         """The result for each key that ``read`` has returned."""
@@ -314,7 +328,7 @@ class _ValueReader:
     async def read(self, keys: list[bytes], deadline: float) -> list[bytes]:
         """Read ``keys``, and return those that exist, up to the first that does not fit."""
         server, caller = server_of(self._request), caller_of(self._request)
-        results = await server.service.batch([*map(Get, keys)], deadline, caller=caller)
+        results = await server.service.batch([self._op(x) for x in keys], deadline, caller=caller)
         found: list[bytes] = []
         for key, result in zip(keys, results, strict=True):
             if result.status is Status.NOT_FOUND:
@@ -332,13 +346,17 @@ class _ValueReader:
         return found
 
 
-def _entry(key: bytes, result: Result, *, binary: bool) -> KeyEntry:
+def _entry(key: bytes, result: Result, query: ListQuery) -> KeyEntry:
     entry = KeyEntry(version=result.version)
     try:
         entry.key = key.decode()
     except UnicodeDecodeError:
         entry.key_base64 = key
-    if result.status is Status.OK:
+    if result.status is Status.OK and query.metadata:
+        entry.type, entry.ttl_ms = type_name(result.flags), result.ttl_ms
+        entry.memory_bytes = ENTRY_BYTES + len(key) + int(result.value or 0)
+    elif result.status is Status.OK:
+        binary = query.encoding == "base64"
         entry.value, entry.value_base64 = text_or_binary(result.value or b"", binary)
         entry.ttl_ms, entry.flags = result.ttl_ms, flags_of(result)
         entry.fencing_token = result.fencing_token

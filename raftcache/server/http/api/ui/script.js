@@ -1,6 +1,6 @@
 "use strict";
 // Text from the cluster is inserted with textContent, never as markup.
-// Elements are created once and then updated in place, which preserves the keyboard focus.
+// An update must preserve the keyboard focus, so most elements are updated in place.
 
 const byId = id => document.getElementById(id);
 const create = (tag, attributes = {}, ...children) => {
@@ -25,6 +25,8 @@ const formatUsage = (bytes, total) => {
 };
 const formatLatency = ms => ms === null ? "–"
   : ms < 1000 ? Number(ms.toPrecision(2)) + " ms" : (ms / 1000).toFixed(1) + " s";
+const formatRatio = ratio => ratio === null ? "–" : Number((100 * ratio).toFixed(1)) + "%";
+const formatRate = rate => rate < 10 ? Number(rate.toFixed(1)) : formatInteger(rate);
 const formatDuration = s => {
   const [unit, name] = s < 120 ? [1, "s"] : s < 7200 ? [60, "min"] : s < 172800 ? [3600, "h"]
     : [86400, "days"];
@@ -34,11 +36,17 @@ const pluralize = (number, noun) => `${formatInteger(number)} ${noun}${number ==
 const formatList = names => names.length < 2 ? names.join("")
   : names.slice(0, -1).join(", ") + " and " + names.at(-1);
 
-// Use an absolute URL: the page's own URL may contain credentials, which fetch rejects.
-const request = (path, options = {}) =>
-  fetch(location.origin + path, {signal: AbortSignal.timeout(5000), ...options});
-const errorDetail = async response =>
-  (await response.json().catch(() => ({}))).detail ?? `HTTP status ${response.status}`;
+// Returns the JSON response. An error has a `status` if the node has responded.
+async function request(path, method = "GET", body = undefined) {
+  // Use an absolute URL: the page's own URL may contain credentials, which fetch rejects.
+  const response = await fetch(location.origin + path, {
+    method, body: JSON.stringify(body), headers: body && {"Content-Type": "application/json"},
+    signal: AbortSignal.timeout(path.endsWith("/overview") ? 5000 : 30_000)});
+  if (response.ok) return response.status === 204 ? null : response.json();
+  const {status} = response, {detail} = await response.json().catch(() => ({}));
+  throw Object.assign(new Error(detail ?? `HTTP status ${status}`), {status});
+}
+const describeError = error => (error.status ? "" : "Request failed: ") + error.message;
 
 // -- cluster health
 
@@ -98,7 +106,7 @@ function renderHealth(severity, summary, details) {
 
 const SVG = "http://www.w3.org/2000/svg";
 
-function renderChart(container, series, {steps, step_s}, format, title) {
+function renderChart(container, series, {steps, step_s}, format, title, minHeight = 0) {
   if (!container.firstChild) {
     const svg = document.createElementNS(SVG, "svg");
     svg.setAttribute("viewBox", "0 0 100 100");
@@ -123,7 +131,7 @@ function renderChart(container, series, {steps, step_s}, format, title) {
   };
   svg.onpointerleave = () => setText(top.lastChild, "");
   const peak = Math.max(...series.flat().map(Number), 0);
-  const power = 10 ** Math.floor(Math.log10(peak || 1));
+  const power = 10 ** Math.floor(Math.log10(Math.max(peak, minHeight) || 1));
   const height = [1, 1.5, 2, 3, 4, 5, 6, 8, 10].map(each => each * power)
     .find(each => each >= peak) || 1;
   setText(top.firstChild, format(height));
@@ -140,14 +148,19 @@ function renderChart(container, series, {steps, step_s}, format, title) {
       d += index && values[index - 1] !== null ? "L" + point : `M${point}h0`;
     });
     draw(["primary", "secondary"][number], d);
-    if (number === 0 && d) draw("area", `${d}V100H${x(0).toFixed(2)}Z`);
+    // Close each run of values separately, so that gaps stay empty.
+    draw("area", d.replace(/M(\S+)[^M]*/g, "$&V100H$1Z"));
   });
 }
 
 function renderCharts({history}) {
   const latest = values => values.at(-1) ?? null;
-  const rates = history.requests_per_s;
-  setText(byId("rate-now"), formatInteger(latest(rates) ?? 0));
+  for (const [id, values, format] of [["rate", history.requests_per_s, formatRate],
+    ["hit-ratio", history.hit_ratio, formatRatio],
+    ["eviction-rate", history.evictions_per_s, formatRate]]) {
+    setText(byId(id + "-now"), values.length ? format(latest(values)) : "–");
+    renderChart(byId(id), [values], history, format, byId(id + "-title").textContent, 1);
+  }
   const [p50, p99] = [history.median_ms, history.p99_ms];
   if (!byId("p50")) {
     byId("latency-now").replaceChildren(
@@ -158,7 +171,6 @@ function renderCharts({history}) {
   setText(byId("p50"), formatLatency(latest(p50)));
   setText(byId("p99"), formatLatency(latest(p99)));
   byId("latency-now").style.visibility = latest(p50) === null ? "hidden" : "visible";
-  renderChart(byId("rate"), [rates], history, formatInteger, "Recent requests per second");
   renderChart(byId("latency"), [p50, p99], history, formatLatency, "Recent p50 and p99 latency");
 }
 
@@ -214,7 +226,7 @@ function renderNodes({node: localId, nodes, groups}) {
     if (cells.has(id)) continue;
     createCell(id + " card", "li", "card").append(
       create("h3", {}, createCell(id + " link", "a"), " ", createCell(id, "span")),
-      createCell(id + " zone"), createCell(id + " rate"), createCell(id + " clients"),
+      createCell(id + " zone"), createCell(id + " rate"),
       createCell(id + " leader"), createCell(id + " resident"), createCell(id + " memory"),
       create("div", {className: "bar", ariaHidden: "true"}, createCell(id + " bar")));
   }
@@ -232,8 +244,8 @@ function renderNodes({node: localId, nodes, groups}) {
     cells.get(node.id).className = className;
     const ledGroups = groups.filter(group => group.leader === node.id).map(group => group.id);
     const up = node.connected;
-    setField("rate", up ? pluralize(Math.round(node.requests_per_s), "request") + "/s" : "");
-    setField("clients", up ? pluralize(node.clients, "client") : "");
+    setField("rate", !up ? "" : `${pluralize(Math.round(node.requests_per_s), "request")}/s, ` +
+      pluralize(node.clients, "client"));
     setField("leader", !up ? "" : !ledGroups.length ? "leads no groups"
       : ledGroups.length > 6 ? `leads ${ledGroups.length} groups`
       : `leads group${ledGroups.length > 1 ? "s" : ""} ${formatList(ledGroups)}`);
@@ -272,9 +284,6 @@ function renderMemory({nodes, groups: placement, memory: {groups}}) {
 }
 
 function renderGroups({nodes, groups, move, memory}) {
-  const hits = sum(nodes, "hits"), reads = hits + sum(nodes, "misses");
-  setText(byId("key-stats"), pluralize(sum(groups, "entries"), "key") +
-    (reads ? ` · hit rate ${(100 * hits / reads).toFixed(1)}%` : ""));
   const replication = Math.min(...groups.map(({replicas}) => replicas.length));
   setText(byId("groups-help"), (groups.length === 1 ? "All keys are in one group. "
     : `Keys are sharded across ${groups.length} groups. `) + (replication > 1
@@ -322,73 +331,153 @@ function renderGroups({nodes, groups, move, memory}) {
 
 async function transferLeadership(group, node) {
   const path = `/v1/cluster/groups/${group}/transfer?to=${encodeURIComponent(node)}`;
-  try {
-    const response = await request(path, {method: "POST"});
-    setText(byId("transfer-status"),
-      response.ok ? `${node} is now the leader of group ${group}.` : await errorDetail(response));
-  } catch (error) {
-    setText(byId("transfer-status"), `Request failed: ${error.message}`);
-  }
+  setText(byId("transfer-status"), await request(path, "POST")
+    .then(() => `${node} is now the leader of group ${group}.`, describeError));
   setTimeout(() => setText(byId("transfer-status"), ""), 10_000);
   refresh();
 }
 
-// -- key browser
+// -- names
+// A name or a value is a binary string, with one character per byte, as `atob` returns it.
 
 const MAX_PREVIEW_LENGTH = 4000;
-const PAGE_SIZE = 50;
-const fromBase64 = base64 => Uint8Array.from(atob(base64), character => character.charCodeAt(0));
-const hex = bytes => Array.from(bytes, byte => byte.toString(16).padStart(2, "0")).join(" ");
-const keyPath = bytes => "/v1/keys/" + "%" + hex(bytes).replaceAll(" ", "%");
+const encodeUtf8 = text => unescape(encodeURIComponent(text.toWellFormed()));
+const escapeBytes = (bytes, marker) =>
+  bytes.replace(/./gs, byte => marker + byte.charCodeAt(0).toString(16).padStart(2, "0"));
+const percentEncode = bytes => bytes.replace(/[^\w:-]+/g, run => escapeBytes(run, "%"));
+const bytesOf = (item, field) =>
+  item[field + "_base64"] ? atob(item[field + "_base64"]) : encodeUtf8(item[field] ?? "");
+const UTF8_SEQUENCE =
+  /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^ -~]|\\|^ | $/g;
+const INVISIBLE = /[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/u;
 
-// Returns null if the bytes are not valid UTF-8.
-function decodeUtf8(bytes) {
+// Returns text in which invisible characters and invalid UTF-8 are \xNN, and a backslash is \\.
+const toText = bytes => bytes.replace(UTF8_SEQUENCE, sequence => {
   try {
-    return new TextDecoder("utf-8", {fatal: true}).decode(bytes);
-  } catch {
-    return null;
-  }
+    const character = decodeURIComponent(escapeBytes(sequence, "%"));
+    if (!INVISIBLE.test(character)) return character.replace("\\", "\\\\");
+  } catch { /* not UTF-8 */ }
+  return escapeBytes(sequence, "\\x");
+});
+const fromText = text => encodeUtf8(text)
+  .replace(/\\\\|\\x([\da-fA-F]{2})/g, (_, hex) => hex ? unescape("%" + hex) : "\\");
+
+// Shows the characters in their stored order, so that a prefix is always on the left.
+function renderName(bytes, limit = 300) {
+  const parts = toText(bytes.slice(0, limit)).split(/((?:\\\\|\\x..)+)/);
+  return create("bdo", {dir: "ltr"}, ...parts.map((x, i) => i % 2 ? create("mark", {}, x) : x),
+    bytes.length > limit ? "…" : "");
 }
 
-// Returns the elements that show the key, or else the keys that have it as a prefix.
-async function lookUp(bytes) {
-  const name = decodeUtf8(bytes) ?? hex(bytes);
-  if (bytes.length) {
-    const response = await request(keyPath(bytes));
-    if (response.ok) return renderString(bytes, name, response);
-    if (response.status === 409) return renderCollection(bytes, name);
-    if (response.status !== 404) return [create("p", {}, await errorDetail(response))];
-  }
-  const query = `/v1/keys?limit=${PAGE_SIZE}&prefix=${encodeURIComponent(name)}`;
-  const response = await request(query);
-  if (!response.ok) return [create("p", {}, await errorDetail(response))];
-  const page = await response.json();
-  const keys = [...page.keys.map(key => new TextEncoder().encode(key)),
-    ...page.keys_base64.map(fromBase64)];
-  if (!keys.length) {
-    return [create("p", {}, name ? `No keys match the name or prefix ${name}.`
-      : "The cache is empty.")];
-  }
+const renderNote = (text, className = "muted") => create("p", {className}, text);
+const renderLink = (bytes, open, suffix = "") => create("button",
+  {onclick: () => open(bytes), title: toText(bytes.slice(0, 300))}, renderName(bytes), suffix);
+const renderRow = (tag, row) => create("tr", {}, ...row.map(x => create(tag, {}, ...[x].flat())));
+const renderTable = (id, titles, rows) => create("div", {id, className: "card table names"},
+  create("table", {}, create("thead", {}, renderRow("th", titles)),
+    create("tbody", {}, ...(rows.length ? rows : [["None"]]).map(row => renderRow("td", row)))));
+
+// Fills an element with the result of `load`, unless a newer call has started meanwhile.
+async function show(id, load) {
+  const container = byId(id);
+  Object.assign(container, {load, ariaBusy: true});
+  const children = await load().catch(error => [renderNote(describeError(error), "down")]);
+  if (container.load !== load) return;
+  const identify = button => button.closest("[id]")?.id + button.textContent;
+  const focused = container.contains(document.activeElement) && identify(document.activeElement);
+  container.replaceChildren(...children);
+  container.ariaBusy = false;
+  [...container.querySelectorAll("button")].find(button => identify(button) === focused)
+    ?.focus({preventScroll: true});
+}
+
+// -- prefixes
+
+const currentPrefix = () => unescape(location.hash.replace(/^#(prefix=)?/, ""));
+let usageDueAt = 0;
+
+async function loadUsage() {
+  usageDueAt = Infinity;
+  const usage = await request(`/v1/usage?prefix=${percentEncode(currentPrefix())}`).catch(error => {
+    // Do not repeat a denied request, which would fill the audit log.
+    if (![400, 403].includes(error.status)) usageDueAt = performance.now() + 5000;
+    throw error;
+  });
+  usageDueAt = performance.now() + 5000;
+  const row = (name, figures) => {
+    const cell = (field, format = formatInteger) =>
+      (figures[field] && usage.estimated.includes(field) ? "~" : "") + format(figures[field]);
+    const bar = create("div", {className: "bar"}, create("div"));
+    bar.firstChild.style.width = 100 * figures.bytes / (usage.total.bytes || 1) + "%";
+    return [name, cell("keys"), [cell("bytes", formatBytes), bar],
+      cell("protected_bytes", formatBytes), cell("reads"), cell("writes"),
+      cell("hit_ratio", formatRatio), cell("evictions")];
+  };
+  const rows = usage.prefixes.map(x => row(renderLink(bytesOf(x, "prefix"), openPrefix), x));
+  if (rows.length && Object.values(usage.other).some(Boolean)) rows.push(row("Other", usage.other));
+  const link = x => renderLink(bytesOf(x, "key"), ...x.truncated ? [openPrefix, "…"] : [openKey]);
+  const missing = [...usage.missing_nodes.map(node => `the traffic of ${node}`),
+    ...usage.missing_groups.map(group => `the keys of group ${group}`)];
   return [
-    create("p", {}, (name ? `The key ${name} does not exist. Keys with this prefix` : "Keys") +
-      (page.cursor ? " (partial list):" : ":")),
-    create("div", {className: "key-list"}, ...keys.map(key => create("button",
-      {type: "button", onclick: () => openKey(key)}, decodeUtf8(key) ?? hex(key)))),
+    renderTable("prefixes",
+      ["Prefix", "Keys", "Memory", "Protected", "Reads", "Writes", "Hit ratio", "Evictions"],
+      [...rows, row(create("b", {}, "Total"), usage.total)]),
+    create("p", {className: "muted"}, "Traffic covers the last minute. ~ marks an estimate. ",
+      usage.restricted ? "Only the prefixes that you may read are included. " : "",
+      missing.length ? create("b", {className: "degraded"}, `Missing: ${formatList(missing)}.`) : ""),
+    create("div", {id: "samples"},
+      renderTable("hottest", ["Hottest sampled keys", "Reads", "Writes"], usage.hottest.map(x =>
+        [link(x), ...[x.reads, x.writes].map(count => (count ? "~" : "") + formatInteger(count))])),
+      renderTable("largest", ["Largest sampled keys", "Memory"],
+        usage.largest.map(x => [link(x), formatBytes(x.bytes)]))),
   ];
 }
 
-async function renderString(bytes, name, response) {
-  const value = new Uint8Array(await response.arrayBuffer());
-  const ttlMs = response.headers.get("Raftcache-TTL-Ms");
-  const preview = value.subarray(0, MAX_PREVIEW_LENGTH);
-  const text = decodeUtf8(value) === null ? hex(preview) : new TextDecoder().decode(preview);
+function openPrefix(bytes) {
+  if (bytes === currentPrefix()) showPrefix();
+  else location.hash = "prefix=" + percentEncode(bytes);
+}
+
+function showPrefix() {
+  byId("key").value = toText(currentPrefix());
+  byId("all-keys").hidden = !currentPrefix();
+  show("usage", () => loadUsage());
+  showKeys([""]);
+}
+
+// -- key browser
+
+const PAGE_SIZE = 50;
+const KEYS_PER_PAGE = 20;
+const formatTtl = (ms = -1) => ms < 0 ? "none" : formatDuration(Math.ceil(ms / 1000));
+
+// `cursors` has the cursor of each page up to the one to show.
+const showKeys = cursors => show("keys", async () => {
+  const prefix = currentPrefix();
+  const page = await request(`/v1/keys?metadata=true&limit=${KEYS_PER_PAGE}` +
+    `&prefix=${percentEncode(prefix)}&cursor=${cursors.at(-1)}`).catch(error => ({error}));
+  const button = (label, enabled, onclick) => create("button", {disabled: !enabled, onclick}, label);
+  if (page.error) {  // the user may still be able to read a key by its name
+    return [renderNote(`Cannot list keys. ${describeError(page.error)}`, "down"),
+      prefix && button("Open as a key", true, () => openKey(prefix))];
+  }
   return [
-    create("p", {}, create("b", {}, name), ` · ${formatBytes(value.length)} · `,
-      ttlMs === null ? "no TTL" : `expires in ${formatDuration(ttlMs / 1000)}`,
-      value.length > MAX_PREVIEW_LENGTH ? " · truncated" : ""),
-    create("pre", {tabIndex: 0}, value.length ? text : "(empty)"),
-    deleteButton(bytes, name),
+    renderTable("listing", ["Key", "Type", "Memory", "TTL"], page.entries.map(x => [
+      renderLink(bytesOf(x, "key"), openKey), x.type, formatBytes(x.memory_bytes),
+      formatTtl(x.ttl_ms)])),
+    create("div", {className: "row"},
+      button("Previous", cursors.length > 1, () => showKeys(cursors.slice(0, -1))),
+      create("span", {}, `Page ${cursors.length}`),
+      button("Next", page.cursor, () => showKeys([...cursors, page.cursor]))),
   ];
+});
+
+// The key travels in the body, because a browser would resolve the keys "." and ".." in a path.
+async function operate(op, key) {
+  const operations = [{op, key_base64: btoa(key)}];
+  const [result] = (await request("/v1/batch", "POST", {operations})).results;
+  if (result.code < 300 || ["not_found", "wrong_type"].includes(result.status)) return result;
+  throw new Error(result.detail ?? result.status.replaceAll("_", " "));
 }
 
 // For each data type: its label, its length command, and the command that reads the first page.
@@ -400,67 +489,51 @@ const TYPES = {
   stream: ["stream", "XLEN", "XRANGE", "-", "+", "COUNT", PAGE_SIZE],
 };
 
-async function renderCollection(bytes, name) {
-  const key = {$base64: btoa(String.fromCharCode(...bytes))};
-  const execute = async (command, ...args) => {
-    const response = await request("/v1/commands", {method: "POST",
-      headers: {"Content-Type": "application/json"},
-      body: JSON.stringify([command, key, ...args])});
-    if (!response.ok) throw new Error(await errorDetail(response));
-    return (await response.json()).result;
-  };
+// Returns the description, TTL and lines of a value, and whether they are only its first part.
+async function readKey(key) {
+  const found = await operate("get", key), value = bytesOf(found, "value");
+  if (found.status === "not_found") return [];
+  if (found.status === "ok") return [`string, ${formatBytes(value.length)}`, found.ttl_ms, [value]];
+  const execute = async (command, ...args) =>
+    (await request("/v1/commands", "POST", [command, {$base64: btoa(key)}, ...args])).result;
   const type = await execute("TYPE");
-  if (!TYPES[type]) return lookUp(bytes);  // the key was replaced or deleted meanwhile
+  if (!TYPES[type]) return readKey(key);  // the key was replaced or deleted meanwhile
   const [label, lengthCommand, ...readCommand] = TYPES[type];
   const [length, ttlMs, reply] =
     await Promise.all([execute(lengthCommand), execute("PTTL"), execute(...readCommand)]);
   let rows = readCommand[0].endsWith("SCAN") ? reply[1] : reply;
   if (type === "hash") rows = rows.flatMap((field, i) => i % 2 ? [] : [[field, rows[i + 1]]]);
-  const formatElement = each => each.$base64 ? hex(fromBase64(each.$base64)) : each;
-  const lines = rows.map(row => [row].flat(2).map(formatElement).join("  "));
-  return [
-    create("p", {}, create("b", {}, name), ` · ${label}, ${pluralize(length, "element")} · `,
-      ttlMs < 0 ? "no TTL" : `expires in ${formatDuration(ttlMs / 1000)}`,
-      rows.length < length ? " · truncated" : ""),
-    create("pre", {tabIndex: 0}, lines.join("\n").slice(0, MAX_PREVIEW_LENGTH) || "(empty)"),
-    deleteButton(bytes, name),
-  ];
-}
-
-function deleteButton(bytes, name) {
-  const button = create("button", {type: "button", className: "danger"}, "Delete");
-  button.onclick = () => confirm(`Delete the key ${name}?`) && showResults(async () => {
-    byId("key").focus();
-    const response = await request(keyPath(bytes), {method: "DELETE"});
-    return [create("p", {}, response.ok || response.status === 404 ? `Deleted ${name}.`
-      : await errorDetail(response))];
-  });
-  return button;
-}
-
-let latestSearch = 0;
-
-// Shows the elements that `load` returns, unless a newer search has started meanwhile.
-async function showResults(load) {
-  const search = ++latestSearch;
-  const show = elements => search === latestSearch && byId("results").replaceChildren(...elements);
-  const loadingTimer = setTimeout(show, 300, [create("p", {}, "Loading…")]);
-  const elements =
-    await load().catch(error => [create("p", {}, `Request failed: ${error.message}`)]);
-  clearTimeout(loadingTimer);
-  show(elements);
+  const toBytes = each => each.$base64 ? atob(each.$base64) : encodeUtf8(String(each));
+  return [`${label}, ${pluralize(length, "element")}`, ttlMs,
+    rows.map(row => [row].flat(2).map(toBytes).join("  ")), rows.length < length];
 }
 
 function openKey(key) {
-  byId("key").value = decodeUtf8(key) ?? "";
-  byId("key").focus();
-  showResults(() => lookUp(key));
+  byId("key-name").replaceChildren(renderName(key, MAX_PREVIEW_LENGTH));
+  setText(byId("value"), "Loading…");
+  byId("dialog").showModal();
+  const onclick = () => confirm("Delete this key?") && show("value", async () => {
+    await operate("delete", key);
+    await show("keys", byId("keys").load);
+    return [renderNote("Deleted.")];
+  });
+  show("value", async () => {
+    const [description, ttlMs, lines, isPartial] = await readKey(key);
+    if (!lines) return [renderNote("The key does not exist.")];
+    const value = lines.join("\n"), isCut = isPartial || value.length > MAX_PREVIEW_LENGTH;
+    const text = value.slice(0, MAX_PREVIEW_LENGTH).replace(/[^ \t\n]+/g, toText);
+    return [renderNote(`${description} · TTL: ${formatTtl(ttlMs)}${isCut ? " · truncated" : ""}`),
+      create("pre", {tabIndex: 0}, text || "(empty)"),
+      create("button", {className: "danger", onclick}, "Delete")];
+  });
 }
 
 byId("search").onsubmit = event => {
   event.preventDefault();
-  showResults(() => lookUp(new TextEncoder().encode(byId("key").value)));
+  openPrefix(fromText(byId("key").value));
 };
+addEventListener("hashchange", showPrefix);
+showPrefix();
 
 // -- polling
 
@@ -468,9 +541,8 @@ let overview = null;
 
 async function refresh() {
   try {
-    const response = await request("/v1/cluster/overview");
-    if (!response.ok) throw new Error(await errorDetail(response));
-    overview = await response.json();
+    overview = await request("/v1/cluster/overview");
+    if (!document.hidden && performance.now() >= usageDueAt) show("usage", () => loadUsage());
     const health = assessHealth(overview);
     renderHealth(...health);
     document.body.className = "";
@@ -485,6 +557,7 @@ async function refresh() {
     renderGroups(overview);
   } catch (error) {
     document.body.className = "stale";
+    if (error.status < 500) return renderHealth("bad", "The request was rejected.", error.message);
     if (overview && cells.has(overview.node)) {
       setText(cells.get(overview.node), "unreachable");
       cells.get(overview.node).className = "down";

@@ -11,8 +11,8 @@ from raftcache.cache.ops import (
     Clear,
     Count,
     Delete,
-    Frequency,
     Get,
+    Peek,
     Result,
     RevokeRefreshLeases,
     Status,
@@ -143,7 +143,7 @@ def _flush(session: Session, database: int) -> Steps:
 def object_(session: Session, args: list[bytes]) -> Plan:
     name, resp3 = args[1].upper(), session.resp3
     if name == b"FREQ":
-        return OpsPlan((Frequency(args[2]),), partial(_render_frequency, session.backend, resp3))
+        return OpsPlan((Peek(args[2]),), partial(_render_frequency, session.backend, resp3))
 
     def render(results: Sequence[Result]) -> bytes:
         value = checked_any_type(results[0]).value
