@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -151,12 +151,12 @@ def test_rejected_value_leaves_no_older_one(small: Cluster, ignore: bool) -> Non
     cache.set_many(dict.fromkeys([*"abcde", SESSION, CACHED_DB_SESSION], "old"))
     assert cache.set_many({"a": OVERSIZED, "b": "new"}) == ["a"]
     assert cache.get_many("ab") == {"b": "new"}
-    with suppress() if ignore else pytest.raises(TooLarge):
+    with nullcontext() if ignore else pytest.raises(TooLarge):
         cache.set("c", OVERSIZED)
     assert "c" not in cache
-    with suppress() if ignore else pytest.raises(TooLarge):
+    with nullcontext() if ignore else pytest.raises(TooLarge):
         assert cache.set_many({"d": OVERSIZED}) == ["d"] and "d" not in cache
-    with suppress() if ignore else pytest.raises(TooLarge):
+    with nullcontext() if ignore else pytest.raises(TooLarge):
         assert not cache.add("e", OVERSIZED)
     for key in SESSION, CACHED_DB_SESSION:
         with pytest.raises(Error):

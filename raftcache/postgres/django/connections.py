@@ -127,7 +127,7 @@ def _transaction(db: Any) -> Iterator[None]:
 def _execute(execute: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
     db, call = context["connection"], functools.partial(execute, sql, params, many, context)
     text = sql.as_string(db.connection) if hasattr(sql, "as_string") else sql
-    text = text.decode(errors="replace") if isinstance(text, bytes) else text
+    text = text.decode(errors="replace") if isinstance(text, bytes) else str(text)
     is_write = observe(db, text)
     if not isinstance(db, _Connection):
         return call()

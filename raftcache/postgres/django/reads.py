@@ -23,6 +23,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router, transaction
 from django.db.models import Model, QuerySet
+from django.db.models.manager import BaseManager
 from django.http import HttpRequest
 from django.utils import timezone, translation
 
@@ -52,6 +53,11 @@ class _Pickler(pickle.Pickler):
         if isinstance(value, CodeType):
             return value.co_code, value.co_consts, value.co_names
         return None
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, BaseManager) and value is getattr(value.model, value.name or "", None):
+            return getattr, (value.model, value.name)  # ``as_manager`` creates a nameless class
+        return NotImplemented
 
 
 class _Unpickler(pickle.Unpickler):
@@ -93,7 +99,7 @@ def _definition(function: Any) -> str:
         captured = [cell.cell_contents for name, cell in cells if name != "__class__"]
         parts = function.__code__, function.__defaults__, function.__kwdefaults__, captured
         return _digest(_dumps(parts))
-    except (TypeError, ValueError):
+    except Exception:
         return BLOCKING.urandom(16).hex()  # no other function object shares the results
 
 

@@ -1,5 +1,6 @@
 """Tests of ``raftcache.postgres.django``, for pytest."""
 
+import asyncio
 import io
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -284,7 +285,7 @@ def describe(*args, **kwargs):
 
 
 def test_arguments_select_the_result():
-    for value in 1, 1.0, True, "1", [1], {1}, {"a": 1}, SimpleNamespace(a=1), Item:
+    for value in 1, 1.0, True, "1", [1], {1}, {"a": 1}, SimpleNamespace(a=1), Item, Item.objects:
         assert describe(value) == ([10], repr(((value,), {})))
     assert describe(a=1) != describe(a=2)
     describe({0, 8}, "ab", "ab")
@@ -313,16 +314,19 @@ def test_functions_of_one_name_have_own_results():
 
 
 def test_async_function_is_cached():
-    @async_to_sync
     @cached(ttl=600)
+    async def total(alias, count):
+        return (await Item.objects.using(alias).aget()).price * count
+
+    @async_to_sync
     async def price(alias):
-        return (await Item.objects.using(alias).aget()).price
+        return min(await asyncio.gather(total(alias, 1), total(alias, 2)))
 
     assert price("default") == 10 and is_hit(price, "default")
     sql(INCREASE)
     assert price("default") == 11
     with pytest.raises(InvalidRequest, match="another connection"):
-        price("tenant")
+        async_to_sync(total)("tenant", 1)
 
 
 def test_releases_and_locales_have_own_results():

@@ -11,6 +11,7 @@ class Brand(models.Model):
 
 class Item(models.Model):
     price = models.IntegerField(default=10)
+    objects = models.QuerySet.as_manager()
 
     @cached
     def total(self, count):
