@@ -65,6 +65,7 @@ nav:
       - Queues: develop/queues.md
       - Web frameworks: develop/frameworks.md
       - Client failover: develop/client-failover.md
+      - Write a client: develop/write-a-client.md
       - Testing with pytest: develop/testing.md
   - Operate:
       - Production checklist: operate/production-checklist.md
@@ -111,7 +112,6 @@ nav:
       - Error codes: reference/errors.md
       - Limits: reference/limits.md
       - Client compatibility: reference/client-compatibility.md
-      - Near cache protocol: reference/near-cache-protocol.md
       - Backup format: reference/backup-format.md
       - Benchmarks: reference/benchmarks.md
       - Changelog: reference/changelog.md

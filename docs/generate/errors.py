@@ -102,7 +102,7 @@ _PROBLEMS: Final = {
     " applied. Do not retry.",
     "idempotency-time-rejected": "`Idempotency-Time` is in the future or older than the retained"
     " records. This attempt changed nothing. See"
-    " [Date a write](../develop/idempotent-retries.md#date-a-write).",
+    " [Dated writes](../develop/write-a-client.md#dated-writes).",
     "too-many-idempotency-keys": "The group cannot store another plain `Idempotency-Key`. See"
     " [Retention](../develop/idempotent-retries.md#retention).",
     "aborted": "Another operation in the atomic batch failed. See the result of that operation.",

@@ -1,6 +1,6 @@
 """The near cache: copies of keys in the application's memory, whose reads are linearizable.
 
-This is the client's side of the lease protocol (docs/reference/near-cache-protocol.md). It performs
+This is the client's side of the lease protocol (docs/develop/write-a-client.md). It performs
 no I/O, so the simulator runs it unchanged. ``near_listener`` connects it to a node.
 
 Safety depends only on the clock, which every read consults. If revocations are not received or not

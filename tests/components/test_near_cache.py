@@ -1,6 +1,6 @@
 """Fuzzer for the client's near cache: every hit has the current version of its key.
 
-Modeled leaders follow ``docs/reference/near-cache-protocol.md``, and write each key whenever the
+Modeled leaders follow ``raftcache.cluster.replica.near_leases``, and write each key whenever the
 protocol allows it. Messages are delayed and reordered.
 """
 

@@ -40,6 +40,7 @@ DEDICATED_TESTS = {
     "docs/develop/sessions.md": "tests/docs/test_recipes.py",
     "docs/develop/transactions.md": "tests/docs/test_recipes.py",
     "docs/develop/watch.md": "tests/docs/test_recipes.py",
+    "docs/develop/write-a-client.md": "tests/docs/test_recipes.py",
     "docs/develop/testing.md": "tests/testing/test_plugin.py",
     "docs/operate/backup-restore.md": "tests/docs/test_operations.py",
     "docs/operate/disaster-recovery.md": "tests/docs/test_operations.py",

@@ -28,6 +28,7 @@ from tests.support.docs.commands import (
 from tests.support.docs.pages import blocks, match_output, read, shell_examples
 from tests.support.programs import program
 
+CLIENT_PAGE = "docs/develop/write-a-client.md"
 FAILOVER_PAGE = "docs/develop/client-failover.md"
 FRAMEWORKS_PAGE = "docs/develop/frameworks.md"
 RATE_LIMITS_PAGE = "docs/develop/rate-limits.md"
@@ -45,7 +46,6 @@ GUIDES = (
     "docs/develop/queues.md",
     "docs/develop/watch.md",
     FRAMEWORKS_PAGE,
-    FAILOVER_PAGE,
 )
 CACHE_IMPORT = re.compile(r"^from cache import .*\n", re.MULTILINE)
 PRINTED = re.compile(r"(?:print|console\.log)\(.* (?:#|//) (.+)")
@@ -257,7 +257,8 @@ def cache_module() -> str:
 
 def recipe(heading: str) -> str:
     """Return the example under ``heading``, with ``cache.py`` inlined if it imports it."""
-    (text,) = (x.text for page in GUIDES for x in blocks(page, "python") if x.heading == heading)
+    pages = *GUIDES, FAILOVER_PAGE
+    (text,) = (x.text for page in pages for x in blocks(page, "python") if x.heading == heading)
     return cache_module() + CACHE_IMPORT.sub("", text) if CACHE_IMPORT.search(text) else text
 
 
@@ -266,7 +267,7 @@ def http_program(page: str, language: str) -> str:
     return "\n".join(
         block.text
         for block in blocks(page, language)
-        if block.heading not in (*RECIPE_CHECKS, "redis-py", "Express")
+        if block.heading not in (*RECIPE_CHECKS, "Express")
     )
 
 
@@ -310,9 +311,19 @@ def test_shell_examples_produce_documented_results(
 def test_http_examples_produce_documented_results(
     page: str, language: str, cluster: LocalCluster
 ) -> None:
-    text = http_program(page, language)
-    if page == FAILOVER_PAGE:  # make the first node unreachable
-        text = text.replace(":8001", f":{free_ports(1)[0]}")
+    run_program(cluster, language, http_program(page, language))
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("language", "clock"), [("python", "time.time_ns()"), ("js", "Date.now()")]
+)
+def test_retry_loop_survives_failed_node_and_wrong_clock(
+    language: str, clock: str, cluster: LocalCluster
+) -> None:
+    text = http_program(CLIENT_PAGE, language)
+    assert clock in text
+    text = text.replace(":8001", f":{free_ports(1)[0]}").replace(clock, f"2 * {clock}")
     run_program(cluster, language, text)
 
 

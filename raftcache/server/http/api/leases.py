@@ -1,6 +1,6 @@
 """``/v1/leases``: the WebSocket of a near cache, and the ``holder`` parameter of a read.
 
-``cluster.replica.near_leases`` describes the protocol, and docs/reference/near-cache-protocol.md
+``cluster.replica.near_leases`` describes the protocol, and docs/develop/write-a-client.md
 specifies the messages.
 """
 
