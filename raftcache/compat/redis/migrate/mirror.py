@@ -397,13 +397,15 @@ class Mirror:
                     yield KeyBatch(database, names[start:end], found, time.monotonic() - started)
                     start, total = end, 0
 
-    async def _compare_batch(self, batch: KeyBatch) -> dict[Key, str]:
+    async def _compare_batch(self, batch: KeyBatch, *, copying: bool = False) -> dict[Key, str]:
         """Return the keys of ``batch`` that differ on the target, each with a description."""
         database, different = batch.database, {}
         kinds = [found.kind if isinstance(found, RedisValue) else None for found in batch.found]
         target_values = await values.read(self.target, database, batch.names, kinds)
         now_ms = self.source.now_ms() + min(self._skew_ms, MAX_SKEW_MS) + 50
         exact = self.source.supports_expiretime and self.target.supports_expiretime
+        # A leader change can postpone the end of a relative TTL, which tracking does not report.
+        exact = exact and (copying or not self.source.is_raftcache)
         for name, source_value, target_value in zip(
             batch.names, batch.found, target_values, strict=True
         ):
@@ -421,7 +423,7 @@ class Mirror:
         """Write the keys that differ on the target, or all keys if it is ``empty``."""
         async for batch in _prefetch(batches):
             started, database = time.monotonic(), batch.database
-            different = None if empty else await self._compare_batch(batch)
+            different = None if empty else await self._compare_batch(batch, copying=True)
             if self.source.restarts != self._restarts[0]:
                 self._check_restart(sum(self._filter_databases(await self.source.sizes()).values()))
             writes: dict[bytes, RedisValue | None] = {}

@@ -22,7 +22,7 @@ CHUNK_ARGS: Final = 250
 CHUNK_BYTES: Final = 512 * 1024
 """Limits of one write command. The fast path handles at most 256 arguments."""
 EXPIRY_TOLERANCE_MS: Final = 2000
-"""Tolerance for comparing expiration times if a server reports only the remaining TTL."""
+"""Tolerance for comparing expiration times that a server derives from the remaining TTL."""
 MISSING: Final = "is missing on the target"
 
 T = TypeVar("T")

@@ -11,7 +11,13 @@ from pathlib import Path
 import pytest
 import redis
 
-from raftcache.compat.redis.migrate.values import ConsumerGroupState, RedisValue, Stream, difference
+from raftcache.compat.redis.migrate.values import (
+    EXPIRY_TOLERANCE_MS,
+    ConsumerGroupState,
+    RedisValue,
+    Stream,
+    difference,
+)
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from raftcache.testing.ports import free_ports
 from raftcache.tools.ca import CaDirectory
@@ -90,8 +96,14 @@ def test_export_follows_changes(cluster: LocalCluster, other: RedisServer) -> No
             writer.wait_for_writes()
             execute(port, "FLUSHDB", database=15)
             writer.wait_for_writes()
+        # This has the effect of a leader change on the source, which postpones the expiration.
+        execute(newer.port, "PEXPIREAT", "dated", execute(port, "PEXPIRETIME", "dated") - 20)
         assert command.switch_over() == 0
-        assert contents(newer.port) == (expected := contents(port))
+        expected = {
+            key: (value, pytest.approx(date, abs=EXPIRY_TOLERANCE_MS))
+            for key, (value, date) in contents(port).items()
+        }
+        assert contents(newer.port) == expected
     assert run(cluster, "export", other.url, "--once")[0] == 0
     assert contents(other.port) == expected
 
