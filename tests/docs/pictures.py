@@ -16,8 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -36,8 +35,8 @@ from tests.support.programs import program
 IMAGES: Final = ROOT / "docs" / "images"
 SECONDS: Final = 70
 SHOP: Final = {
-    "search:%d": (6000, 4000, 8),
-    "page:%d": (2400, 24_000, 25),
+    "search:%d": (6000, 4000, 6),
+    "page:%d": (2400, 24_000, 27),
     "product:%d": (16_000, 2000, 45),
     "session:%d": (8000, 600, 22),
 }
@@ -100,21 +99,19 @@ def failover(directory: Path) -> bytes:
     spec = ClusterSpec(port=0, settings={"max_memory": "64MB"})
     with LocalCluster(spec) as cluster, ExitStack() as stack:
         cluster.wait_until_ready()
-        client, rng = stack.enter_context(Client(cluster.urls[1:])), random.Random(1)
+        (port,), rng = free_ports(1), random.Random(1)
+        chromium = stack.enter_context(start_browser(cluster.urls[1], port, directory))
+        stack.callback(chromium.terminate)
+        clients = [stack.enter_context(Client(url, discover=False)) for url in cluster.urls[1:]]
         for name, (count, size, _) in SHOP.items():
-            client.set_many({name % n: bytes(size) for n in range(count // 2)}, ttl=3600)
+            for first in range(0, count * 3 // 8, 10):
+                clients[0].set_many({name % (first + n): bytes(size) for n in range(10)}, ttl=3600)
         started = time.monotonic()
         for fraction in (0.7, 1):
             while time.monotonic() < started + fraction * SECONDS:
-                visit_shop(client, rng)
+                visit_shop(rng.choice(clients), rng)
             cluster.nodes[0].process.kill()
-        (port,) = free_ports(1)
-        chromium = stack.enter_context(start_browser(cluster.urls[1], port, directory))
-        stack.callback(chromium.terminate)
-        picture = stack.enter_context(ThreadPoolExecutor()).submit(asyncio.run, screenshot(port))
-        while not picture.done():
-            visit_shop(client, rng)
-        return picture.result()
+        return asyncio.run(screenshot(port))
 
 
 def visit_shop(client: Client, rng: random.Random) -> None:
@@ -142,21 +139,15 @@ def browser(directory: Path) -> list[str]:
 
 async def screenshot(port: int) -> bytes:
     """Capture the page down to the prefixes, using the Chrome DevTools Protocol."""
-    bottom = "document.all.p50 && document.all.samples.getBoundingClientRect().top"
-    async with asyncio.timeout(120), aiohttp.ClientSession() as session:
-        page = height = None
-        while not page:
-            await asyncio.sleep(1)
-            with suppress(aiohttp.ClientError):
-                pages = await (await session.get(f"http://127.0.0.1:{port}/json")).json()
-                page = next((each for each in pages if each["type"] == "page"), None)
+    bottom = "document.all.samples.getBoundingClientRect().top"
+    async with aiohttp.ClientSession() as session:
+        pages = await (await session.get(f"http://127.0.0.1:{port}/json")).json()
+        page = next(each for each in pages if each["type"] == "page")
         async with session.ws_connect(page["webSocketDebuggerUrl"]) as devtools:
-            while not height:
-                await asyncio.sleep(5)
-                await devtools.send_json(
-                    {"id": 1, "method": "Runtime.evaluate", "params": {"expression": bottom}}
-                )
-                height = (await devtools.receive_json())["result"]["result"].get("value")
+            await devtools.send_json(
+                {"id": 1, "method": "Runtime.evaluate", "params": {"expression": bottom}}
+            )
+            height = (await devtools.receive_json())["result"]["result"]["value"]
             clip = {"x": 0, "y": 0, "width": 1240, "height": height, "scale": 1.5}
             await devtools.send_json(
                 {"id": 2, "method": "Page.captureScreenshot", "params": {"clip": clip}}

@@ -56,7 +56,12 @@ assert.deepEqual(keys, Array.from({ length: 45 }, (_, n) => prefix + String(n).p
 await see("#listing", prefix + "20");
 await page.goBack();
 await see("#listing", "secret:1");
+const { total, ...usage } = await page.evaluate(() => request("/v1/usage"));
+const json = { ...usage, total: { ...total, reads: 1234 }, estimated: ["reads"], missing_nodes: ["n3"] };
+await page.route("**/v1/usage?*", route => route.fulfill({ json }));
 await search(prefix + "4");
+await see("#usage", "Missing: the traffic of n3.");
+await see("#prefixes", "~1,234");
 await see("#listing", prefix + "44");
 
 await logIn("shop");

@@ -25,7 +25,7 @@ const formatUsage = (bytes, total) => {
 };
 const formatLatency = ms => ms === null ? "–"
   : ms < 1000 ? Number(ms.toPrecision(2)) + " ms" : (ms / 1000).toFixed(1) + " s";
-const formatRatio = ratio => ratio === null ? "–" : Number((100 * ratio).toFixed(1)) + "%";
+const formatRatio = ratio => ratio === null ? "–" : (100 * ratio).toFixed(ratio < 1 ? 1 : 0) + "%";
 const formatRate = rate => rate < 10 ? Number(rate.toFixed(1)) : formatInteger(rate);
 const formatDuration = s => {
   const [unit, name] = s < 120 ? [1, "s"] : s < 7200 ? [60, "min"] : s < 172800 ? [3600, "h"]
@@ -405,8 +405,8 @@ async function loadUsage() {
   });
   usageDueAt = performance.now() + 5000;
   const row = (name, figures) => {
-    const cell = (field, format = formatInteger) =>
-      (figures[field] && usage.estimated.includes(field) ? "~" : "") + format(figures[field]);
+    const cell = (field, format = formatInteger) => figures[field] === null ? "–"
+      : (usage.estimated.includes(field) ? "~" : "") + format(figures[field]);
     const bar = create("div", {className: "bar"}, create("div"));
     bar.firstChild.style.width = 100 * figures.bytes / (usage.total.bytes || 1) + "%";
     return [name, cell("keys"), [cell("bytes", formatBytes), bar],
@@ -427,7 +427,7 @@ async function loadUsage() {
       missing.length ? create("b", {className: "degraded"}, `Missing: ${formatList(missing)}.`) : ""),
     create("div", {id: "samples"},
       renderTable("hottest", ["Hottest sampled keys", "Reads", "Writes"], usage.hottest.map(x =>
-        [link(x), ...[x.reads, x.writes].map(count => (count ? "~" : "") + formatInteger(count))])),
+        [link(x), ...[x.reads, x.writes].map(count => "~" + formatInteger(count))])),
       renderTable("largest", ["Largest sampled keys", "Memory"],
         usage.largest.map(x => [link(x), formatBytes(x.bytes)]))),
   ];
@@ -459,6 +459,7 @@ const showKeys = cursors => show("keys", async () => {
   const button = (label, enabled, onclick) => create("button", {disabled: !enabled, onclick}, label);
   if (page.error) {  // the user may still be able to read a key by its name
     return [renderNote(`Cannot list keys. ${describeError(page.error)}`, "down"),
+      button("Retry", true, () => showKeys(cursors)), " ",
       prefix && button("Open as a key", true, () => openKey(prefix))];
   }
   return [
