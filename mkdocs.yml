@@ -53,6 +53,7 @@ nav:
       - Read and write keys: develop/http.md
       - Python client: develop/python.md
       - Cache a database: develop/database.md
+      - psycopg and SQLAlchemy: develop/database-drivers.md
       - Compare-and-set and locks: develop/compare-and-set.md
       - Watch keys for changes: develop/watch.md
       - Idempotent retries: develop/idempotent-retries.md
@@ -86,6 +87,7 @@ nav:
       - See what the cache holds: operate/usage.md
       - Troubleshooting: operate/troubleshooting.md
       - Disaster recovery: operate/disaster-recovery.md
+      - Operate a cached database: operate/database.md
   - Concepts:
       - Architecture: concepts/architecture.md
       - Consistency guarantees: concepts/consistency.md

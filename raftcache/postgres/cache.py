@@ -65,7 +65,7 @@ A collision only prevents a result from being stored.
 SEPARATOR: Final = b"\x1f"
 """Follows a key in the names of its results and its generation. nginx would reject NUL."""
 TAG_TTL_MS: Final = 86_400_000
-"""The results that share a tag can have different TTLs, and all become invalid with it."""
+"""The results that share an explicit tag can have different TTLs, and all end with it."""
 DEFAULT_LEASE_S: Final = 10
 LOG_AFTER: Final = 3
 LOG_INTERVAL_S: Final = 60
@@ -331,13 +331,12 @@ class _Read:
     async def _generations(self, tags: Tags) -> dict[bytes, bytes]:
         """Return the generations that exist or can be created."""
         raw, found = self._raw, {}
-        ttls = {self._key: raw._milliseconds(self._ttl)}
+        ttls = {tag: {"ttl_ms": TAG_TTL_MS} for tag in self._explicit}
+        ttls[self._key] = {"ttl_ms": raw._milliseconds(self._ttl) or TAG_TTL_MS}
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             found = await raw.get_many(tags)
             add = {"op": "set", "if_absent": True, "value": raw._driver.urandom(12).hex()}
-            missing = {
-                x: add | {"ttl_ms": ttls.get(x) or TAG_TTL_MS} for x in tags if x not in found
-            }
+            missing = {tag: add | ttls.get(tag, {}) for tag in tags if tag not in found}
             with contextlib.suppress(Conflict, OutOfMemory, PartiallyApplied):
                 await raw._write_many(missing)
             found |= await raw.get_many(missing)

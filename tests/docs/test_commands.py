@@ -43,6 +43,8 @@ DEDICATED_TESTS = {
     "docs/develop/write-a-client.md": "tests/docs/test_recipes.py",
     "docs/develop/testing.md": "tests/testing/test_plugin.py",
     "docs/operate/backup-restore.md": "tests/docs/test_operations.py",
+    "docs/operate/database.md": "tests/postgres/test_operations.py",
+    "docs/develop/database-drivers.md": "tests/postgres/test_operations.py",
     "docs/operate/disaster-recovery.md": "tests/docs/test_operations.py",
     "docs/operate/docker.md": "tests/docker/test_files.py",
     "docs/operate/kubernetes.md": "tests/packages/test_kubernetes.py",

@@ -125,6 +125,8 @@ async def lagging_standby(race: Race) -> None:
     while await standby.scalar(f"SELECT pg_last_wal_replay_lsn() < '{position}'"):
         await standby.execute("SELECT pg_sleep(0.01)")
     await standby.commit()
+    await race.reader.read_until_hit()
+    await standby.read_until_hit()
     await standby.execute("SELECT pg_wal_replay_pause()")
     try:
         while await standby.scalar("SELECT pg_get_wal_replay_pause_state()") != "paused":
@@ -280,6 +282,7 @@ async def own_snapshot(race: Race) -> None:
 
 
 async def generation_recreated(race: Race) -> None:
+    await race.writer.write()
     await read_after_commit(race)
     read_with(race, lambda _: select(race), race.row.key + ":second")
 
@@ -468,6 +471,8 @@ def check(row: Row, standby_url: str, other_cluster: Cluster) -> Check:
         if row.prefix == "near:" or row.module is not raftcache.postgres:
             row.install()
         reader, writer = [await row.session(database="shop") for _ in range(2)]
+        for session in (reader, writer):
+            session.client.get(row.key)  # identifies the cluster
         await schedule(Race(row, reader, writer, standby_url, other_cluster))
         await reader.commit()
         assert await reader.read_until_hit() == {await reader.select()}
