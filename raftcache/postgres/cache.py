@@ -97,7 +97,7 @@ class Installation(NamedTuple):
 
 
 def _parse(row: Any) -> Installation | None:
-    return row and Installation(bytes.fromhex(row[0]), row[1], row[2], row[3] or {})  # type: ignore[no-any-return]
+    return row and Installation(bytes.fromhex(row[0]), row[1], row[2], row[3] or {})
 
 
 def _table_tags(prefix: bytes, numbers: Iterable[int]) -> Tags:
@@ -234,6 +234,14 @@ class Protocol(Generic[V]):
         )
 
 
+class _Status(NamedTuple):
+    identity: str
+    is_installed: bool
+    bypasses: bool
+    """Whether the transaction must see its own changes or its snapshot."""
+    obstacle: str | None
+
+
 class _Read:
     """One call of ``read``. Its methods return encoded results."""
 
@@ -256,15 +264,14 @@ class _Read:
 
     async def get(self) -> bytes:
         cache, database = self._cache, self._database
-        identity, status = cache._identities.get(database.address()), None
-        if identity is None or database.in_transaction():
-            identity, *status = await database.select(*sql.STATUS)
-        address = database.address()
-        cache._identities[address] = identity
+        address, status = database.address(), None
+        if address not in cache._identities or database.in_transaction():
+            status = await self._status()
+        identity = status.identity if status else cache._identities[address]
         scope = (cache._address or address, identity, cache._release, sorted(self._explicit))
         name = self._key + hashlib.sha256(repr(scope).encode()).hexdigest()[:32].encode()
         try:
-            entry = None if status and status[0] else await self._raw.entry(name)
+            entry = None if status and status.bypasses else await self._raw.entry(name)
             if entry and (data := await self._if_valid(entry.value)) is not None:
                 return data
             if entry:
@@ -275,13 +282,11 @@ class _Read:
             is_available = False
         if not is_available:
             return self._unstored(await self.load(), "the cache is unavailable")
-        if status is None:
-            current, *status = await database.select(*sql.STATUS)
-            if current != identity:
-                cache._identities.pop(address, None)
-                return await self.get()
-        _, obstacle, installed = status
-        found = installed and _parse(*await database.select(sql.INSTALLATION))
+        status = status or await self._status()
+        if status.identity != identity:
+            return await self.get()
+        obstacle = status.obstacle
+        found = _parse(*await database.select(sql.INSTALLATION)) if status.is_installed else None
         if not found or found.suspended:
             reason = "caching is suspended" if found else "raftcache.postgres is not installed"
             return self._unstored(await self.load(), reason)
@@ -293,6 +298,17 @@ class _Read:
         if obstacle or found.cluster != cache._cluster():
             return self._unstored((await self._query(found))[0], obstacle or _OTHER_CLUSTER)
         return await self._fill(name, found)
+
+    async def _status(self) -> _Status:
+        database = self._database
+        identity, installed, changed, has_snapshot, obstacle = await database.select(
+            sql.IDENTITY, sql.INSTALLED, sql.CHANGED, sql.HAS_SNAPSHOT, sql.OBSTACLE
+        )
+        self._cache._identities[database.address()] = identity
+        # In autocommit mode, the snapshot of the query follows the lock test at any level.
+        if is_isolated := has_snapshot and not database.autocommits():
+            obstacle = "the isolation level is not READ COMMITTED"
+        return _Status(identity, bool(installed), bool(changed or is_isolated), obstacle)
 
     async def _if_valid(self, stored: bytes) -> bytes | None:
         header, _, data = stored.partition(b"\n")

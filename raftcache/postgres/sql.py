@@ -19,7 +19,7 @@ LOCK_CLASS: Final = int.from_bytes(b"rcac")
 CHANGED: Final = "nullif(current_setting('raftcache.changed', true), '')::int[]"
 _TAG: Final = "hashtext(concat_ws('.', current_database(), {}, {}))"
 """Unlike an OID, a name survives a restore. A collision only causes further invalidations."""
-_HAS_SNAPSHOT: Final = "current_setting('transaction_isolation') <> 'read committed'"
+HAS_SNAPSHOT: Final = "current_setting('transaction_isolation') <> 'read committed'"
 
 CREATE: Final = f"""DO $create$ BEGIN
 PERFORM pg_advisory_xact_lock({LOCK_CLASS});
@@ -31,7 +31,7 @@ CREATE TABLE raftcache.state (
     prefix text, cluster text, suspended bool DEFAULT false, one bool PRIMARY KEY DEFAULT true);
 CREATE FUNCTION raftcache.pin() RETURNS raftcache.state LANGUAGE plpgsql
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    PERFORM FROM raftcache.state WHERE {_HAS_SNAPSHOT} FOR SHARE;
+    PERFORM FROM raftcache.state WHERE {HAS_SNAPSHOT} FOR SHARE;
     RETURN (SELECT state FROM raftcache.state);
 END $$;
 CREATE FUNCTION raftcache.guard(changed oid) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
@@ -98,14 +98,11 @@ INSTALLATION: Final = f"""(SELECT json_build_array(prefix, cluster, suspended, (
 IDENTITY: Final = f"""(SELECT concat_ws(' ', system_identifier, oid, datname, {INSTALLED})
     FROM pg_control_system(), pg_database WHERE datname = current_database())"""
 """Differs after a database was cloned, recreated or restored from a dump, and after ``remove``."""
-BYPASSES: Final = f"{CHANGED} IS NOT NULL OR {_HAS_SNAPSHOT}"
 TRANSACTION_ID: Final = "pg_current_xact_id_if_assigned()"
 OBSTACLE: Final = f"""CASE
     WHEN pg_is_in_recovery() THEN 'the database is a standby'
-    WHEN {_HAS_SNAPSHOT} THEN 'the isolation level is not READ COMMITTED'
     WHEN {TRANSACTION_ID} IS NOT NULL THEN 'the transaction has written' END"""
 """Why the connection may see something other than the latest committed data, or NULL."""
-STATUS: Final = (IDENTITY, BYPASSES, OBSTACLE, INSTALLED)
 LOCKED_TABLES: Final = """ARRAY(SELECT ARRAY[c.oid::regclass::text, mode]
     FROM pg_locks JOIN pg_class c ON c.oid = relation
     WHERE pid = pg_backend_pid() AND relkind IN ('r', 'p', 'm', 'f', 'S') AND c.oid >= 16384

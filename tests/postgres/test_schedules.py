@@ -569,11 +569,11 @@ MUTANTS = {
     "deletion": Mutant(read_after_commit, "await self._raw.delete_many(tags)", "pass"),
     "awaited result": Mutant(result_of_slow_reader, "await self._if_valid(stored)", "stored[-1:]"),
     "standby": Mutant(lagging_standby, "pg_is_in_recovery()", "false"),
-    "isolation": Mutant(old_snapshot, "WHEN {_HAS_SNAPSHOT}", "WHEN false"),
+    "isolation": Mutant(old_snapshot, 'obstacle = "the isolation', '_ = "'),
     "uncommitted data": Mutant(load_writes, "WHEN {TRANSACTION_ID}", "WHEN NULL"),
     "own lock": Mutant(invalidation_before_update, "WHEN {TRANSACTION_ID}", "WHEN NULL", "key"),
-    "own write": Mutant(own_write, "{CHANGED} IS NOT NULL OR", ""),
-    "own snapshot": Mutant(own_snapshot, "OR {_HAS_SNAPSHOT}", ""),
+    "own write": Mutant(own_write, "changed or is_isolated", "is_isolated"),
+    "own snapshot": Mutant(own_snapshot, "changed or is_isolated", "changed"),
     "abort": Mutant(ignored_failure, "await database.scalar(sql.ABORT)", "pass", "key"),
     "transaction": Mutant(autocommit, "!= [transaction]", "is None", "key", "sqlalchemy"),
     "key is a tag": Mutant(read_after_commit, "self._explicit_tags([key])", "{}", "key"),
@@ -599,7 +599,7 @@ MUTANTS = {
     "suspended reader": Mutant(suspension, "not found or found.suspended", "not found"),
     "same installation": Mutant(suspension_before_lease, "_parse(installation) != found", "False"),
     "resume waits": Mutant(writer_during_resume, "IN EXCLUSIVE MODE", "IN ROW SHARE MODE"),
-    "current state": Mutant(snapshot_from_suspension, "WHERE {_HAS_SNAPSHOT}", "WHERE false"),
+    "current state": Mutant(snapshot_from_suspension, "WHERE {HAS_SNAPSHOT}", "WHERE false"),
 }
 CONTROLS = {(x.schedule, x.tagging, x.driver): None for x in MUTANTS.values()}
 

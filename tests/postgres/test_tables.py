@@ -202,6 +202,13 @@ async def test_role_needs_no_further_privileges(row: Row) -> None:
         session.cache.suspend(session.connection)
 
 
+async def test_autocommit_stores_at_any_isolation_level(row: Row) -> None:
+    reader, writer = await row.session(autocommit=True), await row.session()
+    await reader.execute("SET default_transaction_isolation = serializable")
+    assert await reader.read(before_query=writer.write) == 0
+    assert await reader.read_until_hit() == {1}
+
+
 async def test_unattached_reader_is_rejected(row: Row) -> None:
     with pytest.raises(InvalidRequest, match="attach"):
         row.operator.read(row.plain, row.key, pytest.fail)
