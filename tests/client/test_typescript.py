@@ -92,7 +92,8 @@ def build(tmp_path_factory: pytest.TempPathFactory) -> Build:
 
 
 def test_typescript_client_is_consistent_while_leaders_fail(build: Build) -> None:
-    with secure_cluster(near_cache_prefixes=["flags:"]) as cluster:
+    # Naming the default placement skips the wait for node 1 to lead all groups.
+    with secure_cluster(near_cache_prefixes=["flags:"], leader_placement="follow") as cluster:
         demo = build.run(cluster, "demo.js")
         expected = re.findall(r"; // (.+)", (EXAMPLE / "demo.ts").read_text())
         assert (demo.stdout.splitlines(), demo.returncode) == (expected, 0), demo.stderr
