@@ -6,6 +6,7 @@ Usage::
         psycopg.connect("postgresql://localhost/shop", autocommit=True),
         raftcache.Client().namespace("shop:", codec=json, ttl=300),
     )
+    shop.install()  # once, after creating the table
     shop.raise_price(7, cents=50)
     shop.price(7)  # the new price, in every process
 """
@@ -19,28 +20,27 @@ from raftcache.postgres import PostgresCache
 
 SCHEMA = "CREATE TABLE product (id int PRIMARY KEY, price int NOT NULL)"
 PRICE = "SELECT price FROM product WHERE id = %s"
-PAGE = "SELECT id, price FROM product ORDER BY id LIMIT 10 OFFSET 10 * %s"
+PAGE = "SELECT id, price FROM product ORDER BY id LIMIT 5 OFFSET 5 * %s"
 RAISE_PRICE = "UPDATE product SET price = price + %s WHERE id = %s"
 
 
 class Shop:
     def __init__(self, db: psycopg.Connection, namespace: raftcache.Namespace[Any]) -> None:
-        self.db = db
         self.cache = PostgresCache(namespace)
+        self.db = self.cache.attach(db)
+
+    def install(self) -> None:
+        self.cache.install(self.db, "product")
 
     def price(self, product: int) -> Any:
-        def load() -> Any:
-            return self.db.execute(PRICE, [product]).fetchall()[0][0]
-
-        return self.cache.read(self.db, f"product:{product}", load)
+        return self._read(f"product:{product}", PRICE, product)[0][0]
 
     def page(self, number: int) -> Any:
-        def load() -> Any:
-            return self.db.execute(PAGE, [number]).fetchall()
-
-        return self.cache.read(self.db, f"page:{number}", load, tags=["catalog"])
+        return self._read(f"page:{number}", PAGE, number)
 
     def raise_price(self, product: int, cents: int) -> None:
-        with self.db.transaction():
+        with self.db.transaction():  # the commit invalidates all prices and pages, or fails
             self.db.execute(RAISE_PRICE, [cents, product])
-            self.cache.invalidate(self.db, f"product:{product}", "catalog")  # before COMMIT
+
+    def _read(self, key: str, query: str, argument: int) -> Any:
+        return self.cache.read(self.db, key, lambda db: db.execute(query, [argument]).fetchall())

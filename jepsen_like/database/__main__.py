@@ -87,13 +87,16 @@ def main() -> int:
     add("--faults", nargs="+", choices=FAULTS, default=["kill"], help="faults of the cache leader")
     add("--rounds", type=int, default=2, help="minimum number of faults per strategy")
     add("--reads", type=int, default=0, help="minimum number of reads per strategy")
-    add("--reads-per-commit", type=int, default=100, help="minimum ratio of reads to commits")
+    add("--reads-per-commit", type=int, default=200, help="minimum ratio of reads to commits")
     options = parser.parse_args()
     print("Starting PostgreSQL and 3 raftcache nodes ...", flush=True)
-    with postgres() as database_url, Cluster(near_cache_prefixes=["near:"]) as cluster:
-        with psycopg.connect(database_url) as db:
-            db.execute(shop.SCHEMA)
-            db.execute("INSERT INTO product SELECT generate_series(0, %s - 1), 100", [PRODUCTS])
+    with (
+        postgres() as database_url,
+        psycopg.connect(database_url, autocommit=True) as db,
+        Cluster(near_cache_prefixes=["near:"]) as cluster,
+    ):
+        db.execute(shop.SCHEMA)
+        db.execute("INSERT INTO product SELECT generate_series(0, %s - 1), 100", [PRODUCTS])
         print(
             f"{READERS} readers and {WRITERS} writers run {os.path.relpath(shop.__file__)}"
             f" on {PRODUCTS} rows.\nSome queries stall, and some writers roll back or are killed."
@@ -105,6 +108,10 @@ def main() -> int:
         }
         for strategy, application in results.items():
             print(f"\n{STRATEGIES[strategy]}", flush=True)
+            example = shop.Shop(db, cluster.client(timeout=60).namespace(f"{strategy}:"))
+            example.cache.remove(db)  # the previous strategy's trigger
+            if strategy != "aside":
+                example.install()
             measure(application, cluster, options)
     return report(results)
 

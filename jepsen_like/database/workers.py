@@ -22,11 +22,11 @@ import psycopg
 from cachetools import LRUCache
 
 import raftcache
-from examples.shop import PAGE, PRICE, RAISE_PRICE, Shop
+from examples.shop import PRICE, Shop
 
 READERS: Final = 4
 WRITERS: Final = 2
-PRODUCTS: Final = 20
+PRODUCTS: Final = 10
 PAGES: Final = 2
 TTL_S: Final = 300
 WRITE_INTERVAL_S: Final = 0.2
@@ -58,15 +58,8 @@ class CacheAsideShop(Shop):
     def __init__(self, db: psycopg.Connection, namespace: raftcache.Namespace[Any]) -> None:
         self.db, self._namespace = db, namespace
 
-    def price(self, product: int) -> Any:
-        return self._read(f"product:{product}", PRICE, product)[0][0]
-
-    def page(self, number: int) -> Any:
-        return self._read(f"page:{number}", PAGE, number)
-
     def raise_price(self, product: int, cents: int) -> None:
-        with self.db.transaction():
-            self.db.execute(RAISE_PRICE, [cents, product])
+        super().raise_price(product, cents)
         self._namespace.delete_many([f"product:{product}", *(f"page:{n}" for n in range(PAGES))])
 
     def _read(self, key: str, query: str, argument: int) -> Any:

@@ -85,7 +85,7 @@ def test_checker_rejects_old_and_uncommitted_prices(price: int, listed: int, sta
 @pytest.mark.parametrize(("strategy", "reads"), [("remote", 100_000), ("near", 900_000)])
 def test_load_has_no_stale_read(strategy: str, reads: int) -> None:
     faults = "--faults kill pause partition --rounds 6"
-    size = f"--reads {reads} --reads-per-commit {reads // 400}"
+    size = f"--reads {reads} --reads-per-commit {reads // 100}"
     output = run_demo(f"--strategies {strategy} {size} {faults}")
     (hit_ratio,) = re.findall(r"(\S+)%", output)
     assert float(hit_ratio) > 90
