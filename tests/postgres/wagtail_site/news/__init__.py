@@ -1,0 +1,1 @@
+"""A Wagtail site with cached listings. It contains no invalidation."""
