@@ -1,61 +1,60 @@
-"""Tests that run the documented examples and a Django project."""
+"""Runs the examples of the database guide and the README in a new Django project."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import os
+import subprocess
+import sys
+from pathlib import Path
 
 import psycopg
 import pytest
 
-from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
-from tests.support.docs.commands import run_python
+from raftcache.testing.cluster import Cluster
 from tests.support.docs.pages import blocks
 
 pytestmark = pytest.mark.e2e
 
-GUIDE = "docs/develop/database.md"
-ASYNCIO = """
-import asyncio
-from sqlalchemy.ext.asyncio import create_async_engine
-
-url = os.environ["DATABASE_URL"].replace("postgresql:", "postgresql+psycopg:")
-assert asyncio.run(discount(create_async_engine(url))) == get_lowest_price() == 3
+SETTINGS = """
+INSTALLED_APPS = ["shop", "django.contrib.auth", "django.contrib.contenttypes"]
+CACHES = {"default": {"BACKEND": "raftcache.django.Cache", "OPTIONS": {"timeout": 30}}}
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 """
-OTHER_LANGUAGE = """
-import zlib, httpx
+MODELS = """
+from django.db import models
 
-N, KEY = zlib.crc32(b"shop:price:7") % 1024, "http://127.0.0.1:8001/v1/keys/shop:price:7"
-other = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
-may_store = MAY_STORE.replace(", N)", f", {N})")
-with db.transaction():
-    set_price(7, 2)
-    assert other.execute(may_store).fetchone() == (False,)
-token = httpx.get(f"{KEY}?recache=5s").headers["Raftcache-Recache-Token"]
-assert other.execute(may_store).fetchone() == (True,)
-httpx.put(f"{KEY}?ttl=5m&recache_token={token}", content="2").raise_for_status()
-assert products.read(db, "price:7", None) == 2
-products.read(db, "page", lambda: "old", tags=["price:7"])
-assert httpx.delete(KEY).status_code == httpx.delete(f"{KEY}%1Ftag").status_code == 204
-assert products.read(db, "page", lambda: "new", tags=["price:7"]) == "new"
+class Product(models.Model):
+    category, price = models.TextField(), models.IntegerField()
+
+class Order(models.Model):
+    customer = models.IntegerField()
 """
+SET_UP = """
+import django
+from django.core.management import call_command
+
+django.setup()
+call_command("migrate", run_syncdb=True)
+call_command("check", databases=["default"], fail_level="WARNING")
+"""
+USE_README = "assert cheapest('tea')[0].price == 8"
 
 
-@pytest.fixture(scope="module")
-def demo(database_url: str) -> Iterator[LocalCluster]:
-    """Start a cluster as ``make demo`` does, and put an empty database in ``DATABASE_URL``."""
-    with psycopg.connect(database_url, autocommit=True) as connection:
-        connection.execute("CREATE DATABASE examples")
-    spec = ClusterSpec(port=0, memory=True)
-    with LocalCluster(spec) as cluster, pytest.MonkeyPatch.context() as patch:
-        cluster.wait_until_ready()
-        patch.setenv("DATABASE_URL", database_url.rpartition("/")[0] + "/examples")
-        patch.setenv("CACHE_URL", cluster.urls[0])
-        yield cluster
-
-
-def test_documented_examples_run(demo: LocalCluster) -> None:
-    guide = [block.text for block in blocks(GUIDE, "python") if block.heading != "Django"]
-    readme = [block.text for block in blocks("README.md", "python", "py")]
-    (sql,) = blocks(GUIDE, "sql")
-    parts = [*guide, ASYNCIO, f"MAY_STORE = {sql.text!r}", OTHER_LANGUAGE, *readme]
-    run_python(demo, "\n".join(parts))
+def test_documented_examples_run(secure: Cluster, database_url: str, tmp_path: Path) -> None:
+    with psycopg.connect(database_url, autocommit=True) as db:
+        db.execute("CREATE DATABASE guide")
+        database = {x.upper(): getattr(db.info, x) for x in ("host", "port", "user", "password")}
+    databases = {"default": database | {"ENGINE": "django.db.backends.postgresql", "NAME": "guide"}}
+    settings, *examples = (block.text for block in blocks("docs/develop/database.md", "python"))
+    (readme,) = blocks("README.md", "py")
+    (tmp_path / "settings.py").write_text(f"DATABASES = {databases}{SETTINGS}{settings}")
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/models.py").write_text(MODELS)
+    variables = {"DJANGO_SETTINGS_MODULE": "settings", "RAFTCACHE_URLS": secure.http_url}
+    subprocess.run(
+        [sys.executable, "-c", "\n".join([SET_UP, *examples, readme.text, USE_README])],
+        cwd=tmp_path,
+        env=os.environ | secure.environment | variables,
+        check=True,
+        timeout=300,
+    )
