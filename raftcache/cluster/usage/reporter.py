@@ -30,7 +30,7 @@ INTERVAL_S: Final = 0.25
 """Minimum time between the reports that a node starts. Equal requests share the next one."""
 MAX_WAITING: Final = 8
 MAX_JOBS: Final = 64
-POINTS: Final = 1024
+POINTS: Final = 512
 """Number of keys that a node samples from all its groups."""
 ROWS_PER_STEP: Final = 64
 

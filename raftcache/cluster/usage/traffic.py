@@ -25,6 +25,7 @@ KEYS, BYTES, PROTECTED_BYTES, HITS, MISSES, OTHER_READS, WRITES, EVICTIONS = FIG
 WINDOW_S: Final = 60
 PERIOD_S: Final = 5
 MAX_NAME_BYTES: Final = 200
+RECENT_PERIODS: Final = 3
 UNSAMPLED_EVENTS: Final = 4096
 """Each multiple of this number of recent events lengthens ``Sampler.stride`` by 1."""
 OPEN_BYTES: Final = 768 * 1024
@@ -46,12 +47,13 @@ _decode: Final = msgspec.msgpack.Decoder(Columns).decode
 class Sampler:
     """A Bernoulli process that selects 1 in ``stride`` events."""
 
-    __slots__ = ("_random", "recent", "skip", "stride")
+    __slots__ = ("_earlier", "_random", "recent", "skip", "stride")
 
     def __init__(self, random: Callable[[], float]) -> None:
         self._random = random
         self.recent, self.stride = 0, 1
-        """``recent`` estimates the number of events, with a half-life of one period."""
+        """``recent`` estimates the number of events in the current period and in ``_earlier``."""
+        self._earlier = deque[int](maxlen=RECENT_PERIODS)
         self.skip = 0
         """Number of events before the next sample."""
 
@@ -64,6 +66,11 @@ class Sampler:
         self.stride = max(min_stride, 1 + self.recent // UNSAMPLED_EVENTS)
         self.skip = self.gap()
         return self.skip
+
+    def end_period(self) -> None:
+        self._earlier.append(self.recent - sum(self._earlier))
+        self.recent = sum(self._earlier)
+        self.restart()
 
 
 class Traffic:
@@ -116,8 +123,7 @@ class Traffic:
             while self._closed and self._closed[0][0] + PERIOD_S + WINDOW_S <= now:
                 self._closed.popleft()
             for sampler in self.reads, self.writes, self.evictions:
-                sampler.recent >>= periods
-                sampler.restart()
+                sampler.end_period()
 
     def _encode_open(self) -> Iterator[tuple[float, int, bytes]]:
         for figure, counts in self._open.items():

@@ -98,6 +98,14 @@ def test_partial_results_count_once_and_rejections_never(traffic: Traffic) -> No
     assert found == {b"a:": (1, 0), b"b:": (0, 1)}
 
 
+def test_light_traffic_is_exact_soon_after_a_burst(traffic: Traffic) -> None:
+    sample(traffic, [Get(b"burst:")] * 1_000_000, ignore)([HIT] * 1_000_000)
+    for second in range(21):
+        traffic.advance(second)
+    sample(traffic, [Get(b"a:")] * 7, ignore)([HIT] * 7)
+    assert rows_of(traffic, 20)[b"a:"][HITS] == 7
+
+
 def test_window_is_one_minute(traffic: Traffic) -> None:
     for second in range(123):
         traffic.advance(second)
