@@ -81,7 +81,7 @@ RETAINED = {
         *Counters.requests *Counters.seconds *Counters.errors *Counters.calls *Counters.lookups
         *Counters.resyncs *Counters.timeouts Metrics.audit_counts OverviewCollector._reported_counts
         SlowLog* _Window._samples *Meter.* NodeStatistics.* GroupReport.* Demand.* ReplicaBudget.*
-        MoveStatus.bytes ConnectionLimiter._reported
+        MoveStatus.bytes ConnectionLimiter._reported Traffic._open* Traffic._closed
     """,
     "Components that are created on first use": """
         Backend._shared Backend.on_disconnect ClientMemory.sources LuaRunner._idle
