@@ -13,14 +13,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from raftcache.cache.command_batch import LIGHT, CommandBatch
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.ops import (
     AcquireLease,
     Atomic,
     Check,
+    DeleteMany,
     Eval,
     Get,
     Idempotent,
@@ -82,7 +81,11 @@ def _width(op: Any) -> int:
         op = op.op
     if type(op) is Atomic:
         return _width(op.ops[0]) if len(op.ops) == 1 else len(op.ops)
-    return len(op.items if type(op) is SetMany else getattr(op, "keys", ()))
+    return len(_items(op))
+
+
+def _items(op: object) -> Sequence[Any]:
+    return op.items if type(op) is SetMany else op.keys if type(op) is DeleteMany else ()
 
 
 class _Sampled:
@@ -162,15 +165,14 @@ class _Sampled:
             for chunk in chunks:
                 decoded = Atomic(operations_in(chunk))
                 self._visit(decoded, _NOT_DECODED, 0, 1, weight, limit // len(chunks) or 1)
-        elif kind is SetMany:
-            items, weight = self._select(op.items[lane::lanes], weight, limit)
-            for key, _ in items:
-                self._add(WRITES, key, weight)
-        elif kind not in _IGNORED and (spec := OPERATIONS.get(kind)) is not None:
-            if kind is Eval:  # the cost of ``spec.keys`` must not recur for each lane
-                op, lane, lanes = replace(op, keys=op.keys[lane::lanes]), 0, 1
+        elif kind is SetMany or kind is DeleteMany:
+            items, weight = self._select(_items(op)[lane::lanes], weight, limit)
+            for item in items:
+                self._add(WRITES, item[0] if kind is SetMany else item, weight)
+        elif not lane and kind not in _IGNORED and (spec := OPERATIONS.get(kind)) is not None:
+            # Finding these keys takes linear time, so they are all in the first lane.
             reads = spec.reads or (kind is Eval and op.read_only)
-            keys, weight = self._select(spec.keys(op)[lane::lanes], weight, limit)
+            keys, weight = self._select(spec.keys(op), weight, limit)
             for key in keys:
                 read = _outcome(result) if spec.reads and key == op.key else OTHER_READS
                 self._add(read if reads else WRITES, key, weight)

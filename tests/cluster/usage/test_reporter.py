@@ -32,6 +32,7 @@ REQUESTS = {
     "memcached": {"set @a 0 0 1\r\n1; get @a @b; mg @a v; delete @a": (3, 2, 2)},
     "http": {
         "PUT keys/@a 1; GET keys/@a; GET keys/@b; POST keys/@a/incr": (2, 1, 2),
+        "PUT keys/@a 1; GET keys?prefix=@&metadata=true; DELETE keys?prefix=@": (0, 0, 2),
         "GET keys/@a?consistency=stale; GET keys/@a?consistency=lease": (2, 0, 0),
         'POST batch [{"op":"incr","key":"@a"},{"op":"get","key":"@a"}]': (1, 1, 1),
         'POST batch {"atomic":true,"operations":'

@@ -9,11 +9,13 @@ import tracemalloc
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import raftcache
 from jepsen_like.simulation import cluster
+from raftcache.cluster.usage.traffic import Traffic
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 from raftcache.server.net import limits as net_limits
 from raftcache.server.net.limits import ACCOUNTING_BYTES, ClientMemoryBudget
@@ -55,7 +57,8 @@ def memory_of(client: Client) -> ClientMemoryBudget:
 def traced() -> Iterator[None]:
     tracemalloc.start()
     try:
-        yield
+        with patch.object(Traffic, "add", lambda *_: None):  # samples have their own bound
+            yield
     finally:
         tracemalloc.stop()
 
