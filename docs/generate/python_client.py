@@ -11,6 +11,7 @@ import raftcache
 from docs.generate.markdown import join, wrap
 from docs.generate.missing import require
 from raftcache import postgres
+from raftcache.postgres import django
 
 INTRODUCTION: Final = """
 # Python client API
@@ -55,7 +56,9 @@ def _docstring(text: str | None) -> Iterator[str]:
 def _signature(name: str, function: Any) -> str:
     """Format a function's signature as a code block, without ``self``."""
     signature = inspect.signature(function)
-    signature = signature.replace(parameters=list(signature.parameters.values())[1:])
+    signature = signature.replace(
+        parameters=[x for x in signature.parameters.values() if x.name != "self"]
+    )
     text = re.sub(r"(: |-> )(['\"])(.*?)\2", r"\1\3", str(signature))
     return f"```py\n{name}{text}\n```"
 
@@ -100,4 +103,8 @@ def render() -> str:
     blocks += ["## PostgreSQL", POSTGRES_INTRODUCTION]
     for name in ("PostgresCache", "AsyncPostgresCache", "Installation", "InvalidationFailed"):
         blocks += _class(name, postgres)
+    blocks += ["## Django", "Import these functions from `raftcache.postgres.django`."]
+    for name in django.__all__:
+        function = getattr(django, name)
+        blocks += [f"### {name}", _signature(name, function), *_docstring(function.__doc__)]
     return join(*blocks)

@@ -196,12 +196,12 @@ def test_outage_rolls_back_and_drops_callbacks(book):
         with pytest.raises(InvalidationFailed), transaction.atomic():
             transaction.on_commit(pytest.fail)
             sql(INCREASE)
+        transaction.atomic(Brand.objects.create)()
         with transaction.atomic():
             transaction.on_commit(pytest.fail)
             sql(INCREASE)
             with pytest.raises(InvalidationFailed):
                 invalidate("key")
-        transaction.atomic(Brand.objects.create)()
         assert prices() == [10]
 
 
@@ -241,8 +241,10 @@ def test_non_atomic_migration_invalidates_with_each_statement():
 
 @pytest.mark.parametrize(("statement", "atomic"), [("SELECT rewrite()", True), (DOUBLE, False)])
 def test_migration_fails_in_outage(statement, atomic):
-    with using_cache("down"), pytest.raises(InvalidationFailed):
-        migrate(migrations.RunSQL(statement), atomic=atomic)
+    migrate()  # creates the table of migrations
+    for alias, error in ("down", InvalidationFailed), ("local", ImproperlyConfigured):
+        with using_cache(alias), pytest.raises(error):
+            migrate(migrations.RunSQL(statement), atomic=atomic)
     assert Item.objects.get().price == 10 and not connection.in_atomic_block
 
 
