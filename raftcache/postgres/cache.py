@@ -397,6 +397,7 @@ class _Read:
 
     def _unlisted(self, locks: list[list[str]], found: Installation) -> str:
         tables = {table for table, _ in locks} - found.tables.keys()
+        tables = {x for x in tables if x.split(".")[-1] != "spatial_ref_sys"}  # PostGIS's catalog
         return "" if self._explicit else ", ".join(sorted(tables))
 
     def _unstored(self, data: bytes, reason: str) -> bytes:

@@ -392,6 +392,12 @@ def test_read_in_rolled_back_savepoint_is_not_stored():
     assert price() == 11
 
 
+def test_catalog_of_postgis_needs_no_trigger():
+    sql("CREATE TABLE IF NOT EXISTS spatial_ref_sys ()")
+    located = cached(lambda: sql("TABLE spatial_ref_sys") or prices())
+    assert located() == [10] and is_hit(located)
+
+
 def test_misuse_is_rejected(book):
     for message, function in [
         ("no table", lambda: book.price),
