@@ -16,7 +16,7 @@ from tests.support.processes.secure import secure_cluster
 
 pytestmark = pytest.mark.e2e
 
-CASES = "pytest", "-x", "--noconftest", "tests/postgres/shop/cases.py"
+CASES = "pytest", "-x", "--noconftest", "tests/postgres/django_cases.py"
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +27,7 @@ def run(database_url: str) -> Iterator[Callable[..., None]]:
             connection.execute(f"CREATE DATABASE {name}")
             connection.execute(f"CREATE DATABASE {name}_tenant")
         variables |= cluster.environment | {
-            "DJANGO_SETTINGS_MODULE": "tests.postgres.shop.settings",
+            "DJANGO_SETTINGS_MODULE": "tests.support.shop.settings",
             "DATABASE_URL": f"{database_url.rpartition('/')[0]}/{name}",
             "RAFTCACHE_URLS": cluster.http_url,
             "DRIVER": driver,
@@ -52,4 +52,11 @@ def test_other_driver_passes(run: Callable[..., None], driver: str) -> None:
 
 
 def test_parallel_test_runner_passes(run: Callable[..., None]) -> None:
-    run("psycopg", "django", "test", "tests.postgres.shop.tests", "--parallel=2", "--noinput")
+    run(
+        "psycopg",
+        "django",
+        "test",
+        "tests.postgres.django_runner_cases",
+        "--parallel=2",
+        "--noinput",
+    )

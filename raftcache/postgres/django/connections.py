@@ -180,7 +180,7 @@ class _Connection:
             if self.connection is not None:
                 _invalidate_tables(self)
         except BaseException:
-            self.run_on_commit = []  # Django does so only after a ``DatabaseError``
+            self.run_on_commit.clear()  # Django does so only after a ``DatabaseError``
             raise
         super()._commit()  # type: ignore[misc]
 

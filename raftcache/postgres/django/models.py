@@ -26,7 +26,7 @@ def listed_models() -> list[Any]:
 
 @functools.cache
 def _expand(*labels: str) -> list[Any]:
-    named = []
+    named: list[Any] = []
     try:
         for x in labels:
             named += [apps.get_model(x)] if "." in x else apps.get_app_config(x).get_models()

@@ -55,7 +55,7 @@ class _Pickler(pickle.Pickler):
         return None
 
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, BaseManager) and value is getattr(value.model, value.name or "", None):
+        if isinstance(value, BaseManager) and any(value is x for x in value.model._meta.managers):
             return getattr, (value.model, value.name)  # ``as_manager`` creates a nameless class
         return NotImplemented
 

@@ -33,7 +33,7 @@ from raftcache.postgres.django import cached, invalidate, read, reads
 
 django.setup()
 
-from tests.postgres.shop.models import Book, Brand, Item, Offer, Product, catalog, prices  # noqa: E402
+from tests.support.shop.models import Book, Brand, Item, Offer, Product, catalog, prices  # noqa: E402
 
 INCREASE = "UPDATE shop_item SET price = price + 1"
 DOUBLE = "ALTER TABLE shop_item ALTER price TYPE int USING price * 2"

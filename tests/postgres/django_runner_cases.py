@@ -4,7 +4,7 @@ from django.test import TestCase, TransactionTestCase
 
 from raftcache import InvalidRequest
 from raftcache.postgres.django import cached
-from tests.postgres.shop.models import Brand, Item, prices
+from tests.support.shop.models import Brand, Item, prices
 
 
 class RolledBack(TestCase):

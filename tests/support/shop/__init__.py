@@ -1,0 +1,1 @@
+"""A Django project, which ``tests.postgres.test_django`` runs in its own processes."""
