@@ -60,7 +60,7 @@ def main() -> None:
             (IMAGES / name).write_text(content)
         else:
             image = Image.open(io.BytesIO(content)).convert("RGB")
-            image.quantize(128, Image.Quantize.MAXCOVERAGE).save(IMAGES / name, optimize=True)
+            image.quantize(256).save(IMAGES / name, optimize=True)
 
 
 def fault_report(directory: Path) -> bytes:
@@ -104,8 +104,8 @@ def failover(directory: Path) -> bytes:
         stack.callback(chromium.terminate)
         clients = [stack.enter_context(Client(url, discover=False)) for url in cluster.urls[1:]]
         for name, (count, size, _) in SHOP.items():
-            for first in range(0, count * 3 // 8, 10):
-                clients[0].set_many({name % (first + n): bytes(size) for n in range(10)}, ttl=3600)
+            for first in range(0, count * 41 // 100, 50):
+                clients[0].set_many({name % (first + n): bytes(size) for n in range(50)}, ttl=3600)
         started = time.monotonic()
         for fraction in (0.7, 1):
             while time.monotonic() < started + fraction * SECONDS:
