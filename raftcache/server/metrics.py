@@ -45,6 +45,7 @@ from raftcache.runtime.output import dropped_lines
 ADMIN_OPERATIONS: Final = (
     "cluster",
     "overview",
+    "usage",
     "health",
     "ready",
     "metrics",
