@@ -63,7 +63,7 @@ def pgbouncer_url(database_url: str) -> Iterator[str]:
             yield url
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="package")
 def secure() -> Iterator[Cluster]:
     with secure_cluster(groups=2, near_cache_prefixes="near:") as cluster:
         yield cluster
@@ -71,8 +71,8 @@ def secure() -> Iterator[Cluster]:
 
 @pytest.fixture
 async def row(secure: Cluster, database_url: str) -> AsyncIterator[Row]:
-    secure.heal()
     async with contextlib.AsyncExitStack() as stack:
+        stack.callback(secure.heal)
         row = Row(secure, database_url, stack)
         row.install()
         yield row
