@@ -669,6 +669,8 @@ class Operations(Generic[V]):
             PartiallyApplied: Only some of the values were stored.
             OutcomeUnknown: Any of the values may have been stored. `retry` continues the call.
         """
+        if not hasattr(values, "items"):
+            raise TypeError(f"values must be a mapping such as dict, not {type(values).__name__}.")
         ttl_ms = self._milliseconds(ttl)
         common = {"op": "set", "ttl_ms": ttl_ms} if ttl_ms else {"op": "set"}
         await self._write_many(

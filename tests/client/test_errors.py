@@ -236,6 +236,7 @@ def test_invalid_arguments_are_rejected_before_sending(dead_url: str) -> None:
         (lambda c: Client(timeout=None), TypeError, "timeout must be a number"),  # type: ignore[arg-type]
         (lambda c: c.set("k", "v", if_version=-1), ValueError, "if_version must be between 0"),
         (lambda c: c.delete("k", if_version="1"), TypeError, "if_version must be an integer"),
+        (lambda c: c.set_many([("k", "v")]), TypeError, "values must be a mapping"),
         (lambda c: c.incr("k", 1.5), TypeError, "by must be an integer"),
         (lambda c: c.entry("k", consistency=None), ValueError, "consistency must be"),
         (lambda c: c.delete_prefix(), ValueError, "use flush"),
