@@ -14,6 +14,7 @@ The package imports no server code. Members with a leading underscore are privat
 - ``fast_path``: the first attempt of a ``get`` or ``set``.
 - ``dispatcher``: the entry point of requests.
 - ``pool``: discovery, the connection pool and other state that requests share.
+- ``budget``: the token bucket for retries and new connections.
 - ``routes``: the slot map, which selects the node for a request.
 - ``call``: failover, hedging and outages. ``subtasks``: overlapping attempts in one thread.
 - ``request``: requests, and what a response proves about their outcome.

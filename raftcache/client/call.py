@@ -5,8 +5,8 @@ failed, or when no data has moved for a while, and the first final response wins
 in Dean and Barroso, "The Tail at Scale", 2013).
 
 Further attempts draw on the client's *retry budget*, as in gRPC's retry throttling (gRFC A6). One
-that succeeds earns two more, so all calls soon leave a failed node, while an overloaded cluster
-receives few duplicates.
+that succeeds earns two more, and the first success after a stall refills the budget. All calls thus
+soon leave a failed node, while an overloaded cluster receives few duplicates.
 
 A timeout does not show whether the request or the cluster is at fault. After half of its timeout, a
 call therefore *probes* every node with ``GET /healthz``. If the call then fails, and either no node
@@ -29,7 +29,7 @@ from typing import Final, cast
 from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
 from raftcache.client.drivers import Driver, backoff_s, propagate_interruption
 from raftcache.client.errors import Error, Forbidden, Unavailable, Unreachable
-from raftcache.client.pool import HANDSHAKE_WAIT_S, Pool, probe_node
+from raftcache.client.pool import HANDSHAKE_WAIT_S, RETRY_BURST, Pool, probe_node
 from raftcache.client.request import RejectedError, Request, Retry, get
 from raftcache.client.subtasks import Subtask, wait_for_any
 
@@ -64,12 +64,13 @@ class Call:
         self._pool, self._driver, self._request = pool, driver, request
         self._process = pool._process
         self._timeout = request.timeout or pool.timeout
+        self._patience = min(HEDGE_AFTER_S, self._timeout / 4)
         self.started_at = request.sent_on.used_at if request.sent_on else driver.monotonic()
         self.deadline = self.started_at + self._timeout + request.wait
         self.last_start = self.deadline - request.wait - min(HEDGE_AFTER_S / 4, self._timeout / 10)
         """A later attempt would only leave the request in doubt. Nodes also time out then."""
         self.send_by = self.deadline - self._timeout / 2
-        """A call that is still waiting for a slot or a connection then fails as not applied."""
+        """A call that is still unsent then stops waiting for a slot or a new connection."""
         self._attempts: list[Subtask] = []
         self._count = 0
         self._latest: Subtask | None = None
@@ -160,11 +161,13 @@ class Call:
             self._progress_at = now
             self._start(node)
             return min(wake_at, self._due_at)
-        if now >= self.send_by and not self._count:
-            raise request.failure("All connections are busy waiting for the cluster.")
+        if not self._count:
+            needed_s = max(self._timeout / 4, 2 * first.latency_s)
+            if now >= (wake_at := max(self.send_by, self.deadline - needed_s)):
+                raise request.failure("All connections are busy waiting for the cluster.")
         if self._needs_budget and self._tries_once and not self._attempts:
             return None
-        return min(wake_at, self._poll_at(now))
+        return min(wake_at, self._poll_at(now, self._latency_s(first)))
 
     @property
     def _due_at(self) -> float:
@@ -177,20 +180,20 @@ class Call:
         """Return the node's latest response time, less its age when this call began."""
         return max(0.0, node.latency_s - max(0.0, self.started_at - node.responded_at))
 
-    def _poll_at(self, now: float) -> float:
+    def _poll_at(self, now: float, latency_s: float = 0.0) -> float:
         """Calls poll for connections and budget, because they may run in different threads."""
-        interval_s = max(MIN_POLL_INTERVAL_S, 2 * (now - self._due_at))
-        return now + backoff_s(self._driver, 10, min(interval_s, MAX_RETRY_INTERVAL_S))
+        wait_s = max(MIN_POLL_INTERVAL_S, 2 * (now - self._due_at), 2 * latency_s)
+        wait_s = min(wait_s, MAX_RETRY_INTERVAL_S, self._timeout / 5)
+        return now + backoff_s(self._driver, 10, wait_s)
 
     def _may_start(self, node: Node, now: float) -> bool:
-        pool, request, process = self._pool, self._request, self._process
+        pool, request = self._pool, self._request
         if request.is_essential or request.is_follow_up:
             return True
-        shares_until = self.started_at + min(HEDGE_AFTER_S, self._timeout / 4) / 4
-        is_sharing = now < min(process.follow_up_until, shares_until) and not self._fails_fast
-        if not process.idle.get(node.url) and (is_sharing or not pool.may_connect(node)):
+        is_late = now > self.send_by and pool.is_healthy and not self._count
+        if not self._process.idle.get(node.url) and (is_late or not pool.may_connect(node)):
             return False
-        return not self._needs_budget or pool.spend_retries(1)
+        return not self._needs_budget or pool.retries.tokens >= 1
 
     def _can_retry(self, now: float) -> bool:
         request, nodes = self._request, self._pool.nodes
@@ -217,7 +220,7 @@ class Call:
                 return pool.nodes
             is_routed = not (request.is_follow_up or request.is_essential)
             routed = pool.route(request) if is_routed else request.node
-            return (routed,) if routed and routed in responding else responding
+            return tuple(sorted(responding, key=lambda each: each is not routed))
         if not self._tries_once:
             return responding
         tried = [node for node, failure in self._failures.items() if failure.problem]
@@ -230,9 +233,10 @@ class Call:
         self._lost.discard(node)
         self._pool.counters.retries += self._count > 0
         self._count += 1
+        self._pool.retries.add(-1 if self._needs_budget and not request.is_essential else 0)
         self._needs_budget = not request.wait
         surplus = max(0, len(self._attempts) - min(2, len(self._pool.nodes)))
-        self._delay = min(HEDGE_AFTER_S, self._timeout / 4) * HEDGE_GROWTH**surplus
+        self._delay = self._patience * HEDGE_GROWTH**surplus
         if request.retry is not Retry.NEVER:
             upload_s = len(request.body or b"") / MIN_BYTES_PER_S
             self._delay += request.wait + min(upload_s, self._timeout / 2)
@@ -245,8 +249,10 @@ class Call:
             try:
                 if response := attempt.step():
                     first = self._attempts[0]
-                    if attempt is not first or self._failures:
-                        pool.spend_retries(-2)
+                    if pool.served_at < pool.monotonic() - self._patience:
+                        pool.retries.add(RETRY_BURST)
+                    elif attempt is not first or self._failures:
+                        pool.retries.add(2)
                     if first.node is not attempt.node:
                         pool.demote(first.node)
                     return attempt.node, response
@@ -393,8 +399,10 @@ class Call:
         pool, request = self._pool, self._request
         while True:
             head, has_timeout = node.head, request.accepts_timeout
-            sent_at = self.started_at if request.sent_on else driver.monotonic()
-            response = await self._exchange(driver, node)
+            sent_on, request.sent_on = request.sent_on, None
+            connection = sent_on or await self._connection(driver, node)
+            sent_at = self.started_at if sent_on else driver.monotonic()
+            response = await self._exchange(driver, connection, is_sent=sent_on is not None)
             time_us = response.accepted_time_us(is_batch=request.is_batch) if request.session else 0
             if time_us:
                 pool.set_time(time_us)
@@ -418,14 +426,11 @@ class Call:
                     node.latency_s = node.responded_at - sent_at
                 return response
 
-    async def _exchange(self, driver: Driver, node: Node) -> Response:
+    async def _exchange(self, driver: Driver, connection: Connection, *, is_sent: bool) -> Response:
         """Send the request, unless the fast path has done so, and return the response."""
-        pool, request, deadline = self._pool, self._request, self.deadline
-        sent_on, request.sent_on = request.sent_on, None
-        connection = sent_on or await self._connection(driver, node)
-        is_complete = sent_on is not None
+        pool, request, node, deadline = self._pool, self._request, connection.node, self.deadline
         try:
-            if sent_on is None:
+            if not is_sent:
                 if request.needs_date:
                     if request.validate is not None:
                         request.validate()
@@ -435,7 +440,7 @@ class Call:
                 data = request.encode(node, request.node_timeout or self._node_timeout())
                 try:
                     await connection.send(driver, data, deadline)
-                    is_complete = True
+                    is_sent = True
                 except OSError as error:  # a node rejects a large body and closes the connection
                     propagate_interruption(error)
             response = await connection.receive(driver, deadline, stream=request.is_stream)
@@ -444,16 +449,16 @@ class Call:
             failure = describe(error, node, connected=True)
             if not (failure.is_timeout and self._has_responded(node)):
                 self._process.idle.pop(node.url, None)  # the others have probably failed too
-            if not (is_complete and failure.was_sent):
+            if not (is_sent and failure.was_sent):
                 request.resolve_doubt()
             raise failure.detached() from None  # raising a local variable creates a cycle
         except BaseException:
             connection.close()
             raise
         if response.stream is None:
-            connection.reusable &= is_complete
+            connection.reusable &= is_sent
             if not connection.reusable and response.status < 500:  # permit a replacement
-                node.prompt_opening = min(node.openings, node.prompt_opening + 1)
+                node.connections.add(1)
             pool.put_idle(self._process, connection, request.renewer)
         return response
 

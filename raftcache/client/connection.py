@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
+from raftcache.client.budget import Budget
 from raftcache.client.drivers import Driver, propagate_interruption
 from raftcache.client.errors import Error, error_for
 from raftcache.network_errors import (
@@ -71,6 +72,9 @@ class AttemptError(Exception):
 class Node:
     """A node or a load balancer. The URL of a *seed* comes from the application."""
 
+    connections: Budget
+    """The connection budget, which the pool assigns."""
+
     def __init__(
         self, url: str, authorization: bytes, tls: ssl.SSLContext | None, is_seed: bool = True
     ) -> None:
@@ -89,11 +93,6 @@ class Node:
         """Whether the node has ever responded."""
         self.responded_at, self.latency_s = -math.inf, 0.0
         """When the latest final response arrived, and how long it took."""
-        self.openings = self.prompt_opening = 0
-        """The number of connections begun, and the ordinal of the latest that opened promptly."""
-        self.opening_at, self.fastest_opening_s = -math.inf, math.inf
-        self.unopened: set[int] = set()
-        """The ordinals of the connections that are still being opened."""
         self.rank = b""
         """A random position in the order of replicas for reads."""
         self.is_verified = False

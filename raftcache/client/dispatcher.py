@@ -2,8 +2,7 @@
 
 A caller's deadline can interrupt every call before it fails over, detects an outage or completes a
 handshake. An interrupted call therefore starts a *follow-up*: a background read that does these
-things for later calls. One runs at a time. Meanwhile, calls prefer waiting for an idle connection,
-because a flood of aborted handshakes keeps a node too slow for any of them.
+things for later calls. One runs at a time.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from raftcache.client.connection import Node, Response
 from raftcache.client.drivers import BACKGROUND, Driver
 from raftcache.client.errors import Error
 from raftcache.client.options import Options
-from raftcache.client.pool import Pool, ProcessState
+from raftcache.client.pool import MIN_DISCOVERY_INTERVAL_S, Pool, ProcessState
 from raftcache.client.request import Request
 
 if TYPE_CHECKING:
@@ -98,12 +97,14 @@ class Dispatcher(Pool):
                 request.response = response
                 process.sessions.append(request.session)
             if (now := self.monotonic()) >= self._discover_at and response.status != 401:
-                limit = self.patience + now - call.started_at
-                if request.renewer and driver is self.background:  # must not delay the next renewal
-                    driver.spawn(self._discover(driver, process, node, now + limit))
+                self._discovered_at, self._discover_at = now, now + MIN_DISCOVERY_INTERVAL_S
+                # Discovery must neither begin just before the deadline nor delay a lock renewal.
+                if now > call.send_by or (request.renewer and driver is self.background):
+                    self._spawn(self._discover(self.background, node, now + self.timeout))
                 else:
+                    limit = HEDGE_AFTER_S + now - call.started_at
                     try:
-                        await self._discover(driver, process, node, min(now + limit, call.deadline))
+                        await self._discover(driver, node, min(now + limit, call.deadline))
                     except BaseException as error:
                         self.follow_up(request, error, discover_from=node)
                         raise
@@ -125,12 +126,11 @@ class Dispatcher(Pool):
                 if discover_from is None:
                     await self.send(driver, request.follow_up())
                 else:
-                    await self._discover(driver, process, discover_from, now + self.timeout)
+                    await self._discover(driver, discover_from, now + self.timeout)
             process.follow_up_until = 0.0
 
         process.follow_up_until = now + self.timeout
-        with contextlib.suppress(RuntimeError):  # no thread can be started
-            driver.spawn(read())
+        self._spawn(read())
 
 
 _dispatchers: Final[weakref.WeakSet[Dispatcher]] = weakref.WeakSet()

@@ -12,9 +12,10 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-from collections.abc import Hashable, Iterable
+from collections.abc import Coroutine, Hashable, Iterable
 from typing import Any, Final, cast
 
+from raftcache.client.budget import Budget
 from raftcache.client.connection import AttemptError, Connection, Node, Response
 from raftcache.client.credentials import Credentials
 from raftcache.client.drivers import Driver
@@ -45,16 +46,15 @@ UNREACHED_INTERVAL_S: Final = 300.0
 """Replaces ``VERIFY_INTERVAL_S`` for a member that is probably behind a load balancer."""
 GROUP_OUTAGE_S: Final = 30.0
 """Time without a failed call after which a group outage ends, and the interval of its log event."""
-OPENINGS_PER_TIMEOUT_S: Final = 2
-"""Connections to a node that may be begun before one opens promptly, per second of the timeout.
+CONNECTION_BURST: Final = 4
+"""Size of a node's *connection budget*, which gains 1 per second. It is doubled for TLS.
 
 A connection costs far more than a request. Without a limit, a surge opens so many that all calls
-time out, which closes them again. *Promptly* is within 10% of the timeout of the fastest so far.
+time out, which closes them again. One that opens within ``PROMPT_SHARE`` of the timeout is free.
 """
-OPENING_INTERVAL_S: Final = 1.0
-"""Interval between further connections."""
-HANDSHAKE_WAIT_S: Final = 5.0
-"""Replaces that interval while a TLS connection is being opened. A probe lasts at least as long."""
+PROMPT_SHARE: Final = 0.15
+HANDSHAKE_WAIT_S: Final = 4
+"""Budget that an unfinished TLS handshake takes, instead of 1. A probe lasts at least as long."""
 RETRIES_PER_S: Final = 5
 RETRY_BURST: Final = 10
 _NO_CLUSTER: Final = b"e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
@@ -132,21 +132,10 @@ class Pool:
         """The digest of the cluster ID, once it is known."""
         self._seeds_report_cluster = False
         """False as long as the seeds may be proxies that respond to ``/healthz`` themselves."""
-        self._budget_full_at = -math.inf
-
-    def spend_retries(self, count: int) -> bool:
-        """Take ``count`` from the retry budget, a token bucket, and return whether it sufficed."""
-        now = self.monotonic()
-        full_at = max(self._budget_full_at, now) + count / RETRIES_PER_S
-        if suffices := full_at <= now + RETRY_BURST / RETRIES_PER_S:
-            self._budget_full_at = full_at
-        return suffices
+        self.retries = Budget(self.monotonic, RETRIES_PER_S, RETRY_BURST)
 
     def may_connect(self, node: Node) -> bool:
-        if node.openings - node.prompt_opening < OPENINGS_PER_TIMEOUT_S * max(1, self.timeout):
-            return True
-        interval_s = HANDSHAKE_WAIT_S if node.tls and node.unopened else OPENING_INTERVAL_S
-        return self.monotonic() >= node.opening_at + interval_s
+        return node.connections.tokens >= (HANDSHAKE_WAIT_S if node.tls else 1)
 
     def route(self, request: Request) -> Node:
         """Set and return ``request.node``. A request never waits for a member's verification."""
@@ -161,9 +150,12 @@ class Pool:
         if self._unrouted > UNROUTED_REQUESTS and (now := self.monotonic()) >= node.verify_at:
             is_direct = node.reached or any(each.is_verified for each in self.nodes)
             node.verify_at = now + (VERIFY_INTERVAL_S if is_direct else UNREACHED_INTERVAL_S)
-            with contextlib.suppress(RuntimeError):  # no thread can be started
-                self.background.spawn(self._verify(node, now + VERIFY_INTERVAL_S))
+            self._spawn(self._verify(node, now + VERIFY_INTERVAL_S))
         return default
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        with contextlib.suppress(RuntimeError):  # no thread can be started
+            self.background.spawn(work)
 
     async def _verify(self, node: Node, deadline: float) -> None:
         """Allow routing to ``node`` if it is reachable and ready, and accepts the credentials."""
@@ -302,6 +294,7 @@ class Pool:
     def _node(self, url: str, is_seed: bool = True) -> Node:
         node = Node(url, self._credentials.authorization, self._credentials.tls, is_seed)
         node.rank = self.background.urandom(4)
+        node.connections = Budget(self.monotonic, 1, CONNECTION_BURST * (2 if node.tls else 1))
         return node
 
     async def take_connection(
@@ -335,16 +328,15 @@ class Pool:
         else:
             connection.close()
 
-    async def _discover(
-        self, driver: Driver, process: ProcessState, source: Node, deadline: float
-    ) -> None:
+    async def _discover(self, driver: Driver, source: Node, deadline: float) -> None:
         """Replace the discovered nodes and the routes with those that ``source`` reports."""
-        now = self._discovered_at = self.monotonic()
-        self._discover_at = now + MIN_DISCOVERY_INTERVAL_S
+        process, now = self._process, self.monotonic()
         try:
             connection = await self.take_connection(driver, source, deadline)
             response = await get(driver, connection, source, b"/v1/cluster", deadline)
-        except AttemptError:
+        except AttemptError as failure:
+            if failure.is_timeout and len(self.nodes) > 1:  # each timeout closes a connection
+                self._discover_at = now + DISCOVERY_INTERVAL_S
             return
         self.put_idle(process, connection)
         status: Any = None
@@ -383,22 +375,15 @@ async def probe_node(
     driver: Driver, node: Node, deadline: float, pool_timeout: float, headers: bytes = b""
 ) -> Response:
     """Request ``/healthz`` on a new connection, without credentials."""
-    node.openings = ordinal = node.openings + 1
-    node.opening_at = started_at = driver.monotonic()
+    prompt_until = driver.monotonic() + PROMPT_SHARE * pool_timeout
+    node.connections.add(-(cost := HANDSHAKE_WAIT_S if node.tls else 1))
     try:
-        node.unopened.add(ordinal)
         connection = await Connection.open(driver, node, deadline)
         anonymous = Node(node.url, b"", node.tls)
         response = await get(driver, connection, anonymous, b"/healthz", deadline, headers)
     except AttemptError as failure:
-        if not failure.is_timeout:
-            node.prompt_opening = max(node.prompt_opening, ordinal)
+        node.connections.add(0 if failure.is_timeout else cost)
         raise
-    finally:
-        node.unopened.discard(ordinal)
-    elapsed_s = driver.monotonic() - started_at
-    node.fastest_opening_s = min(node.fastest_opening_s, elapsed_s)
-    if elapsed_s < node.fastest_opening_s + pool_timeout / 10:
-        node.prompt_opening = max(node.prompt_opening, ordinal)
+    node.connections.add(cost if driver.monotonic() < prompt_until else cost - 1)
     response.stream, connection.cluster = connection, response.headers.get(_DIGEST, b"")
     return response

@@ -308,6 +308,7 @@ def test_outcome_unknown_can_be_retried_except_for_commands(proxy: LossyProxy) -
     with pytest.raises(raftcache.OutcomeUnknown) as command:
         client.command("INCR", "retry:b")
     proxy.lose(b"", 0)
+    client._keys._dispatcher.timeout = WAIT_TIMEOUT_S
     assert client.incr("retry:a") == 2
     assert (write.value.retry(), client.get("retry:a")) == (1, b"2")
     assert (command.value.retryable, client.get("retry:b")) == (False, b"1")

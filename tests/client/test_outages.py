@@ -318,21 +318,6 @@ def test_interruptions_of_fast_path_share_one_new_connection(
     assert pool == [idle]
 
 
-async def test_calls_open_no_connections_during_follow_up(
-    frozen: Stub, thawed: threading.Event, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(call, "HEDGE_AFTER_S", 900)
-    monkeypatch.setattr(Connection, "open", opened := Mock(wraps=Connection.open))
-    client = connect(frozen, timeout=3600)
-    for _ in range(5):
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(client.aio.get("k"), 0.01)
-    thawed.set()
-    assert await client.aio.get("k") == b"v"
-    # The first call, its follow-up and the last call. The stub closes a connection after its check.
-    assert sum(each.args[1].url == frozen.url for each in opened.call_args_list) <= 3 * 2
-
-
 def test_late_lock_acquisition_retries_its_renewal(
     stub: StubFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

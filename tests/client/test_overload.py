@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import AsyncMock
+
 import pytest
 
 from raftcache import AsyncClient
-from raftcache.client.pool import RETRIES_PER_S, RETRY_BURST
+from raftcache.client.connection import Connection
+from raftcache.client.pool import CONNECTION_BURST, RETRIES_PER_S, RETRY_BURST
 from tests.support.clients.model import Model
 
 CAPACITY = 100
@@ -87,18 +91,52 @@ def test_all_calls_leave_a_failed_node(fault: str) -> None:
     assert max(x.seconds for x in model.outcomes) < (1.2 if "frozen" in fault else 0.2)
 
 
-def test_retries_do_not_wait_for_a_connection_to_the_frozen_leader() -> None:
-    client = warm_up(model := Model(), timeout=1)
+@pytest.mark.parametrize("timeout", [0.3, 1])
+def test_calls_do_not_wait_for_a_connection_to_the_frozen_leader(timeout: float) -> None:
+    client = warm_up(model := Model(), timeout=timeout)
     model.servers[0].is_frozen = True
     for _ in range(CALLS):
         model.begin(client.set("k", b""))
-    for status in 503, 200:
+    for step in range(40):
         for node in model.servers:
-            node.status, node.delay_s = status, 0.01
-        for _ in range(9):
-            model.begin(client.set("k", b""))
-            model.run(0.05)
-    assert "OutcomeUnknown" not in model.finish()
+            node.status, node.delay_s = 503 if step < 9 else 200, 0.01
+        model.begin(client.set("k", b""))
+        model.run(timeout / 20)
+    assert model.finish() == {"ok": CALLS + 40}
+
+
+def test_failover_does_not_wait_for_a_handshake_per_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Connection, "_start_tls", AsyncMock())
+    client = (model := Model(1000)).client(scheme="https")
+    model.finish(client.get("k"))
+    model.servers[0].is_frozen = True
+    for _ in range(CALLS):
+        model.begin(client.set("k", b""))
+    model.run(0.5)
+    model.connection_cost = 100
+    assert model.finish().keys() == {"ok"}
+    assert max(x.seconds for x in model.outcomes) < 3.5
+
+
+def test_first_calls_reach_a_distant_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = (model := Model()).client(timeout=1)
+    monkeypatch.setattr(model, "work", lambda _: 0.12)
+    assert model.finish(*(client.set("k", b"") for _ in range(CALLS))) == {"ok": CALLS}
+
+
+def test_interrupted_calls_open_few_connections() -> None:
+    client = (model := Model(CAPACITY)).client()
+    for _ in range(CALLS):
+        assert model.finish(asyncio.wait_for(client.get("k"), 0.005)) == {"TimeoutError": 1}
+    assert model.connections <= 2 * CONNECTION_BURST
+
+
+def test_slow_discovery_closes_one_connection() -> None:
+    client = (model := Model()).client(timeout=1, discover=True)
+    for _ in range(10):
+        assert model.finish(client.get("k")) == {"ok": 1}
+        model.run(1)
+    assert model.connections == 2
 
 
 @pytest.mark.parametrize(("status", "outcome"), [(200, "ok"), (401, "Forbidden")])

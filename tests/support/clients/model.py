@@ -15,8 +15,6 @@ from raftcache.client.dispatcher import Dispatcher
 from tests.support.jepsen.world import World
 
 NODES = ("a", "b", "c")
-CONNECTION_COST = 5
-"""The CPU time of a handshake, in requests."""
 
 
 class Outcome(NamedTuple):
@@ -46,12 +44,13 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self.node.connections.append(self)
-        self.model.work(CONNECTION_COST)
+        self.model.work(self.model.connection_cost)
 
     def data_received(self, data: bytes) -> None:
         self.received += data
         if not self.received.endswith(b"\r\n\r\n"):  # requests have no body
             return
+        self.is_frozen |= b"/v1/cluster" in self.received  # discovery always times out
         node, is_check, self.received = self.node, b"/healthz" in self.received, b""
         node.requests += not is_check
         status = 200 if is_check and node.cluster else node.status
@@ -74,6 +73,8 @@ class Model(World):
     def __init__(self, requests_per_s: float = 1e6) -> None:
         super().__init__()
         self._cost_s, self._idle_at = 1 / requests_per_s, 0.0
+        self.connection_cost = 5
+        """The CPU time of a handshake, in requests."""
         self.servers = [Node() for _ in NODES]
         self.outcomes: list[Outcome] = []
         self._tasks: list[asyncio.Task[None]] = []
@@ -89,13 +90,18 @@ class Model(World):
         return self._idle_at - self.scheduler.now
 
     def client(
-        self, timeout: float = 10, slots: int = 64, urls: int = 3, scheme: str = "http"
+        self,
+        timeout: float = 10,
+        slots: int = 64,
+        urls: int = 3,
+        scheme: str = "http",
+        discover: bool = False,
     ) -> AsyncClient:
         driver, seeds = (
             SimDriver(self._process, slots),
             [f"{scheme}://{x}:80" for x in NODES[:urls]],
         )
-        dispatcher = Dispatcher(seeds, {"timeout": timeout, "discover": False}, driver)
+        dispatcher = Dispatcher(seeds, {"timeout": timeout, "discover": discover}, driver)
         return AsyncClient._sharing(dispatcher, driver)
 
     def begin(self, call: Coroutine[Any, Any, object]) -> None:
