@@ -296,8 +296,10 @@ SPECIAL: Final[Mapping[str, Focus]] = {
         options={"groups": (1, 2, 3)},
         min_seconds=3.5,
     ),
+    # Selected only by ``--focus``, because its cost would crowd out the other testers.
+    "surge": Focus(faults=("pause", "delay", "partition-leader"), options={"clients": (0,)}),
 }
-"""Test conditions for a single node, no workers, partial replication, and splits."""
+"""Test conditions for a single node, no workers, partial replication, splits and client surges."""
 _FORWARDED: Final = frozenset(("pubsub", "observers"))
 """The testers whose feature takes another code path on a node without a replica."""
 

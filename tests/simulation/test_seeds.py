@@ -85,3 +85,10 @@ def test_disaster_preserves_remaining_guarantees(seed: int, disaster: str) -> No
     assert not failures, "\n".join(failures)
     assert outcome.counts["requests after a revocation"]
     assert outcome.counts["succeeded"]
+
+
+@pytest.mark.integration
+def test_surge_of_python_client_reports_true_outcomes() -> None:
+    outcome, failures = run_seed(1, focus=("surge",), nodes=3, groups=1, seconds=3.0)
+    assert not failures, "\n".join(failures)
+    assert outcome.counts["surge calls served"] and outcome.counts["surge calls shed"]

@@ -44,6 +44,8 @@ DISRUPTIONS: Final = (
     ("busy", 0.7),
 )
 """How an application is cut off, and for how long. None pauses it, and "busy" pauses the group."""
+SURGE_CALLS: Final = 32
+"""Concurrent calls that exceed a client's slots, connection budget and retry budget."""
 POLL_INTERVAL_S: Final = 0.05
 SETTLE_S: Final = 8.0
 """Time after the end of the workload by which the lock must be free and the watches up to date."""
@@ -78,6 +80,9 @@ class ApplicationWorkload:
             client = connect([rng.choice(target.nodes)], max_connections=rng.choice((2, 9)))
             for step in (partial(self._lock, self._mutex), self._increment) * (2 - number):
                 target.spawn(self._repeat(step, client, strict=True), process=process)
+            if "surge" in self._run.options.focus:
+                surging = connect(target.nodes, max_connections=SURGE_CALLS // 2)
+                target.spawn(self._repeat(self._surge, surging, strict=False), process=process)
             target.spawn(self._watches.follow_with(client), process=process, sends_requests=False)
             client = connect([rng.choice(target.nodes)], configure=holder.attach)
             for step in (partial(self._lock, self._writers.lock_name), self._call):
@@ -217,6 +222,22 @@ class ApplicationWorkload:
             self._allowed[key] = {0}
             raise
         self._allowed[key] = {1}
+
+    async def _surge(self, client: AsyncClient) -> None:
+        """Increment many counters at once. A call that the client sheds must have no effect."""
+
+        async def increment() -> None:
+            try:
+                await self._increment(client)
+                self._target.counts["surge calls served"] += 1
+            except (
+                raftcache.Unavailable,
+                raftcache.OutcomeUnknown,
+                raftcache.OutOfMemory,
+            ) as error:
+                self._target.counts["surge calls shed"] += "are busy" in str(error)
+
+        await asyncio.gather(*(increment() for _ in range(SURGE_CALLS)))
 
     async def _check_settled(self) -> None:
         unreported, key = self._watches.unreported, f"lock:{self._mutex}".encode()
