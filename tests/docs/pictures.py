@@ -60,7 +60,7 @@ def main() -> None:
             (IMAGES / name).write_text(content)
         else:
             image = Image.open(io.BytesIO(content)).convert("RGB")
-            image.quantize(256).save(IMAGES / name, optimize=True)
+            image.save(IMAGES / name, optimize=True)
 
 
 def fault_report(directory: Path) -> bytes:
