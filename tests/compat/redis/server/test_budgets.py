@@ -356,7 +356,11 @@ def http_requests() -> Iterator[bytes]:
             yield request(each.method, each.path, None if each.method == "GET" else b"", {})
 
 
-async def test_http_requests_stay_within_budget(ports: Ports) -> None:
+async def test_http_requests_stay_within_budget(
+    ports: Ports, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Otherwise, a pipeline of usage reports takes most of a minute.
+    monkeypatch.setattr("raftcache.cluster.usage.reporter.INTERVAL_S", 0.005)
     found: list[Measurement] = []
     for data in http_requests():
         found += await measure_all_modes(ports.http, repr(data[:40]), data, pipeline)
