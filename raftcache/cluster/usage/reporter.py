@@ -78,10 +78,17 @@ class UsageReporter:
             # A random ID cannot match a reply to an earlier process, which had other scopes.
             summary = Summary(runtime.random.getrandbits(63), prefix)
             self._waiting[subject] = Report(summary, runtime.future())
-            delay_s = max(0.0, self._next_start - runtime.now())
-            self._next_start = runtime.now() + delay_s + INTERVAL_S
-            runtime.call_later(delay_s, partial(self._start, prefix, scopes))
+            if len(self._waiting) == 1:
+                runtime.call_later(max(0.0, self._next_start - runtime.now()), self._start_next)
         return self._waiting.get(subject)
+
+    def _start_next(self) -> None:
+        """Wait for this node's part of the last report, or a backlog would time out all reports."""
+        self._next_start = self._runtime.now() + INTERVAL_S
+        if not any(self._topology.node in each.missing_nodes for each in self._running.values()):
+            self._start(*next(iter(self._waiting)))
+        if self._waiting:
+            self._runtime.call_later(INTERVAL_S, self._start_next)
 
     def _start(self, prefix: bytes, scopes: tuple[bytes, ...]) -> None:
         topology, report = self._topology, self._waiting.pop((prefix, scopes))

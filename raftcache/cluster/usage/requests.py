@@ -172,9 +172,10 @@ class _Sampled:
         elif not lane and kind not in _IGNORED and (spec := OPERATIONS.get(kind)) is not None:
             # Finding these keys takes linear time, so they are all in the first lane.
             reads = spec.reads or (kind is Eval and op.read_only)
-            keys, weight = self._select(spec.keys(op), weight, limit)
+            used = spec.keys(op)
+            read = _outcome(result) if spec.reads and len(used) == 1 else OTHER_READS
+            keys, weight = self._select(used, weight, limit)
             for key in keys:
-                read = _outcome(result) if spec.reads and key == op.key else OTHER_READS
                 self._add(read if reads else WRITES, key, weight)
 
     def _select(self, items: Sequence[Any], weight: int, limit: int) -> tuple[Sequence[Any], int]:

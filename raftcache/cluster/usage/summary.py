@@ -94,7 +94,7 @@ class Summary:
                 self._add_row(row, (names[start], names[end - 1]), figures)
             start = end
         if figure != EVICTIONS:
-            for count, name in nlargest(2 * LISTED_KEYS, zip(own, names, strict=True)):
+            for count, name in sorted(zip(own, names, strict=True))[-2 * LISTED_KEYS :]:
                 if count := round(fraction * count):
                     self._add_hot(name, *((0, count) if figure == WRITES else (count, 0)))
 
@@ -144,7 +144,9 @@ class Summary:
         return figures, names
 
     def _add_large(self, keys: list[tuple[int, bytes]]) -> None:
-        self.usage.largest = sorted({*self.usage.largest, *keys}, reverse=True)[:LISTED_KEYS]
+        # A key can be sampled twice with different costs. Truncated names may be of different keys.
+        found = {x if len(x[1]) > MAX_NAME_BYTES else x[1]: x for x in self.usage.largest + keys}
+        self.usage.largest = sorted(found.values(), reverse=True)[:LISTED_KEYS]
 
     def merge(self, other: UsageReply) -> None:
         self.usage.total = [*map(add, self.usage.total, other.total)]

@@ -149,6 +149,14 @@ def test_skewed_sizes_are_exact_among_distinct_prefixes() -> None:
     assert not summary.usage.exact
 
 
+def test_growing_key_is_listed_once() -> None:
+    cache, summary = Cache(), Summary(0, b"")
+    cache.store(b"a:1", Entry(b"", 1))
+    for _ in summary.add_keys(PREFIXES, cache, POINTS):
+        cache.store(b"a:1", Entry(b"longer", 2))
+    assert summary.usage.largest == [(cache.table.used, b"a:1")]
+
+
 def test_python_table_extrapolates_large_prefix() -> None:
     cache = Cache(Table)
     summary = survey(cache, [(b"a:%d" % x, x % 1000) for x in range(6000)])

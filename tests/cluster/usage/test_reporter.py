@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import product
 from types import SimpleNamespace
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 
 from raftcache.cache.ops import Get, Set
 from raftcache.cluster.usage.reporter import MAX_WAITING
+from raftcache.cluster.usage.summary import Summary
 from tests.support.acl.code_paths import request
 from tests.support.acl.http import body
 from tests.support.acl.world import NATIVE_MODES, WorldConnection
@@ -144,3 +146,27 @@ def test_equal_requests_share_reports_and_others_are_limited() -> None:
     different = [PendingRequest(stage, "n1", f"/v1/usage?prefix={x}") for x in range(20)]
     assert [each.status() for each in different].count(200) == MAX_WAITING
     assert b"max_usage_reports" in different[-1].data
+
+
+def test_slow_reports_do_not_time_each_other_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = Stage(durable=False, size=1, groups=1)
+
+    def add_keys(*_: object) -> Iterator[None]:
+        end = stage.node().now() + 0.8
+        while stage.node().now() < end:
+            yield
+
+    monkeypatch.setattr(Summary, "add_keys", add_keys)
+    requests = [PendingRequest(stage, "n1", f"/v1/usage?prefix={x}") for x in range(5)]
+    for each in requests:
+        assert each.status() == 200
+        assert body(each.data)["missing_nodes"] == []
+
+
+def test_cross_group_command_on_existing_keys_is_no_miss() -> None:
+    stage = Stage(durable=False, size=1)
+    Client(stage, "n1").pipeline(
+        ("SADD", "{a}", "1"), ("SADD", "{b}", "1"), ("SUNION", "{a}", "{b}")
+    )
+    total = report(stage)["total"]
+    assert (total["reads"], total["hit_ratio"]) == (2, None)
