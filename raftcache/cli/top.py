@@ -16,7 +16,7 @@ import typer
 from raftcache.cli.options import UrlsOption
 from raftcache.cli.status import new_table
 from raftcache.tools import http_client
-from raftcache.tools.errors import EXIT_FAILURE, UsageError
+from raftcache.tools.errors import EXIT_FAILURE, CommandError, UsageError
 from raftcache.tools.formatting import format_list
 from raftcache.units import format_bytes
 
@@ -55,12 +55,7 @@ def top(
         console.width = 10_000  # one line per row
     name = _ESCAPE.sub(lambda match: bytes([int(match[1], 16)]), os.fsencode(prefix))
     path = f"/v1/usage?{urlencode({'prefix': name, 'limit': limit})}"
-    while True:
-        response = http_client.request(urls, "GET", path)
-        if response.status != 200:
-            error = UsageError if response.status == 400 else http_client.UnavailableError
-            raise error(response.detail)
-        report = response.json
+    for report in _reports(urls, path):
         if as_json:
             typer.echo(json.dumps(report, indent=None if watch else 2))
         else:
@@ -71,7 +66,25 @@ def top(
             raise typer.Exit(
                 EXIT_FAILURE if report["missing_nodes"] + report["missing_groups"] else 0
             )
+
+
+def _reports(urls: list[str], path: str) -> Iterator[Any]:
+    """Yield reports forever. Only the first request must succeed."""
+
+    def fetch() -> Any:
+        response = http_client.request(urls, "GET", path)
+        if response.status != 200:
+            error = UsageError if response.status == 400 else http_client.UnavailableError
+            raise error(response.detail)
+        return response.json
+
+    yield fetch()
+    while True:
         time.sleep(REFRESH_S)
+        try:
+            yield fetch()
+        except CommandError as error:
+            typer.echo(f"Cannot refresh the report: {error}", err=True)
 
 
 def _render(report: Mapping[str, Any]) -> Iterator[RenderableType]:

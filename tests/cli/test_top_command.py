@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
+from raftcache.cli import top
 from raftcache.testing.cluster import Cluster
+from raftcache.tools import http_client
 from tests.support.cli.runner import invoke
 from tests.support.cli.stub import StubFactory
 
@@ -40,3 +43,13 @@ def test_top_shows_hot_key_and_escapes_names(
     result = invoke("top", "--url", stub(200, partial).url)
     assert result.exit_code == 1
     assert "the traffic of n2 is missing" in result.stdout
+
+
+def test_watch_outlasts_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    report = Mock(status=200, json={})
+    outcomes = [report, http_client.UnavailableError("down"), report, KeyboardInterrupt]
+    monkeypatch.setattr(http_client, "request", Mock(side_effect=outcomes))
+    monkeypatch.setattr(top, "REFRESH_S", 0)
+    result = invoke("top", "--watch", "--json")
+    assert result.stdout == "{}\n{}\n"
+    assert "Cannot refresh the report: down" in result.stderr
