@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ctypes
 import json
+import logging
 import multiprocessing
 import random
 import signal
@@ -192,6 +193,7 @@ class Application:
 
     def _work(self, number: int) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
+        logging.getLogger("raftcache.postgres").setLevel(logging.ERROR)  # faults cause warnings
         db = Connection.connect(self._database_url, autocommit=True)
         client = raftcache.Client(
             random.sample(self._cache_urls, len(self._cache_urls)),
