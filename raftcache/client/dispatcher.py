@@ -3,6 +3,9 @@
 A caller's deadline can interrupt every call before it fails over, detects an outage or completes a
 handshake. An interrupted call therefore starts a *follow-up*: a background read that does these
 things for later calls. One runs at a time.
+
+The caller of an *optional* request has another source, such as a database. The request has a short
+timeout, after which a follow-up waits in its place, and other optional requests fail at once.
 """
 
 from __future__ import annotations
@@ -16,13 +19,16 @@ from typing import TYPE_CHECKING, Final
 from raftcache.client.call import HEDGE_AFTER_S, Call
 from raftcache.client.connection import Node, Response
 from raftcache.client.drivers import BACKGROUND, Driver
-from raftcache.client.errors import Error
-from raftcache.client.options import Options
+from raftcache.client.errors import Error, OutcomeUnknown, Unavailable, log_warning
+from raftcache.client.options import DEFAULT_TIMEOUT_S, Options
 from raftcache.client.pool import MIN_DISCOVERY_INTERVAL_S, Pool, ProcessState
 from raftcache.client.request import Request
 
 if TYPE_CHECKING:
     from raftcache.client.near_listener import NearListener
+
+OPTIONAL_TIMEOUT_S: Final = 2.0
+"""Permits one hedged attempt. It grows in proportion to a ``timeout`` above the default."""
 
 
 class Dispatcher(Pool):
@@ -112,6 +118,24 @@ class Dispatcher(Pool):
             return response
         raise response.error()
 
+    async def send_optional(self, driver: Driver, request: Request) -> Response:
+        process, started_at = self.process(), self.monotonic()
+        is_stalled = self.served_at < process.stalled_at and started_at < process.follow_up_until
+        if is_stalled and not request.sent_on:
+            raise request.failure("An earlier request has timed out.")
+        timeout = OPTIONAL_TIMEOUT_S * max(1, self.timeout / DEFAULT_TIMEOUT_S)
+        request.timeout = min(self.timeout, timeout + 2 * self.nodes[0].latency_s)
+        started_at = request.sent_on.used_at if request.sent_on else started_at
+        try:
+            return await self.send(driver, request)
+        except (Unavailable, OutcomeUnknown):
+            if request.timeout < self.timeout and self.monotonic() > started_at + timeout * 0.7:
+                if process.follow_up_until < self.monotonic():
+                    log_warning("cache bypassed: no response within %.1f s", request.timeout)
+                process.stalled_at = self.monotonic()
+                self.follow_up(request, TimeoutError())
+            raise
+
     def follow_up(
         self, request: Request, error: BaseException, discover_from: Node | None = None
     ) -> None:
@@ -129,7 +153,7 @@ class Dispatcher(Pool):
                     await self._discover(driver, discover_from, now + self.timeout)
             process.follow_up_until = 0.0
 
-        process.follow_up_until = now + self.timeout
+        process.follow_up_until = now + self.timeout + self.patience  # the read starts later
         self._spawn(read())
 
 

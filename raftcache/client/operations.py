@@ -202,7 +202,7 @@ class Operations(Generic[V]):
         self._dispatcher, self._driver = dispatcher, driver
         self._prefix = b""
         self._codec: Codec[V] | None = None
-        self._ttl_ms = 0
+        self._ttl_ms, self._is_optional = 0, False
         self._near = None if dispatcher.near is None else dispatcher.near.cache
         self._counters = dispatcher.counters
 
@@ -220,13 +220,19 @@ class Operations(Generic[V]):
             raise TypeError(f"codec must be an object with dumps and loads, not {codec!r}.")
         self._prefix = parent._prefix + to_bytes(prefix, "prefix")
         self._codec = parent._codec if codec is None else codec
-        self._ttl_ms = parent._milliseconds(ttl)
+        self._ttl_ms, self._is_optional = parent._milliseconds(ttl), parent._is_optional
         return self
 
     def _using(self, driver: Driver) -> Self:
         """Return a copy of this namespace that uses another driver (blocking or asyncio)."""
         other = copy.copy(self)
         other._driver = driver
+        return other
+
+    def _optional(self) -> Self:
+        """Return a copy of this namespace whose requests are optional."""
+        other = copy.copy(self)
+        other._is_optional = True
         return other
 
     def _name(self, key: Key) -> bytes:
@@ -253,6 +259,8 @@ class Operations(Generic[V]):
         return self._ttl_ms if ttl is None else milliseconds(ttl)
 
     def _send(self, request: Request) -> Coroutine[Any, Any, Response]:
+        if self._is_optional:
+            return self._dispatcher.send_optional(self._driver, request)
         return self._dispatcher.send(self._driver, request)
 
     async def _read(self, name: bytes, *, counts: bool = True) -> Entry[bytes] | None:

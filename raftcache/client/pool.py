@@ -80,6 +80,8 @@ class ProcessState:
         """Keeps concurrent slow calls from each opening a connection to every node."""
         self.follow_up_until = 0.0
         """Deadline of the running follow-up. An interruption could leave a flag set forever."""
+        self.stalled_at = -math.inf
+        """Time at which an optional request last timed out."""
         self.sessions: list[tuple[bytes, int]] = []
         """Idempotency keys that no write is using, each with the date of its last write."""
         self.computations: dict[Hashable, Any] = {}

@@ -179,3 +179,29 @@ def test_slow_tls_handshakes_are_awaited_instead_of_repeated() -> None:
 
     count_connections(5)
     assert len(model.servers) <= count_connections(20) <= 8 * len(model.servers)
+
+
+@pytest.mark.parametrize("fault", ["frozen", "rejecting", "closing"])
+def test_optional_reads_wait_once_and_briefly(fault: str) -> None:
+    client = warm_up(model := Model())._optional()
+    model.finish(client.get("k"))
+    for node in model.servers:
+        node.is_frozen, node.status = fault == "frozen", 0 if fault == "closing" else 503
+    for limit_s in [2.1] + [0.5] * 40:
+        assert model.finish(client.get("k")) == {"Unavailable": 1}
+        assert model.outcomes[0].seconds < limit_s
+        model.run(0.5)
+    for node in model.servers:
+        node.is_frozen, node.status = False, 200
+    model.run(2)
+    assert model.finish(client.get("k")) == {"ok": 1}
+
+
+def test_optional_reads_use_a_slow_cluster() -> None:
+    client = warm_up(model := Model())._optional()
+    for node in model.servers:
+        node.delay_s = 4
+    assert model.finish(client.get("k")) == {"Unavailable": 1}
+    model.run(5)
+    for _ in range(3):
+        assert model.finish(client.get("k")) == {"ok": 1}
