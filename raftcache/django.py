@@ -15,6 +15,7 @@ from urllib.parse import quote
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.contrib.sessions.backends import cache as sessions
+from django.contrib.sessions.backends import cached_db
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 from django.utils.functional import cached_property
 
@@ -24,6 +25,7 @@ from raftcache.client import (
     Error,
     Forbidden,
     InvalidRequest,
+    Namespace,
     OutcomeUnknown,
     OutOfMemory,
     PartiallyApplied,
@@ -135,6 +137,7 @@ class Cache(BaseCache):  # type: ignore[misc]
             _create_client(identity, urls, near, options)
         self.client = _clients[identity]
         self.namespace = self.client.namespace("django:", codec=_Codec)
+        self._optional = Namespace(self.namespace._keys._optional())
         self._custom_key_func = None if self.key_func is default_key_func else self.key_func
         self.key_func = self._scoped_key
 
@@ -161,6 +164,16 @@ class Cache(BaseCache):  # type: ignore[misc]
     def _key(self, key: Any, version: int | None) -> str:
         return str(self.make_and_validate_key(key, version=version))
 
+    def _for_read(self, *names: str) -> Namespace[Any]:
+        """Return a namespace that fails early, unless a key is protected."""
+        for name in names:
+            if name.startswith((_SESSIONS, _LOCKS)):
+                return self.namespace
+        return self._optional
+
+    def _for_fill(self, *names: str) -> Namespace[Any]:
+        return self._for_read(*names) if self._ignores_failed_fills else self.namespace
+
     def _check_fill(self, error: Error, *names: str) -> None:
         """Raise the error of a write, unless ``ignore_failed_fills`` covers it."""
         is_covered = isinstance(error, _OUTAGE + _NO_ROOM) and not _has_session(*names)
@@ -183,7 +196,7 @@ class Cache(BaseCache):  # type: ignore[misc]
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         name = self._key(key, version)
         try:
-            return self.namespace.get(name, default)
+            return self._for_read(name).get(name, default)
         except Unavailable:
             if _has_session(name):
                 raise
@@ -196,7 +209,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         if not ttl or _has_session(name):
             return super().get_or_set(key, default, timeout, version)
         function = default if callable(default) else lambda: default
-        return self.namespace.get_or_compute(name, function, ttl=ttl)
+        return self._for_read(name).get_or_compute(name, function, ttl=ttl)
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -205,7 +218,7 @@ class Cache(BaseCache):  # type: ignore[misc]
             return not self.has_key(key, version)
         name = self._key(key, version)
         try:
-            return self.namespace.add(name, value, ttl=ttl)
+            return self._for_fill(name).add(name, value, ttl=ttl)
         except Error as error:
             self._check_fill(error, name)
             return False
@@ -218,9 +231,9 @@ class Cache(BaseCache):  # type: ignore[misc]
             return
         name = self._key(key, version)
         try:
-            self.namespace.set(name, value, ttl=ttl)
+            self._for_fill(name).set(name, value, ttl=ttl)
         except Error as error:
-            # ``cached_db`` ignores the error, but has the session in the database.
+            # ``cached_db`` has already changed the session in the database.
             is_only_copy = _has_session(name) and "cached_db" not in str(key)
             if isinstance(error, _NO_ROOM) and not is_only_copy:
                 self._discard([name])
@@ -237,7 +250,7 @@ class Cache(BaseCache):  # type: ignore[misc]
     def has_key(self, key: Any, version: int | None = None) -> bool:
         name = self._key(key, version)
         try:
-            return self.namespace.exists(name)
+            return self._for_read(name).exists(name)
         except Unavailable:
             if _has_session(name):
                 raise
@@ -282,7 +295,7 @@ class Cache(BaseCache):  # type: ignore[misc]
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
         try:
-            return {names[name]: value for name, value in self.namespace.get_many(names).items()}
+            return {names[x]: value for x, value in self._for_read(*names).get_many(names).items()}
         except Unavailable:
             if _has_session(*names):
                 raise
@@ -296,7 +309,7 @@ class Cache(BaseCache):  # type: ignore[misc]
             return []
         names = {self._key(key, version): key for key in data}
         try:
-            self.namespace.set_many({name: data[key] for name, key in names.items()}, ttl=ttl)
+            self._for_fill(*names).set_many({name: data[names[name]] for name in names}, ttl=ttl)
         except PartiallyApplied as error:
             if _has_session(*error.errors):
                 raise
@@ -353,3 +366,24 @@ class SessionStore(sessions.SessionStore):  # type: ignore[misc]
         return {}
 
     aload = _in_thread("load")
+
+
+def _raise_failed_saves(store: Any) -> None:
+    """Since Django 5.1, ``cached_db`` only logs a failed write, and then reads the older value."""
+    lenient_save, lenient_asave = store.save, store.asave
+
+    def save(self: Any, must_create: bool = False) -> Any:
+        if not isinstance(self._cache, Cache):
+            return lenient_save(self, must_create)
+        super(store, self).save(must_create)
+        return self._cache.set(self.cache_key, self._session, self.get_expiry_age())
+
+    async def asave(self: Any, must_create: bool = False) -> None:
+        method = sync_to_async(save) if isinstance(self._cache, Cache) else lenient_asave
+        await method(self, must_create)
+
+    store.save, store.asave = save, asave
+
+
+if hasattr(cached_db.SessionStore, "asave"):
+    _raise_failed_saves(cached_db.SessionStore)

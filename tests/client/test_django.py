@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -207,6 +208,22 @@ def test_outage_hides_only_reads_and_fills(dead_url: str, ignore: bool, is_async
     assert reads(SESSION) + fills(SESSION) == [Unavailable] * 7
     for name, args in [*INVALIDATIONS.items(), ("incr", ["k"]), ("touch", ["k"])]:
         assert call(name, *args) is Unavailable
+
+
+@pytest.mark.parametrize("ignore", [False, True])
+def test_only_hidden_failures_are_early(
+    dead_url: str, ignore: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache = Cache(dead_url, {"OPTIONS": {"ignore_failed_fills": ignore}})
+    monkeypatch.setattr(Dispatcher, "send_optional", send := Mock(side_effect=Unavailable("")))
+    for key in "k", SESSION, "lock:a":
+        reads: Any = {"get": [key], "get_many": [[key]], "has_key": [key], "get_or_set": [key, 1]}
+        fills = {"set": [key, 1], "set_many": [{key: 1}], "add": [key, 1]}
+        for name, args in {**reads, **fills, "delete": [key]}.items():
+            send.reset_mock()
+            with suppress(Unavailable):
+                getattr(cache, name)(*args)
+            assert send.called == (key == "k" and (name in reads or (ignore and name in fills)))
 
 
 def test_backend_can_be_created_during_creation_of_another(
