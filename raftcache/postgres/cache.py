@@ -254,7 +254,7 @@ class _Read:
         explicit: Tags,
         ttl: Duration | None,
     ) -> None:
-        self._cache, self._raw, self._database = cache, cache._raw, database
+        self._cache, self._raw, self._database = cache, cache._raw._optional(), database
         self._key, self._load, self._explicit, self._ttl = key, load, explicit, ttl
         self._earlier_locks: list[list[str]] = []
 
@@ -383,6 +383,8 @@ class _Read:
             return data, {}, load.obstacle
         new_locks = [each for each in locks if each not in self._earlier_locks]
         if not (new_locks or (locks and load.has_queried)):
+            if load.may_skip_query:
+                return data, {}, "load needed no query"
             raise InvalidRequest(
                 f"Cannot cache {self._key[:-1]!r}, because load read no table. It must query the"
                 " database, because objects that were loaded earlier may be outdated."

@@ -32,6 +32,8 @@ class Load:
     def __init__(self, identity: object, tags: set[bytes]) -> None:
         self.identity, self.tags = identity, tags
         self.is_running, self.has_queried = True, False
+        self.may_skip_query = False
+        """Whether empty input, rather than misuse, would explain that no table was read."""
         self.obstacle: str | None = None
         self.sessions: set[object] = set()
 

@@ -47,7 +47,7 @@ def pgbouncer_url(database_url: str) -> Iterator[str]:
         (configuration := directory / "pgbouncer.ini").write_text(
             f"""
             [databases]
-            postgres = host={HOST} port={urlsplit(database_url).port}
+            * = host={HOST} port={urlsplit(database_url).port}
             [pgbouncer]
             listen_addr = {HOST}
             listen_port = {port}

@@ -1,6 +1,7 @@
 """Tests of ``raftcache.postgres.django``, for pytest."""
 
 import asyncio
+import functools
 import io
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,7 @@ import django
 import pytest
 from asgiref.sync import async_to_sync
 from django.conf import settings
+from django.contrib.sessions.backends import cached_db, db
 from django.core import checks, serializers
 from django.core.cache import cache
 from django.core.exceptions import ImproperlyConfigured
@@ -26,7 +28,7 @@ from django.urls import path
 from django.utils import timezone, translation
 from django.utils.functional import SimpleLazyObject
 
-from raftcache import InvalidRequest
+from raftcache import InvalidRequest, Unavailable
 from raftcache.postgres import InvalidationFailed
 from raftcache.postgres.connections import Psycopg
 from raftcache.postgres.django import cached, invalidate, read, reads
@@ -71,6 +73,7 @@ def tables():
     for alias in "default", "tenant", "sqlite":
         call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
     sql(f"""CREATE FUNCTION increase() RETURNS void LANGUAGE sql AS '{INCREASE}';
+        CREATE PROCEDURE raise() LANGUAGE sql AS '{INCREASE}';
         CREATE FUNCTION rewrite() RETURNS void LANGUAGE sql AS '{DOUBLE}';
         CREATE FUNCTION fire() RETURNS trigger LANGUAGE plpgsql
             AS 'BEGIN {INCREASE}; RETURN NULL; END';
@@ -130,6 +133,10 @@ CHANGES = {
     "bytes": lambda _: sql(INCREASE.encode()),
     "executemany": lambda _: sql(f"{INCREASE} + %s", iter([[1], [2]]), method="executemany"),
     "function": lambda _: sql("SELECT increase()"),
+    "comment": lambda _: sql("/* it's */ (SELECT increase(), '; END')"),
+    "call": lambda _: sql("CALL raise()"),
+    "do": lambda _: sql(f"DO $$BEGIN {INCREASE}; END$$;"),
+    "script": lambda _: sql(f"SELECT 1; {INCREASE}"),
     "callproc": lambda _: sql("increase", method="callproc"),
     "copy": copy,
     "loaddata": load_fixture,
@@ -162,6 +169,30 @@ def test_raw_commit_is_rejected_and_not_repeated():
     with pytest.raises(DatabaseError, match="stale"), transaction.atomic():
         sql(f"{INCREASE}; COMMIT")
     assert (Item.objects.get().price, Brand.objects.count()) == (10, 3)
+
+
+def test_procedure_commits_once():
+    procedure = "DO $$BEGIN INSERT INTO shop_brand DEFAULT VALUES; COMMIT; {}; END$$"
+    sql(procedure.format("NULL"))
+    with pytest.raises(DatabaseError, match="stale"):
+        sql(procedure.format(INCREASE))
+    assert (Item.objects.get().price, Brand.objects.count()) == (10, 4)
+
+
+def test_script_keeps_its_transaction_open():
+    sql("INSERT INTO shop_brand DEFAULT VALUES; BEGIN")
+    sql("ROLLBACK")
+    assert Brand.objects.count() == 2
+
+
+@override_settings(SESSION_CACHE_ALIAS="down")
+def test_cached_db_session_reports_failed_write():
+    session = cached_db.SessionStore("a" * 32)
+    session.clear()
+    with mock.patch.multiple(db.SessionStore, save=mock.DEFAULT, asave=mock.DEFAULT):
+        for save in session.save, async_to_sync(session.asave):
+            with pytest.raises(Unavailable):
+                save()
 
 
 def view(request):
@@ -313,6 +344,33 @@ def test_functions_of_one_name_have_own_results():
     assert [len(times(x)()) for x in (1, 2, lambda: 3, lambda: 4)] == [1, 2, 3, 4]
     assert is_hit(times(2))
     assert cached(lambda: prices() * 1)() != cached(lambda: prices() * 2)()
+
+
+def test_wrappers_and_parameter_names_select_the_result():
+    def times(factor, function):
+        return cached(functools.wraps(function)(lambda: function() * factor))
+
+    assert [len(times(x, prices.__wrapped__)()) for x in (2, 3)] == [2, 3]
+    assert is_hit(times(2, prices.__wrapped__))
+    first, second = cached(lambda a, b: prices() * a), cached(lambda b, a: prices() * b)
+    assert first(a=1, b=2) != second(a=1, b=2)
+
+
+def test_fields_of_captured_instance_select_the_result():
+    def price(item):
+        return cached(lambda: item.price + Product.sellers.through.objects.count())()
+
+    assert price(Item.objects.get()) == 10
+    sql(INCREASE)
+    assert price(Item.objects.get()) == 11
+
+
+def test_empty_input_needs_no_query():
+    nothing = cached(lambda: Item.objects.none())
+    assert not nothing() and not cached(lambda: Item.objects.in_bulk([]))()
+    assert cached(lambda: [Item.objects.filter(pk__in=[]).count()])() == [0]
+    outer = cached(lambda: [*nothing(), *prices()])
+    assert outer() == [10] and is_hit(outer)
 
 
 def test_async_function_is_cached():

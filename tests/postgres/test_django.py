@@ -21,14 +21,14 @@ CASES = "pytest", "-x", "--noconftest", "tests/postgres/django_cases.py"
 
 @pytest.fixture(scope="module")
 def run(database_url: str) -> Iterator[Callable[..., None]]:
-    def run(driver: str, *command: str, **variables: str) -> None:
+    def run(driver: str, *command: str, url: str = database_url, **variables: str) -> None:
         name = f"{command[0]}_{driver}"
         with psycopg.connect(database_url, autocommit=True) as connection:
             connection.execute(f"CREATE DATABASE {name}")
             connection.execute(f"CREATE DATABASE {name}_tenant")
         variables |= cluster.environment | {
             "DJANGO_SETTINGS_MODULE": "tests.support.shop.settings",
-            "DATABASE_URL": f"{database_url.rpartition('/')[0]}/{name}",
+            "DATABASE_URL": f"{url.rpartition('/')[0]}/{name}",
             "RAFTCACHE_URLS": cluster.http_url,
             "DRIVER": driver,
         }
@@ -49,6 +49,10 @@ def test_other_driver_passes(run: Callable[..., None], driver: str) -> None:
         "postgres-drivers", "psycopg-pool==3.2.6", "psycopg2-binary==2.9.11"
     )
     run(driver, *CASES, "-k", "invalidate or outage or request", PYTHONPATH=str(drivers))
+
+
+def test_project_passes_through_pgbouncer(run: Callable[..., None], pgbouncer_url: str) -> None:
+    run("pgbouncer", *CASES, "-k", "invalidate or outage or request", url=pgbouncer_url)
 
 
 def test_parallel_test_runner_passes(run: Callable[..., None]) -> None:

@@ -2,7 +2,8 @@
 
 The guard rejects a write that bypasses the hooks. In autocommit mode, a single statement that it
 has rejected was rolled back, and is repeated in a transaction. Writes to unlisted tables thus need
-no transaction, and functions and triggers may still change listed ones.
+no transaction, and functions and triggers may still change listed ones. Conversely, a procedure can
+commit in parts, so it first runs in a transaction, and is repeated without one if it rejects that.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import contextlib
 import functools
 import re
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any, Final
 
 from django.conf import settings
@@ -26,6 +27,7 @@ from raftcache.postgres.cache import PostgresCache
 from raftcache.postgres.connections import (
     Database,
     Psycopg,
+    current_load,
     has_transaction,
     observe,
     require_postgres,
@@ -34,7 +36,12 @@ from raftcache.postgres.sql import INSTALLED
 
 UNLISTED: Final[set[str]] = set()
 """The tables of unlisted models, except those whose writes the guard has rejected."""
-_REPEATABLE: Final = re.compile(r'(?i)\s*(?:select|(?:insert into|update|delete from) "([^"]+)")')
+_TARGET: Final = re.compile(r'(?i)\s*(?:insert into|update|delete from) "([^"]+)"')
+_COMMENT_OR_QUOTE: Final = re.compile(
+    r"""(?s)--[^\n]*|/\*.*?\*/|"[^"]*"|\b[Ee]'(?:[^'\\]|\\.|'')*+'|'[^']*'|\B(\$\w*\$).*?\1"""
+)
+_CONTROL: Final = re.compile(r"(?i)(?:^|;)\s*(?:begin|start|commit|end|rollback|abort)\b")
+_PROCEDURE: Final = re.compile(r"(?i)call\b|do\b")
 _NOT_DDL: Final = re.compile(
     r"(?i)\s*(?:select|insert|update|delete|set|begin|start|commit|rollback|savepoint|release)\b"
 )
@@ -105,6 +112,7 @@ def attach(connection: Any, **_: Any) -> None:
         connection.execute_wrappers.insert(0, _execute)  # ``execute_wrapper`` pops the last one
         if connection.vendor == "postgresql":
             _extend(connection, _Connection)
+            _extend(connection.ops, _Operations)
 
 
 @contextlib.contextmanager
@@ -129,34 +137,30 @@ def _execute(execute: Any, sql: Any, params: Any, many: bool, context: Any) -> A
     text = sql.as_string(db.connection) if hasattr(sql, "as_string") else sql
     text = text.decode(errors="replace") if isinstance(text, bytes) else str(text)
     is_write = observe(db, text)
-    if not isinstance(db, _Connection):
+    if not (isinstance(db, _Connection) and (db._open_editors or Django(db).autocommits())):
         return call()
-    single = "" if ";" in text.rstrip("; \n") else text
-    if db._open_editors and not _NOT_DDL.match(single):
-        return _change_schema(db, call, may_repeat=bool(single or re.match(r"(?i)\s*do\b", text)))
-    if not Django(db).autocommits():
+    is_plain = text[:1].isalpha() and ";" not in text
+    code = text if is_plain else _COMMENT_OR_QUOTE.sub(" ", text).strip("; \t\r\n")
+    is_single = ";" not in code
+    is_ddl = db._open_editors and not (is_single and _NOT_DDL.match(code))
+    may_repeat = is_single and not many and Django(db).autocommits()
+    if not is_ddl and (_CONTROL.match if is_single else _CONTROL.search)(code):
         return call()
-    match = None if many else _REPEATABLE.match(single)
-    if not is_write or (match and match[1] in UNLISTED):
+    table = match[1] if (match := _TARGET.match(text)) else ""
+    if may_repeat and (table in UNLISTED or not (is_write or is_ddl or _PROCEDURE.match(code))):
         try:
             return call()
         except OperationalError as error:
-            if not (match and str(error).startswith("raftcache:")):
+            if not str(error).startswith("raftcache:"):
                 raise
-            UNLISTED.discard(match[1])
-    with _transaction(db):
-        return call()
-
-
-def _change_schema(db: Any, call: Callable[[], Any], *, may_repeat: bool) -> Any:
-    """Run a statement of a migration that can change results without firing a trigger."""
+            UNLISTED.discard(table)
     try:
         with _transaction(db):
-            _invalidate_all(db)
+            if is_ddl:  # it can change results without firing a trigger
+                _invalidate_all(db)
             return call()
     except InternalError as error:
-        cause = type(error.__cause__).__name__
-        if not (cause in _REJECTS_TRANSACTION and may_repeat and Django(db).autocommits()):
+        if not (may_repeat and type(error.__cause__).__name__ in _REJECTS_TRANSACTION):
             raise
     return call()  # such as CREATE INDEX CONCURRENTLY
 
@@ -190,6 +194,13 @@ class _Connection:
     def schema_editor(self, *args: Any, **kwargs: Any) -> Any:
         editor = super().schema_editor(*args, **kwargs)  # type: ignore[misc]
         return editor if editor.collect_sql else _extend(editor, _SchemaEditor)
+
+
+class _Operations:
+    def compiler(self, name: str) -> Any:
+        if load := current_load():
+            load.may_skip_query = True  # as for ``filter(pk__in=[])``
+        return super().compiler(name)  # type: ignore[misc]
 
 
 class _SchemaEditor:

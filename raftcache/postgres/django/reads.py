@@ -30,6 +30,7 @@ from django.utils import timezone, translation
 from raftcache.client.drivers import BLOCKING
 from raftcache.client.options import Duration
 from raftcache.postgres.cache import DEFAULT_LEASE_S
+from raftcache.postgres.connections import current_load
 from raftcache.postgres.django.connections import Django, backend, protocol
 from raftcache.postgres.django.models import all_models, listed_models
 
@@ -43,7 +44,11 @@ KEY_VERSION: Final = "db"
 class _Pickler(pickle.Pickler):
     """Pickles equal values alike in all processes, and model instances as references."""
 
+    refetches = True
+
     def persistent_id(self, value: Any) -> Any:
+        if isinstance(value, Model) and not self.refetches:
+            return None
         if isinstance(value, Model) and value.pk is not None and not value._state.adding:
             return value._meta.label, value.pk, value._state.db
         if isinstance(value, Model | QuerySet | HttpRequest):
@@ -51,7 +56,7 @@ class _Pickler(pickle.Pickler):
         if type(value) in (set, frozenset):
             return type(value), sorted(value, key=_dumps), None
         if isinstance(value, CodeType):
-            return value.co_code, value.co_consts, value.co_names
+            return value.co_code, value.co_consts, value.co_names, inspect.getargs(value)
         return None
 
     def reducer_override(self, value: Any) -> Any:
@@ -77,8 +82,9 @@ class _Unpickler(pickle.Unpickler):
         return model._base_manager.using(alias).get(pk=content)
 
 
-def _dumps(value: object) -> bytes:
+def _dumps(value: object, *, refetches: bool = True) -> bytes:
     pickler = _Pickler(file := io.BytesIO(), 5)
+    pickler.refetches = refetches
     pickler.fast = True  # otherwise, the result depends on which objects are identical
     try:
         pickler.dump(value)
@@ -93,12 +99,14 @@ def _digest(data: bytes) -> str:
 
 
 def _definition(function: Any) -> str:
-    """Distinguish functions of one name: those of other releases, lambdas and closures."""
+    """Distinguish functions of one name: other releases, lambdas, closures and wrappers."""
     try:
+        inner = getattr(function, "__wrapped__", None)
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         captured = [cell.cell_contents for name, cell in cells if name != "__class__"]
+        captured = [None if each is inner else each for each in captured]
         parts = function.__code__, function.__defaults__, function.__kwdefaults__, captured
-        return _digest(_dumps(parts))
+        return _digest(_dumps((parts, inner and _definition(inner)), refetches=False))
     except Exception:
         return BLOCKING.urandom(16).hex()  # no other function object shares the results
 
@@ -136,10 +144,15 @@ def _read(
     locale = translation.get_language(), timezone.get_current_timezone_name()
     cache = copy.copy(protocol())
     cache._lease, cache._release = lease, repr((backend().version, _schema(), routes, locale))
+
+    def query(_: object) -> Any:
+        result = load()
+        if (state := current_load()) and type(result).__module__ == "builtins" and not result:
+            state.may_skip_query = True  # as for ``in_bulk([])``, or an early return
+        return result
+
     database = Django(connections[using])
-    return cache.read(
-        database, _full_key(key), lambda _: load(), tags=[*map(_full_key, tags)], ttl=ttl
-    )
+    return cache.read(database, _full_key(key), query, tags=[*map(_full_key, tags)], ttl=ttl)
 
 
 @overload
@@ -169,8 +182,8 @@ def cached(
 
     Raises:
         ImproperlyConfigured: The application or the cache backend is not configured.
-        InvalidRequest: The function read no table, an unlisted table, or another database, such as
-            a replica that a router selected.
+        InvalidRequest: The function returned data without a query, or read an unlisted table or
+            another database, such as a replica that a router selected.
         TypeError: An argument is a request, a `QuerySet`, an unsaved instance or not picklable, or
             the database is not PostgreSQL.
     """
@@ -178,7 +191,7 @@ def cached(
         return functools.partial(cached, ttl=ttl, lease=lease, using=using)
     if not (inspect.isfunction(function) and inspect.isfunction(inner := inspect.unwrap(function))):
         raise TypeError(f"cached needs a function, not {function!r}. Pass options by keyword.")
-    name, definition = f"{inner.__module__}.{inner.__qualname__}", _definition(inner).encode()
+    name, definition = f"{inner.__module__}.{inner.__qualname__}", _definition(function).encode()
     is_async = inspect.iscoroutinefunction(function)
 
     def call(*args: Any, **kwargs: Any) -> Any:

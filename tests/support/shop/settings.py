@@ -14,6 +14,7 @@ POSTGRES = {
     "NAME": URL.path[1:],
     "USER": URL.username,
     "PASSWORD": URL.password,
+    "DISABLE_SERVER_SIDE_CURSORS": DRIVER == "pgbouncer",
 }
 POOL = {"ENGINE": __package__, "OPTIONS": {"pool": {"min_size": 2}, "server_side_binding": True}}
 DATABASES = {
