@@ -50,13 +50,13 @@ from raftcache.client.operations import Key
 from raftcache.client.options import Duration
 from raftcache.postgres import sql
 from raftcache.postgres.connections import LOAD, Database, Load, adapter_for, current_load
+from raftcache.postgres.sql import EVERYTHING
 
 V = TypeVar("V")
 T = TypeVar("T")
 Tags = dict[bytes, int]
 """The lock of each tag, by the name of its generation."""
 
-EVERYTHING: Final = 0
 LOCKS: Final = 1024
 """Explicit keys share this many locks, so that a large transaction cannot fill the lock table.
 
@@ -112,22 +112,30 @@ class Protocol(Generic[V]):
 
     def __init__(
         self,
-        values: AsyncNamespace[V],
-        lease: Duration,
-        release: str,
-        database: str | None,
-        enabled: bool,
+        namespace: Namespace[V] | AsyncNamespace[V],
+        *,
+        lease: Duration = DEFAULT_LEASE_S,
+        release: str = "",
+        database: str | None = None,
+        enabled: bool = True,
     ) -> None:
+        kind: type = Namespace if isinstance(self, PostgresCache) else AsyncNamespace
+        if not issubclass(type(namespace), kind):
+            raise TypeError(
+                "PostgresCache needs a Namespace, and AsyncPostgresCache an AsyncNamespace."
+            )
+        values = namespace._keys if isinstance(namespace, Namespace) else namespace
         self._values, self._driver, self._lease = values, values._driver, lease
         self._release, self._address, self._enabled = release, database, enabled
         self._raw = AsyncNamespace[bytes](values._dispatcher, values._driver)
         self._raw._ttl_ms = values._ttl_ms
-        self._identities: dict[str, str] = {}
-        """The database last seen at each address, so that a hit needs no query."""
+        self._identities: dict[str, Any] = {}
         self._unstored: dict[str, tuple[int, float]] = {}
         """For each reason, the number of results since it was logged, and the time of that."""
 
     def _adapt(self, connection: Any) -> Database:
+        if hasattr(connection, "session_factory"):  # SQLAlchemy's scoped sessions
+            connection = connection()
         if not isinstance(connection, Database):
             connection = adapter_for(connection, *self._readers).adapt(connection, self._driver)
         return connection  # type: ignore[no-any-return]
@@ -235,7 +243,7 @@ class Protocol(Generic[V]):
 
 
 class _Status(NamedTuple):
-    identity: str
+    identity: list[Any]
     is_installed: bool
     bypasses: bool
     """Whether the transaction must see its own changes or its snapshot."""
@@ -265,11 +273,13 @@ class _Read:
     async def get(self) -> bytes:
         cache, database = self._cache, self._database
         address, status = database.address(), None
-        if address not in cache._identities or database.in_transaction():
+        identity = database.identities(cache).get(address)
+        if not identity or database.in_transaction():
             status = await self._status()
-        identity = status.identity if status else cache._identities[address]
-        scope = (cache._address or address, identity, cache._release, sorted(self._explicit))
-        name = self._key + hashlib.sha256(repr(scope).encode()).hexdigest()[:32].encode()
+            identity = status.identity
+        scope = (cache._address or address, identity, cache._release, schemas := database.schemas())
+        digest = hashlib.sha256(repr((scope, sorted(self._explicit))).encode())
+        name = self._key + digest.hexdigest()[:32].encode()
         try:
             entry = None if status and status.bypasses else await self._raw.entry(name)
             if entry and (data := await self._if_valid(entry.value)) is not None:
@@ -283,7 +293,7 @@ class _Read:
         if not is_available:
             return self._unstored(await self.load(), "the cache is unavailable")
         status = status or await self._status()
-        if status.identity != identity:
+        if (status.identity, database.schemas()) != (identity, schemas):
             return await self.get()
         obstacle = status.obstacle
         found = _parse(*await database.select(sql.INSTALLATION)) if status.is_installed else None
@@ -301,10 +311,12 @@ class _Read:
 
     async def _status(self) -> _Status:
         database = self._database
-        identity, installed, changed, has_snapshot, obstacle = await database.select(
-            sql.IDENTITY, sql.INSTALLED, sql.CHANGED, sql.HAS_SNAPSHOT, sql.OBSTACLE
+        *identity, installed, changed, has_snapshot, obstacle = await database.select(
+            sql.IDENTITY, sql.TENANT, sql.INSTALLED, sql.CHANGED, sql.HAS_SNAPSHOT, sql.OBSTACLE
         )
-        self._cache._identities[database.address()] = identity
+        known, address = database.identities(self._cache), database.address()
+        last = known.get(address, identity)
+        known[address] = identity if last and last[1] == identity[1] else None
         # In autocommit mode, the snapshot of the query follows the lock test at any level.
         if is_isolated := has_snapshot and not database.autocommits():
             obstacle = "the isolation level is not READ COMMITTED"
@@ -362,18 +374,23 @@ class _Read:
         """Call ``load``. Return the result, its tags, and the reason not to store it, if any."""
         database, marker = self._database, self._raw._driver.urandom(8).hex()
         async with database.atomic(self._cache):
-            await database.select(f"set_config('raftcache.load', '{marker}', true)")
+            workers, *_ = await database.select(
+                "current_setting('max_parallel_workers')",
+                sql.NO_WORKERS,
+                f"set_config('raftcache.load', '{marker}', true)",
+            )
             token = LOAD.set(load := Load(database.identity(), {*self._explicit}))
             try:
                 data = await self.load()
             finally:
                 load.is_running = False
                 LOAD.reset(token)
-            locks, kept, obstacle, installation = await database.select(
+            locks, kept, obstacle, installation, _ = await database.select(
                 sql.LOCKED_TABLES,
                 "current_setting('raftcache.load', true)",
                 sql.OBSTACLE,
                 sql.INSTALLATION,
+                f"set_config('max_parallel_workers', '{workers}', true)",
             )
         if kept != marker:
             return data, {}, "load ended the transaction"
@@ -431,24 +448,12 @@ class PostgresCache(Protocol[V]):
         release: The version of the application. Releases invalidate each other's results, but do
             not read them.
         database: A name that replaces the address of the connections, so that standbys and poolers
-            share the results of their primary. By default, each address has its own results.
+            share the results of their primary, if the role and `search_path` are the same. By
+            default, each address has its own results.
         enabled: If false, `read` only calls `load`. Writers still invalidate.
     """
 
     _readers = ("psycopg.Connection", "sqlalchemy.Connection", "sqlalchemy.Session")
-
-    def __init__(
-        self,
-        namespace: Namespace[V],
-        *,
-        lease: Duration = DEFAULT_LEASE_S,
-        release: str = "",
-        database: str | None = None,
-        enabled: bool = True,
-    ) -> None:
-        if not isinstance(namespace, Namespace):
-            raise TypeError("PostgresCache needs a Namespace. For asyncio, use AsyncPostgresCache.")
-        super().__init__(namespace._keys, lease, release, database, enabled)
 
     def attach(self, target: T) -> T:
         """Prepare a psycopg `Connection` or a SQLAlchemy `Engine` for reads and writes. Return it.
@@ -515,6 +520,7 @@ class PostgresCache(Protocol[V]):
         """Add tables to the list or repair their triggers, and invalidate all results.
 
         The first call creates the schema `raftcache`, and records the cluster and the prefix.
+        Alembic's `alembic_version` is always added, and a write to it invalidates all results.
 
         Args:
             tables: Names as in SQL. The connection's role must own the tables.
@@ -523,11 +529,13 @@ class PostgresCache(Protocol[V]):
             InvalidRequest: A table is not of a supported kind.
         """
         found = self.installation(connection)
-        statements = (
-            []
-            if found
-            else [sql.CREATE, sql.INITIALIZE.format(self._values._prefix.hex(), self._contact())]
-        )
+        statements: list[str] = []
+        if not found:
+            prefix = self._values._prefix.hex()
+            statements += [sql.CREATE, sql.INITIALIZE.format(prefix, self._contact())]
+        if not isinstance(connection, Database):  # Django has its own migrations
+            migrations = run(self._adapt(connection).select(f"to_regclass('{sql.MIGRATIONS}')"))
+            tables += (*filter(None, migrations),)
         for name, is_supported in self._resolve(connection, tables):
             if not is_supported:
                 raise InvalidRequest(
@@ -573,6 +581,8 @@ class PostgresCache(Protocol[V]):
                 for statement in before:
                     await database.scalar(statement)
                 await self._invalidate(database, [EVERYTHING], {})
+                if after is sql.DROP and (await database.select(sql.CHANGED))[0]:
+                    await self._before_commit(database)  # impossible without the schema
                 for statement in after:
                     await database.scalar(statement)
 
@@ -601,24 +611,10 @@ class AsyncPostgresCache(Protocol[V]):
 
     _readers = tuple(name.replace(".", ".Async") for name in PostgresCache._readers)
 
-    def __init__(
-        self,
-        namespace: AsyncNamespace[V],
-        *,
-        lease: Duration = DEFAULT_LEASE_S,
-        release: str = "",
-        database: str | None = None,
-        enabled: bool = True,
-    ) -> None:
-        if not isinstance(namespace, AsyncNamespace):
-            raise TypeError("AsyncPostgresCache needs an AsyncNamespace, such as namespace.aio.")
-        super().__init__(namespace, lease, release, database, enabled)
-
     def attach(self, target: T) -> T:
         """Prepare an `AsyncConnection` or an `AsyncEngine`. See `PostgresCache.attach`."""
-        adapter_for(target, "psycopg.AsyncConnection", "sqlalchemy.AsyncEngine").attach(
-            target, self
-        )
+        adapter = adapter_for(target, "psycopg.AsyncConnection", "sqlalchemy.AsyncEngine")
+        adapter.attach(target, self)
         return target
 
     async def read(

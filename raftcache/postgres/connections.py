@@ -83,6 +83,17 @@ class Database(abc.ABC):
         """Return what the adapter passes to ``observe`` for this connection."""
         return self.connection
 
+    def identities(self, cache: Protocol[Any]) -> dict[str, Any]:
+        """Return the database and tenant last seen at each address, so that a hit needs no query.
+
+        An address that has had several tenants maps to None.
+        """
+        return cache._identities
+
+    def schemas(self) -> object:
+        """Return how the library renames schemas."""
+        return []
+
     def is_attached(self) -> bool:
         return True
 

@@ -17,7 +17,11 @@ from typing import Final
 
 LOCK_CLASS: Final = int.from_bytes(b"rcac")
 CHANGED: Final = "nullif(current_setting('raftcache.changed', true), '')::int[]"
-_TAG: Final = "hashtext(concat_ws('.', current_database(), {}, {}))"
+EVERYTHING: Final = 0
+MIGRATIONS: Final = "alembic_version"
+"""Alembic writes to this table in the transaction of each migration."""
+_TAG: Final = f"""CASE {{1}} WHEN '{MIGRATIONS}' THEN {EVERYTHING}
+    ELSE hashtext(concat_ws('.', current_database(), {{0}}, {{1}})) END"""
 """Unlike an OID, a name survives a restore. A collision only causes further invalidations."""
 HAS_SNAPSHOT: Final = "current_setting('transaction_isolation') <> 'read committed'"
 
@@ -95,9 +99,13 @@ INSTALLATION: Final = f"""(SELECT json_build_array(prefix, cluster, suspended, (
     SELECT json_object_agg(c.oid::regclass, {_TAG.format("nspname", "relname")})
     FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid JOIN pg_namespace n ON n.oid = relnamespace
     WHERE tgname = 'raftcache' AND tgenabled = 'A' AND {SUPPORTED})) FROM raftcache.state)"""
-IDENTITY: Final = f"""(SELECT concat_ws(' ', system_identifier, oid, datname, {INSTALLED})
+IDENTITY: Final = f"""(SELECT concat_ws(' ', system_identifier, oid, {INSTALLED})
     FROM pg_control_system(), pg_database WHERE datname = current_database())"""
 """Differs after a database was cloned, recreated or restored from a dump, and after ``remove``."""
+TENANT: Final = "ARRAY[current_database(), current_user, current_setting('search_path')]::text[]"
+NO_WORKERS: Final = """(SELECT set_config('max_parallel_workers', '0', true) FROM pg_proc
+    WHERE oid >= 16384 AND proparallel = 's' AND provolatile <> 'i' LIMIT 1)"""
+"""A function that runs in a parallel worker leaves no lock. This also affects prepared plans."""
 TRANSACTION_ID: Final = "pg_current_xact_id_if_assigned()"
 OBSTACLE: Final = f"""CASE
     WHEN pg_is_in_recovery() THEN 'the database is a standby'

@@ -6,6 +6,7 @@ and SQLAlchemy handles their errors as those of the statement or the commit.
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -55,6 +56,8 @@ def _raw(dialect: Any, pooled: Any, driver: Driver) -> Psycopg:
 
 
 class _Connection(Database):
+    _session: Any = None
+
     def __init__(self, connection: Any, driver: Driver, bind: Any) -> None:
         super().__init__(connection, driver)
         require_postgres(bind.dialect.name)
@@ -62,8 +65,16 @@ class _Connection(Database):
         """The blocking ``Connection``, or a session's ``Engine`` until it needs one."""
 
     def address(self) -> str:
-        schemas = self._bind.get_execution_options().get("schema_translate_map")
-        return f"{self._bind.engine.url} {schemas}"
+        return str(self._bind.engine.url)
+
+    def identities(self, cache: Protocol[Any]) -> Any:
+        # With ``connect_args`` or ``creator``, engines of different databases have the same URL.
+        return vars(self._bind.dialect).setdefault("_raftcache_identities", {})
+
+    def schemas(self) -> object:
+        own = getattr(self._session, "execution_options", {})  # since SQLAlchemy 2.1
+        names = {**self._bind.get_execution_options(), **own}.get("schema_translate_map") or {}
+        return [each for each in names.items() if each[0] != "_none"]  # the first query adds it
 
     def in_transaction(self) -> bool:
         bind = self._bind
@@ -97,6 +108,13 @@ class _Session(_Connection):
         self._session = getattr(session, "sync_session", session)
         super().__init__(session, driver, self._session.get_bind())
 
+    def _get_bind(self, *args: Any, **kwargs: Any) -> Any:
+        bind = self._session.get_bind(*args, **kwargs)
+        if bind.engine is self._bind.engine:
+            return self._bind
+        observe(bind, "")  # that engine may not be attached
+        return bind
+
     def _connect(self) -> Any:
         if self._session.autoflush and not self._session._flushing:  # as before any query
             self._session.flush()
@@ -105,11 +123,12 @@ class _Session(_Connection):
 
     async def load(self, load: Callable[[Any], Any], encode: Callable[[Any], bytes]) -> bytes:
         await _call(self.driver, self._connect)
-        kind = type(self._session)  # has the event listeners of its sessionmaker
-        if (kind.__init__, kind.get_bind) != (orm.Session.__init__, orm.Session.get_bind):
-            kind = orm.Session
-        fresh = kind(self._bind, info=self._session.info, join_transaction_mode="rollback_only")
-        argument = fresh
+        # The copy keeps the class, the options and the listeners, which may filter the queries.
+        argument = fresh = copy.copy(self._session)
+        orm.Session.__init__(
+            fresh, self._bind, query_cls=fresh._query_cls, join_transaction_mode="rollback_only"
+        )
+        fresh.get_bind = self._get_bind
         if self.connection is not self._session:
             argument = type(self.connection)(sync_session_class=lambda **_: fresh)
         try:

@@ -330,6 +330,21 @@ async def other_connection_in_load(race: Race) -> None:
     await read_is_hidden(race, lambda _: run(race.writer.select()))
 
 
+async def read_in_parallel_worker(race: Race) -> None:
+    key = race.row.key
+    race.row.plain.execute(
+        f"""CREATE FUNCTION x{key}() RETURNS int LANGUAGE plpgsql STABLE PARALLEL SAFE
+        AS $$BEGIN RETURN ({SELECT.format("listed", key)}); END$$"""
+    )
+    await race.reader.execute(
+        "SELECT set_config(name, 'on', false) FROM pg_settings"
+        " WHERE name IN ('force_parallel_mode', 'debug_parallel_query')"
+    )
+    await race.reader.execute(f"PREPARE plan AS SELECT x{key}(); EXECUTE plan")
+    await read_is_hidden(race, lambda db: db.execute("EXECUTE plan").fetchone()[0])
+    assert await race.reader.scalar("SHOW max_parallel_workers") != "0"
+
+
 async def nested_hit(race: Race) -> None:
     def inner(_: object) -> object:
         return read_with(race, lambda _: select(race), race.row.key + ":inner")
@@ -584,6 +599,7 @@ MUTANTS = {
     "rollback statement": Mutant(rollback_statement_in_load, "_ROLLBACK.search(statement)", "0"),
     "one transaction": Mutant(commit_in_load, "kept != marker", "False"),
     "one connection": Mutant(other_connection_in_load, "identity is not load.identity", "False"),
+    "no workers": Mutant(read_in_parallel_worker, "sql.NO_WORKERS,", ""),
     "nested read": Mutant(nested_hit, "if outer or", "if"),
     "nested tags": Mutant(nested_explicit_key, "explicit.keys() <= outer.tags", "True"),
     "query": Mutant(load_without_query, " and load.has_queried", ""),

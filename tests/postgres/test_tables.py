@@ -36,6 +36,7 @@ SCHEMA = """CREATE SCHEMA shop; SET LOCAL search_path = shop;
         FOR EACH ROW EXECUTE FUNCTION fire();
     CREATE TABLE whole (n int) PARTITION BY LIST (n); CREATE TABLE part PARTITION OF whole DEFAULT;
     CREATE TABLE base (); CREATE TABLE heir () INHERITS (base); CREATE UNLOGGED TABLE unlogged ();
+    CREATE TABLE listed AS SELECT 'tenant' AS key, 1 AS version;
     CREATE MATERIALIZED VIEW frozen AS SELECT; CREATE SEQUENCE counter"""
 WRITES = [
     "WITH p AS (INSERT INTO shop.parent VALUES (0)) INSERT INTO shop.item VALUES (0, 1), (0, 9)",
@@ -162,6 +163,69 @@ async def test_load_receives_fresh_session(row: Row, pgbouncer_url: str, driver:
         assert await version() == 3
         await resolve(session.commit())
         assert await version() == await version(pytest.fail) == 3
+
+
+def engine_of(row: Row, **connect_args: str) -> sqlalchemy.Engine:
+    url = row.url.replace("://", "+psycopg://")
+    engine = sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool, connect_args=connect_args)
+    return row.operator.attach(engine)
+
+
+def count_tenants(session: orm.Session) -> bytes:
+    return b"%d" % len(session.query(Item).filter_by(key="tenant").all())
+
+
+@pytest.mark.parametrize("way", ["connect_args", "engine", "connection", "statement"])
+async def test_tenants_do_not_share_results(row: Row, way: str) -> None:
+    cache = PostgresCache(row.client().namespace(row.prefix), database="shop")
+    cache.install(row.plain, "shop.listed")
+    engine, options = engine_of(row), {"schema_translate_map": {None: "shop"}}
+    engines = {
+        "connect_args": engine_of(row, options="-csearch_path=shop"),
+        "engine": engine.execution_options(**options),
+    }
+    for load in (count_tenants, pytest.fail):
+        with orm.Session(engine) as public, orm.Session(engines.get(way, engine)) as tenant:
+            if way == "connection":
+                tenant.connection(execution_options=options)
+            if way == "statement":
+                tenant.execute(sqlalchemy.text("SET LOCAL search_path = shop"))
+            assert [cache.read(x, row.key, load) for x in (public, tenant)] == [b"0", b"1"]
+
+
+async def test_scoped_session_keeps_its_filters_and_binds(row: Row) -> None:
+    cache, engine = row.operator, engine_of(row, options="-csearch_path=shop")
+    cache.install(row.plain, "shop.listed")
+
+    def hide_items(state: orm.ORMExecuteState) -> None:
+        state.statement = state.statement.options(orm.with_loader_criteria(Item, Item.version < 0))
+
+    with contextlib.closing(orm.scoped_session(orm.sessionmaker(engine))) as scoped:
+        sqlalchemy.event.listen(scoped(), "do_orm_execute", hide_items)
+        for load in (count_tenants, pytest.fail):
+            assert cache.read(scoped, row.key, load) == b"0"
+    session = orm.Session(engine, binds={Item: sqlalchemy.create_engine("sqlite://")})
+    with session, pytest.raises(InvalidRequest, match="another connection"):
+        cache.read(session, row.key + ":other", count_tenants)
+
+
+async def test_alembic_migration_invalidates_or_fails(row: Row) -> None:
+    row.plain.execute("SET search_path = shop, public; CREATE TABLE alembic_version (n int)")
+    row.operator.install(row.plain)
+    migration = """ALTER TABLE public.listed ALTER version TYPE int USING version + 1;
+        UPDATE shop.alembic_version SET n = 1"""
+    reader, alembic = await row.session(autocommit=True), await row.session()
+    await reader.write()
+    assert await reader.read_until_hit() == {1}
+    with pytest.raises(psycopg.OperationalError, match=STALE):
+        row.plain.execute(migration)
+    await alembic.execute(migration)
+    await alembic.commit()
+    assert await reader.read_until_hit() == {2}
+    await alembic.execute(migration)
+    alembic.cache.remove(alembic.connection)
+    await alembic.commit()
+    assert await reader.read() == 3
 
 
 async def test_sqlalchemy_savepoint_rollback_prevents_storing(row: Row) -> None:
