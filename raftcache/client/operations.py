@@ -221,6 +221,7 @@ class Operations(Generic[V]):
         self._prefix = parent._prefix + to_bytes(prefix, "prefix")
         self._codec = parent._codec if codec is None else codec
         self._ttl_ms, self._is_optional = parent._milliseconds(ttl), parent._is_optional
+        self._counters = parent._counters
         return self
 
     def _using(self, driver: Driver) -> Self:

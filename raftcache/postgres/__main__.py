@@ -42,6 +42,7 @@ def main() -> None:
             if command != "status":
                 getattr(cache, command)(connection, *options.pop("tables", ()), **options)
             found = cache.installation(connection)
+            problem = cache._cluster_problem(found) if found and command == "status" else None
     except (Error, psycopg.Error, ValueError, OSError) as error:
         sys.exit(f"raftcache: {command} failed: {error}")
     print(
@@ -50,6 +51,8 @@ def main() -> None:
     if found:
         print("prefix:", found.prefix.decode(errors="backslashreplace"))
         print("tables:", *sorted(found.tables))
+    if problem:
+        sys.exit(f"raftcache: writes to these tables fail. {problem}")
 
 
 if __name__ == "__main__":

@@ -48,6 +48,7 @@ from raftcache.client import (
 from raftcache.client.drivers import run
 from raftcache.client.operations import Key
 from raftcache.client.options import Duration
+from raftcache.client.stats import Counters
 from raftcache.postgres import sql
 from raftcache.postgres.connections import LOAD, Database, Load, adapter_for, current_load
 from raftcache.postgres.sql import EVERYTHING
@@ -70,6 +71,11 @@ DEFAULT_LEASE_S: Final = 10
 LOG_AFTER: Final = 3
 LOG_INTERVAL_S: Final = 60
 _OTHER_CLUSTER: Final = "the database is set up for another cache cluster"
+_OTHER_CLUSTER_ADVICE: Final = (
+    f"Check the cache's URL: {_OTHER_CLUSTER}. To adopt this one, stop the readers of the previous"
+    " one, set DATABASE_URL and RAFTCACHE_URLS, and run python -m raftcache.postgres with"
+    " suspend --without-cache, and then with resume."
+)
 _log: Final = logging.getLogger("raftcache.postgres")
 
 
@@ -102,7 +108,7 @@ def _parse(row: Any) -> Installation | None:
 
 def _table_tags(prefix: bytes, numbers: Iterable[int]) -> Tags:
     # With the hash tag, a commit writes to one group, however many tables it has changed.
-    return {b"%b%b{tables}%d" % (prefix, SEPARATOR, number): number for number in numbers}
+    return {b"%b%b{tables}:%08x" % (prefix, SEPARATOR, x % 2**32): x for x in numbers}
 
 
 class Protocol(Generic[V]):
@@ -185,11 +191,7 @@ class Protocol(Generic[V]):
                 f" was aborted. Roll it back. The cache reported: {error}"
             ) from error
         if tags and cluster and {before or cluster, self._cluster()} != {cluster}:
-            raise InvalidationFailed(
-                f"The transaction was aborted, because {_OTHER_CLUSTER}. Check the cache's URL. If"
-                " no reader uses the previous cluster any more, run python -m raftcache.postgres"
-                " suspend --without-cache, and then resume."
-            )
+            raise InvalidationFailed(f"The transaction was aborted. {_OTHER_CLUSTER_ADVICE}")
 
     @contextlib.asynccontextmanager
     async def _aborting(self, database: Database) -> AsyncIterator[None]:
@@ -265,6 +267,7 @@ class _Read:
         self._cache, self._raw, self._database = cache, cache._raw._optional(), database
         self._key, self._load, self._explicit, self._ttl = key, load, explicit, ttl
         self._earlier_locks: list[list[str]] = []
+        self._raw._counters = Counters()  # the client's own counters get one count per call
 
     async def load(self) -> bytes:
         """Call ``load``. Encoding evaluates a lazy result."""
@@ -283,6 +286,7 @@ class _Read:
         try:
             entry = None if status and status.bypasses else await self._raw.entry(name)
             if entry and (data := await self._if_valid(entry.value)) is not None:
+                cache._raw._counters.count_reads(1, 1, not self._raw._counters.remote_hits)
                 return data
             if entry:
                 with contextlib.suppress(Conflict):
@@ -290,6 +294,7 @@ class _Read:
             is_available = True
         except (Unavailable, OutcomeUnknown):
             is_available = False
+        cache._raw._counters.misses += 1
         if not is_available:
             return self._unstored(await self.load(), "the cache is unavailable")
         status = status or await self._status()
@@ -406,6 +411,8 @@ class _Read:
                 f"Cannot cache {self._key[:-1]!r}, because load read no table. It must query the"
                 " database, because objects that were loaded earlier may be outdated."
             )
+        if obstacle:  # a write also locks sequences and referenced tables, which need no listing
+            new_locks = [each for each in new_locks if each[1] == "AccessShareLock"]
         if unlisted := self._unlisted(new_locks, found):
             raise InvalidRequest(
                 f"Cannot cache {self._key[:-1]!r}, because load read tables that are not listed"
@@ -590,6 +597,13 @@ class PostgresCache(Protocol[V]):
 
     def _resolve(self, connection: Any, tables: Iterable[str]) -> list[Any]:
         return [run(self._adapt(connection).select(sql.resolve(table)))[0] for table in tables]
+
+    def _cluster_problem(self, found: Installation) -> str | None:
+        """Return why this cache cannot serve the installation. An outage is not reported."""
+        with contextlib.suppress(Error):
+            run(self._raw._optional().exists(found.prefix + SEPARATOR))
+        is_usable = found.suspended or self._cluster() in ("", found.cluster)
+        return None if is_usable else _OTHER_CLUSTER_ADVICE
 
     def _contact(self) -> str:
         """Return the digest of the cluster that answers now."""

@@ -373,6 +373,18 @@ def test_empty_input_needs_no_query():
     assert outer() == [10] and is_hit(outer)
 
 
+def test_function_may_create_a_row():
+    is_new = cached(lambda: Item.objects.get_or_create(price=777)[1])
+    assert is_new() and not is_new() and is_hit(is_new)
+
+
+def test_check_reports_another_cluster():
+    sql("UPDATE raftcache.state SET cluster = reverse(cluster)")
+    found = problems()
+    sql("UPDATE raftcache.state SET cluster = reverse(cluster)")
+    assert found == ["W005"]
+
+
 def test_async_function_is_cached():
     @cached(ttl=600)
     async def total(alias, count):

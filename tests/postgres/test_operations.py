@@ -118,6 +118,18 @@ async def test_only_suspended_database_adopts_cluster(
         assert (read_twice(moved), read_twice(shop)) == ((2, "hit"), (2, "miss"))
     with pytest.raises(InvalidationFailed, match="another cache cluster"):
         await shop.execute(RAISE_PRICE)
+    with pytest.raises(ProgramError, match="another cache cluster"):
+        run(sys.executable, "-m", "raftcache.postgres", "status")
+
+
+async def test_client_counts_each_read_once(shop: Session) -> None:
+    await shop.execute(RAISE_PRICE)
+    before = shop.client.stats
+    assert read_twice(shop) == (2, "hit")
+    near, remote, misses, _ = (
+        new - old for new, old in zip(shop.client.stats, before, strict=True)
+    )
+    assert (near + remote, misses) == (1, 1)
 
 
 async def test_restored_dump_is_enforced(row: Row, shop: Session, tmp_path: Path) -> None:

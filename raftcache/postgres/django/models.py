@@ -71,21 +71,24 @@ def check(databases: Iterable[str] | None = None, **_: Any) -> list[Any]:
     except ImproperlyConfigured as error:
         return [checks.Error(str(error), id="raftcache.E001")]
     return [
-        checks.Warning(problem, f"Run manage.py raftcache {remedy}.", alias, f"raftcache.{code}")
+        checks.Warning(problem, hint, alias, f"raftcache.{code}")
         for alias in databases or ()
         if connections[alias].vendor == "postgresql"
-        for code, problem, remedy in _problems(connections[alias])
+        for code, problem, hint in _problems(connections[alias])
     ]
 
 
 def _problems(connection: Any) -> Iterable[tuple[str, str, str]]:
     found, tables = protocol().installation(Django(connection)), listed_tables(connection)
     installed = {*found.tables} if found else set()
+    install = "Run manage.py raftcache install. migrate also adds missing triggers."
     if missing := ", ".join(sorted(tables - installed)):
-        yield "W002", f"Listed tables lack a working trigger: {missing}.", "install, or migrate"
+        yield "W002", f"Listed tables lack a working trigger: {missing}.", install
     elif not found:
-        yield "W002", "The schema raftcache is missing.", "install, or migrate"
+        yield "W002", "The schema raftcache is missing.", install
     if surplus := ", ".join(sorted(installed - tables)):
-        yield "W003", f"Unlisted tables still have a trigger: {surplus}.", "install"
+        yield "W003", f"Unlisted tables still have a trigger: {surplus}.", install
     if found and found.suspended:
-        yield "W004", "Caching is suspended.", "resume"
+        yield "W004", "Caching is suspended.", "Run manage.py raftcache resume."
+    if found and (hint := protocol()._cluster_problem(found)):
+        yield "W005", "Writes to listed tables fail.", hint

@@ -28,9 +28,12 @@ class Command(BaseCommand):  # type: ignore[misc]
         )
 
     def handle(self, *, action: str, database: str, without_cache: bool, **_: Any) -> None:
-        if without_cache and (action != "suspend" or getattr(settings, "RAFTCACHE_READS", True)):
+        if without_cache and action != "suspend":
+            raise CommandError("--without-cache applies only to suspend.")
+        if without_cache and getattr(settings, "RAFTCACHE_READS", True):
             raise CommandError(
-                "--without-cache requires suspend, and RAFTCACHE_READS = False in all processes."
+                "Cannot suspend without the cache, because readers could return old results. First"
+                " set RAFTCACHE_READS = False, and restart all processes."
             )
         connection, cache = connections[database], protocol()
         try:
