@@ -170,6 +170,7 @@ HTTP: Final = {
     "POST /v1/keys/<s>/expire?ttl=100": "expire",
     "GET /v1/keys?prefix=a&limit=50&cursor=YQA": "scan",
     "GET /v1/keys?prefix=&values=true&encoding=auto": "scan",
+    "GET /v1/keys?prefix=&metadata=true": "scan",
     "GET /v1/usage?prefix=&limit=5": "scan",
     "DELETE /v1/keys?prefix=<s>": "del",
     "GET /v1/keys/<s>?wait=1s": "get",
