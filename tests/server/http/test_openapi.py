@@ -36,7 +36,7 @@ async def test_server_conforms_to_openapi_document(
     async with listening(http_server(FakeService(), limits, observed)) as port:
         status, output = await fuzz(port, tmp_path, "--exclude-path-regex", REAL_NODE_PATHS)
     assert status == 0, output[-20_000:]
-    assert "Tested: 26" in output, output[-2000:]
+    assert "Tested: 27" in output, output[-2000:]
     assert {code for _, code in observed.requests if code >= 500} == set()
     assert {200, 201, 204, 400, 404, 405, 412} <= {code for _, code in observed.requests}
 
