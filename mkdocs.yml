@@ -58,7 +58,6 @@ nav:
       - Watch keys for changes: develop/watch.md
       - Idempotent retries: develop/idempotent-retries.md
       - Batches and transactions: develop/transactions.md
-      - Key prefixes: develop/prefixes.md
       - Cache stampedes: develop/cache-stampedes.md
       - Near cache: develop/near-cache.md
       - Rate limits: develop/rate-limits.md

@@ -34,7 +34,6 @@ DEDICATED_TESTS = {
     "docs/develop/frameworks.md": "tests/docs/test_recipes.py",
     "docs/develop/http.md": "tests/docs/test_recipes.py",
     "docs/develop/idempotent-retries.md": "tests/docs/test_recipes.py",
-    "docs/develop/prefixes.md": "tests/docs/test_recipes.py",
     "docs/develop/queues.md": "tests/docs/test_recipes.py",
     "docs/develop/rate-limits.md": "tests/docs/test_recipes.py",
     "docs/develop/sessions.md": "tests/docs/test_recipes.py",

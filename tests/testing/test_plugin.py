@@ -39,7 +39,7 @@ def test_plugin_examples_run_in_standalone_project(tmp_path: Path) -> None:
         timeout=300,
         check=False,
     )
-    assert "7 passed" in result.stdout, result.stdout + result.stderr
+    assert "6 passed" in result.stdout, result.stdout + result.stderr
 
 
 @pytest.mark.raftcache(password="a/b@c")

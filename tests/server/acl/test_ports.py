@@ -181,12 +181,13 @@ def test_endpoint_declaration_requires_acl_command() -> None:
 
 
 def test_docs_list_acl_command_of_each_endpoint() -> None:
-    paths, page = build_document(Limits(), has_auth=True)["paths"], read("docs/develop/http.md")
+    paths = build_document(Limits(), has_auth=True)["paths"]
+    page = read("docs/reference/http-api.md")
     for each in (x for x in ENDPOINTS if x.acl_command and not x.path.startswith("/docs/")):
         operation = paths[each.path][each.method.lower()]
         assert operation["x-acl-command"] == each.acl_command
         assert {"401", "403"} <= operation["responses"].keys()
-        assert "`+" + str(each.acl_command).replace("|", "\\|") + "`" in page
+        assert f"ACL rule: `+{each.acl_command}`" in page
 
 
 # -- memcached

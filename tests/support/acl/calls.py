@@ -215,5 +215,5 @@ HTTP: Final = {
     "!POST /v1/cluster/groups/0/transfer?to=n2": "cluster",
 }
 """HTTP calls (method, target and body), with the Redis command under which each is authorized
-(docs/develop/http.md).
+(docs/reference/http-api.md).
 """
