@@ -49,6 +49,7 @@ nav:
       - Installation: getting-started/installation.md
       - Quickstart: getting-started/quickstart.md
       - "Tutorial: failover with Docker": getting-started/docker-tutorial.md
+      - Fault-injection harness: development/fault-injection.md
   - Develop:
       - Read and write keys: develop/http.md
       - Python client: develop/python.md
@@ -97,7 +98,6 @@ nav:
       - Security model: concepts/security.md
       - Comparison with Redis and etcd: concepts/comparison.md
       - Glossary: concepts/glossary.md
-      - FAQ: concepts/faq.md
   - Reference:
       - HTTP API: reference/http-api.md
       - Python client API: reference/python-client.md
@@ -120,16 +120,13 @@ nav:
       - Contributing: development/contributing.md
       - Code layout: development/code-layout.md
       - Write and read paths: development/request-paths.md
-      - Redis command paths: development/redis-paths.md
       - C shortcuts: development/shortcuts.md
       - PySyncObj integration: development/pysyncobj.md
       - Style guide: development/style.md
       - Lua in the node's process: development/lua.md
       - Fuzzers and sweeps: development/fuzzers-and-sweeps.md
       - Simulator: development/simulator.md
-      - Fault-injection harness: development/fault-injection.md
       - Benchmarking: development/benchmarking.md
       - Test results: development/test-results.md
       - Soak test report: development/soak.md
-      - Bugs found: development/bugs-found.md
       - Releasing: development/releasing.md

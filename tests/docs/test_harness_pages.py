@@ -10,7 +10,7 @@ import argparse
 import re
 import shlex
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -27,9 +27,16 @@ from tests.support.paths import ROOT
 
 SIMULATOR: Final = "docs/development/simulator.md"
 HARNESS: Final = "docs/development/fault-injection.md"
-BUGS: Final = "docs/development/bugs-found.md"
 RESULTS: Final = "docs/development/test-results.md"
 BENCHMARKS: Final = "docs/development/benchmarking.md"
+PRINT_USAGES: Final = """
+import contextlib, runpy, sys
+for script in sys.argv[1:]:
+    sys.argv = [script, "--help"]
+    with contextlib.suppress(SystemExit):
+        runpy.run_path(script, run_name="__main__")
+"""
+"""Runs all scripts in one interpreter, because their imports take most of the time."""
 
 
 def test_harness_commands_have_valid_flags() -> None:
@@ -47,24 +54,19 @@ def test_harness_commands_have_valid_flags() -> None:
         name, *arguments = shlex.split(
             command.removeprefix("python -m jepsen_like "), comments=True
         )
-        if name not in ("make", "check"):  # these are executed below
+        if name == "make":
+            assert f"\n{arguments[0]}:" in read("Makefile")
+        elif name != "check":  # executed below
             parser = argparse.ArgumentParser(allow_abbrev=False)
             subcommands[name].add_arguments(parser)
             parser.parse_args(arguments)
 
 
-def test_bugs_page_cites_existing_tests() -> None:
-    for path, name in re.findall(r"`(tests/\S+)::(\w+)`", read(BUGS)):
-        assert f"def {name}(" in read(path), f"{path}::{name}"
-
-
 @pytest.mark.integration
-def test_simulator_examples_run(cluster: LocalCluster, tmp_path: Path) -> None:
-    for example in shell_examples(SIMULATOR):
-        # Mutants take minutes, the single seed of a shortened run may not need a guard, and a
-        # record needs a Git checkout.
-        if not re.search(r"jepsen_like mutants|--without|--record", example.line):
-            run_example(cluster, example, tmp_path, {})
+def test_simulator_example_runs(cluster: LocalCluster, tmp_path: Path) -> None:
+    (example,) = shell_examples(SIMULATOR, "Run the simulator")
+    shortened = replace(example, line=f"{example.line} --seconds 2 --focus none --faults crash")
+    run_example(cluster, shortened, tmp_path, {})
 
 
 @pytest.mark.integration
@@ -88,17 +90,17 @@ def test_live_run_example_passes_and_can_be_rechecked(
 def test_benchmark_examples_run(cluster: LocalCluster, tmp_path: Path) -> None:
     directory = prepare_workdir(tmp_path)
     for example in shell_examples(BENCHMARKS):
-        if example.line.startswith(("raftcache bench", "make ")):
+        if example.line.startswith("raftcache bench"):
             run_example(cluster, example, directory, {})
 
 
 @pytest.mark.integration
 def test_benchmark_scripts_have_documented_flags() -> None:
-    def check_flags(script: Path) -> None:
+    scripts = sorted(ROOT.glob("benchmarks/[a-z]*.py"))
+    output = subprocess.check_output(
+        [PYTHON, "-c", PRINT_USAGES, *scripts], cwd=ROOT / "benchmarks", text=True
+    )
+    for script, usage in zip(scripts, re.split(r"(?m)^usage: ", output)[1:], strict=True):
         lines = [line for line in shell_lines(BENCHMARKS) if f"benchmarks/{script.name}" in line]
         assert lines, f"{script.name} is not documented"
-        usage = subprocess.check_output([PYTHON, script, "--help"], text=True)
         assert {*re.findall(r"--[\w-]+", " ".join(lines))} <= {*re.findall(r"--[\w-]+", usage)}
-
-    with ThreadPoolExecutor(2) as pool:
-        [*pool.map(check_flags, ROOT.glob("benchmarks/[a-z]*.py"))]

@@ -70,8 +70,10 @@ def test_summary_has_counters_only_on_request(capsys: pytest.CaptureFixture[str]
     assert re.search(r"checked operations: [1-9]", totals)
     assert verdict == "PASSED: 2 of 2 seeds passed."
     assert "\r" not in output.err, "no progress bar without a terminal"
-    assert main(["sim", "--seed", "0", "--coverage", *flags]) == 0
-    assert "snapshots installed" in capsys.readouterr().out
+    assert main(["sim", "--seed", "0", "--coverage", "--trace", *flags]) == 0
+    details = capsys.readouterr().out
+    assert "snapshots installed" in details
+    assert "becomes leader of group 0" in details
 
 
 @pytest.mark.parametrize("jobs", ["1", "3"])
