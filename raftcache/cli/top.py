@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 REFRESH_S: Final = 2.0
 _COLUMNS: Final = ("keys", "bytes", "protected_bytes", "reads", "writes", "hit_ratio", "evictions")
-_ESCAPE: Final = re.compile(rb"\\x([0-9a-fA-F]{2})")
+_ESCAPE: Final = re.compile(rb"\\\\|\\x([0-9a-fA-F]{2})")
 
 
 def top(
@@ -43,7 +43,7 @@ def top(
     """Show keys, memory and traffic by prefix, and the hottest and largest keys.
 
     The report covers all nodes and protocols. Traffic is that of the last minute, and ~ marks an
-    estimate. Unprintable bytes and backslashes in names are printed as hexadecimal escapes.
+    estimate. In names, unprintable bytes are hexadecimal escapes, and backslashes are doubled.
 
     Exit status: 0 on success; 1 if the report is partial; 2 on a usage error; 3 if no node is
     reachable or the request is denied.
@@ -53,7 +53,7 @@ def top(
     urls, console = http_client.base_urls(url), Console(highlight=False, markup=False, emoji=False)
     if not console.is_terminal:
         console.width = 10_000  # one line per row
-    name = _ESCAPE.sub(lambda match: bytes([int(match[1], 16)]), os.fsencode(prefix))
+    name = _ESCAPE.sub(lambda x: bytes([int(x[1], 16)]) if x[1] else b"\\", os.fsencode(prefix))
     path = f"/v1/usage?{urlencode({'prefix': name, 'limit': limit})}"
     for report in _reports(urls, path):
         if as_json:
@@ -122,7 +122,7 @@ def _name(row: Mapping[str, Any], field: str) -> str:
     name = row[field].encode() if field in row else b64decode(row[f"{field}_base64"])
     return "".join(
         each
-        if each.isprintable() and each != "\\"
+        if each.isprintable()
         else "".join(f"\\x{byte:02x}" for byte in each.encode(errors="surrogateescape"))
-        for each in name.decode(errors="surrogateescape")
+        for each in name.decode(errors="surrogateescape").replace("\\", r"\\")
     ) + ("..." if row.get("truncated") else "")

@@ -15,8 +15,8 @@ from tests.support.cli.stub import StubFactory
 
 pytestmark = pytest.mark.integration
 
-HOSTILE = "\x1b[2J\x9b\u202e\n[red]\\".encode() + b"\xff:"
-ESCAPED = r"\x1b[2J\xc2\x9b\xe2\x80\xae\x0a[red]\x5c\xff:"
+HOSTILE = "\x1b[2J\x9b\u202e\n[red]\\x41".encode() + b"\xff:"
+ESCAPED = r"\x1b[2J\xc2\x9b\xe2\x80\xae\x0a[red]\\x41\xff:"
 
 
 def test_top_shows_hot_key_and_escapes_names(
