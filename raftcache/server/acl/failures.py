@@ -30,7 +30,7 @@ class _Source:
 
 
 class FailureLog:
-    """Also updates ``failure_counts``, which is keyed by protocol, in place."""
+    """Logs failed attempts, and counts them by protocol in ``failure_counts``."""
 
     def __init__(self, failure_counts: dict[str, int] | None = None) -> None:
         self._failure_counts = {} if failure_counts is None else failure_counts

@@ -77,11 +77,6 @@ class Parser:
         """Bytes still expected for the incomplete argument, including its CRLF."""
 
     @property
-    def backlog(self) -> int:
-        """Number of bytes that ``commands`` has not examined yet."""
-        return len(self._data) - self._offset + len(self._pending) if self.has_input else 0
-
-    @property
     def buffered_bytes(self) -> int:
         return len(self._data) + len(self._pending) + self._partial_bytes()
 

@@ -61,7 +61,6 @@ def test_parser_result_is_independent_of_chunking(
             found += commands(parser)
     found += commands(parser)
     assert found == [args for _, expected in sent for args in expected]
-    assert parser.backlog == 0
 
 
 def test_parser_splits_long_pipeline_into_batches() -> None:
