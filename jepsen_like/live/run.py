@@ -55,6 +55,8 @@ FINAL_READS_TIMEOUT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.1
 PROGRAM_HEAD_START_S: Final = 0.5
 """Time between the start of the ``--command`` program and the first fault."""
+ROUND_S: Final = 60.0
+"""Minimum duration of a round of the feature workloads."""
 MAX_VIOLATIONS: Final = 50
 
 
@@ -239,7 +241,7 @@ class LiveRun:
     async def _run_rounds(self, injector: Injector) -> None:
         """Periodically let the cluster recover, and start a new round of the feature workloads."""
         while self.features.checks or self.plan.soak:
-            await self.faults.sleep(self.plan.round_s)
+            await self.faults.sleep(ROUND_S)
             async with injector.between_episodes:
                 if self.faults.finished:
                     return

@@ -25,7 +25,7 @@ from typing import Final
 
 PATCHES: Final = Path(__file__).parent / "patches"
 DEFAULT_TEST: Final = "sim"
-_HEADER: Final = re.compile(r"Harm: (.+)\nBreaks: (.+)\n(?:Test: (.+)\n)?\n")
+_HEADER: Final = re.compile(r"Harm: .+\nBreaks: .+\n(?:Test: (.+)\n)?\n")
 
 
 class PatchError(ValueError):
@@ -46,10 +46,6 @@ class Mutant:
     """A bug that can be injected into a copy of raftcache."""
 
     name: str
-    harm: str
-    """One sentence that describes the effect of the bug on users."""
-    breaks: str
-    """The guarantee that the bug violates."""
     hunks: tuple[Hunk, ...]
     test: str = DEFAULT_TEST
     """The test that must fail: arguments for pytest, or ``sim`` and its options."""
@@ -96,9 +92,8 @@ def read_patch(file: Path) -> Mutant:
         raise PatchError(
             f"{file.name} must start with the lines Harm, Breaks and Test, and an empty line"
         )
-    harm, breaks, test = header.groups(DEFAULT_TEST)
     hunks = tuple(_hunks(text[header.end() :]))
-    return Mutant(file.stem, harm, breaks, hunks, test, file.parent.name)
+    return Mutant(file.stem, hunks, header[1] or DEFAULT_TEST, file.parent.name)
 
 
 def _hunks(diff: str) -> list[Hunk]:

@@ -228,7 +228,7 @@ class Observer:
         """Handle ``node`` reporting that an entry that it proposed will never be applied."""
 
     def on_applied(self, node: SimNode, group: int, index: int, data: bytes | memoryview) -> None:
-        """Handle ``node`` applying an entry. ``results`` is empty unless it proposed the entry."""
+        """Handle ``node`` applying an entry."""
 
     def on_batch(self, node: SimNode, group: int, batch: Batch) -> None:
         """Handle the submission of a batch to a replica."""
@@ -508,11 +508,8 @@ class SimNode(Node):
         raft.replication.reconfigure = traced_reconfigure  # type: ignore[method-assign]
 
     def _open_log(self, group: int) -> Log:
-        return self.watch_truncation(group, super()._open_log(group))
-
-    def watch_truncation(self, group: int, journal: Log) -> Log:
-        """Wrap ``journal`` so that every truncation is reported to the observer."""
-        self.journals[group] = journal
+        """Open a log that reports every truncation to the observer."""
+        journal = self.journals[group] = super()._open_log(group)
         truncate = journal.truncate
 
         def traced_truncate(index: int) -> None:

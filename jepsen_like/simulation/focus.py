@@ -147,7 +147,6 @@ TESTERS: Final[Mapping[str, Focus]] = {
     "queues": Focus(
         clients=lambda run: [
             SimQueueWorkload(
-                run.cluster,
                 run.target,
                 run.invariants.state_checker,
                 fault_free=not (run.faults or run.options.buggify),

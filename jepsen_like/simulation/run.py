@@ -119,7 +119,6 @@ class RunResult:
     seed: int
     violations: list[Violation]
     counts: Counter[str] = field(default_factory=Counter)
-    callbacks: int = 0
     virtual_s: float = 0.0
     cpu_s: float = 0.0
     """CPU time of the whole run, including the checkers and freeing its memory."""
@@ -261,11 +260,7 @@ class SimRun:
     @contextmanager
     def observing(self) -> Iterator[None]:
         """Install the checkers that patch classes."""
-        checks = self.invariants
-        with (
-            checks.state_checker.evaluations.recording(),
-            self.target.observing(),
-        ):
+        with self.invariants.state_checker.evaluations.recording(), self.target.observing():
             yield
 
     def execute(self) -> None:
@@ -574,7 +569,6 @@ def _run(
         seed,
         scheduler.violations[:MAX_VIOLATIONS],
         counts=sim_run.count(),
-        callbacks=scheduler.callbacks,
         virtual_s=scheduler.now,
         history=history,
     )

@@ -41,7 +41,7 @@ def _code(file: Path) -> str:
 
 def test_ambiguous_patch_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "twice.py").write_text("a = 1\na = 1\n")
-    mutant = Mutant("m", "", "", (Hunk("twice.py", "a = 1\n", "a = 2\n"),))
+    mutant = Mutant("m", (Hunk("twice.py", "a = 1\n", "a = 2\n"),))
     with pytest.raises(PatchError, match="2 times"):
         mutant.apply(tmp_path)
     assert (tmp_path / "twice.py").read_text() == "a = 1\na = 1\n"

@@ -2,7 +2,7 @@
 
 The model follows the Redis documentation and shares no code with the server. The linearizability
 checker uses it through ``run``, where all keys form one object and an operation is a command or a
-``MULTI`` block. The simulator compares every executed command with ``execute``.
+``MULTI`` block. The state machine's fuzzer compares every executed command with ``execute``.
 
 - ``keyspace``: the representation of values, argument parsing, and commands on any type.
 - ``hashes``, ``lists``, ``sets``, ``sorted_sets``: the commands of these types.

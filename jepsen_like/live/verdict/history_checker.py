@@ -181,10 +181,6 @@ class HistoryChecker:
             elif verdict.verdict is Verdict.UNDECIDED:
                 self.undecided.append(verdict.key)
 
-    @property
-    def pending(self) -> int:
-        return len(self._pending)
-
     async def finish(self, seconds: float) -> None:
         """Check the remaining keys in parallel. Those left after ``seconds`` are undecided."""
         assert self._file is not None

@@ -40,8 +40,6 @@ class RunPlan:
     """Shell command to run during fault injection. The faults end when it exits."""
     soak: bool = False
     """Whether to sample the nodes' resource usage and require that it levels off."""
-    round_s: float = 60.0
-    """Minimum duration of a round of the feature workloads."""
 
 
 @dataclass(frozen=True, slots=True)

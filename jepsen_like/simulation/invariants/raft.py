@@ -258,15 +258,13 @@ class InvariantChecker(Observer):
         if index > self._applied[group][0]:
             self._applied[group] = index, node.journals[group].term_at(index) or 0
             self.freshness.on_applied(node, group, index)
-            self._check_cannot_be_overwritten(node, group, *self._applied[group])
+            self._check_cannot_be_overwritten(group, *self._applied[group])
             if self._durability is not None:
                 self._durability.on_applied(node, group, index)
         self._divergence.on_applied(node, group, index)
         self.state_checker.on_applied(node, group, index, data)
 
-    def _check_cannot_be_overwritten(
-        self, node: SimNode, group: int, index: int, term: int
-    ) -> None:
+    def _check_cannot_be_overwritten(self, group: int, index: int, term: int) -> None:
         """Check that an applied entry can never be overwritten.
 
         It is a violation if a replica that lacks the entry could win an election after all machines

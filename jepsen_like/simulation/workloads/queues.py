@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.simulation.cluster import SimNode
 from jepsen_like.simulation.invariants.state_checker import StateChecker
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.queues import REPLY_MARGIN_S, QueueWorkload
@@ -27,11 +27,9 @@ BACKLOG: Final = 60
 class SimQueueWorkload(QueueWorkload):
     """A ``QueueWorkload`` that observes the nodes."""
 
-    def __init__(
-        self, cluster: Cluster, target: SimTarget, checker: StateChecker, *, fault_free: bool
-    ) -> None:
+    def __init__(self, target: SimTarget, checker: StateChecker, *, fault_free: bool) -> None:
         super().__init__(target)
-        self._cluster, self._fault_free = cluster, fault_free
+        self._fault_free = fault_free
         self._crashes: list[tuple[str, float, bytes]] = []
         """The node and time of each crash, and the encoded operations that were in flight."""
         self._registered: set[bytes] = set()
