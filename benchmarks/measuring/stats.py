@@ -87,22 +87,22 @@ def format_spread(values: Sequence[float]) -> str:
 Row = Sequence[str]
 
 
-def text_table(headers: Row, rows: Sequence[Row], left: int = 1) -> str:
-    """Format a plain-text table whose first ``left`` columns are left-aligned."""
+def text_table(headers: Row, rows: Sequence[Row]) -> str:
+    """Format a plain-text table whose first column is left-aligned."""
     widths = [max(map(len, column)) for column in zip(headers, *rows, strict=True)]
     lines = []
     for row in [headers, *rows]:
         cells = (
-            cell.ljust(width) if index < left else cell.rjust(width)
+            cell.ljust(width) if index == 0 else cell.rjust(width)
             for index, (cell, width) in enumerate(zip(row, widths, strict=True))
         )
         lines.append("  ".join(cells).rstrip())
     return "\n".join(lines)
 
 
-def markdown_table(headers: Row, rows: Sequence[Row], left: int = 1) -> str:
-    """Format a Markdown table whose first ``left`` columns are left-aligned."""
-    rule = ["---" if index < left else "---:" for index in range(len(headers))]
+def markdown_table(headers: Row, rows: Sequence[Row]) -> str:
+    """Format a Markdown table whose first column is left-aligned."""
+    rule = ["---"] + ["---:"] * (len(headers) - 1)
     return "\n".join(f"| {' | '.join(row)} |" for row in [headers, rule, *rows])
 
 
