@@ -69,8 +69,10 @@ nav:
       - Write a client: develop/write-a-client.md
       - Testing with pytest: develop/testing.md
   - Operate:
-      - Production checklist: operate/production-checklist.md
       - Deploy with systemd: operate/systemd.md
+      - Connect an application: operate/connect.md
+      - Monitoring and alerts: operate/monitoring.md
+      - Backup and restore: operate/backup-restore.md
       - Deploy with Docker: operate/docker.md
       - Deploy on Kubernetes: operate/kubernetes.md
       - Bootstrap a cluster: operate/bootstrap.md
@@ -81,9 +83,7 @@ nav:
       - Load balancers and proxies: operate/load-balancers.md
       - TLS: operate/tls.md
       - Authentication and ACLs: operate/authentication.md
-      - Backup and restore: operate/backup-restore.md
       - Migrate from Redis: operate/migration.md
-      - Monitoring and alerts: operate/monitoring.md
       - See what the cache holds: operate/usage.md
       - Troubleshooting: operate/troubleshooting.md
       - Disaster recovery: operate/disaster-recovery.md

@@ -41,12 +41,6 @@ def test_init_secrets_are_unique_private_and_not_printed(flags: list[str], tmp_p
     assert [x.name for x in tmp_path.glob("a/n2/*.key")] == ["n2.key"] * len(flags)
 
 
-def test_init_example_in_systemd_guide_writes_three_nodes(tmp_path: Path) -> None:
-    (line,) = shell_lines("docs/operate/systemd.md", "Deploy without client TLS")
-    assert run_init(tmp_path, *line.split()[2:]).exit_code == 0
-    assert len(load({}, tmp_path / "n3" / "node.toml").members) == 3
-
-
 def test_init_uses_given_node_ids_and_hosts(tmp_path: Path) -> None:
     hosts = ["10.0.0.1", "b=cache.example.com", "fd00::3"]
     result = run_init(tmp_path, *hosts, "--name", "lb.example.com", "--max-memory", "1gb")

@@ -42,6 +42,7 @@ DEDICATED_TESTS = {
     "docs/develop/write-a-client.md": "tests/docs/test_recipes.py",
     "docs/develop/testing.md": "tests/testing/test_plugin.py",
     "docs/operate/backup-restore.md": "tests/docs/test_operations.py",
+    "docs/operate/connect.md": "tests/packages/test_service.py",
     "docs/operate/database.md": "tests/postgres/test_operations.py",
     "docs/develop/database-drivers.md": "tests/postgres/test_operations.py",
     "docs/operate/disaster-recovery.md": "tests/docs/test_operations.py",

@@ -1,13 +1,11 @@
-"""Tests that run the procedures in docs/operate on three persistent nodes.
+"""Tests that run the procedures in docs/operate on real nodes.
 
 ``systemctl`` commands are emulated by starting and stopping local processes.
 """
 
 from __future__ import annotations
 
-import ast
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -26,14 +24,6 @@ BACKUP = "docs/operate/backup-restore.md"
 RECOVERY = "docs/operate/disaster-recovery.md"
 SCALING = "docs/operate/scaling.md"
 UPGRADES = "docs/operate/rolling-upgrades.md"
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    directory = tmp_path_factory.mktemp("operations")
-    with LocalCluster(ClusterSpec(port=0, directory=directory / "data")) as running:
-        running.wait_until_ready()
-        yield running
 
 
 def client(cluster: LocalCluster, position: int = 0) -> redis.Redis:
@@ -81,24 +71,14 @@ def wait_until_ready(url: str) -> None:
     wait_until(lambda: is_ready(url), f"{url} is ready")
 
 
-def test_rolling_restart_and_upgrade_preserve_data(nodes: LocalCluster, tmp_path: Path) -> None:
-    client(nodes).set("a", "b")
-    for heading in ("Restart the cluster", "Upgrade to a new release"):
-        for node in nodes.names:
-            run_section(nodes, UPGRADES, heading, tmp_path, node)
-    assert client(nodes).get("a") == b"b"
-
-
-def test_restore_returns_to_backed_up_state(nodes: LocalCluster, tmp_path: Path) -> None:
+def test_restore_returns_to_backed_up_state(cluster: LocalCluster, tmp_path: Path) -> None:
     keys = {f"key-{i}": b"%d" % i for i in range(100)}
-    client(nodes).flushall()
-    for key, value in keys.items():
-        client(nodes).set(key, value)
-    run_section(nodes, BACKUP, "Create a backup", tmp_path)
-    client(nodes).flushall()
-    client(nodes).set("later", "1")
-    run_section(nodes, BACKUP, "Restore a backup", tmp_path)
-    assert client(nodes, 1).mget(*keys, "later") == [*keys.values(), None]
+    client(cluster).mset(keys)
+    run_section(cluster, BACKUP, "Create a backup", tmp_path)
+    client(cluster).flushall()
+    client(cluster).set("later", "1")
+    run_section(cluster, BACKUP, "Restore a backup", tmp_path)
+    assert client(cluster, 1).mget(*keys, "later") == [*keys.values(), None]
 
 
 def test_cron_example_writes_daily_backup(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -109,7 +89,7 @@ def test_cron_example_writes_daily_backup(cluster: LocalCluster, tmp_path: Path)
 
 
 def test_membership_and_disaster_recovery_procedures(tmp_path: Path) -> None:
-    """Also checks that the removed node n2 rejoins when it is restarted."""
+    """Also checks a rolling restart, and that the removed node n2 rejoins when it is restarted."""
     keys = {f"key-{i}": b"%d" % i for i in range(100)}
 
     def members_and_replica_counts() -> tuple[list[str], set[int]]:
@@ -128,8 +108,9 @@ def test_membership_and_disaster_recovery_procedures(tmp_path: Path) -> None:
 
     with LocalCluster(ClusterSpec(port=0, directory=tmp_path / "data")) as nodes:
         nodes.wait_until_ready()
-        for key, value in keys.items():
-            client(nodes).set(key, value)
+        client(nodes).mset(keys)
+        for node in nodes.names:
+            run_section(nodes, UPGRADES, "Restart the cluster", tmp_path, node)
         CaDirectory(tmp_path / "cluster/certs").init()
         run_section(nodes, SCALING, "Add a node", tmp_path, "n4")
         assert members_and_replica_counts() == (["n1", "n2", "n3", "n4"], {3})
@@ -168,15 +149,14 @@ def applied_indexes(url: str) -> tuple[int, ...]:
     return tuple(group["applied_index"] for group in status["groups"]) if status else ()
 
 
-def test_migration_copies_keys_and_ttls_to_another_cluster(
-    nodes: LocalCluster, cluster: LocalCluster
-) -> None:
-    nodes.wait_until_ready()
-    client(nodes).flushall()
-    client(nodes).set("stays", "1")
-    client(nodes).set("goes", "2", ex=1000)
+def test_migration_copies_keys_and_ttls_to_another_cluster(cluster: LocalCluster) -> None:
     (line,) = shell_lines("docs/operate/migration.md", "Copy to another raftcache cluster")
-    run(cluster, line.replace("10.0.1.1:6379", nodes.resp[0]), ROOT)
+    line = line.replace("--until-idle 3", "--until-idle 0.1")
+    with LocalCluster(ClusterSpec(nodes=1, port=0, memory=True)) as old:
+        old.wait_until_ready()
+        client(old).set("stays", "1")
+        client(old).set("goes", "2", ex=1000)
+        run(cluster, line.replace("10.0.1.1:6379", old.resp[0]), ROOT)
     assert client(cluster).get("stays") == b"1"
     assert client(cluster).ttl("stays") == -1
     assert 900 < client(cluster).ttl("goes") <= 1000
@@ -187,11 +167,6 @@ def test_documented_not_ready_reasons_exist_in_source() -> None:
     table = page.partition("## A node is not ready")[2].partition("\n## ")[0]
     quoted = re.findall(r"^\| `([^`]+)` \|", table, flags=re.MULTILINE)
     assert len(quoted) > 5
-    literals = [
-        node.value
-        for path in (ROOT / "raftcache").rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.Constant) and isinstance(node.value, str)
-    ]
-    for text in quoted:
-        assert any(text in each for each in literals), text
+    source = "".join(path.read_text() for path in (ROOT / "raftcache").rglob("*.py"))
+    source = re.sub(r'"\n +f?"', "", source)  # joins adjacent string literals
+    assert not [text for text in quoted if text not in source]

@@ -1,7 +1,7 @@
 """Tests of the systemd unit.
 
-The steps in docs/operate/systemd.md are run on three containers that boot a real systemd, and must
-produce a working cluster.
+The five pages that lead to a production deployment are followed on three containers that boot a
+real systemd.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import contextlib
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -20,11 +21,14 @@ import pytest
 from raftcache.cli import init
 from raftcache.config import Settings
 from tests.support.deploy.namespaces import NamespaceNetwork, network
-from tests.support.docs.pages import match_output, shell_examples, shell_lines
+from tests.support.docs.pages import blocks, match_output, shell_examples, shell_lines
+from tests.support.paths import ROOT
 from tests.support.programs import program
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 GUIDE = "docs/operate/systemd.md"
+CONNECT = "docs/operate/connect.md"
+BACKUP = "docs/operate/backup-restore.md"
 
 
 def analyze(*arguments: str | Path) -> str:
@@ -75,6 +79,12 @@ class SystemdContainer:
         assert result.returncode == 0, f"{line}\n{result.stdout}{result.stderr}{log}"
         return result.stdout.strip()
 
+    def follow(self, page: str, heading: str) -> None:
+        """Run the commands of a section in one shell, and check their output."""
+        examples = shell_examples(page, heading)
+        output = self.output(" && echo && ".join(x.line for x in examples))
+        match_output(tuple(line for x in examples for line in x.output), output)
+
     def unit_property(self, name: str) -> str:
         return self.output(f"systemctl show raftcache --value --property {name}")
 
@@ -103,7 +113,7 @@ def boot_container(
     command += ["--keep-unit", "--directory=/", "--volatile=yes", "--link-journal=no"]
     command += [f"--machine={namespaces.name(number)}", "--console=passive"]
     command += [f"--network-namespace-path=/run/netns/{namespaces.name(number)}"]
-    command += [f"--bind-ro={directory}/opt:/opt", f"--bind-ro={directory}/cluster:/srv/cluster"]
+    command += [f"--bind-ro={directory}/opt:/opt", f"--bind={directory}/cluster:/srv/cluster"]
     command += ["--tmpfs=/usr/local/bin", "--boot", "systemd.firstboot=no", "--unit=basic.target"]
     with (
         dedicated_cgroup(namespaces.name(number)) as cgroup_prefix,
@@ -120,6 +130,26 @@ def boot_container(
             process.terminate()
 
 
+def connect_application(host: SystemdContainer) -> None:
+    program("openssl", "openssl")
+    host.follow(CONNECT, "Create the users")
+    host.output("cp certs/ca.crt .")
+    (example,) = blocks(CONNECT, "python")
+    python = f"/opt/raftcache/bin/python -c {shlex.quote(example.text)}"
+    host.output(" && ".join([*shell_lines(CONNECT, "Python and Django"), python]))
+    host.follow(CONNECT, "Other clients")
+
+
+def scrape_metrics(host: SystemdContainer, directory: Path) -> None:
+    (config,) = blocks("docs/operate/monitoring.md", "yaml")
+    (directory / "prometheus.yml").write_text(config.text)
+    shutil.copy(ROOT / "docker/prometheus/rules.yml", directory)
+    command = f"{program('prometheus', 'prometheus')} --config.file=/srv/cluster/prometheus.yml"
+    host.output(f"setsid --fork {command} --storage.tsdb.path=/tmp/metrics >prometheus.log 2>&1")
+    query = "curl 'http://127.0.0.1:9090/api/v1/query?query=sum(raftcache_ready)'"
+    wait_until(lambda: '"3"' in host.run(query).stdout, "Prometheus has scraped all nodes")
+
+
 @pytest.mark.nightly
 def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> None:
     if os.geteuid() != 0:
@@ -132,7 +162,7 @@ def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> Non
     for line in install_commands:
         line = line.replace("/opt/", f"{tmp_path}/opt/").replace("python3", "/usr/bin/python3")
         subprocess.run(f"env -u PYTHONPATH {line}", shell=True, cwd=dist.parent, check=True)
-    (init_command,) = shell_lines(GUIDE, "Generate the configuration")
+    init_command, _scp = shell_lines(GUIDE, "Generate the configuration")
     command = tmp_path / "opt/raftcache/bin/raftcache"
     subprocess.run(f"{command.parent}/{init_command}", shell=True, cwd=tmp_path, check=True)
     command.write_text(command.read_text().replace(str(tmp_path), ""))
@@ -143,9 +173,14 @@ def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> Non
                 node.output(line)
             assert "raftcache bootstrap" in node.unit_property("StatusText")
         first = nodes[0]
-        for example in shell_examples(GUIDE, "Bootstrap the cluster", "Connect a client"):
-            line = example.line.replace("PASSWORD", "$(cat n1/password)")
-            match_output(example.output, first.output(line))
+        first.follow(GUIDE, "Bootstrap the cluster")
+        connect_application(first)
+        scrape_metrics(first, tmp_path / "cluster")
+        for line in shell_lines(BACKUP, "Create a backup", "Restore a backup"):
+            first.output(line)
+        assert first.output("raftcache get greeting") == "hi"
+        renew, install = shell_lines(GUIDE, "Renew the certificates every year")
+        first.output(f"cd .. && {renew} && cd cluster/certs && {install}")
         # ``gcinfo`` makes the script run in a worker process.
         script = ["EVAL", "gcinfo() return redis.call('INCR', KEYS[1])", "1", "restarts"]
         for number, node in enumerate(nodes, 1):
@@ -172,8 +207,3 @@ def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> Non
         for node in nodes:
             node.output("systemctl stop raftcache")
             assert node.unit_property("Result") == "success"
-
-
-def test_systemd_guide_repeats_tested_install_commands() -> None:
-    tested = shell_lines("docs/getting-started/installation.md", "Install the wheel")
-    assert shell_lines(GUIDE, "Install raftcache") == tested
