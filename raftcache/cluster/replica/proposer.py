@@ -39,7 +39,7 @@ from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.settings_writer import SettingsWriter
 from raftcache.cluster.replica.touches import Recency
 from raftcache.raft.log.proposals import ProposalOutcome
-from raftcache.raft.replication.batching import LARGE_OPERATIONS, SLOW_LINK_S, InFlight
+from raftcache.raft.replication.batching import LARGE_OPERATIONS, InFlight
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.tick import PROPOSE
@@ -168,7 +168,7 @@ class Proposer:
         """
         raft, queued = self._replica.raft, self._small + self._large
         operations = sum([len(batch.ops) for batch in queued], evaluated)
-        pipelined = raft.replication.link_delay.seconds > SLOW_LINK_S
+        pipelined = raft.replication.link_delay.is_slow
         if pipelined or buggify("entry pipelined across a fast link"):
             # Pipelined entries delay heartbeats and small writes no more than one entry can.
             sent = sum([len(entry[0]) for entry in raft.log.entries_after(raft.applied_index)])
@@ -212,9 +212,7 @@ class Proposer:
         applied = partial(replica.isolated, self._entry_ended, batches, count, now, raised_term)
         if replica.machine.settings.near_cache_prefixes:
             replica.leases.on_propose(ops)
-        self._in_flight.dispatch(
-            pipelined=replica.raft.replication.link_delay.seconds > SLOW_LINK_S
-        )
+        self._in_flight.dispatch(pipelined=replica.raft.replication.link_delay.is_slow)
         replica.demand.on_propose(touched)
         replica.raft.propose(entry, ops, applied)
 

@@ -102,10 +102,8 @@ class GroupReads:
 
     def reconfigure(self) -> None:
         """Adopt the new voters, and drop the lease, which their quorum may not have granted."""
-        voters = frozenset(self._group.other_voters)
-        shared = (x._ranking for x in self._node_rounds.groups.values() if x._voters == voters)
-        self._ranking = next(shared, PeerRanking(self._group.other_voters))
-        self._voters = voters
+        self._voters = frozenset(self._group.other_voters)
+        self._ranking = self._network.batching.ranking_for(self._group.other_voters, reads=True)
         self._lease = (0, NEVER)
 
     # -- reads

@@ -42,8 +42,6 @@ SMALL_BATCH_WAIT_S: Final = 0.001
 """How long an in-flight batch may delay small ones."""
 LARGE_OPERATIONS: Final = 64
 """A batch with at least this many operations is not delayed by ``SMALL_BATCH_WAIT_S``."""
-SLOW_LINK_S: Final = 0.002
-"""Link delay above which entries are pipelined."""
 PIPELINE_INTERVAL_S: Final = 0.003
 MAX_PIPELINED: Final = 32
 """Entries in flight at which a group stops pipelining."""
@@ -82,7 +80,7 @@ class DispatchWindow:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._rankings: dict[tuple[str, ...], PeerRanking] = {}
+        self._rankings: dict[tuple[frozenset[str], bool], PeerRanking] = {}
         self._linger = Linger(runtime, self._wake)
         self._waiting: dict[Callable[[], None], None] = {}
         self.number = 0
@@ -96,11 +94,11 @@ class DispatchWindow:
         self.paced: set[InFlight] = set()
         """The groups with slow links that have dispatched in this ``PIPELINE_INTERVAL_S``."""
 
-    def ranking_for(self, nodes: Sequence[str]) -> PeerRanking:
-        """Return the latency ranking shared by groups whose other replicas are ``nodes``."""
+    def ranking_for(self, nodes: Sequence[str], *, reads: bool = False) -> PeerRanking:
+        """Return the shared ranking of ``nodes``. Reads have their own, as they need no disk."""
         if len(self._rankings) >= MAX_RANKINGS:
             del self._rankings[next(iter(self._rankings))]
-        return self._rankings.setdefault(tuple(sorted(nodes)), PeerRanking(nodes))
+        return self._rankings.setdefault((frozenset(nodes), reads), PeerRanking(nodes))
 
     def may_dispatch(self, *, large: bool) -> bool:
         """Return whether a batch may be sent now instead of waiting for more requests."""

@@ -7,12 +7,14 @@ storing an entry and committing it. It affects only the timing of messages.
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Final
 
 from raftcache.runtime.effects import Runtime
 
-RISE: Final = 1 / 32
-"""Weight of a higher sample. A lower one replaces the estimate, because load only adds delay."""
+SLOW_LINK_S: Final = 0.002
+SAMPLES: Final = 16
+"""The estimate is the lowest of this many samples, because a CPU quota inflates most of them."""
 
 
 class LinkDelay:
@@ -20,7 +22,8 @@ class LinkDelay:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self.seconds = 0.0
+        self.seconds, self.is_slow = 0.0, False
+        self._samples = deque([0.0], maxlen=SAMPLES)
         self._index = 0
         """The sampled entry or, between samples, the last one that is too old to sample."""
         self._stored_at: float | None = None
@@ -31,8 +34,9 @@ class LinkDelay:
         if self._stored_at is None and durable_index > self._index:
             self._index, self._stored_at = durable_index, self._idle_time()
         if self._stored_at is not None and commit_index >= self._index:
-            sample_s = self._idle_time() - self._stored_at
-            self.seconds = min(sample_s, self.seconds + RISE * (sample_s - self.seconds))
+            self._samples.append(self._idle_time() - self._stored_at)
+            self.seconds = min(self._samples)
+            self.is_slow = self.seconds > SLOW_LINK_S
             self._index, self._stored_at = durable_index, None
 
     def _idle_time(self) -> float:

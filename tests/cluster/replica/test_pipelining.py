@@ -106,6 +106,17 @@ def test_other_delays_cause_no_pipelining(cause: str) -> None:
     assert load.max_in_flight == 1
 
 
+def test_cpu_quota_causes_no_pipelining() -> None:
+    """A throttled process looks idle, and delays most commits, but not all."""
+    load = Load(0.0005)
+    for round_trip_s in 3 * [0.0005, *7 * [0.04]]:
+        load.round_trip_s = round_trip_s
+        load.stage.wait(0.1)
+        load.stage.write(SMALL, load.leader)
+    load.send([[SMALL]] * 20)
+    assert load.max_in_flight == 1
+
+
 @pytest.mark.parametrize(("size", "limit"), [(1, MAX_PIPELINED), (MAX_ENTRY_BYTES // 8, 7)])
 def test_entries_in_flight_are_limited(size: int, limit: int) -> None:
     load = Load(0.03)
