@@ -29,6 +29,7 @@ from raftcache.tools import http_client
 WAIT_TIMEOUT_S: Final = 60.0
 """Maximum time to wait for nodes to become ready or for a leader to be elected."""
 NEAR_CACHE_KEYS: Final = 10_000
+_PLACEMENT_WAIT_S: Final = 3.0
 _POLL_INTERVAL_S: Final = 0.02
 _log: Final = logging.getLogger(__name__)
 
@@ -95,6 +96,8 @@ class Cluster:
             raise ValueError(f"nodes must be at least 1, got {nodes}")
         self._numbers = range(1, nodes + 1)
         self._password = str(settings.get("password") or "")
+        token = base64.b64encode(f"default:{self._password}".encode()).decode()
+        self._headers = {"Authorization": f"Basic {token}"}
         self._has_near_keys = bool(settings.get("near_cache_prefixes"))
         self._first_node_leads = not settings.keys() & {"leader_placement", "replication"}
         self._balancer = free_ports(3)
@@ -138,7 +141,7 @@ class Cluster:
             self._local.keep_directory = False
             self.heal()
             if self._first_node_leads:
-                self._wait(lambda: set(self._leaders()) == {1}, "node 1 to lead all groups")
+                self._lead_from_first_node()
             self._exit_stack = stack.pop_all()
         return self
 
@@ -328,6 +331,27 @@ class Cluster:
 
         self._wait(responds, f"node {number} to become ready; see {node.log}")
 
+    def _lead_from_first_node(self) -> None:
+        """On a loaded machine, the cluster may avoid node 1 for minutes as starved of CPU."""
+        transfer_at = time.monotonic() + _PLACEMENT_WAIT_S
+
+        def leads() -> bool:
+            leaders = self._leaders()
+            for group, leader in enumerate(leaders):
+                if leader != 1 and time.monotonic() > transfer_at:
+                    self._transfer(group, 1)
+            return set(leaders) == {1}
+
+        self._wait(leads, "node 1 to lead all groups")
+
+    def _transfer(self, group: int, number: int) -> None:
+        node = self._process(number)
+        path = f"/v1/cluster/groups/{group}/transfer?to={node.id}"
+        with contextlib.suppress(http_client.UnavailableError, http_client.OutcomeUnknownError):
+            http_client.request_node(
+                node.url, "POST", path, headers=self._headers, context=self._local.context
+            )
+
     def _wait(self, condition: Callable[[], bool], description: str) -> None:
         deadline = time.monotonic() + WAIT_TIMEOUT_S
         while not condition():
@@ -338,9 +362,8 @@ class Cluster:
             time.sleep(_POLL_INTERVAL_S)
 
     def _get(self, number: int, path: str) -> http_client.HttpResponse | None:
-        token = base64.b64encode(f"default:{self._password}".encode()).decode()
-        headers = {"Authorization": f"Basic {token}"}
-        return local_cluster.try_get(self._process(number).url, path, self._local.context, headers)
+        url = self._process(number).url
+        return local_cluster.try_get(url, path, self._local.context, self._headers)
 
     def _leaders(self) -> list[int]:
         """Return the node number of each group's leader, or 0 for a group without one."""
