@@ -64,7 +64,11 @@ class PythonCommandBatch(list[Op]):
 
     @property
     def heavy(self) -> int:
-        """Number of operations whose type is not in ``LIGHT``."""
+        """Number of operations whose type is not in ``LIGHT``.
+
+        The C implementation also exempts the reads and the wrappers of ``LIGHT`` operations that it
+        has decoded, and counts their parts as ``changes``. No result may depend on the difference.
+        """
         return sum(type(op) not in LIGHT for op in self)
 
     @property
