@@ -222,6 +222,7 @@ class Node:
     def _create_administration(self) -> None:
         runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
         self.health = Health(runtime, self.data.wal.write_age_s if self.data else lambda: 0.0)
+        self.controller.broken_links = lambda: self.health.broken_links
         self.balancer = LeaderBalancer(
             runtime,
             peers,

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from math import inf
 from typing import Final
 
 import structlog
@@ -105,6 +106,9 @@ class Controller:
         """The reply to the last accepted removal, whose estimate precedes its evictions."""
         self.awaited_members: Callable[[], Collection[str]] = tuple
         """Returns the members that may hold the newest user table, and so must stay listed."""
+        self.broken_links: Callable[[], Collection[str]] = tuple
+        self._reached_at: dict[str, float] = {}
+        """When only other nodes last reached each member, while this one was not the controller."""
 
     @property
     def plan(self) -> RebalancePlan:
@@ -132,6 +136,8 @@ class Controller:
         }
         if not self._is_active:
             self._moves = None
+            reached = self._reached_at | dict.fromkeys(self.broken_links(), self._runtime.now())
+            self._reached_at = {x: at for x, at in reached.items() if x in self._topology.listed}
         elif self._reports_seen != self._reports.count:
             self._reports_seen = self._reports.count
             self._decide()
@@ -372,8 +378,13 @@ class Controller:
             )
         return members
 
+    def _unreachable_s(self, node: str) -> float:
+        """Return the length of an outage, without the time that another controller had contact."""
+        since_s = self._runtime.now() - self._reached_at.get(node, -inf)
+        return min(self._peers.disconnected_s(node), since_s)
+
     def _is_lost(self, node: str) -> bool:
-        return self._peers.disconnected_s(node) > self._agreement.dead_node_timeout_s
+        return self._unreachable_s(node) > self._agreement.dead_node_timeout_s
 
     def _has_lost_disk(self, node: str) -> bool:
         now = self._runtime.now()
@@ -394,7 +405,7 @@ class Controller:
                 leaving=entry is None or entry.remove_up_to > 0,
                 lost=self._is_lost(name) or self._has_lost_disk(name),
                 draining=lifecycle is Lifecycle.DRAINING,
-                absent=self._peers.disconnected_s(name) > ABSENT_S,
+                absent=self._unreachable_s(name) > ABSENT_S,
                 disk_full=alive and report is not None and not report.disk_writable,
                 joining=entry is not None and entry.joining,
             )
