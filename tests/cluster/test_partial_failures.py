@@ -10,7 +10,7 @@ import pytest
 from jepsen_like.faults.partitions import CutMode, bidirectional_links
 from raftcache.cache.ops import Get, Set, Status
 from raftcache.cluster.control.health import BROKEN_LINK
-from raftcache.cluster.control.leader_balancer import FLAPPING_INTERVALS
+from raftcache.cluster.control.leader_balancer import FLAPPING_INTERVALS, MAX_FAILED_TRANSFERS
 from tests.support.cluster.stage import Stage
 from tests.support.logs import discard_logs, logs  # noqa: F401
 from tests.support.resp.simulated_client import Client
@@ -134,6 +134,64 @@ def test_broken_link_overrides_operator_and_sharing() -> None:
     before = terms(stage)
     stage.wait(FLAPPING_INTERVALS + 5)
     assert (stage.leader(0), stage.leader(1), terms(stage)) == ("n3", "n3", before)
+
+
+def test_leader_with_broken_link_passes_over_unresponsive_disk() -> None:
+    stage = Stage(size=4, groups=1, replication=3)
+    before = terms(stage)
+    stage.cluster.disks["n2"].sync_seconds = 25, 25
+    stage.set(b"key", b"value")
+    cut(stage, "n1", "n4", CutMode.REFUSE)
+    stage.wait(4.5)
+    assert (stage.leader(0), terms(stage)) == ("n3", [before[0] + 1])
+
+
+def test_unready_node_bridges_broken_link() -> None:
+    stage = Stage(size=5, groups=2, replication=3)
+    kept, lost = (stage.cluster.committed(group).voters for group in range(2))
+    (bridge,) = {*kept} & {*lost}
+    for name in lost:
+        stage.cluster.crash(name, power=False)
+    stage.cluster.start(bridge)
+    stage.wait(1)
+    one, other = sorted({*kept} - {bridge})
+    cut(stage, one, other, CutMode.REFUSE)
+    stage.until(lambda: stage.cluster.leader(0) == bridge)
+    assert bridge in unready(stage)
+
+
+def test_stopping_leader_passes_over_broken_link() -> None:
+    stage = Stage(size=4, groups=1, replication=3)
+    cut(stage, "n2", "n4", CutMode.REFUSE)
+    stage.wait(4.5)
+    stage.cluster.stop("n1", 5, lambda name: None)
+    stage.until(lambda: stage.cluster.leader(0) in ("n2", "n3"))
+    assert stage.leader(0) == "n3"
+
+
+def test_new_controller_keeps_node_that_its_predecessor_reached() -> None:
+    stage = Stage(size=4, groups=1, replication=3, dead_node_timeout=5)
+    stage.node().controller.splitter.advance = lambda members, moving: members  # type: ignore
+    for name in "n2", "n3":
+        cut(stage, name, "n4", CutMode.REFUSE)
+    stage.wait(6)
+    stage.cluster.crash("n1", power=False)
+    assert stage.until(lambda: "n4" not in stage.cluster.member_list(), 8) > 4
+
+
+@pytest.mark.parametrize("slow", ["link", "disk"])
+def test_transfers_to_slow_node_back_off(slow: str, logs: list[dict[str, Any]]) -> None:  # noqa: F811
+    stage = Stage(groups=1)
+    stage.lead(0, "n2")
+    if slow == "link":
+        delay(stage, 0.35, "n1")
+    else:
+        stage.cluster.disks["n1"].sync_seconds = 0.4, 0.45
+    for _ in range(50):
+        stage.set(b"key", b"value", "n2")
+        stage.wait(0.2)
+    attempts = [each for each in logs if each["event"].startswith("transferring leadership")]
+    assert 0 < len(attempts) <= 2 * MAX_FAILED_TRANSFERS  # an attempt can elect the third node
 
 
 def test_dead_follower_moves_no_leader() -> None:

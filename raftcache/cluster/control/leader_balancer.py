@@ -25,7 +25,7 @@ until it has worked for ``FLAPPING_INTERVALS``.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import structlog
@@ -63,6 +63,11 @@ SPREAD_AFTER_INTERVALS: Final = RELEASE_AFTER_INTERVALS
 """Consecutive intervals before spreading starts or ends. A released group then moves only once."""
 FLAPPING_INTERVALS: Final = 30
 """Intervals in which balancing avoids a node that was deposed or had a broken link."""
+MAX_FAILED_TRANSFERS: Final = 3
+"""Consecutive failures after which balancing tries a node only every ``FLAPPING_INTERVALS``.
+
+Each attempt interrupts writes, and a node with a slow link or disk may never complete one.
+"""
 RETURN_INTERVALS: Final = 20
 """Intervals for which ``CLUSTER SLOTS`` lists the preferred leaders while groups return to them."""
 MIN_ADVERTISED_S: Final = 5.0
@@ -254,6 +259,8 @@ class LeaderBalancer:
         self._unchecked: list[int] = []
         """Groups not yet checked for a leadership transfer in this balancing interval."""
         self._last_leaders: dict[int, str] = {}
+        self._attempts: dict[str, tuple[int, float]] = {}
+        """The number of transfers to each peer since it last became a leader, and the last time."""
         self._pinned: set[int] = set()
         """Groups that an operator transferred to this node, which are exempt from balancing."""
         self._advertised: dict[int, tuple[float, float]] = {}
@@ -305,9 +312,23 @@ class LeaderBalancer:
             for successor in selected, self._topology.leaders[self.preferred.anchor_of(group)]:
                 if successor is not None and self._should_balance(replica, successor):
                     _log.info("transferring leadership for placement", group=group, to=successor)
-                    self._health.on_transfer()
-                    replica.raft.transfers.begin(successor)
+                    self._begin_transfer(replica, successor)
                     return
+
+    def _begin_transfer(self, replica: Replica, successor: str) -> None:
+        count, _ = self._attempts.get(successor, (0, 0.0))
+        self._attempts[successor] = count + 1, self._runtime.now()
+        self._health.on_transfer()
+        replica.raft.transfers.begin(successor)
+
+    def _fails_transfers(self, node: str) -> bool:
+        count, at = self._attempts.get(node, (0, 0.0))
+        recent = self._runtime.now() - at < FLAPPING_INTERVALS * BALANCE_INTERVAL_S
+        return recent and count >= MAX_FAILED_TRANSFERS
+
+    @handles(NodeEvent.PEER_DOWN)
+    def on_down(self, node: str) -> None:
+        self._attempts.pop(node, None)
 
     def _should_balance(self, replica: Replica, successor: str) -> bool:
         if replica.id in self._pinned or replica.target_voters is not None or replica.busy:
@@ -315,29 +336,36 @@ class LeaderBalancer:
         speed = self._health.speed if self._health.degraded else 1.0
         return (
             self._can_take_over(successor, replica)
-            and not self.preferred.flapping(successor)
+            and self.preferred.ready(successor)
+            and not (self.preferred.flapping(successor) or self._fails_transfers(successor))
             and MAX_SLOWDOWN * self.preferred.report_of(successor).speed > speed
         )
 
     def _transfer_to_healthier(self) -> None:
         """Transfer all groups that have a healthier replica, each together with its anchor."""
-        for group, replica in self._replicas.items():
-            broken = {
-                node: len(self.preferred.report_of(node).broken_links)
-                for node in replica.raft.other_voters
-                if self._is_healthier(node) and self._can_take_over(node, replica)
-            }
-            if best := [node for node, count in broken.items() if count == min(broken.values())]:
+        healthier = [*filter(self._is_healthier, self._peers.connected_nodes)]
+        choices = {x: self._best_successors(each, healthier) for x, each in self._replicas.items()}
+        for group, best in choices.items():
+            if best:
                 successor = sorted(best)[self.preferred.anchor_of(group) % len(best)]
                 _log.info("transferring leadership from degraded node", group=group, to=successor)
-                self._health.on_transfer()
-                replica.raft.transfers.begin(successor)
+                self._begin_transfer(self._replicas[group], successor)
+
+    def _best_successors(self, replica: Replica, nodes: Iterable[str]) -> list[str]:
+        handicaps = {x: self._handicap(x) for x in nodes if self._can_take_over(x, replica)}
+        return [node for node, each in handicaps.items() if each == min(handicaps.values())]
+
+    def _handicap(self, node: str) -> tuple[bool, int, bool, bool]:
+        report = self.preferred.report_of(node)
+        may_fail = not report.speed or self._fails_transfers(node)
+        return may_fail, len(report.broken_links), not report.ready, report.speed < 1
 
     def _is_healthier(self, node: str) -> bool:
         own, other = self._health, self.preferred.report_of(node)
         if len(other.broken_links) != len(own.broken_links):
+            # Even an unready node: it may be waiting for another group, or for this transfer.
             return len(other.broken_links) < len(own.broken_links)
-        return other.speed > MIN_SPEEDUP * own.speed
+        return other.ready and other.speed > MIN_SPEEDUP * own.speed
 
     def _can_take_over(self, node: str, replica: Replica) -> bool:
         raft = replica.raft
@@ -345,26 +373,30 @@ class LeaderBalancer:
             node in raft.other_voters
             and raft.leader_ready
             and raft.accepts_proposals
+            and raft.followers[node].healthy
             and raft.followers[node].disk_writable
             and raft.is_responsive(node)
             and raft.log.last_index - raft.followers[node].match < MAX_LAG_ENTRIES
-            and self.preferred.ready(node)
+            and raft.node in self.preferred.report_of(node).reachable  # empty if it is stopping
         )
 
     def transfer_all(self) -> bool:
         """Start transferring all led groups. Return False if there is no such group or peer."""
         if not self._peers.connected_nodes:
             return False
-        led_groups = [replica.raft for replica in self._replicas.values() if replica.raft.is_leader]
-        for raft in led_groups:
-            raft.transfers.begin(None)
-        return bool(led_groups)
+        led = [replica for replica in self._replicas.values() if replica.raft.is_leader]
+        for replica in led:
+            raft = replica.raft
+            best = self._best_successors(replica, raft.other_voters)
+            raft.transfers.begin(max(best, key=lambda x: raft.followers[x].match, default=None))
+        return bool(led)
 
     def on_change(self, group: int) -> None:
         """Handle a possible leader change in ``group``."""
         raft, last = self._replicas[group].raft, self._last_leaders.get(group)
         if raft.leader is not None and raft.leader != last:
             self._last_leaders[group] = raft.leader
+            self._attempts.pop(raft.leader, None)
             if last == self._topology.node:
                 self._pinned.discard(group)
             if last is not None and not raft.election.was_transfer:
