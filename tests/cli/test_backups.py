@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +22,13 @@ from raftcache.tools.backup.nodes import FailoverClient
 from raftcache.tools.backup.progress import BackupProgress
 from raftcache.tools.errors import EXIT_UNKNOWN, BackupError
 from tests.support.cli.runner import raftcache
+from tests.support.clients import packages
 from tests.support.waiting import wait_until
 
 ELEMENTS = 270_000
 """More elements than a single command can add."""
 MAX_VALUE_BYTES = 8 * 1024 * 1024
+S3_LIBRARIES = "s3fs==2026.9.0", "boto3==1.44.23", "moto[s3]==5.2.7", "flask-cors==6.1.0"
 QUIET = BackupProgress(quiet=True)
 
 
@@ -364,9 +368,11 @@ def test_backup_endpoints_reject_invalid_requests(one: LocalCluster) -> None:
 def test_backup_round_trip_through_s3(
     one: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Requires ``pip install s3fs 'moto[s3]' flask-cors``."""
-    s3fs = pytest.importorskip("s3fs")
-    server = pytest.importorskip("moto.server").ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+    libraries = str(packages.directory("s3", *S3_LIBRARIES))
+    monkeypatch.setattr(sys, "path", [*sys.path, libraries])
+    monkeypatch.setenv("PYTHONPATH", libraries, prepend=os.pathsep)
+    s3fs = import_module("s3fs")
+    server = import_module("moto.server").ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     server.start()
     try:
         monkeypatch.setenv("AWS_ENDPOINT_URL", "http://{}:{}".format(*server.get_host_and_port()))
