@@ -55,8 +55,21 @@ LONG_FILES: Final = (
     "tests/runtime/test_buggify.py",
     "tests/native/test_sanitizers.py",
     "tests/simulation/test_seeds.py",
+    "tests/live/test_soak.py",
+    "tests/test_properties.py",
+    "tests/benchmarks/test_cluster_memory.py",
+    "tests/packages/",
+    # Each ``exclusive`` test waits for the running tests, so only short ones may follow them.
+    "tests/sweeps/test_transactions.py",
+    "tests/works_with/test_backlog.py",
+    "tests/postgres/",
+    "tests/live/test_lasting_command.py",
+    "tests/processes/test_large_commands.py",
 )
-"""Files with a few long tests. pytest-xdist would start them last, leaving other workers idle."""
+"""Work units that start first, in reverse order.
+
+pytest-xdist would start those with a few long tests last, leaving other workers idle.
+"""
 
 # These e2e tests import packages that only the extra ``dev`` installs.
 collect_ignore = [] if find_spec("psycopg") and find_spec("sqlalchemy") else ["postgres"]
