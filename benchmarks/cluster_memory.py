@@ -83,7 +83,12 @@ MIXTURE: Final = [
     Kind(encode(b"SADD", KEY, *_ITEMS[:10]), 5_000),
     Kind(encode(b"ZADD", KEY, b"1", b"a", b"2", b"b"), 130),
 ]
-PHASES: Final = (*KINDS, "mixture", "snapshots", "backup", "restart", "replica move")
+FILLS: Final = {
+    **{name: [kind] for name, kind in KINDS.items()},
+    "tiny mixture": [kind for name, kind in KINDS.items() if name.startswith("tiny")],
+    "mixture": MIXTURE,
+}
+PHASES: Final = (*FILLS, "snapshots", "backup", "restart", "replica move")
 
 
 class Writer:
@@ -193,8 +198,8 @@ class Run:
 
     def run(self, phase: str) -> None:
         """Run one of ``PHASES``."""
-        if phase in KINDS or phase == "mixture":
-            self._fill([KINDS[phase]] if phase in KINDS else MIXTURE)
+        if phase in FILLS:
+            self._fill(FILLS[phase])
             return
         self._delete_survivors(keep=0)
         actions = {

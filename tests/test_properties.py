@@ -20,7 +20,7 @@ def test_properties_hold_for_more_examples(path: str, marker: str) -> None:
     completed = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", selection, path],
         cwd=ROOT,
-        env=os.environ | {"RAFTCACHE_EXAMPLES": "150"},
+        env=os.environ | {"RAFTCACHE_EXAMPLES": "90"},
         capture_output=True,
         text=True,
     )

@@ -15,7 +15,7 @@ from jepsen_like.live.lasting_command import FAULTS
 @pytest.mark.parametrize("fault", FAULTS)
 def test_full_cluster_serves_during_lasting_fault(fault: str) -> None:
     # A separate process, because a full disk needs a mount namespace.
-    command = [sys.executable, "-m", "jepsen_like", "lasting", "--faults", fault, "--seconds", "25"]
+    command = [sys.executable, "-m", "jepsen_like", "lasting", "--faults", fault, "--seconds", "20"]
     result = subprocess.run(command, capture_output=True, text=True)
     for missing in ("requires root", "cannot create a mount namespace", "permission denied"):
         if fault == "full-disk" and missing in result.stderr:

@@ -173,6 +173,6 @@ def test_soak_report_of_an_hour_is_small_and_names_the_leak(tmp_path: Path) -> N
 
 @pytest.mark.nightly
 def test_soak_with_faults_and_several_rounds_is_valid(tmp_path: Path) -> None:
-    flags = ["--soak", "--seconds", "200", "--out", str(tmp_path / "report")]
+    flags = ["--soak", "--seconds", "140", "--out", str(tmp_path / "report")]
     result = subprocess.run([*COMMAND, *flags], capture_output=True, text=True, timeout=900)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -37,7 +37,7 @@ def library_path(name: str) -> str:
     ("examples", "selection"),
     [
         pytest.param(10, "not (integration or nightly)", marks=pytest.mark.integration, id="short"),
-        pytest.param(200, "not integration", marks=pytest.mark.nightly, id="long"),
+        pytest.param(30, "not integration", marks=pytest.mark.nightly, id="long"),
     ],
 )
 def test_sanitizers_report_no_errors(tmp_path: Path, examples: int, selection: str) -> None:

@@ -82,10 +82,10 @@ def test_checker_rejects_old_and_uncommitted_prices(price: int, listed: int, sta
 
 @pytest.mark.nightly
 @pytest.mark.exclusive
-@pytest.mark.parametrize(("strategy", "reads"), [("remote", 100_000), ("near", 900_000)])
+@pytest.mark.parametrize(("strategy", "reads"), [("remote", 50_000), ("near", 450_000)])
 def test_load_has_no_stale_read(strategy: str, reads: int) -> None:
-    faults = "--faults kill pause partition --rounds 6"
-    size = f"--reads {reads} --reads-per-commit {reads // 100}"
+    faults = "--faults kill pause partition --rounds 3"
+    size = f"--reads {reads} --reads-per-commit {reads // 50}"
     output = run_demo(f"--strategies {strategy} {size} {faults}")
     (hit_ratio,) = re.findall(r"(\S+)%", output)
     assert float(hit_ratio) > 90

@@ -264,10 +264,12 @@ def test_large_commands_keep_leaders_and_other_groups_available(tmp_path: Path) 
 @pytest.mark.nightly
 @pytest.mark.exclusive
 @pytest.mark.parametrize("family", FAMILIES)
-def test_million_element_commands_succeed(tmp_path: Path, family: str) -> None:
+def test_large_commands_succeed(tmp_path: Path, family: str) -> None:
+    # The smaller size still exceeds ``MAX_ARGS``.
+    size = 1_000_000 if family in ("lists", "long_elements") else 300_000
     with start(tmp_path, 4) as cluster:  # each node lacks a replica of one group
         cluster.wait_until_ready()
-        run(cluster, family, 1_000_000)
+        run(cluster, family, size)
 
 
 def key_requests(size: int, tag: bytes) -> Iterator[Step]:

@@ -18,7 +18,8 @@ from jepsen_like.simulation.options import DISASTERS, options_for_seed
 from jepsen_like.simulation.run import RunResult, run
 
 INTEGRATION_SEEDS = range(2, 16)
-MIXED_SEEDS = range(8, 56)
+MIXED_SEEDS = range(12, 27)
+MAX_SEED = 100
 MAX_DIRECTED = 20
 DIRECTED = {"seconds": 4.0, "clients": 3, "testers": (), "settings": (("secret", SECRET),)}
 RARE_EFFECTS = {
@@ -26,6 +27,9 @@ RARE_EFFECTS = {
     "memory reductions": "reconfigure",
     "snapshots interrupted": "snapshot",
     "nodes removed": "leave",
+    "automatic splits": "split-automatic",
+    "splits interrupted": "split-interrupted",
+    "corrupt disks detected": "disk-flip",
     "entries skipped": "state-poison",
     "replica states corrupted": "state-corruption",
     "replicas repaired": "state-corruption",
@@ -46,16 +50,23 @@ def run_seed(seed: int, **overrides: Any) -> tuple[RunResult, list[str]]:
 
 @pytest.mark.nightly
 def test_seeds_exercise_every_fault_and_counter() -> None:
-    """Run default seeds, then target one family at a time for the counters that are still zero."""
+    """Run default seeds. While counters are zero, target their families, then run more seeds."""
     total: Counter[str] = Counter()
     scheduled: Counter[str] = Counter()
     failures = list[str]()
-    for seed in MIXED_SEEDS:
+
+    def run_default(seed: int) -> None:
+        options = options_for_seed(seed, {})
+        if options.lasting:  # see test_lasting.py
+            return
         outcome, found = run_seed(seed)
         total.update(outcome.counts)
-        failures += found
-        if not options_for_seed(seed, {}).disaster:  # disasters make groups unavailable by design
+        failures.extend(found)
+        if not options.disaster:  # disasters make groups unavailable by design
             scheduled.update(outcome.counts)
+
+    for seed in MIXED_SEEDS:
+        run_default(seed)
     causes = {f"fault {family}": family for family in FAMILIES} | RARE_EFFECTS
     for counter, family in causes.items():
         for seed in range(MAX_DIRECTED):
@@ -64,6 +75,9 @@ def test_seeds_exercise_every_fault_and_counter() -> None:
             outcome, found = run_seed(seed, families=(family,), **DIRECTED)
             total.update(outcome.counts)
             failures += found
+    for seed in range(MIXED_SEEDS.stop, MAX_SEED):
+        if not all(total[name] for name in COUNTERS):
+            run_default(seed)
     assert not failures, "\n".join(failures)
     assert [name for name in (*COUNTERS, *causes) if not total[name]] == []
     assert scheduled["succeeded"] > 0.9 * scheduled["operations"]

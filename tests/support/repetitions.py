@@ -11,7 +11,7 @@ DEFAULT_EXAMPLES = 30
 EXAMPLES = int(os.environ.get("RAFTCACHE_EXAMPLES", DEFAULT_EXAMPLES))
 """Default number of examples per Hypothesis property. Other counts are multiples of this one.
 
-``tests/test_properties.py`` and the nightly sanitizer run set a higher value.
+``tests/test_properties.py`` and the sanitizer runs set other values.
 """
 
 

@@ -18,8 +18,10 @@ from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.clients.runner import command_for
 from tests.support.docs.commands import with_cluster_ports
 from tests.support.processes.leaders import elections, wait_for_preferred_leaders
+from tests.support.repetitions import nightly
 from tests.works_with.uses import HERE
 
+PROGRAMS: Final = HERE / "backlog"
 TIMEOUT_S: Final = 900.0
 
 
@@ -34,13 +36,21 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 @pytest.mark.parametrize(
-    "jobs",
-    [pytest.param(6000, marks=pytest.mark.e2e), pytest.param(100_000, marks=pytest.mark.nightly)],
+    ("name", "jobs"),
+    [
+        *(pytest.param(x.name, 6000, marks=pytest.mark.e2e) for x in sorted(PROGRAMS.glob("*.*"))),
+        # On a shared CPU, ``drain`` would exceed ``max_command_time``.
+        pytest.param("bullmq.mjs", 100_000, marks=[pytest.mark.nightly, pytest.mark.exclusive]),
+        nightly("celery_queue.py", 100_000),
+        nightly("dramatiq_queue.py", 20_000),
+        nightly("rq_queue.py", 30_000),
+        nightly("sidekiq.rb", 100_000),
+    ],
 )
-@pytest.mark.parametrize("program", sorted((HERE / "backlog").glob("*.*")), ids=lambda x: x.stem)
 def test_backlog_can_be_processed_and_purged(
-    program: Path, jobs: int, cluster: LocalCluster, tmp_path: Path
+    name: str, jobs: int, cluster: LocalCluster, tmp_path: Path
 ) -> None:
+    program = PROGRAMS / name
     command = command_for(program, with_cluster_ports(cluster, program.read_text()))
     before = elections(cluster)
     subprocess.run([*command, str(jobs)], cwd=tmp_path, check=True, timeout=TIMEOUT_S)

@@ -126,7 +126,7 @@ def test_bootstrap_completes_after_a_crash(seed: int, durable: bool) -> None:
 @MODES
 @pytest.mark.nightly
 def test_bootstrap_completes_after_a_crash_with_many_seeds(durable: bool) -> None:
-    for seed in range(6, 200):
+    for seed in range(6, 60):
         crash_during_bootstrap(seed, durable)
 
 

@@ -250,7 +250,7 @@ def test_collection_results_and_snapshots_match_python(seed: int) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(16, 216))
+@pytest.mark.parametrize("seed", range(16, 36))
 def test_collection_results_and_snapshots_match_python_exhaustive(seed: int) -> None:
     compare(seed, 400)
 

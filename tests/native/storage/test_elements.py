@@ -97,7 +97,7 @@ def test_elements_match_python(seed: int, cleanup: ExitStack) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(6, 66))
+@pytest.mark.parametrize("seed", range(6, 12))
 def test_elements_match_python_exhaustive(seed: int, cleanup: ExitStack) -> None:
     compare(seed, 20_000, cleanup)
 

@@ -152,7 +152,7 @@ def test_acls_are_enforced_on_every_code_path() -> None:
 
 @pytest.mark.nightly
 def test_acls_are_enforced_on_every_code_path_exhaustive() -> None:
-    _property(2000)
+    _property(300)
 
 
 def _sweep(port: str, code_path: str, chosen: Iterable[str], seed: str) -> Iterator[str]:

@@ -39,16 +39,17 @@ await step("clean", async () => assert.equal((await queue.clean(0, 0, "completed
 await step("drain", () => queue.drain());
 assert.equal(await queue.count(), 0);
 
-await step("enqueue delayed", () => enqueue(backlog, { delay: 3_600_000 }));
-await step("clean delayed", async () => assert.equal((await queue.clean(0, backlog / 2, "delayed")).length, backlog / 2));
+const delayed = Math.min(backlog, 20_000);
+await step("enqueue delayed", () => enqueue(delayed, { delay: 3_600_000 }));
+await step("clean delayed", async () => assert.equal((await queue.clean(0, delayed / 2, "delayed")).length, delayed / 2));
 await step("promote", () => queue.promoteJobs({ count: 1000 }));
-assert.equal(await queue.getWaitingCount(), backlog / 2);
+assert.equal(await queue.getWaitingCount(), delayed / 2);
 
 await step("flow", async () => {
   const children = Array.from({ length: backlog / 10 }, () => ({ name: "part", queueName: "mail" }));
   await new FlowProducer({ connection }).add({ name: "whole", queueName: "mail", children });
 });
-assert.equal(await queue.getWaitingCount(), backlog / 2 + backlog / 10);
+assert.equal(await queue.getWaitingCount(), delayed / 2 + backlog / 10);
 await step("obliterate", () => queue.obliterate({ force: true }));
 assert.equal(await queue.count(), 0);
 process.exit();

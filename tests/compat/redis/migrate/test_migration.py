@@ -461,12 +461,13 @@ def test_large_list_round_trip_survives_node_kill_and_pause(
     cluster: LocalCluster, other: RedisServer
 ) -> None:
     fill(other.port, large=30_000)
-    for start in range(0, 1_000_000, 10_000):
-        other.execute("RPUSH", "million", *range(start, start + 10_000))
+    for start in range(0, 300_000, 10_000):  # more than one command can add
+        other.execute("RPUSH", "many elements", *range(start, start + 10_000))
     other.execute("RPUSH", "long elements", *[b"x" * 2**20] * 40)
     with CliProcess(cluster, "import", other.url, "--until-idle", 1) as command:
         wait_until(
-            lambda: execute(port_of(cluster, 1), "LLEN", "million"), "the copy of the list to start"
+            lambda: execute(port_of(cluster, 1), "LLEN", "many elements"),
+            "the copy of the list to start",
         )
         cluster.nodes[0].process.kill()
         assert command.process.wait(5 * WAIT_TIMEOUT_S) == 0

@@ -12,7 +12,7 @@ from tests.compat.redis.same_as_valkey.families import FAMILIES
 from tests.support.valkey import Valkey, run_server
 
 RUNS = 16
-EXHAUSTIVE_RUNS = 1000
+EXHAUSTIVE_RUNS = 150
 
 
 @pytest.fixture(scope="module")

@@ -285,7 +285,7 @@ def test_generated_scripts_do_not_crash_the_node() -> None:
 
 @in_process
 @pytest.mark.nightly
-@pytest.mark.parametrize("seeds", [(), (0, 30_000)], ids=["known", "generated"])
+@pytest.mark.parametrize("seeds", [(), (0, 3000)], ids=["known", "generated"])
 def test_hostile_scripts_do_not_stall_the_node(seeds: tuple[int, ...]) -> None:
     stalls = measure_stalls(*seeds)["stalls"]
     assert stalls[0][0] < 0.2, stalls

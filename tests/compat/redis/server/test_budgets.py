@@ -54,8 +54,11 @@ MAX_MEMORY_BYTES: Final = 512 * 1024 * 1024
 ``log_retention`` account for 50% of it.
 """
 CLIENTS: Final = 20
+MAX_ARGS: Final = 40_000
+MAX_CONCURRENT_ARGS: Final = MAX_ARGS // CLIENTS
+"""Limits a generated command that all ``CLIENTS`` send at once."""
 TRIES: Final = 3
-BATCH_TIME_S: Final = 1.0
+BATCH_TIME_S: Final = 0.5
 """Approximate time limit per batch, which reduces the repetitions of slow commands."""
 PIPELINED_BYTES: Final = 256 * 1024
 PIPELINED: Final = 200
@@ -96,6 +99,7 @@ HOSTILE: Final[tuple[Shape, ...]] = (
     (b"BITOP", b"XOR", b"{t}made", *[b"{t}long"] * 3),
     (b"DUMP", b"{t}long"),
     (b"MGET", *[b"{t}long"] * 4),
+    (b"MGET", *(b"{t}%d" % n for n in range(MAX_ARGS))),
     (b"GETRANGE", b"{t}long", b"0", b"-2"),
     (b"BITOP", b"AND", b"{t}made", b"{t}long", *(b"{t}none%d" % n for n in range(1000))),
     (b"BITOP", b"NOT", b"{t}made", b"{t}long"),
@@ -120,13 +124,13 @@ HOSTILE: Final[tuple[Shape, ...]] = (
 )
 
 
-def shapes(command: CommandSpec) -> Iterator[Shape]:
+def shapes(command: CommandSpec, limit: int) -> Iterator[Shape]:
     """Yield invocations of ``command`` with many short arguments and with a few long ones."""
     name = command.name.upper().encode()
     for subcommand, arity in (command.subcommands or {"": command.arity}).items():
         head = (name, subcommand.encode()) if subcommand else (name,)
         min_args = abs(arity) - len(head)
-        max_args = min_args if arity > 0 else min(command.max_args, 40_000) + 1 - len(head)
+        max_args = min_args if arity > 0 else min(command.max_args, limit) + 1 - len(head)
         if command.find_keys and command.keys_at[1] < 0:
             max_args = min(max_args, MAX_ATOMIC_KEYS)
         elif command.numkeys_at:
@@ -136,14 +140,10 @@ def shapes(command: CommandSpec) -> Iterator[Shape]:
         yield _build_args(command, head, min_args, b"1", b"v" * 1_000_000)
 
 
-def hostile() -> Iterable[Shape]:
-    """Return the worst cases that depend on specific syntax."""
-    return HOSTILE
-
-
-def all_shapes() -> Iterable[Shape]:
-    """Return the invocations generated from the command table."""
-    return dict.fromkeys(shape for each in TABLE.values() for shape in shapes(each))
+def all_shapes(limit: int) -> Iterable[Shape]:
+    """Yield the invocations of all commands, with at most ``limit`` arguments."""
+    for command in TABLE.values():
+        yield from dict.fromkeys(shapes(command, limit))
 
 
 def _build_args(
@@ -271,15 +271,19 @@ async def measure_request(
         peak = max(peak, _peak_memory() - before)
         elapsed_ms = ticks.longest_s * 1000
         best = min(best, elapsed_ms if elapsed_ms < TARGET_MS else normalized_ms(ticks.longest_s))
-        if best < TARGET_MS:
+        if best < TOLERANCE * TARGET_MS:
             break
     return Measurement(best, peak, label)
 
 
 async def measure_all_modes(
-    client: ThreadedClient, description: str, data: bytes, wrap: Wrap
+    client: ThreadedClient,
+    description: str,
+    data: bytes,
+    wrap: Wrap,
+    concurrency: Iterable[int] = (1, CLIENTS),
 ) -> list[Measurement]:
-    """Measure a request alone and batched, from one client and from many.
+    """Measure a request alone, and batched from each number of clients in ``concurrency``.
 
     Slow requests are repeated fewer times.
     """
@@ -287,11 +291,12 @@ async def measure_all_modes(
     alone = await measure_request(client, f"{description} alone", data)
     max_count = int(BATCH_TIME_S / (time.monotonic() - started))
     found = [alone]
-    for clients in (1, CLIENTS):
+    for clients in concurrency:
         count = max(1, min(PIPELINED, PIPELINED_BYTES // len(data), max_count) // clients)
         for name, sent in wrap(data * count).items():
             label = f"{description} x {count} in a {name}, {clients} clients"
-            found.append(await measure_request(client, label, sent, clients))
+            if (sent, clients) != (data, 1):
+                found.append(await measure_request(client, label, sent, clients))
     return found
 
 
@@ -312,14 +317,25 @@ def check(found: list[Measurement], tolerance: float = TOLERANCE) -> None:
     assert found[0].bytes < MAX_MEMORY_BYTES, f"highest memory peaks:\n{worst}"
 
 
-@pytest.mark.parametrize("shapes_of", [hostile, all_shapes])
-async def test_redis_commands_stay_within_budget(ports: Ports, shapes_of: Shapes) -> None:
+@pytest.mark.parametrize(
+    ("shapes_of", "concurrency"),
+    [
+        pytest.param(lambda: HOSTILE, (1, CLIENTS), id="hostile"),
+        pytest.param(lambda: all_shapes(MAX_ARGS), (1,), id="one client"),
+        pytest.param(lambda: all_shapes(MAX_CONCURRENT_ARGS), (CLIENTS,), id="many clients"),
+    ],
+)
+async def test_redis_commands_stay_within_budget(
+    ports: Ports, shapes_of: Shapes, concurrency: tuple[int, ...]
+) -> None:
     found: list[Measurement] = []
     for shape in shapes_of():
         if not any(arg in shape for arg in SKIPPED):
             label = f"{b' '.join(shape)[:60]!r} ({len(shape)} arguments)"
             data = encoded(*shape)
-            found += await measure_all_modes(ports.redis, label, data, pipeline_and_transaction)
+            found += await measure_all_modes(
+                ports.redis, label, data, pipeline_and_transaction, concurrency
+            )
     check(found)
 
 

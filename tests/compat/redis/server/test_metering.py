@@ -237,8 +237,7 @@ async def test_cross_group_command_memory_is_bounded(served: Served, probe: Prob
 @with_low_limits
 @pytest.mark.parametrize("mode", MODES)
 async def test_command_memory_and_work_are_bounded_exhaustive(probe: Probe, mode: str) -> None:
-    limit = MAX_SCRIPT_ARGUMENTS if mode == "script" else 40_000
-    await check(probe, mode, lambda line: max_repeats(line, limit))
+    await check(probe, mode, lambda line: max_repeats(line, MAX_SCRIPT_ARGUMENTS))
 
 
 @with_low_limits

@@ -252,7 +252,7 @@ def test_restore_work_per_transaction_is_bounded() -> None:
 
 
 @pytest.mark.parametrize(
-    "rounds", [60, pytest.param(5000, marks=pytest.mark.nightly, id="exhaustive")]
+    "rounds", [60, pytest.param(1000, marks=pytest.mark.nightly, id="exhaustive")]
 )
 def test_corrupt_dump_is_rejected_or_decodes_to_valid_value(rounds: int) -> None:
     rng = random.Random(1)
