@@ -16,6 +16,7 @@ from jepsen_like.simulation.cluster import SECRET
 from jepsen_like.simulation.coverage import COUNTERS
 from jepsen_like.simulation.options import DISASTERS, options_for_seed
 from jepsen_like.simulation.run import RunResult, run
+from jepsen_like.workloads import queues
 
 INTEGRATION_SEEDS = range(2, 16)
 MIXED_SEEDS = range(12, 27)
@@ -50,7 +51,7 @@ def run_seed(seed: int, **overrides: Any) -> tuple[RunResult, list[str]]:
 
 @pytest.mark.nightly
 def test_seeds_exercise_every_fault_and_counter() -> None:
-    """Run default seeds. While counters are zero, target their families, then run more seeds."""
+    """Run default seeds. While counters are zero, target their causes, then run more seeds."""
     total: Counter[str] = Counter()
     scheduled: Counter[str] = Counter()
     failures = list[str]()
@@ -67,12 +68,14 @@ def test_seeds_exercise_every_fault_and_counter() -> None:
 
     for seed in MIXED_SEEDS:
         run_default(seed)
-    causes = {f"fault {family}": family for family in FAMILIES} | RARE_EFFECTS
-    for counter, family in causes.items():
+    families = {f"fault {family}": family for family in FAMILIES} | RARE_EFFECTS
+    causes = {counter: {"families": (family,)} for counter, family in families.items()}
+    causes |= {counter: {"testers": ("queues",)} for counter in queues.COUNTERS.values()}
+    for counter, cause in causes.items():
         for seed in range(MAX_DIRECTED):
             if total[counter]:
                 break
-            outcome, found = run_seed(seed, families=(family,), **DIRECTED)
+            outcome, found = run_seed(seed, **DIRECTED | cause)
             total.update(outcome.counts)
             failures += found
     for seed in range(MIXED_SEEDS.stop, MAX_SEED):
