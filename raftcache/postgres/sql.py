@@ -1,10 +1,13 @@
 """The objects in the schema ``raftcache``, and the SQL expressions of the protocol.
 
-The trigger of a *listed table* adds the table's tag to a transaction-local setting, and declares
-the *guard*: a cursor ``WITH HOLD`` whose query fails. PostgreSQL runs that query in every kind of
-commit, after the deferred triggers, and rejects ``PREPARE TRANSACTION``. A transaction thus commits
-only if an adapter has invalidated the tags and closed the guard. Both the setting and the guard
-roll back with a savepoint.
+The trigger of a *listed table* adds the table's tag to a transaction-local setting, and queues the
+*guard*: a deferred trigger that fails every kind of commit, and ``PREPARE TRANSACTION``. After an
+adapter has invalidated the tags, it fires the guard with a *pass*, which is valid once. Both the
+setting and the guard roll back with a savepoint. No other statement can discard a queued trigger.
+
+``SET CONSTRAINTS ALL IMMEDIATE`` also fires the guard, which then defers and queues itself again.
+It recognizes that case by a second event with a pass, which in a commit does not fire at once. If
+``RESET ALL`` has erased tags, a later write queues a second guard, which fails this test.
 
 ``raftcache.pin`` returns the state and keeps it valid until the commit. Its table lock delays
 ``resume``, and its row lock fails a transaction whose snapshot shows an outdated state.
@@ -38,12 +41,33 @@ SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     PERFORM FROM raftcache.state WHERE {HAS_SNAPSHOT} FOR SHARE;
     RETURN (SELECT state FROM raftcache.state);
 END $$;
-CREATE FUNCTION raftcache.guard(changed oid) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
+CREATE UNLOGGED TABLE raftcache.events (changed oid) WITH (vacuum_truncate = off);
+CREATE FUNCTION raftcache.queue(changed oid) RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off -- a scan would make serializable writers conflict
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$ DECLARE added tid; BEGIN
+    INSERT INTO raftcache.events VALUES (changed) RETURNING ctid INTO added;
+    DELETE FROM raftcache.events WHERE ctid = added;
+END $$;
+CREATE FUNCTION raftcache.guard() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    IF current_setting('raftcache.pass', true) = 'on' THEN
+        SET LOCAL raftcache.pass = off;
+        RETURN NULL;
+    END IF;
+    SET LOCAL raftcache.pass = on;
+    PERFORM raftcache.queue(NEW.changed);
+    IF current_setting('raftcache.pass') = 'off' THEN
+        SET CONSTRAINTS raftcache.guard DEFERRED;
+        PERFORM raftcache.queue(NEW.changed);
+        RETURN NULL;
+    END IF;
     RAISE 'raftcache: this commit would leave cached results stale' USING ERRCODE = '55000',
-        DETAIL = 'The transaction changed ' || changed::regclass || ', and was rolled back.',
+        DETAIL = 'The transaction changed ' || NEW.changed::regclass || ', and was rolled back.',
         HINT = 'Write in a transaction of a connection that raftcache.postgres is attached to.'
             ' For psql and other programs, first run: python -m raftcache.postgres suspend';
 END $$;
+CREATE CONSTRAINT TRIGGER guard AFTER INSERT ON raftcache.events DEFERRABLE
+    FOR EACH ROW EXECUTE FUNCTION raftcache.guard();
+ALTER TABLE raftcache.events ENABLE ALWAYS TRIGGER guard;
 CREATE FUNCTION raftcache.record() RETURNS trigger LANGUAGE plpgsql AS $$ DECLARE
     changed int[] := {CHANGED};
     tag int := {_TAG.format("TG_TABLE_SCHEMA", "TG_TABLE_NAME")};
@@ -54,7 +78,8 @@ BEGIN
         IF (SELECT suspended FROM raftcache.state) AND (raftcache.pin()).suspended THEN
             RETURN NULL;
         END IF;
-        EXECUTE 'DECLARE raftcache CURSOR WITH HOLD FOR SELECT raftcache.guard(' || TG_RELID || ')';
+        SET CONSTRAINTS raftcache.guard DEFERRED;
+        PERFORM raftcache.queue(TG_RELID);
     END IF;
     PERFORM set_config('raftcache.changed', (changed || tag)::text, true);
     RETURN NULL;
@@ -62,16 +87,18 @@ END $$;
 CREATE FUNCTION raftcache.confirm(invalidated int[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
     IF invalidated = {CHANGED} THEN
         PERFORM set_config('raftcache.changed', '', true);
-        EXECUTE 'CLOSE raftcache';
+        SET LOCAL raftcache.pass = on;
+        SET CONSTRAINTS raftcache.guard IMMEDIATE;
     END IF;
 END $$;
 GRANT USAGE ON SCHEMA raftcache TO PUBLIC;
-GRANT SELECT ON raftcache.state TO PUBLIC;
+GRANT SELECT ON raftcache.state, raftcache.events TO PUBLIC;
 GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA raftcache TO PUBLIC;
 END $create$"""
 DROP: Final = (
     "DROP FUNCTION raftcache.record CASCADE",  # first, because writers lock the state last
-    "DROP FUNCTION raftcache.pin, raftcache.guard, raftcache.confirm",
+    "DROP TABLE raftcache.events",
+    "DROP FUNCTION raftcache.pin, raftcache.queue, raftcache.guard, raftcache.confirm",
     "DROP TABLE raftcache.state",
     "DROP SCHEMA raftcache",
 )
@@ -114,7 +141,7 @@ OBSTACLE: Final = f"""CASE
 LOCKED_TABLES: Final = """ARRAY(SELECT ARRAY[c.oid::regclass::text, mode]
     FROM pg_locks JOIN pg_class c ON c.oid = relation
     WHERE pid = pg_backend_pid() AND relkind IN ('r', 'p', 'm', 'f', 'S') AND c.oid >= 16384
-        AND c.oid <> 'raftcache.state'::regclass)"""
+        AND relnamespace <> 'raftcache'::regnamespace)"""
 """The tables that the transaction has used, also through views and functions, except catalogs."""
 
 

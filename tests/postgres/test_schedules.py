@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import importlib
+import itertools
 import os
 import signal
 import subprocess
@@ -27,6 +28,7 @@ from tests.support.postgres import SELECT, UPDATE, Row, Session
 
 pytestmark = pytest.mark.e2e
 
+IMMEDIATE = "SET CONSTRAINTS ALL IMMEDIATE"
 CRASHING_WRITER = """
 import signal, sys, psycopg, raftcache.postgres
 database_url, cache_url, statement, key = sys.argv[1:]
@@ -193,7 +195,7 @@ async def prepared_transaction(race: Race) -> None:
     await race.writer.change()
     prepare = race.writer.execute(f"PREPARE TRANSACTION '{race.row.key}'")
     if race.row.tagging == "table":
-        with pytest.raises(Exception, match="cannot PREPARE"):
+        with pytest.raises(Exception, match="would leave cached results stale"):
             await prepare
         return
     await prepare
@@ -248,7 +250,9 @@ async def unattached_writer(race: Race) -> None:
     await race.reader.read_until_hit()
     write_unattached(race.row)
     write_unattached(race.row, "SET LOCAL session_replication_role = replica; {}")
-    write_unattached(race.row, "BEGIN; {}; SET CONSTRAINTS ALL IMMEDIATE; RESET ALL; COMMIT")
+    for steps in itertools.permutations(["{}", IMMEDIATE, "CLOSE ALL", "RESET ALL"]):
+        write_unattached(race.row, f"BEGIN; {'; '.join(steps)}; COMMIT")
+    write_unattached(race.row, f"BEGIN; {{}}; SAVEPOINT s; {IMMEDIATE}; ROLLBACK TO s; COMMIT")
     write_unattached(race.row, "BEGIN; SAVEPOINT s; {0}; ROLLBACK TO s; {0}; RELEASE s; COMMIT")
     write_unattached(race.row, "DO $$DECLARE n int; BEGIN {} INTO n; COMMIT; END$$")
 
@@ -258,6 +262,14 @@ async def second_table(race: Race) -> None:
     await race.writer.update()
     await race.writer.execute("DELETE FROM other")
     await race.writer.commit()
+
+
+async def tags_erased(race: Race) -> None:
+    await race.reader.read_until_hit()
+    await race.writer.update()
+    await race.writer.execute("RESET ALL; DELETE FROM other")
+    with contextlib.suppress(psycopg.OperationalError):
+        await race.writer.commit()
 
 
 async def write_during_invalidation(race: Race) -> None:
@@ -592,7 +604,9 @@ MUTANTS = {
     "abort": Mutant(ignored_failure, "await database.scalar(sql.ABORT)", "pass", "key"),
     "transaction": Mutant(autocommit, "!= [transaction]", "is None", "key", "sqlalchemy"),
     "key is a tag": Mutant(read_after_commit, "self._explicit_tags([key])", "{}", "key"),
-    "guard": Mutant(unattached_writer, "CURSOR WITH HOLD", "CURSOR"),
+    "guard": Mutant(unattached_writer, "raftcache.queue(TG_RELID)", "1"),
+    "guard returns": Mutant(unattached_writer, "     PERFORM raftcache.queue(NEW.changed);", ""),
+    "guard of replica": Mutant(unattached_writer, "ALWAYS TRIGGER guard", "TRIGGER guard"),
     "all changed tables": Mutant(second_table, "(changed || tag)", "ARRAY[tag]"),
     "confirmation": Mutant(write_during_invalidation, "invalidated = {CHANGED}", "true"),
     "rollback block": Mutant(rollback_block_in_load, 'observe(self, "ROLLBACK")', "pass"),
@@ -624,6 +638,7 @@ CONTROLS = {(x.schedule, x.tagging, x.driver): None for x in MUTANTS.values()}
     ("schedule", "tagging", "driver"),
     [
         *CONTROLS,
+        (tags_erased, "table", "psycopg"),
         (writer_during_install, "table", "psycopg"),
         (writer_during_resume, "key", "psycopg"),
     ],

@@ -273,6 +273,19 @@ async def test_autocommit_stores_at_any_isolation_level(row: Row) -> None:
     assert await reader.read_until_hit() == {1}
 
 
+async def test_guard_does_not_disturb_attached_writers(row: Row) -> None:
+    row.plain.execute("VACUUM ANALYZE raftcache.events")
+    first, second = await row.session(), await row.session()
+    for writer, table in ((first, "listed"), (second, "other")):
+        await writer.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        for _ in range(2):
+            await writer.execute(f"SET CONSTRAINTS ALL IMMEDIATE; DELETE FROM {table}; CLOSE ALL")
+        await writer.execute("SAVEPOINT s; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO s")
+    await first.commit()
+    await second.commit()
+    assert await first.scalar("SELECT count(*) FROM raftcache.events") == 0
+
+
 async def test_unattached_reader_is_rejected(row: Row) -> None:
     with pytest.raises(InvalidRequest, match="attach"):
         row.operator.read(row.plain, row.key, pytest.fail)
