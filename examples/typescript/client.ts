@@ -157,6 +157,7 @@ export class Client {
     if (deadline - started < this.timeoutMs / 2) throw new NotApplied("Too many calls are waiting. Retry later.");
     let id: DatedKey | undefined;
     let doubts = 0; // the attempts that may have been applied
+    let cluster = this.cluster; // the one that received them
     let reason = "the client is closed";
     for (let count = 0, now = started; now < deadline && !this.closed; count++, now = performance.now()) {
       if (count) this.stats.retries++;
@@ -166,6 +167,12 @@ export class Client {
       try {
         node.idle = node.idle.filter((socket) => socket.writable);
         const socket = node.idle.pop()?.ref() ?? (await this.connect(node, signal));
+        if (id && doubts > 0 && this.cluster !== cluster) {
+          socket.destroy();
+          reason = "the cluster was replaced";
+          break;
+        }
+        cluster = this.cluster;
         if (request.method !== "GET") id ??= this.takeKey();
         const dated = id && { "Idempotency-Key": id.key, "Idempotency-Time": `${id.date}` };
         const headers = { ...request.headers, ...this.credentials, ...dated };
@@ -174,7 +181,7 @@ export class Client {
         const response = await exchange(node, socket, { ...request, headers, query }, signal);
         node.respondedAt = performance.now();
         node.idle.push(socket.unref());
-        if (this.closed) disconnect(node);
+        if (this.closed || cluster !== this.cluster) disconnect(node);
 
         const { status, problem } = response;
         if (status < 300 || (problem && RESULTS.includes(problem.type))) {
@@ -221,7 +228,11 @@ export class Client {
     const { headers, status } = await exchange(node, socket, request, signal);
     const cluster = (node.cluster = headers["raftcache-cluster-digest"]?.toString() ?? NO_CLUSTER);
     if (cluster !== NO_CLUSTER && (!this.cluster || this.nodes.every((each) => each.cluster === cluster))) {
-      if (this.cluster && this.cluster !== cluster) process.emitWarning("raftcache: cluster replaced");
+      if (this.cluster && this.cluster !== cluster) {
+        process.emitWarning("raftcache: cluster replaced");
+        this.nodes.forEach(disconnect);
+        this.near?.reset();
+      }
       this.cluster = cluster;
     }
     if (cluster !== this.cluster) {

@@ -55,6 +55,12 @@ export class NearCache {
     if (copy && this.remainingMs(copy.session) > 0 && copy.elapsedMs() < copy.ttlMs) return copy;
   }
 
+  /** Leaves the previous cluster. */
+  reset(): void {
+    this.dropAll();
+    this.socket?.terminate();
+  }
+
   close(): void {
     this.closed = true;
     this.holder = undefined;

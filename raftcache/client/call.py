@@ -431,6 +431,11 @@ class Call:
         pool, request, node, deadline = self._pool, self._request, connection.node, self.deadline
         try:
             if not is_sent:
+                cluster = connection.cluster or pool._cluster
+                # The new cluster can have the write's effect from a backup, but not its record.
+                if request.session and request.doubts and request.cluster not in (cluster, b""):
+                    raise RejectedError("The cluster was replaced.")
+                request.cluster = cluster
                 if request.needs_date:
                     if request.validate is not None:
                         request.validate()

@@ -70,6 +70,11 @@ class Dispatcher(Pool):
         self._process = ProcessState()
         self.counters.reset()
 
+    def _adopt(self, seed: Node, cluster: bytes) -> None:
+        if self.near is not None:
+            self.near.cache.reset()
+        super()._adopt(seed, cluster)
+
     def close(self) -> None:
         """Close the idle connections and reject further requests."""
         self.closed = True

@@ -100,11 +100,13 @@ def _receive(dispatcher: Dispatcher, request: Request, connection: Connection) -
             process, node, now = dispatcher._process, connection.node, dispatcher.monotonic()
             node.latency_s = now - connection.used_at
             node.responded_at = connection.used_at = now
-            if (idle := process.idle.get(node.url)) is not None:
+            idle = process.idle.get(node.url)
+            if idle is not None and connection.cluster in (dispatcher._cluster, b""):
                 idle.append(connection)
             if session:
                 process.sessions.append(session)
             return None if missing else version, body
     connection.unread = data
     request.sent_on, request.doubts = connection, 1
+    request.cluster = connection.cluster or dispatcher._cluster
     return None

@@ -232,10 +232,15 @@ class NearCache:
                 self._peek(key).generation = None
                 self._update(self.copies.pop, key, None)
 
+    def reset(self) -> None:
+        """Drop all copies, and cache nothing until a node assigns a new client ID."""
+        self.holder = None
+        self._revoke(None)
+
     def release(self) -> str:
         """Stop caching permanently, and return the message that releases the leases."""
-        self._released, self.holder = True, None
-        self._revoke(None)
+        self._released = True
+        self.reset()
         return RELEASE
 
     def after_fork(self) -> None:

@@ -54,6 +54,7 @@ class _Connector(Protocol):
     """The part of ``Dispatcher`` that the listener uses."""
 
     nodes: tuple[Node, ...]
+    _cluster: bytes
 
     async def connect(self, driver: Driver, node: Node, deadline: float) -> Connection: ...
 
@@ -159,6 +160,10 @@ class NearListener:
         dispatcher = self._dispatcher()
         return () if dispatcher is None else dispatcher.nodes
 
+    def _cluster(self) -> bytes:
+        dispatcher = self._dispatcher()
+        return b"" if dispatcher is None else dispatcher._cluster
+
     def _connect(self, node: Node) -> Connection:
         if (dispatcher := self._dispatcher()) is None:
             raise ConnectionError("the client is closed")
@@ -167,6 +172,7 @@ class NearListener:
     def _listen(self, node: Node) -> None:
         """Process the messages from ``node`` until the connection fails or the client is closed."""
         connection = self._connection = self._connect(node)
+        cluster = connection.cluster or self._cluster()
         protocol, text = WSConnection(ConnectionType.CLIENT), ""
 
         def send(*messages: events.Event) -> None:
@@ -196,6 +202,9 @@ class NearListener:
                     raise kind(f"rejected /v1/leases with status {status}. {hint}")
                 elif not isinstance(event, events.Pong):
                     raise ConnectionError(f"unexpected {event}")
+            cluster = cluster or self._cluster()  # behind a proxy, only discovery reveals it
+            if cluster and self._cluster() not in (cluster, b""):
+                raise ConnectionError("the cluster was replaced")
             if (now := monotonic()) >= fail_at:
                 raise TimeoutError("timed out" if is_open else f"no response. {_PROXY_HINT}")
             if is_open and now >= ping_at:

@@ -81,6 +81,8 @@ class Request:
     """The node for the first attempt."""
     doubts = 0
     """Number of attempts that were sent and may have been executed."""
+    cluster = b""
+    """The digest of the cluster that received those attempts, if known."""
     is_repeated = False
     """Whether another attempt was in doubt when the last response arrived."""
     sent_on: Connection | None = None

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-import pytest
+from contextlib import closing
+from typing import Any
+from urllib.parse import urlsplit
 
-from raftcache import AsyncClient
+import pytest
+from cachetools import LRUCache
+
+from raftcache import AsyncClient, Client
 from raftcache.client.call import ADOPTION_WAIT_S
-from raftcache.client.pool import _NO_CLUSTER
+from raftcache.client.pool import _NO_CLUSTER, MAX_IDLE_S
+from raftcache.testing.cluster import Cluster
+from raftcache.testing.ports import HOST, free_ports
+from raftcache.testing.relay import RelayProcess
 from tests.support.clients.model import Model
+from tests.support.waiting import wait_until
 
 
 def connect(model: Model) -> AsyncClient:
@@ -58,3 +67,37 @@ def test_replaced_cluster_is_adopted_with_one_warning(
     for node in old:
         node.is_frozen, node.status = False, 200
     assert model.finish(client.get("k")) == {"Unavailable": 1}
+
+
+@pytest.mark.parametrize("has_connection", [False, True])
+def test_write_in_doubt_is_not_repeated_in_other_cluster(has_connection: bool) -> None:
+    client = connect(model := Model())
+    if not has_connection:  # which the fast path needs
+        model.run(MAX_IDLE_S + 1)
+    model.servers[0].delay_s = 0.2
+    model.begin(client.set("k", b""))
+    model.run(0.1)
+    for node in model.servers:
+        node.replace("other")
+    assert model.finish()["OutcomeUnknown"] == 1
+    assert not model.requests
+    assert model.finish(client.set("k", b"")) == {"ok": 1}
+
+
+@pytest.mark.integration
+def test_near_cache_moves_to_other_cluster() -> None:
+    """The address changes its target, but the listener's connection stays open."""
+    settings = {"near_cache_prefixes": "k", "near_cache_lease": 2, "memory": True, "groups": 1}
+    (port,), near = free_ports(1), LRUCache[Any, Any](10)
+    with (
+        Cluster(1, **settings) as old,
+        Cluster(1, **settings) as new,
+        closing(RelayProcess()) as relay,
+        Client(f"http://{HOST}:{port}", near=near, discover=False, timeout=60) as client,
+    ):
+        for cluster in (old, new):
+            relay.route({port: urlsplit(cluster.http_url).port})
+            client._keys._dispatcher.process().idle.clear()
+            client.get("other")
+            assert not near
+            wait_until(lambda: client.get("k") or near, "the near cache has a copy")

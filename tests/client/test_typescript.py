@@ -49,6 +49,7 @@ MUTANTS = {
         ("proxyNotFound", "status < 300", "status < 300 || status === 404"),
         ("otherCluster", "(cluster !== this.cluster)", "(false)"),
         ("otherCluster", "nodes.every(", "nodes.some("),
+        ("otherCluster", "doubts > 0 && this.cluster", "false && this.cluster"),
         ("largeCounter", "BigInt(digits)", "BigInt(Number(digits))"),
     ],
 }

@@ -167,11 +167,12 @@ const schedules: Record<string, () => Promise<void>> = {
     const other = Object.assign(new Proxy(), { digest: "other" });
     const client = new Client([url, await other.listen()], options);
     proxy.steps = [loseResponse];
-    assert.equal(await client.incr(key), 1n);
+    assert.equal(await outcome(client.incr(key)), 1n);
     assert.equal(other.requests, 0);
     proxy.digest = "other"; // no URL leads to the first cluster anymore
     proxy.steps = [loseResponse];
-    assert.equal(String(await client.get(key)), "1");
+    assert.equal(await outcome(client.incr(key)), OutcomeUnknown);
+    assert.equal(String(await client.get(key)), "2");
   },
 
   async wrongPassword() {
