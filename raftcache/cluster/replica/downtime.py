@@ -83,6 +83,8 @@ class Downtime:
             if bounds.clocks < needed or not self._proposer.has_awaited_time:
                 return False
         if (lost_ms := bounds.earliest_ms - time_ms - MARGIN_MS) > 0:
+            if self._replica.leases.has_unknown_copies:  # a clock step could expire their keys
+                return False
             mark("group clock advanced by the downtime")
             self._replica.clock.skip(lost_ms)
             self._skipped_to_ms = self._replica.clock.now_ms()

@@ -365,6 +365,12 @@ class NearLeases:
             return True
         return self._is_new_leader(now) or any(x.blocks(write.keys, now) for x in write.sessions)
 
+    @property
+    def has_unknown_copies(self) -> bool:
+        """Whether clients may still use copies that an earlier leader has granted."""
+        self.update()
+        return bool(self.prefixes) and self._is_new_leader(self._runtime.now())
+
     def _is_new_leader(self, now: float) -> bool:
         """Return whether a near cache lease from an earlier leader may still be valid.
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftcache.cache.ops import Condition, Count, Get, Match, Status
+from raftcache.cache.ops import AcquireLease, Condition, Count, Get, Match, Status
 from raftcache.cluster.messages import TimeRequest
 from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
@@ -205,3 +205,15 @@ def test_delayed_clock_samples_do_not_shorten_ttl() -> None:
     stage.wait(0.02)
     restart(stage, 100)
     key.check()
+
+
+def test_step_during_restart_expires_no_key_before_its_near_copies() -> None:
+    stage = Stage(groups=1, near_cache_prefixes="key", near_cache_lease=2, default_timeout=5)
+    TimedKey(stage)
+    stage.wait(0.2)
+    requested_at = stage.scheduler.now
+    (grant,) = stage.submit(AcquireLease(b"key", "0" * 32 + ".n1", "n1"), 0).parts
+    step_all(stage, DAY_S)
+    restart(stage)
+    assert stage.read(b"key").status is Status.NOT_FOUND
+    assert stage.scheduler.now - requested_at > grant.number / 1000 > 0
