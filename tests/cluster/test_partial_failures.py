@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from jepsen_like.faults.partitions import CutMode, bidirectional_links
-from raftcache.cache.ops import Get, Set, Status
+from raftcache.cache.ops import Atomic, Condition, Get, Match, Prepare, Set, Status
 from raftcache.cluster.control.health import BROKEN_LINK
 from raftcache.cluster.control.leader_balancer import FLAPPING_INTERVALS, MAX_FAILED_TRANSFERS
 from tests.support.cluster.stage import Stage
@@ -281,6 +281,29 @@ def test_backup_begins_over_slow_links() -> None:
     node = stage.node("n3")
     backup = node.process.loop.create_task(node.backups.begin(node.now() + 5))
     assert len(stage.result(backup).groups) == 2
+
+
+def test_transaction_outlasts_slow_failover() -> None:
+    stage = Stage(election_timeout=6, real_retention=True)
+    delay(stage, 0.6)
+    node, writes = stage.node(stage.leader(0)), [Set(stage.key_of(x), b"v") for x in range(2)]
+    stage.wait(1)
+    results = node.batch(writes, node.now() + 60, atomic=True)
+    stage.wait(0.72)
+    stage.isolate(stage.leader(1))
+    assert {each.status for each in stage.result(results, 60)} == {Status.CREATED}
+
+
+def test_transaction_on_many_groups_survives_conflict_over_slow_links() -> None:
+    stage = Stage(groups=8, election_timeout=2, real_retention=True)
+    delay(stage, 0.2)
+    until_ms = stage.node(holder := stage.leader(1)).replicas[1].clock.now_ms() + 10_000
+    lock = Prepare(bytes(16), ((1, until_ms),), until_ms, Atomic((Get(stage.key_of(1)),)))
+    assert stage.submit(lock, 1, holder).status is Status.OK
+    writes = [Set(stage.key_of(x), b"v", condition=Condition(Match.ABSENT)) for x in range(8)]
+    node = stage.node(stage.leader(0))
+    results = stage.result(node.batch(writes, node.now() + 22, atomic=True), 30)
+    assert {each.status for each in results} == {Status.CREATED}
 
 
 def test_elections_and_readiness_are_logged(logs: list[dict[str, Any]]) -> None:  # noqa: F811

@@ -74,6 +74,9 @@ LIFETIME_MS: Final = 10_000
 """Time until the voting deadline. A group that has not voted by then votes no."""
 ATTEMPT_TIMEOUT_S: Final = 8.0
 """Shorter than ``LIFETIME_MS``, so that the votes can still be queried after a timeout."""
+FAILOVER_SLACKS: Final = 4
+MAX_SLACK_S: Final = 60.0
+"""The voting deadline and the timeouts grow by this many times ``slack_s``, up to the maximum."""
 LOCK_RETRY_DELAY_S: Final = 0.01
 """Delay before retrying a transaction whose keys are still locked after it waited for them."""
 READ_ATTEMPTS: Final = 4
@@ -94,8 +97,8 @@ STAGED_BYTES_PER_S: Final = 1024 * 1024
 """Assumed rate at which a group logs a large transaction, used to extend the timeout."""
 KEYS_PER_S: Final = 4096
 """Assumed rate at which a large transaction's keys are processed, used to extend the timeout."""
-MAX_EXTRA_LIFETIMES: Final = 10.5
-"""Maximum extension, in ``LIFETIME_MS``. The total must stay below ``MAX_AHEAD_MS``."""
+MAX_EXTRA_S: Final = 105.0
+"""Maximum extension of ``LIFETIME_MS``. The total must stay below ``MAX_AHEAD_MS``."""
 TXN_BYTES: Final = 16
 
 _PAST: Final = -1
@@ -124,6 +127,7 @@ class Transactions:
         self.topology = topology
         self.router = router
         self._replicas = replicas
+        self._slack_s = min(FAILOVER_SLACKS * router.slack_s, MAX_SLACK_S)
         self._clocks: dict[int, tuple[int, float]] = {}
         """The last group clock reading from each leader, with its local arrival time."""
         self.declined_at: dict[int, float] = {}
@@ -167,8 +171,15 @@ class Transactions:
 
     def voters(self, groups: Sequence[int], extra_s: float = 0.0) -> TransactionVoters:
         """Return the voters for a transaction that starts now (see ``extra_time_s``)."""
-        lifetime_ms = LIFETIME_MS + int(extra_s * 1000)
+        lifetime_ms = self._lifetime_ms(extra_s)
         return tuple((group, self._voting_deadline(group, lifetime_ms)) for group in groups)
+
+    def _lifetime_ms(self, extra_s: float = 0.0) -> int:
+        return LIFETIME_MS + int(1000 * min(extra_s + self._slack_s, MAX_EXTRA_S))
+
+    def attempt_deadline(self, extra_s: float) -> float:
+        """Return when to query the missing votes of an attempt that starts now."""
+        return self.runtime.now() + ATTEMPT_TIMEOUT_S + min(extra_s + self._slack_s, MAX_EXTRA_S)
 
     def _voting_deadline(self, group: int, lifetime_ms: int) -> int:
         now, replica = self.runtime.now(), self._replicas.get(group)
@@ -279,10 +290,8 @@ class Transactions:
         steps = [
             (group, step(vote_id, until_ms)) for group, vote_id, until_ms in votes_of(txn, voters)
         ]
-        deadline = (
-            self.runtime.now() + STEP_TIMEOUT_S + extra_time_s([group for group, _ in voters])
-        )
-        Round(self.router, steps, deadline, finish).begin()
+        timeout_s = STEP_TIMEOUT_S + self._slack_s + extra_time_s([group for group, _ in voters])
+        Round(self.router, steps, self.runtime.now() + timeout_s, finish).begin()
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
@@ -290,11 +299,11 @@ class Transactions:
         for replica in self._replicas.values():
             if not (replica.machine.participant.prepared or replica.delayed):
                 continue
-            replica.note_large_transactions(_large_transactions(replica))
+            replica.note_large_transactions(_large_transactions(replica, self._lifetime_ms()))
             if replica.raft.leader_ready:
                 self._recover_overdue(replica)
         committed, self._committed = self._committed, {}
-        deadline = self.runtime.now() + STEP_TIMEOUT_S
+        deadline = self.runtime.now() + STEP_TIMEOUT_S + self._slack_s
         for group, votes in committed.items():
             finish = partial(self._on_forgotten, group)
             self.router.submit((Forget(tuple(votes)),), deadline, finish, group=group)
@@ -311,7 +320,7 @@ class Transactions:
             slices = len(voters) - max(0, len(dict(voters)) - MAX_RECOVER_GROUPS)
             overdue_ms = transaction.since_ms + max(recover_ms, RECOVER_SLICE_MS * slices)
             # In a large transaction, other groups may vote until the extra time has passed.
-            extended_ms = transaction.until_ms - LIFETIME_MS
+            extended_ms = transaction.until_ms - self._lifetime_ms()
             overdue_ms = min(max(overdue_ms, extended_ms), transaction.until_ms + RECOVER_MS)
             if txn in self.coordinated:
                 continue
@@ -359,7 +368,7 @@ class Coordinator:
         self._slots = owner.slots
         """The map with which ``_slices`` were planned."""
         self._slices: list[Slice] = []
-        self._extra_s = 0.0
+        self._extra_s = self._attempted_at = 0.0
         self._was_declined = False
 
     def begin(self) -> None:
@@ -491,7 +500,7 @@ class Coordinator:
             return
         owner, txn = self._owner, self._owner.runtime.random.randbytes(TXN_BYTES)
         groups = [each.group for each in self._slices]
-        voters = owner.voters(groups, self._extra_s)
+        voters, self._attempted_at = owner.voters(groups, self._extra_s), owner.runtime.now()
         requests: list[tuple[int, Prepare]] = []
         # Slices that vote in parallel get equal shares of the reply limit. In sequential mode,
         # ``Round`` gives each slice what the earlier ones have left.
@@ -518,9 +527,7 @@ class Coordinator:
             )
             requests.append((group, prepare))
         # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
-        attempt_deadline = min(
-            float(self._deadline), owner.runtime.now() + ATTEMPT_TIMEOUT_S + self._extra_s
-        )
+        attempt_deadline = min(float(self._deadline), owner.attempt_deadline(self._extra_s))
         on_votes = partial(self._on_votes, txn, voters, sequential)
         attached = self._forwarded.attach(requests, [each.indexes for each in self._slices])
         ballot = Ballot(owner, self._slots, attached, self._forwarded, self._deadline, on_votes)
@@ -550,6 +557,7 @@ class Coordinator:
         reason = next((vote for vote in votes if vote.status not in _NOT_A_REJECTION), None)
         # If this session already committed in one group, the others have since discarded it.
         maybe_applied = Status.CREATED in statuses
+        elapsed_ms = 1000 * (owner.runtime.now() - self._attempted_at)
         if (
             DECLINED in votes
             and not self._was_declined
@@ -587,6 +595,9 @@ class Coordinator:
             if maybe_applied:
                 mark("retry finds its record in only some groups")
             self._finish((Result(Status.UNKNOWN if maybe_applied else Status.UNAVAILABLE),))
+        # Recovery may have aborted this slow attempt, and would abort the next sequential one too.
+        elif sequential and elapsed_ms > RECOVER_MS:
+            self._prepare(sequential=False)
         # Still locked after a sequential attempt.
         elif sequential:
             owner.runtime.call_later(LOCK_RETRY_DELAY_S, partial(self._prepare, sequential=True))
@@ -745,7 +756,7 @@ class Round:
             self._finish(RenewedResults(ordered, self._deadline))
 
 
-def _large_transactions(replica: Replica) -> set[bytes]:
+def _large_transactions(replica: Replica, lifetime_ms: int) -> set[bytes]:
     """Return the vote IDs of the prepared transactions that have extra time or ``hold_ms`` left.
 
     A margin of ``RECOVER_MS`` allows for errors in the coordinator's estimate of the group clock.
@@ -756,7 +767,7 @@ def _large_transactions(replica: Replica) -> set[bytes]:
     return {
         vote_id
         for vote_id, each in participant.prepared.items()
-        if max(each.until_ms - LIFETIME_MS, each.since_ms) > cutoff_ms and not each.committed
+        if max(each.until_ms - lifetime_ms, each.since_ms) > cutoff_ms and not each.committed
     }
 
 
@@ -783,7 +794,7 @@ def extra_time_s(groups: Sequence[int], size: int = 0, keys: int = 0) -> float:
     """
     extra_s = SLICE_S * (len(groups) - len(set(groups)))
     extra_s += size // STAGED_BYTES_PER_S + keys // KEYS_PER_S
-    return min(extra_s, MAX_EXTRA_LIFETIMES * LIFETIME_MS / 1000)
+    return min(extra_s, MAX_EXTRA_S)
 
 
 def votes_of(txn: bytes, voters: TransactionVoters) -> list[tuple[int, bytes, int]]:

@@ -378,11 +378,11 @@ class _Evaluation:
             )
         ]
         # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
-        deadline = min(float(self._deadline), self._runtime.now() + coordinator.ATTEMPT_TIMEOUT_S)
+        deadline = min(float(self._deadline) + extra_s, transactions.attempt_deadline(extra_s))
         forwarded = self._forwarded
         attached = forwarded.attach(requests, evaluated=results)
         ballot = partial(Ballot, transactions, slots, attached, forwarded, self._deadline)
-        votes: Sequence[Result] = wait(lambda finish: ballot(finish).begin(deadline + extra_s))
+        votes: Sequence[Result] = wait(lambda finish: ballot(finish).begin(deadline))
         if len(votes) == len(voters):
             transactions.note_votes(voters, votes)
         self._pending += 1
