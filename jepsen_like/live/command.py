@@ -501,7 +501,7 @@ async def _execute(run: LiveRun, verbose: bool) -> RunOutcome:
         loop.add_signal_handler(signum, _interrupt, run)
     gc.freeze()
     gc.disable()
-    helpers = [loop.create_task(_collect_young()), loop.create_task(_show_progress(run, verbose))]
+    helpers = [loop.create_task(_collect_young()), loop.create_task(show_progress(run, verbose))]
     try:
         return await run.execute()
     finally:
@@ -520,7 +520,7 @@ def _interrupt(run: LiveRun) -> None:
     )
 
 
-async def _show_progress(run: LiveRun, verbose: bool) -> None:
+async def show_progress(run: LiveRun, verbose: bool) -> None:
     """Print events and progress, unless they would interleave with the output of ``--command``."""
     if run.plan.command is not None:
         return

@@ -1,4 +1,4 @@
-"""``python -m jepsen_like lasting``: require service from a full cluster during one lasting fault.
+"""``python -m jepsen_like lasting``: require service from a full cluster during lasting faults.
 
 The workers of a ``LiveRun`` record the history. *Probes* measure the service: each repeats one kind
 of request on one node, and never retries.
@@ -12,26 +12,30 @@ import contextlib
 import math
 import random
 import shutil
+import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import permutations, product
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import uvloop
 
 from jepsen_like.clients.http_connection import HttpConnection
+from jepsen_like.clients.python_client import PythonClient
 from jepsen_like.clients.target import Client, OutcomeUnknown, Rejected
+from jepsen_like.clients.workloads import PYTHON
 from jepsen_like.faults.partitions import CutMode
-from jepsen_like.live.command import report_error
+from jepsen_like.live.command import report_error, show_progress
 from jepsen_like.live.run import LiveRun
 from jepsen_like.live.system import FaultKind, Link, StartError, SystemOptions
 from jepsen_like.live.systems.proxy import ProxyNetwork
-from jepsen_like.live.systems.raftcache_processes import RaftcacheSystem
-from jepsen_like.live.verdict import results
+from jepsen_like.live.systems.raftcache_processes import RaftcacheSystem, identify_sender
+from jepsen_like.live.verdict import results, soak_report
 from jepsen_like.live.verdict.outcome import RunPlan
+from jepsen_like.report.progress import ProgressLine
 from jepsen_like.workloads.counters import CounterClient, WrongReplyError
 from raftcache.cluster.slots import SlotMap
 
@@ -68,14 +72,28 @@ TIMEOUT_S: Final = 12.0
 """Longer than two requests take to reach the nodes' ``default_timeout``, unless links are slow."""
 PAUSE_S: Final = 0.2
 MAX_PAUSE_S: Final = 1.0
+SOAK: Final = "soak"
+SOAK_S: Final = 3600.0
+CHURN_PAUSE_S: Final = 0.02
+"""Pause between the writes that replace the contents of the cache during a soak test."""
+CHURN_KEY_BYTES: Final = 1000
+"""Long keys fill the watch history before memory is measured."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument(
         "--faults", nargs="+", choices=FAULTS, default=[*FAULTS], help="faults (default: all)"
     )
+    mode.add_argument(
+        "--soak",
+        action="store_true",
+        help="grow one cluster from 3 to 6 nodes between faults, and check its resource usage",
+    )
     parser.add_argument(
-        "--seconds", type=float, default=30.0, help="minimum duration of a fault (default: 30)"
+        "--seconds",
+        type=float,
+        help=f"minimum duration of a fault (default: 30), or of --soak (default: {SOAK_S:g})",
     )
     parser.add_argument("--seed", type=int, default=0, help="seed for victims and operations")
     parser.add_argument("--checkout", type=Path, help="run the nodes from another checkout")
@@ -84,8 +102,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def command(arguments: argparse.Namespace) -> int:
     """Return 0 if all runs are valid, 1 on a violation, and otherwise 2."""
+    if arguments.seconds is None:
+        arguments.seconds = SOAK_S if arguments.soak else 30.0
     if arguments.seconds <= RESUME_LIMIT_S:
         return report_error("lasting", f"--seconds must exceed {RESUME_LIMIT_S:g}")
+    if arguments.soak:
+        return _test(SOAK, arguments)
     statuses = [_test(fault, arguments) for fault in arguments.faults]
     return min(filter(None, statuses), default=0)
 
@@ -102,15 +124,19 @@ def _test(fault: str, arguments: argparse.Namespace) -> int:
         operation_timeout_s=TIMEOUT_S,
         attempt_timeout_s=TIMEOUT_S / 2,
         fault_free_s=0.0,
+        soak=arguments.soak,
     )
     try:
-        run = LastingRun(FullCluster(fault, arguments.checkout), plan, directory)
+        system = FullCluster(fault, plan.seconds, arguments.checkout)
+        run = (SoakRun if plan.soak else LastingRun)(system, plan, directory)
         outcome = uvloop.run(run.execute())
     except StartError as error:
         return report_error("lasting", f"{fault}: {error}\nnode logs: {directory}")
     summary = results.summarize("local", run.system, plan, outcome, started)
-    print(f"{fault}: {', '.join(run.figures)}\n{results.format_summary(summary)}\n", flush=True)
-    if status := int(results.verdict(outcome)):
+    print(results.format_summary(summary), end="\n\n", flush=True)
+    if plan.soak:
+        soak_report.write(directory, summary, outcome, sys.argv[1:])
+    if (status := int(results.verdict(outcome))) or plan.soak:
         results.write(directory, summary, outcome)
         print(f"report and node logs: {directory}\n")
     else:
@@ -121,21 +147,26 @@ def _test(fault: str, arguments: argparse.Namespace) -> int:
 class FullCluster(RaftcacheSystem):
     """A cluster with default settings, whose workers use only protected keys."""
 
-    def __init__(self, fault: str, checkout: Path | None) -> None:
+    def __init__(self, fault: str, seconds: float, checkout: Path | None) -> None:
+        nodes, spares = (3, 3) if fault == SOAK else (FAULTS[fault], 0)
         options = SystemOptions(
-            nodes=FAULTS[fault],
-            groups=4 if FAULTS[fault] == 4 else 2,  # the number that automatic splits reach
+            nodes=nodes,
+            spares=spares,
+            groups=4 if nodes == 4 else 2,  # the number that automatic splits reach
             small_disks=fault == "full-disk",
             old_release=checkout and checkout.absolute(),
             tls=True,
         )
-        super().__init__(options, ProxyNetwork())
+        super().__init__(options, ProxyNetwork(0, identify_sender if spares else None))
         if options.small_disks and FaultKind.FULL_DISK not in self.faults:
             raise StartError("mounting a tmpfs requires root")
         self.fault = fault
-        self.zones = {node: f"z{i % ZONES}" for i, node in enumerate(self.nodes)}
+        self._seconds = seconds
+        self.zones = {node: f"z{i % ZONES}" for i, node in enumerate(self.machines)}
 
     def settings_for_test(self, node: str) -> dict[str, object]:
+        if self.fault == SOAK:  # in a test of one hour, these are the defaults
+            return {"groups": self.groups, "dead_node_timeout": f"{self._seconds / 6:.0f}s"}
         return {
             **SETTINGS,
             "zone": self.zones[node] if self.fault == "dead-zone" else None,
@@ -165,7 +196,6 @@ class LastingRun(LiveRun):
 
     def __init__(self, system: FullCluster, plan: RunPlan, directory: Path) -> None:
         super().__init__(system, plan, directory)
-        self.figures: list[str] = []
         self._rng = random.Random(plan.seed)
         self._group = plan.seed % system.groups
         """The fault hits the leader of this group."""
@@ -192,10 +222,10 @@ class LastingRun(LiveRun):
         self._cleanup.push_async_callback(client.close)
         return client
 
-    async def _write(self, client: Client) -> None:
+    async def _write(self, client: Client, key_bytes: int = 0) -> None:
         (size,) = self._rng.choices([*VALUE_BYTES], [*VALUE_BYTES.values()])
         value = self._rng.randbytes(size // 2).hex()
-        await client.invoke("set", f"page:{value[:16]}", (value,), TIMEOUT_S)
+        await client.invoke("set", f"page:{value[:16]}".ljust(key_bytes, "x"), (value,), TIMEOUT_S)
 
     async def _is_full(self) -> bool:
         statuses = await asyncio.gather(*map(self.system.status_of, self.system.nodes))
@@ -203,6 +233,12 @@ class LastingRun(LiveRun):
         return len({group["id"] for group in groups if group["evictions"]}) >= self.system.groups
 
     async def _inject(self) -> None:
+        await self._episode(self.system.fault, self.plan.seconds)
+
+    async def _episode(self, fault: str, seconds: float) -> None:
+        """Require service during ``fault``, and print the measurements."""
+        self._observing, self._impaired = True, None
+        self._unready_s, self._slowest_s = -math.inf, 0.0
         requests = {node: self._requests(node) for node in self.system.nodes}
         for request in (request for each in requests.values() for request in each.values()):
             with contextlib.suppress(Rejected, OutcomeUnknown):
@@ -211,20 +247,24 @@ class LastingRun(LiveRun):
         if not (ends := await self._wait_for(self._leader_and_peer)):
             raise StartError("a group has no leader")
         async with self._cleanup, asyncio.TaskGroup() as tasks:
-            description = await self._break(ends, tasks)
+            description = await self._break(fault, ends, tasks)
             self._onset_s = self.clock()
             probes = [
                 tasks.create_task(self._probe(node, name, request))
                 for node in self.system.nodes
+                if node in requests and self.system.running(node)
                 for name, request in requests[node].items()
             ]
-            async with self.faults.fault(self.system.fault, description):
-                await self._observe(probes)
-            self.faults.end()
+            async with self.faults.fault(fault, description):
+                figures = await self._observe(fault, seconds, probes)
+            ProgressLine().clear()
+            print(f"{fault}: {figures}", flush=True)
+            if not self.plan.soak:
+                self.faults.end()
 
-    async def _break(self, ends: tuple[str, str], tasks: asyncio.TaskGroup) -> str:
+    async def _break(self, fault: str, ends: tuple[str, str], tasks: asyncio.TaskGroup) -> str:
         """Start the fault, and return the nodes or links that it affects."""
-        system, faults, fault, victim = self.system, self.faults, self.system.fault, ends[0]
+        system, faults, victim = self.system, self.faults, ends[0]
         if fault.startswith("dead"):
             zone = [x for x in system.nodes if system.zones[x] == system.zones[victim]]
             dead = zone if fault == "dead-zone" else [victim]
@@ -255,7 +295,7 @@ class LastingRun(LiveRun):
         return first, next(other for other in (*leaders, *self.system.nodes) if other != first)
 
     async def _throttle(self, node: str) -> None:
-        while not self.faults.finished:
+        while self._observing:
             async with self.faults.paused([node]):
                 await asyncio.sleep(SLOW_CYCLE_S[0])
             await asyncio.sleep(SLOW_CYCLE_S[1])
@@ -264,24 +304,27 @@ class LastingRun(LiveRun):
         status = await self.system.status_of(node)
         return status is not None and not all(x["disk_writable"] for x in status["groups"])
 
-    async def _wait_for(self, condition: Callable[[], Awaitable[Any]]) -> Any:
-        deadline = self.clock() + WAIT_LIMIT_S
+    async def _wait_for(
+        self, condition: Callable[[], Awaitable[Any]], limit_s: float = WAIT_LIMIT_S
+    ) -> Any:
+        deadline = self.clock() + limit_s
         while not (result := await condition()) and self.clock() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(PAUSE_S)
         return result
 
-    async def _observe(self, probes: list[asyncio.Task[float]]) -> None:
-        if self.system.nodes != self.system.initial_members:
-            if await self._wait_for(self._is_redundant):
-                self.figures.append(f"redundancy returned after {self._elapsed_s():.1f} s")
+    async def _observe(self, fault: str, seconds: float, probes: list[asyncio.Task[float]]) -> str:
+        redundancy = ""
+        if fault.startswith("dead"):
+            if await self._wait_for(self._is_redundant, max(seconds, WAIT_LIMIT_S)):
+                redundancy = f", redundancy returned after {self._elapsed_s():.1f} s"
             else:
                 status = await self.system.status() or {}
                 self.violation("no redundancy", str(status.get("rebalance_blocked_reason")))
-        await asyncio.sleep(max(1.0, self.plan.seconds - self._elapsed_s()))
+        await asyncio.sleep(max(1.0, seconds - self._elapsed_s()))
         self._observing = False
         resumed_s = max(await asyncio.gather(*probes))
         service = "did not resume" if resumed_s == math.inf else f"resumed after {resumed_s:.1f} s"
-        self.figures[:0] = f"service {service}", f"slowest request {self._slowest_s:.1f} s"
+        return f"service {service}, slowest request {self._slowest_s:.1f} s{redundancy}"
 
     def _elapsed_s(self) -> float:
         return self.clock() - self._onset_s
@@ -303,7 +346,8 @@ class LastingRun(LiveRun):
         }
         for group, kind in product(range(system.groups), PROBES):
             groups = (group, (group + 1) % system.groups)
-            client = CounterClient(kind, node, system.address, slots, groups, f"{PROTECTED}{group}")
+            prefix = f"{PROTECTED}{len(self.faults.faults)}-{group}"
+            client = CounterClient(kind, node, system.address, slots, groups, prefix)
             self._cleanup.callback(client.connection.abort)
             requests[f"{kind} in group {group}"] = partial(client.request, TIMEOUT_S)
         return requests
@@ -341,3 +385,65 @@ class LastingRun(LiveRun):
         if resumed_s > RESUME_LIMIT_S:
             self.violation("no service during the fault", f"{name} on {node}: {failure}")
         return resumed_s
+
+
+class SoakRun(LastingRun):
+    """One cluster under a series of lasting faults. No node restarts during the last one."""
+
+    async def _inject(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            jobs = (self._churn(), self._watch(), show_progress(self, verbose=False))
+            helpers = [tasks.create_task(job) for job in jobs]
+            await self._run_episodes(minute_s=self.plan.seconds / 60)
+            for helper in helpers:
+                helper.cancel()
+
+    async def _run_episodes(self, minute_s: float) -> None:
+        for fault in ("one-way-link", "slow-node", "stopped-node"):
+            await self._episode(fault, 2 * minute_s)
+        async with self.faults.fault("kill-all", "all"), self.faults.down(self.system.nodes):
+            await asyncio.sleep(minute_s / 2)
+        await self._episode("join", 14 * minute_s)
+        if not await self._wait_for(self._has_split):
+            self.violation("no growth", "the groups did not split")
+        await self._wait_until_recovered()
+        await self._episode("dead-node", 13 * minute_s)
+        await self._episode("join", 2 * minute_s)
+        await self._wait_until_recovered()
+        await self._episode("link", max(minute_s, self.plan.seconds - self.clock()))
+
+    async def _break(self, fault: str, ends: tuple[str, str], tasks: asyncio.TaskGroup) -> str:
+        if fault == "stopped-node":
+            await self._cleanup.enter_async_context(self.faults.down(ends[:1]))
+            return ends[0]
+        if fault == "join":
+            for node in (spares := await self.faults.spares()):
+                await self.system.wipe(node)
+                tasks.create_task(self.faults.admit(node))
+            return " ".join(spares)
+        return await super()._break(fault, ends, tasks)
+
+    async def _has_split(self) -> bool:
+        status = await self.system.status()
+        return status is not None and len(status["placement"]) > self.system.groups
+
+    async def _churn(self) -> None:
+        while True:
+            client = self.system.connect(
+                self._rng.choice(self.system.nodes), "resp", protected=False
+            )
+            try:
+                for _ in range(100):
+                    await self._write(client, CHURN_KEY_BYTES)
+                    await asyncio.sleep(0 if self._is_warming_up() else CHURN_PAUSE_S)
+            except (Rejected, OutcomeUnknown):
+                await asyncio.sleep(PAUSE_S)
+            finally:
+                await client.close()
+
+    async def _watch(self) -> None:
+        """Watch all keys, because nodes keep a watch history only while there is a watcher."""
+        client = self.system.connect(self.system.nodes[0], PYTHON, protected=False)
+        async with cast(PythonClient, client).library.watch() as events:
+            async for _ in events:
+                pass

@@ -158,11 +158,11 @@ class RaftcacheSystem(ProcessSystem):
                 "allow_unauthenticated": True,
                 "log_format": "json",
                 **self._tls_settings(node),
-                **self.settings_for_test(node),
             }
             if node not in self.initial_members:
                 settings["address"] = "/".join(self._member(ANY_NODE, node)[1:])
                 settings["groups"] = 2 * len(self.machines) // 3
+            settings |= self.settings_for_test(node)
             members = [self._member(node, other) for other in self._seeds(node)]
             write_private(self.directory / f"{node}.toml", settings_toml(settings, members))
 
