@@ -109,6 +109,18 @@ def _parameter(name: str, annotation: Any, default: Any) -> inspect.Parameter:
     )
 
 
+def _import_aiohttp() -> None:
+    """Import aiohttp without loading CA certificates for its unused client, which takes 0.2 s."""
+    original = os.environ.get("SSL_CERT_FILE")
+    os.environ["SSL_CERT_FILE"] = os.devnull
+    import aiohttp  # noqa: F401
+
+    if original is None:
+        del os.environ["SSL_CERT_FILE"]
+    else:
+        os.environ["SSL_CERT_FILE"] = original
+
+
 def _serve(
     config: Path | None,
     tuning: list[str],
@@ -133,6 +145,7 @@ def _serve(
         raise CommandError("\n".join(lines), EXIT_USAGE) from None
     if until_stdin_closes:
         threading.Thread(target=_stop_when_stdin_closes, daemon=True).start()
+    _import_aiohttp()
     import structlog
     import uvloop
 

@@ -225,8 +225,6 @@ class RaftcacheSystem(ProcessSystem):
         variables = {name: "" for name in os.environ if name.startswith(ENV_PREFIX)}
         # Cache bytecode, so that nodes restart quickly.
         variables["PYTHONDONTWRITEBYTECODE"] = ""
-        # aiohttp loads this file on import, which is slow.
-        variables["SSL_CERT_FILE"] = os.devnull
         if node in self.old_release_nodes:
             variables["PYTHONPATH"] = str(self._old_release)
         return variables
