@@ -85,10 +85,10 @@ test-compat: $(call with,dev) ## Run the tests of the Redis and memcached protoc
 # Many of these tests wait for processes, so use an extra worker.
 test-integration: TEST_JOBS = 3
 test-integration: $(call with,dev) ## Run the slow tests, those with real processes and the C sanitizers
-	@$(PYTEST) -m 'integration or (slow and not (e2e or nightly))' $(PYTEST_FLAGS)
+	@$(PYTEST) -m '(integration or slow) and not (e2e or nightly)' $(PYTEST_FLAGS)
 
-test-e2e: $(call with,dev) ## Run the tests that need containers, root or third-party clients
-	@$(PYTEST) -m 'e2e' $(PYTEST_FLAGS)
+test-e2e: $(call with,dev) ## Run long procedures, and the tests that need containers, root or third-party clients
+	@$(PYTEST) -m 'e2e and not nightly' $(PYTEST_FLAGS)
 
 test-nightly: $(call with,dev) ## Run the exhaustive tests
 	@$(PYTEST) -m 'nightly' $(PYTEST_FLAGS)

@@ -25,7 +25,7 @@ from tests.support import programs  # noqa: E402
 from tests.support.repetitions import EXAMPLES  # noqa: E402
 
 TIERS: Final = frozenset({"integration", "e2e", "nightly"})
-"""Mutually exclusive markers, which take precedence over ``compat`` and ``slow``."""
+"""Each marker takes precedence over the previous ones, and over ``compat`` and ``slow``."""
 MARKERS_BY_PATH: Final = {
     # The default tier keeps a sample of each protocol and of the simulator.
     "tests/compat/memcached/test_commands.py": None,
@@ -71,7 +71,7 @@ LONG_FILES: Final = (
 pytest-xdist would start those with a few long tests last, leaving other workers idle.
 """
 
-# These e2e tests import packages that only the extra ``dev`` installs.
+# These tests import packages that only the extra ``dev`` installs.
 collect_ignore = [] if find_spec("psycopg") and find_spec("sqlalchemy") else ["postgres"]
 
 settings.register_profile(
@@ -112,14 +112,12 @@ def _tiers(item: pytest.Item) -> frozenset[str]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Apply ``MARKERS_BY_PATH``, and reject a test that has the markers of several tiers."""
-    if len(tiers := _tiers(item)) > 1:
-        raise pytest.UsageError(f"{item.nodeid} is in several tiers: {', '.join(sorted(tiers))}")
+    """Apply ``MARKERS_BY_PATH``."""
     matches = (marker for path, marker in MARKERS_BY_PATH.items() if item.nodeid.startswith(path))
     seed = item.callspec.params.get("seed", 0) if hasattr(item, "callspec") else 0
     if item.name.startswith("test_shortcut_") and seed == 0:  # see docs/development/shortcuts.md
         return
-    if not tiers and (marker := next(matches, None)):
+    if not _tiers(item) and (marker := next(matches, None)):
         item.add_marker(marker)
 
 

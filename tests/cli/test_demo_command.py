@@ -94,6 +94,7 @@ def test_status_reports_unreachable_member_and_exits_1() -> None:
     assert b"unreachable" in result.stdout
 
 
+@pytest.mark.e2e
 def test_status_wait_succeeds_when_member_recovers() -> None:
     command = SHELL + (
         "pid=${RAFTCACHE_PIDS##*,}; kill -STOP $pid\n"
@@ -111,6 +112,7 @@ def test_demo_run_returns_128_plus_signal_number() -> None:
     assert raftcache(*DEMO, "--memory", "--nodes", "1", "--run", "kill -9 $$").returncode == 137
 
 
+@pytest.mark.e2e
 def test_demo_data_dir_persists_across_runs(tmp_path: Path) -> None:
     arguments = ("--data-dir", str(tmp_path / "data"), "--nodes", "3", "--run")
     assert raftcache(*DEMO, *arguments, SHELL + "raftcache set k v").returncode == 0
@@ -201,6 +203,7 @@ time.sleep(3600)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.e2e
 def test_demo_signal_stops_command_and_nodes(
     demo: Callable[..., subprocess.Popen[bytes]], number: signal.Signals
 ) -> None:
@@ -222,6 +225,7 @@ def test_demo_exits_0_on_ctrl_c() -> None:
         assert expected in text
 
 
+@pytest.mark.e2e
 def test_demo_reports_node_exit_with_restart_command() -> None:
     with terminal(PYTHON, "-m", "raftcache", *DEMO, "--memory", "--nodes", "3") as (pid, output):
         output.until(b"Ctrl-C to stop the cluster")
@@ -298,6 +302,7 @@ def test_demo_examples_can_be_pasted_from_narrow_terminal(
         assert b"urn:raftcache:problem" not in result.stdout, (line, result.stdout)
 
 
+@pytest.mark.e2e
 def test_demo_suggested_node_joins_and_restarts_with_next_demo(
     demo: Callable[..., subprocess.Popen[bytes]], tmp_path: Path
 ) -> None:

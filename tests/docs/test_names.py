@@ -107,7 +107,7 @@ def test_code_layout_page_lists_the_enforced_layers_in_order() -> None:
 
 @pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/development/contributing.md"])
 def test_ci_runs_make_targets_listed_in_contributing(page: str) -> None:
-    targets = re.findall(r"^make (\S+)", read(".ci/run"), re.MULTILINE)
+    targets = re.findall(r"^make ([\w-]+)", read(".ci/run"), re.MULTILINE)
     assert f"make {' '.join(targets)}\n" in read(page)
 
 

@@ -88,6 +88,7 @@ def test_cron_example_writes_daily_backup(cluster: LocalCluster, tmp_path: Path)
     assert len([*tmp_path.glob("cache-???.backup")]) == 1
 
 
+@pytest.mark.e2e
 def test_membership_and_disaster_recovery_procedures(tmp_path: Path) -> None:
     """Also checks a rolling restart, and that the removed node n2 rejoins when it is restarted."""
     keys = {f"key-{i}": b"%d" % i for i in range(100)}

@@ -186,7 +186,7 @@ def test_membership_and_upgrade_faults_are_opt_in(tmp_path: Path) -> None:
         local(SystemOptions(old_release=tmp_path))
 
 
-@pytest.mark.integration
+@pytest.mark.e2e
 def test_short_run_with_node_removal_and_rejoin_is_valid(tmp_path: Path) -> None:
     out = tmp_path / "report"
     schedule = write_schedule(tmp_path / "schedule.jsonl", [("members-return", 0.0, 1.0)])

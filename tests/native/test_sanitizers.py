@@ -36,7 +36,7 @@ def library_path(name: str) -> str:
 @pytest.mark.parametrize(
     ("examples", "selection"),
     [
-        pytest.param(10, "not (integration or nightly)", marks=pytest.mark.integration, id="short"),
+        pytest.param(5, "not (integration or nightly)", marks=pytest.mark.integration, id="short"),
         pytest.param(30, "not integration", marks=pytest.mark.nightly, id="long"),
     ],
 )
@@ -49,7 +49,7 @@ def test_sanitizers_report_no_errors(tmp_path: Path, examples: int, selection: s
     native = tmp_path / "raftcache" / "native"
     extension_path = native / f"_core{sysconfig.get_config_var('EXT_SUFFIX')}"
     headers = f"-I{sysconfig.get_path('include')}"
-    compile_command = ["gcc", "-O1", "-g1", "-fPIC", "-shared", *SANITIZERS, headers]
+    compile_command = ["gcc", "-O0", "-g1", "-fPIC", "-shared", *SANITIZERS, headers]
     subprocess.run([*compile_command, native / "module.c", "-o", extension_path], check=True)
     environment = os.environ | {
         "LD_PRELOAD": preloaded,

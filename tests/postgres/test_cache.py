@@ -22,7 +22,7 @@ from raftcache.postgres.cache import DEFAULT_LEASE_S
 from tests.support.postgres import DRIVERS, Row, Session, resolve
 from tests.support.processes.secure import secure_cluster
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.integration
 
 ADVISORY_LOCKS = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"
 

@@ -14,7 +14,7 @@ from tests.support.clients import packages
 from tests.support.paths import ROOT
 from tests.support.processes.secure import secure_cluster
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.integration
 
 CASES = "pytest", "-x", "--noconftest", "tests/postgres/django_cases.py"
 

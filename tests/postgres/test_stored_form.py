@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.postgres import Row
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize("tagging", ["table", "key"])

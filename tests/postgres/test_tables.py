@@ -18,7 +18,7 @@ from raftcache import InvalidRequest
 from raftcache.postgres import PostgresCache
 from tests.support.postgres import DRIVERS, UPDATE, Row, Session, resolve
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.integration
 
 STALE = "would leave cached results stale"
 SCHEMA = """CREATE SCHEMA shop; SET LOCAL search_path = shop;

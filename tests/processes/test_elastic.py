@@ -37,7 +37,7 @@ from raftcache.tools import http_client
 from tests.support.processes.cluster import kill, missing, until_replicated, write
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.e2e
 
 GROUPS = 6
 N1, N2, N3, N4, N5, N6 = range(6)

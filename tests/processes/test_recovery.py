@@ -27,6 +27,7 @@ def until_ready(cluster: LocalCluster, urls: list[str] | None = None) -> None:
     wait_until(lambda: all(is_ready(url) for url in urls or cluster.urls), "all nodes are ready")
 
 
+@pytest.mark.e2e
 def test_back_to_back_rolling_restart_keeps_in_memory_data(
     memory_cluster: LocalCluster,
 ) -> None:
@@ -41,6 +42,7 @@ def test_back_to_back_rolling_restart_keeps_in_memory_data(
     assert missing(memory_cluster.urls[0], expected) == []
 
 
+@pytest.mark.e2e
 def test_restart_of_initial_member_during_scale_out_keeps_all_keys(tmp_path: Path) -> None:
     with LocalCluster(
         ClusterSpec(nodes=1, port=0, resp_port=0, directory=tmp_path, memory=True)
@@ -117,6 +119,7 @@ def test_stale_data_directory_loses_no_writes(
 
 
 @pytest.mark.parametrize("fault", ["flipped bit", "older copy"])
+@pytest.mark.e2e
 def test_undetected_disk_fault_loses_no_write_if_holder_is_late(fault: str, tmp_path: Path) -> None:
     """Only n1 and n2 have a write. All nodes crash, n2 loses it, and n1 starts last."""
     settings = {"restart_wait": "60s"}  # a busy machine may start n1 slowly
@@ -180,6 +183,7 @@ def test_node_is_ready_only_after_peers_record_its_start(
         assert missing(url, expected) == []
 
 
+@pytest.mark.e2e
 def test_blank_initial_member_waits_for_unreachable_cluster() -> None:
     with LocalCluster(ClusterSpec(nodes=1, groups=1, port=0, memory=True)) as cluster:
         others = [cluster.add_node(), cluster.add_node()]
@@ -199,6 +203,7 @@ def test_blank_initial_member_waits_for_unreachable_cluster() -> None:
         assert missing(cluster.urls[0], expected) == []
 
 
+@pytest.mark.e2e
 def test_clusters_from_same_template_stay_separate(tmp_path: Path) -> None:
     """The names, ids and secrets are identical, and one peer address points into the other
     cluster.

@@ -63,7 +63,8 @@ def test_report_prints_one_line_with_replay_command(capsys: pytest.CaptureFixtur
 
 
 def test_summary_has_counters_only_on_request(capsys: pytest.CaptureFixture[str]) -> None:
-    flags = ["--seconds", "1.5", "--faults", "crash", "--testers", "none"]
+    flags = ["--seconds", "1.5", "--faults", "crash", "--testers", "none", "--clients", "2"]
+    flags += ["--nodes", "3", "--groups", "1"]
     assert main(["sim", "--seeds", "2", *flags]) == 0
     output = capsys.readouterr()
     _, totals, verdict = output.out.splitlines()

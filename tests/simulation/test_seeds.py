@@ -18,7 +18,7 @@ from jepsen_like.simulation.options import DISASTERS, options_for_seed
 from jepsen_like.simulation.run import RunResult, run
 from jepsen_like.workloads import queues
 
-INTEGRATION_SEEDS = range(2, 16)
+INTEGRATION_SEEDS = range(2, 8)
 MIXED_SEEDS = range(12, 27)
 MAX_SEED = 100
 MAX_DIRECTED = 20

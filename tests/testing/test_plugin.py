@@ -27,6 +27,7 @@ def connect(url: str, timeout_s: float = 20) -> redis.Redis:
     return redis.Redis.from_url(url, socket_timeout=timeout_s, retry=Retry(NoBackoff(), 0))
 
 
+@pytest.mark.e2e
 def test_plugin_examples_run_in_standalone_project(tmp_path: Path) -> None:
     text = "\n".join(block.text for block in blocks("docs/develop/testing.md", "python"))
     (tmp_path / "test_mine.py").write_text(text)

@@ -296,7 +296,7 @@ def test_cli_rejects_invalid_node_certificate_with_reason(
         secured.other.wait_for_log(logged, since)
 
 
-@pytest.mark.integration
+@pytest.mark.e2e
 def test_demo_tls_examples_work() -> None:
     program("curl", "curl"), program("redis-cli", "redis-tools"), program("openssl", "openssl")
     with terminal(*RAFTCACHE, "demo", "--tls", "--nodes", "1", "--port", "0", "--memory") as (
