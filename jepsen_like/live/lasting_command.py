@@ -35,6 +35,7 @@ from jepsen_like.live.systems.proxy import ProxyNetwork
 from jepsen_like.live.systems.raftcache_processes import RaftcacheSystem, identify_sender
 from jepsen_like.live.verdict import results, soak_report
 from jepsen_like.live.verdict.outcome import RunPlan
+from jepsen_like.live.verdict.usage import UsageLog
 from jepsen_like.report.progress import ProgressLine
 from jepsen_like.workloads.counters import CounterClient, WrongReplyError
 from raftcache.cluster.slots import SlotMap
@@ -304,10 +305,8 @@ class LastingRun(LiveRun):
         status = await self.system.status_of(node)
         return status is not None and not all(x["disk_writable"] for x in status["groups"])
 
-    async def _wait_for(
-        self, condition: Callable[[], Awaitable[Any]], limit_s: float = WAIT_LIMIT_S
-    ) -> Any:
-        deadline = self.clock() + limit_s
+    async def _wait_for(self, condition: Callable[[], Awaitable[Any]]) -> Any:
+        deadline = self.clock() + WAIT_LIMIT_S
         while not (result := await condition()) and self.clock() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(PAUSE_S)
         return result
@@ -315,7 +314,9 @@ class LastingRun(LiveRun):
     async def _observe(self, fault: str, seconds: float, probes: list[asyncio.Task[float]]) -> str:
         redundancy = ""
         if fault.startswith("dead"):
-            if await self._wait_for(self._is_redundant, max(seconds, WAIT_LIMIT_S)):
+            if self.plan.soak:
+                await asyncio.sleep(seconds)  # until ``dead_node_timeout``
+            if await self._wait_for(self._is_redundant):
                 redundancy = f", redundancy returned after {self._elapsed_s():.1f} s"
             else:
                 status = await self.system.status() or {}
@@ -390,6 +391,10 @@ class LastingRun(LiveRun):
 class SoakRun(LastingRun):
     """One cluster under a series of lasting faults. No node restarts during the last one."""
 
+    def __init__(self, system: FullCluster, plan: RunPlan, directory: Path) -> None:
+        super().__init__(system, plan, directory)
+        self.usage = UsageLog(plan.seconds, expands=True)
+
     async def _inject(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             jobs = (self._churn(), self._watch(), show_progress(self, verbose=False))
@@ -403,12 +408,15 @@ class SoakRun(LastingRun):
             await self._episode(fault, 2 * minute_s)
         async with self.faults.fault("kill-all", "all"), self.faults.down(self.system.nodes):
             await asyncio.sleep(minute_s / 2)
-        await self._episode("join", 14 * minute_s)
+        await self._episode("join", 12 * minute_s)
         if not await self._wait_for(self._has_split):
             self.violation("no growth", "the groups did not split")
         await self._wait_until_recovered()
-        await self._episode("dead-node", 13 * minute_s)
-        await self._episode("join", 2 * minute_s)
+        for _ in await self.faults.spares():
+            await self._episode("join", minute_s)
+            await self._wait_until_recovered()
+        await self._episode("dead-node", 10 * minute_s)
+        await self._episode("join", minute_s)
         await self._wait_until_recovered()
         await self._episode("link", max(minute_s, self.plan.seconds - self.clock()))
 
@@ -417,10 +425,10 @@ class SoakRun(LastingRun):
             await self._cleanup.enter_async_context(self.faults.down(ends[:1]))
             return ends[0]
         if fault == "join":
-            for node in (spares := await self.faults.spares()):
-                await self.system.wipe(node)
-                tasks.create_task(self.faults.admit(node))
-            return " ".join(spares)
+            node, *_ = await self.faults.spares()
+            await self.system.wipe(node)
+            tasks.create_task(self.faults.admit(node))
+            return node
         return await super()._break(fault, ends, tasks)
 
     async def _has_split(self) -> bool:

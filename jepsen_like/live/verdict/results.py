@@ -147,7 +147,7 @@ def _usage_verdict(outcome: RunOutcome) -> str | None:
     checked = [trend for trend in outcome.usage.trends() if trend.grows is not None]
     if any(trend.grows for trend in checked):
         return "keeps growing"
-    if len({trend.phase for trend in checked}) < 2:
+    if {trend.phase for trend in checked} != outcome.usage.phases.keys():
         return "not fully checked, because the run was too short"
     return "leveled off"
 

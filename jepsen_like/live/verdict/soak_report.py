@@ -143,9 +143,9 @@ def render_markdown(run_summary: RunSummary, usage: UsageLog, arguments: Sequenc
         ),
         "## Faults",
         markdown_table(("Fault", "Count", "Duration", "Availability", "With a quorum"), faults),
-        "## Feature workloads",
-        markdown_table(("Workload", "Items checked"), features),
     ]
+    if features:
+        sections += "## Feature workloads", markdown_table(("Workload", "Items checked"), features)
     return "\n\n".join(sections) + "\n"
 
 

@@ -92,6 +92,14 @@ class UsageLog:
     seconds: float
     samples: dict[str, dict[int, Usage]] = field(default_factory=dict)
     """The samples of each node, by the number of the sampling interval."""
+    expands: bool = False
+    """Whether the cache gains and fills capacity in the first phase, which then has no trend."""
+
+    @property
+    def phases(self) -> dict[str, tuple[float, float]]:
+        middle = self.seconds * RESTART_SHARE
+        first = {} if self.expands else {"with restarts": (0.0, middle)}
+        return first | {"without restarts": (middle, self.seconds)}
 
     @property
     def interval_s(self) -> float:
@@ -122,9 +130,7 @@ class UsageLog:
 
     def trends(self) -> Iterator[Trend]:
         """Yield the trend of each resource on each node that ran in all quarters of a phase."""
-        middle = self.seconds * RESTART_SHARE
-        phases = {"with restarts": (0.0, middle), "without restarts": (middle, self.seconds)}
-        for phase, (start, end) in phases.items():
+        for phase, (start, end) in self.phases.items():
             cuts = [int((start + (end - start) * x / 4) / self.interval_s) for x in (1, 2, 3, 4)]
             for node in sorted(self.samples, key=lambda name: (len(name), name)):
                 for resource in RESOURCES:
