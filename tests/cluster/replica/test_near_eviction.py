@@ -15,6 +15,7 @@ from raftcache.cache.keyspace.table import AnyTable
 from raftcache.cache.ops import (
     AcquireLease,
     Atomic,
+    Clear,
     ConfigOverride,
     Get,
     Prepare,
@@ -121,11 +122,13 @@ def test_subscribers_see_evictions() -> None:
 
 
 @pytest.mark.parametrize("native", [False, True])
-@pytest.mark.parametrize("failover", [False, True])
-def test_held_key_is_evicted_only_after_its_lease(failover: bool, native: bool) -> None:
+@pytest.mark.parametrize("event", ["none", "flush", "failover"])
+def test_held_key_is_evicted_only_after_its_lease(event: str, native: bool) -> None:
     scene = Scene(native=native)
+    if event == "flush":
+        assert scene.submit(Clear(), 0).status is Status.OK
     keys, until = scene.lag()
-    if failover:
+    if event == "failover":
         scene.isolate("n1")
         scene.until(lambda: scene.cluster.leader(0) not in (None, "n1"))
     table = scene.table
