@@ -165,6 +165,14 @@ def pop(machine: Machine, name: bytes, size: int, seq: int = 1) -> Idempotent:
     return op
 
 
+def test_retry_extends_the_lifetime_of_a_large_result() -> None:
+    machine = Machine()
+    apply_op(machine, Configure(0, "cache-lru", 100, 10))
+    op = pop(machine, b"s", 5000)
+    for now_ms in (80, 160, 240):
+        assert apply_op(machine, op, now_ms).value == bytes(5000)
+
+
 def test_full_plain_table_rejects_only_new_plain_sessions() -> None:
     machine = configured(sessions=1)
     apply_op(machine, incr(b"a"))
