@@ -284,18 +284,27 @@ async def test_batch_with_idempotency_key_applies_every_chunk(service: FakeServi
         assert response.json()["results"][-1]["value"] == len(body)
 
 
+@pytest.mark.parametrize(
+    ("status", "code"),
+    [
+        (Status.UNAVAILABLE, 503),
+        (Status.SESSIONS_FULL, 503),
+        (Status.STORAGE_FULL, 503),
+        (Status.UNKNOWN, 504),
+    ],
+)
 async def test_batch_with_idempotency_key_stops_at_first_failed_chunk(
-    service: FakeService,
+    service: FakeService, status: Status, code: int
 ) -> None:
     """Otherwise a retry would apply earlier operations after later ones (simulator seed
     3003921).
     """
     async with listening(http_server(service, Limits(), RecordedMetrics())) as port:
         http = RunningServer(service, port)
-        service.fail_with = Status.UNAVAILABLE
+        service.fail_with = status
         body = [{"op": "incr", "key": "a"}] * (CHUNK_OPERATIONS + 1)
         outcomes = (await batch(http, body, Idempotency_Key="abc")).json()["results"]
-        assert [each["code"] for each in outcomes] == [503] * len(body)
+        assert [each["code"] for each in outcomes] == [code] * CHUNK_OPERATIONS + [503]
         assert len(service.batches) == 1
 
 
