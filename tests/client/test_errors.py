@@ -20,6 +20,7 @@ from raftcache.client.drivers import BLOCKING, run
 from raftcache.client.request import Request, Retry
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import Stub, StubFactory
+from tests.support.waiting import WAIT_TIMEOUT_S
 
 
 def failing(stub: StubFactory, status: int, kind: str) -> Stub:
@@ -53,6 +54,22 @@ def test_problem_selects_exception_and_is_not_retried(
     assert len(node.requests) == 1
     copy = pickle.loads(pickle.dumps(caught.value))
     assert (type(copy), copy.problem) == (expected, kind)
+
+
+@pytest.mark.parametrize(("code", "status", "keys"), [(503, "unavailable", 2), (504, "unknown", 1)])
+def test_batch_with_rejected_date_gets_a_new_key_only_if_nothing_was_applied(
+    stub: StubFactory, monkeypatch: pytest.MonkeyPatch, code: int, status: str, keys: int
+) -> None:
+    monkeypatch.setattr("raftcache.client.call.HEDGE_AFTER_S", WAIT_TIMEOUT_S)
+    failed = [{"code": 409, "time_us": 2**60}, {"code": code, "status": status}]
+    node, deleted = stub(200), [{"code": 200, "status": "ok"}] * 2
+
+    def fail_once(target: str) -> None:
+        node.body = json.dumps({"results": deleted if node.body else failed}).encode()
+
+    node.before_response = fail_once
+    assert connect(node, timeout=WAIT_TIMEOUT_S).delete_many(["a", "b"]) == 2
+    assert len({each.headers["Idempotency-Key"] for each in node.requests}) == keys
 
 
 def test_timeout_without_attempt_in_doubt_is_unavailable(stub: StubFactory) -> None:
