@@ -200,3 +200,30 @@ class Fuzzer:
 
 def test_lock_is_held_only_while_its_key_exists() -> None:
     run_cases(lambda rng: Fuzzer(rng).run(), 15)
+
+
+def test_slow_renewal_counts_from_its_request() -> None:
+    world = World(0)
+    node, runtime = Node(Random(0), world), world.start("client")
+
+    class SlowConnection(Connection):
+        def serve(self, method: str, target: str, headers: dict[str, str], body: str) -> None:
+            data = node.respond(method, target, headers, body)
+            world.scheduler.call_later(0.2 * TTL_S, self.transport.write, data)
+
+    world.network.listen(world.start("node").process, "node", 80, lambda: SlowConnection(node))
+    driver = SimDriver(runtime.process, 2)
+    keys = AsyncNamespace[bytes](Dispatcher("http://node:80", {"discover": False}, driver), driver)
+
+    async def hold() -> None:
+        await (lock := keys.lock("job", ttl=TTL_S)).acquire()
+        await asyncio.sleep(2 * TTL_S)
+        assert lock.held
+        node.has_leader = False
+        await asyncio.sleep(node.expires_at - world.scheduler.now)
+        assert not lock.held
+
+    task = runtime.spawn(hold(), "client")
+    world.run(5 * TTL_S)
+    assert_no_violation(world.scheduler)
+    assert task.done()
