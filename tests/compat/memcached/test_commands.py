@@ -272,3 +272,13 @@ async def test_value_appended_to_placeholder_can_become_stale(served: MemcachedF
     await served.exchange("append w 0 0 3\r\nabc\r\n")
     assert await served.exchange("md w I T30\r\n") == b"HD\r\n"
     assert await served.exchange("mg w v\r\n") == b"VA 3 X W\r\nabc\r\n"
+
+
+@pytest.mark.parametrize("command", ["ma k", "ma k MD", "mg k"])
+async def test_cas_returned_with_a_new_ttl_is_current(
+    served: MemcachedFixture, command: str
+) -> None:
+    wire = await served.connect()
+    await wire.exchange("ms k 1\r\n5\r\n")
+    cas = int((await wire.exchange(f"{command} T60 c\r\n")).removeprefix(b"HD c"))
+    assert await wire.exchange(f"ms k 1 C{cas}\r\n7\r\n") == b"HD\r\n"
