@@ -27,7 +27,7 @@ NO_FINAL_NEWLINE: Final = (
     "the file does not end with a newline and may be truncated; add one if it is complete"
 )
 
-_Contents = tuple[bytes | None, ...]
+Contents = tuple[bytes | None, ...]
 _log: Final = structlog.get_logger()
 
 
@@ -43,8 +43,8 @@ class WatchedFiles(Generic[T]):
         load: Builds the value from each file's content (None if its path is None), or raises
             ``ValueError`` with a message for operators. Reloads run in a thread.
         on_change: Called with each reloaded value.
-        check_change: Receives the old and new content of the first file if it has changed, and
-            raises ``ValueError`` to reject the change.
+        check_change: Receives the old and new contents of the files, and raises ``ValueError`` to
+            reject the change. It runs in a thread.
 
     Raises:
         UnusableFileError: The initial load failed.
@@ -59,7 +59,7 @@ class WatchedFiles(Generic[T]):
         on_change: Callable[[T], object] = lambda value: None,
         interval_s: float = INTERVAL_S,
         *,
-        check_change: Callable[[bytes, bytes], None] = lambda old, new: None,
+        check_change: Callable[[Contents, Contents], None] = lambda old, new: None,
     ) -> None:
         self._check_change = check_change
         self._runtime, self._name, self._paths = runtime, name, paths
@@ -82,7 +82,7 @@ class WatchedFiles(Generic[T]):
             self._task.cancel()
             self._task = None
 
-    def _read(self) -> _Contents:
+    def _read(self) -> Contents:
         contents: list[bytes | None] = []
         for path in self._paths:
             try:
@@ -118,9 +118,8 @@ class WatchedFiles(Generic[T]):
             self._on_change(self.value)
             _log.info("file reloaded", file=self._name)
 
-    def _reload(self, old: _Contents, new: _Contents) -> T:
-        if old[0] is not None and new[0] is not None and old[0] != new[0]:
-            self._check_change(old[0], new[0])
+    def _reload(self, old: Contents, new: Contents) -> T:
+        self._check_change(old, new)
         return self._load(*new)
 
     async def _sleep(self, seconds: float) -> None:
@@ -140,11 +139,14 @@ def lines(content: bytes) -> list[bytes]:
     return found
 
 
-def check_last_line(old: bytes, new: bytes) -> None:
-    """Raise ``ValueError`` if ``new`` is empty or its last line may be truncated.
+def check_last_line(before: Contents, after: Contents) -> None:
+    """Raise ``ValueError`` if the first file has become empty or its last line may be truncated.
 
     Kubernetes secrets often lack a final newline, so that alone does not indicate truncation.
     """
+    old, new = before[0], after[0]
+    if old is None or new is None or old == new:
+        return
     last = lines(new)[-1]
     shortened = any(line != last and line.startswith(last) for line in lines(old))
     if not new.endswith(b"\n") and (shortened or old.endswith(b"\n")):

@@ -150,7 +150,7 @@ class OpenSsl:
             for server in (False, True)
         }
         if credentials.cert:
-            self.own = _read_certificate(credentials.cert)
+            self.own = read_certificate(credentials.cert)
 
     def session(
         self, method: PeerAuthMethod, server: bool, write: Callable[[bytes], object]
@@ -216,7 +216,7 @@ class _Session:
             raise
         presented = ssl.DER_cert_to_PEM_cert(self._ssl.getpeercert(binary_form=True) or b"")
         try:
-            self.peer = _read_certificate(presented.encode())
+            self.peer = read_certificate(presented.encode())
         except ValueError:
             raise TlsError("the peer's certificate is malformed") from None
 
@@ -261,7 +261,8 @@ def _context(files: Credentials, server: bool) -> ssl.SSLContext:
     return context
 
 
-def _read_certificate(pem: bytes) -> CertificateInfo:
+def read_certificate(pem: bytes) -> CertificateInfo:
+    """Parse the first certificate in ``pem``, or raise ``ValueError``."""
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID as Purpose
 

@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NoReturn, cast
 
-from raftcache.network_errors import format_tls_reason
+from raftcache.network_errors import describe_tls_failure, format_tls_reason
 
 RECORD_BYTES: Final = 16 * 1024
 """Maximum size of the plaintext of a TLS record (RFC 8446, section 5.1)."""
@@ -53,6 +53,26 @@ def context(
         ssl_context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
         _trust(ssl_context, revocation_lists_in(crl), "the revocation list")
     return ssl_context
+
+
+def verify(cert: bytes, key: bytes | None, ca: bytes | None) -> None:
+    """Raise ``ValueError`` unless a client that trusts ``ca`` accepts the certificate now.
+
+    Without ``ca``, the issuer is not checked. Host names never are.
+    """
+    server = context(server=True, cert=cert, key=key)
+    client = context(server=False, ca=ca or certificates_in(cert, "the certificate file")[0])
+    client.check_hostname = False
+    if ca is None:
+        client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    dialer = client.wrap_bio(to_client, to_server)
+    try:
+        for side in dialer, server.wrap_bio(to_server, to_client, server_side=True), dialer:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLError as error:
+        raise ValueError(describe_tls_failure(error, "this node", "this node's")) from None
 
 
 def _load_certificate(ssl_context: ssl.SSLContext, cert: bytes, key: bytes) -> None:

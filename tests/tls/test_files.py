@@ -23,15 +23,17 @@ from cryptography.x509.verification import PolicyBuilder, Store
 from structlog.testing import capture_logs
 
 from raftcache.compat.install import install
-from raftcache.config import Settings
+from raftcache.config import Settings, load
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED
 from raftcache.node import Node
+from raftcache.raft.transport.credentials import NodeCredentials
 from raftcache.runtime import certificates, tls
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.runtime.file_watcher import UnusableFileError, WatchedFiles, lines
 from raftcache.server.frontends import FrontEnds
 from raftcache.server.net.connection import ClientConnection
+from raftcache.server.net.tls import TlsManager
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools.ca import CaDirectory
 from tests.support.cli.runner import invoke
@@ -231,6 +233,44 @@ async def test_watched_file_ignores_partial_or_invalid_content(
 async def test_watched_file_missing_at_startup_is_an_error(runtime: Any) -> None:
     with pytest.raises(UnusableFileError, match="password_file: /no/file: No such file"):
         WatchedFiles(runtime, "password_file", [Path("/no/file")], lines)
+
+
+@pytest.mark.parametrize("sides", ["peer", "tls", "peer tls"])
+async def test_reload_accepts_only_a_usable_certificate(
+    sides: str, cert_directory: CaDirectory, runtime: Any
+) -> None:
+    cert, key = cert_directory.files("n1")
+    files = {"cert": cert, "key": key, "ca": cert_directory.ca}
+    options: Any = {f"{side}_{x}_file": files[x] for side in sides.split() for x in files}
+    members = f"n1={HOST}:1/{HOST}:2"
+    settings = load({"node": "n1", "members": members, "memory": True} | options)
+    watchers: list[WatchedFiles[Any]] = []
+    if "peer" in sides:
+        watchers.append(NodeCredentials(runtime, settings, id)._watcher)
+    if "tls" in sides:
+        watchers.append(TlsManager(runtime, settings, id).watched)
+    ca = certificates.KeyPair.from_pem(*(x.read_bytes() for x in cert_directory.files("ca")))
+    now, day_s = time.time(), certificates.DAY_S
+    other_ca = certificates.create_ca("other", now, 1)
+    for issuer, name, issued_at, hosts, reason, only_peers_object in (
+        (ca, "n1", now - 2 * day_s, [HOST], "has expired", False),
+        (ca, "n1", now + day_s, [HOST], "is not yet valid", False),
+        (ca, "n1", now, [], "not valid for this purpose", False),
+        (other_ca, "n1", now, [HOST], "not signed by a trusted CA", True),
+        (ca, "n2", now, [HOST], "issued for n2, expected n1", True),
+        (ca, "n1", now, [HOST], None, False),
+    ):
+        pair = certificates.issue(issuer, name, issued_at, 1, hosts)
+        cert.write_bytes(pair.certificate_pem)
+        key.write_bytes(pair.key_pem)
+        is_rejected = reason is not None and ("peer" in sides or not only_peers_object)
+        for watched in watchers:
+            watched._interval_s, before = 0, watched.value
+            with (
+                pytest.raises(ValueError, match=reason) if is_rejected else contextlib.nullcontext()
+            ):
+                await watched.check()
+            assert (watched.value is before) == is_rejected
 
 
 # -- reloading on running nodes

@@ -11,8 +11,9 @@ from raftcache.config import Settings
 from raftcache.config.schema import MIN_SECRET_LENGTH
 from raftcache.raft.transport.secure_stream import PeerAuthError, check_certificate
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.file_watcher import WatchedFiles, check_last_line, lines
-from raftcache.runtime.mutual_tls import Credentials, Tls
+from raftcache.runtime.file_watcher import Contents, WatchedFiles, check_last_line, lines
+from raftcache.runtime.mutual_tls import Credentials, Tls, read_certificate
+from raftcache.runtime.tls import verify
 
 FILE_SETTINGS: Final = (
     "secret_file",
@@ -49,7 +50,7 @@ class NodeCredentials:
             self._load,
             on_change,
             settings.reload_interval,
-            check_change=check_last_line,
+            check_change=self._check_change,
         )
         self.stop = self._watcher.stop
 
@@ -67,6 +68,12 @@ class NodeCredentials:
         if self._setting_names:
             self._watcher.start()
 
+    def _check_change(self, old: Contents, new: Contents) -> None:
+        check_last_line(old, new)
+        _, cert, key, ca, _ = new
+        if cert and cert != old[1]:
+            check_renewal(self._settings.node, cert, key, ca)
+
     def _load(self, secret_file: bytes | None, *peer_files: bytes | None) -> Tls:
         if b"" in peer_files:
             raise ValueError(f"{FILE_SETTINGS[1 + peer_files.index(b'')]} is empty")
@@ -83,3 +90,12 @@ class NodeCredentials:
             except PeerAuthError as error:
                 _log.error("peers will reject this node's certificate", reason=str(error))
         return tls
+
+
+def check_renewal(node: str, cert: bytes, key: bytes | None, ca: bytes | None) -> None:
+    """Raise ``ValueError`` unless peers that trust ``ca`` would accept ``cert`` for ``node``."""
+    verify(cert, key, ca)
+    try:
+        check_certificate(read_certificate(cert), node)
+    except PeerAuthError as error:
+        raise ValueError(str(error)) from None

@@ -7,7 +7,7 @@ from functools import partial
 
 from raftcache.config import Settings
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.file_watcher import NO_FINAL_NEWLINE, WatchedFiles
+from raftcache.runtime.file_watcher import NO_FINAL_NEWLINE, Contents, WatchedFiles
 from raftcache.server.acl.access import Access
 from raftcache.server.acl.rules import parse_file
 from raftcache.server.acl.user import DEFAULT, User
@@ -36,12 +36,13 @@ def watch_users(
     return watched
 
 
-def _check_change(settings: Settings, old: bytes, new: bytes) -> None:
+def _check_change(settings: Settings, before: Contents, after: Contents) -> None:
     """Raise ``ValueError`` if the changed ``users_file`` looks partially written.
 
     A truncated file could grant extra permissions, because it may lack the end of a user's rules or
     the line that restricts the user ``default``.
     """
+    old, new = before[0] or b"", after[0] or b""
     path, users = str(settings.users_file), _parse_users(settings, new)
     if not new.endswith(b"\n"):
         raise ValueError(f"{path}: {NO_FINAL_NEWLINE}")

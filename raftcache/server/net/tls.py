@@ -23,9 +23,10 @@ import structlog
 
 from raftcache.config import Settings
 from raftcache.network_errors import describe_tls_failure
+from raftcache.raft.transport.credentials import check_renewal
 from raftcache.runtime import tls
 from raftcache.runtime.effects import Cancellable, Runtime
-from raftcache.runtime.file_watcher import WatchedFiles
+from raftcache.runtime.file_watcher import Contents, WatchedFiles
 from raftcache.server.acl.failures import network_of
 from raftcache.server.net.cross_protocol import TLS_HANDSHAKE_BYTE
 
@@ -104,9 +105,23 @@ class TlsManager:
         paths = [getattr(settings, f"tls_{name}_file") for name in ("cert", "key", "ca", "crl")]
         name = ", ".join(str(path) for path in paths if path is not None)
         load = partial(_load, settings.tls_auth_clients)
-        self.watched = WatchedFiles(runtime, name, paths, load, self._use, settings.reload_interval)
+        interval_s = settings.reload_interval
+        self.watched = WatchedFiles(
+            runtime, name, paths, load, self._use, interval_s, check_change=self._check_change
+        )
         self.files = self.watched.value
         self._use(self.files)
+
+    def _check_change(self, old: Contents, new: Contents) -> None:
+        """Reject an invalid certificate. Its issuer is known only if peers use it too."""
+        settings, (cert, key, _, _) = self.settings, new
+        if not cert or cert == old[0]:
+            return
+        if settings.tls_cert_file == settings.peer_cert_file:
+            ca = self.runtime.disk.read(str(settings.peer_ca_file))
+            check_renewal(settings.node, cert, key, ca)
+        else:
+            tls.verify(cert, key, None)
 
     def _use(self, files: TlsFiles) -> None:
         revoked, self.files = files.revoked - self.files.revoked, files
