@@ -12,6 +12,7 @@ import typer
 from raftcache.cli.command import Command, Group
 from raftcache.tools.ca import CA_DAYS, CERT_DAYS, LOOPBACK, CaDirectory
 from raftcache.tools.errors import CommandError
+from raftcache.tools.formatting import pluralize
 
 _Dir = Annotated[
     Path, typer.Option("--dir", metavar="DIR", help="Directory for the CA and its certificates.")
@@ -71,7 +72,8 @@ def node(
         hosts = hosts or CaDirectory(directory).hosts(name)
         certificate, key = CaDirectory(directory).issue(name, node=True, hosts=hosts, days=days)
     names = ", ".join(dict.fromkeys([name, *hosts, *LOOPBACK]))
-    typer.echo(f"{certificate}, {key}: node certificate for {names}; valid for {days} days")
+    validity = pluralize(days, "day")
+    typer.echo(f"{certificate}, {key}: node certificate for {names}; valid for {validity}")
 
 
 def client(
@@ -82,7 +84,8 @@ def client(
     """Issue or renew a client certificate (NAME.crt and NAME.key)."""
     with _handle_errors():
         certificate, key = CaDirectory(directory).issue(name, node=False, days=days)
-    typer.echo(f"{certificate}, {key}: client certificate for {name}; valid for {days} days")
+    validity = pluralize(days, "day")
+    typer.echo(f"{certificate}, {key}: client certificate for {name}; valid for {validity}")
 
 
 def revoke(

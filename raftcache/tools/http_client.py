@@ -126,9 +126,9 @@ def describe_auth_failure() -> str:
     """Return the message for status 401."""
     if configured_password() is None:
         return "authentication required: set RAFTCACHE_PASSWORD"
-    if (user := configured_user()) is not None:
-        return f"authentication failed: invalid RAFTCACHE_PASSWORD for user {user}"
-    return "authentication failed: invalid RAFTCACHE_PASSWORD"
+    path, user = _getenv("PASSWORD_FILE"), configured_user()
+    source = "RAFTCACHE_PASSWORD" if _getenv("PASSWORD") else f"password in {path}"
+    return f"authentication failed: invalid {source}" + (f" for user {user}" if user else "")
 
 
 def auth_headers() -> dict[str, str]:

@@ -218,12 +218,15 @@ def test_unready_node_does_not_trigger_demo_hint(stub: StubFactory) -> None:
     assert (result.returncode, result.stderr.count(b"\n")) == (3, 1)
 
 
-def test_password_is_read_only_from_environment(stub: StubFactory) -> None:
+def test_password_is_read_only_from_environment(stub: StubFactory, tmp_path: Path) -> None:
     node = stub(401, problem("curl -u", "unauthorized"))
     missing = raftcache("get", "k", "--url", node.url)
     assert b"set RAFTCACHE_PASSWORD" in missing.stderr
     wrong = raftcache("get", "k", "--url", node.url, RAFTCACHE_PASSWORD="x")
     assert b"authentication failed: invalid RAFTCACHE_PASSWORD" in wrong.stderr
+    (file := tmp_path / "password").write_text("x\n")
+    wrong = raftcache("get", "k", "--url", node.url, RAFTCACHE_PASSWORD_FILE=str(file))
+    assert f"invalid password in {file}" in wrong.stderr.decode()
     output = raftcache("get", "k", "--url", node.url.replace("//", "//default:sesame@"))
     assert output.returncode == 2
     assert b"RAFTCACHE_PASSWORD" in output.stderr and b"sesame" not in output.stderr

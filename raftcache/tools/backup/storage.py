@@ -24,7 +24,7 @@ _ATOMIC_UPLOAD_SCHEMES: Final = ("s3", "s3a", "gs", "gcs")
 """Object stores in which an object becomes visible only when its upload is committed."""
 _PART_BYTES: Final = 16 * 1024 * 1024
 """Part size for multipart uploads. S3 allows at most 10,000 parts."""
-_INSTALL_HINT: Final = "for S3 support, run `pip install s3fs`"
+_INSTALL_HINT: Final = "for S3 support, install raftcache with the extra `s3`"
 
 Write = Callable[[bytes], object]
 
