@@ -137,6 +137,18 @@ async def test_proxy_connection_across_stall_is_silent_until_healed(
     assert await net.listeners["b"].get(5) == b"hello"
 
 
+async def test_proxy_abandons_connection_across_lasting_stall(
+    net: Net, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("jepsen_like.live.systems.proxy.CONNECT_TIMEOUT_S", 0.1)
+    await net.network.shape("a", "b", Link(cut=CutMode.STALL))
+    reader, writer = await net.dial("a", "b")
+    with pytest.raises(ConnectionResetError):
+        await asyncio.wait_for(reader.read(), 5)
+    writer.close()
+    assert not net.network.connections
+
+
 async def test_proxy_stall_applies_backpressure(net: Net) -> None:
     _, writer = await net.dial("a", "b")
     writer.write(b"1")

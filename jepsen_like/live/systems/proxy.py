@@ -33,6 +33,8 @@ HIGH_WATER_BYTES: Final = 1024 * 1024
 """Bytes that may be queued in one direction of a connection before reading is paused."""
 RETRANSMISSION_S: Final = 0.2
 """Delay caused by a lost packet: the minimum retransmission timeout on Linux."""
+CONNECT_TIMEOUT_S: Final = 127.0
+"""When Linux abandons a connect (``tcp_syn_retries``). It bounds the sockets of a stalled link."""
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 """``SO_LINGER`` value that makes closing a socket send an RST."""
 _EOF: Final = b""
@@ -206,11 +208,12 @@ class ProxiedConnection:
     async def _dial(self) -> None:
         forward = self.network.direction(self.source, self.target)
         backward = self.network.direction(self.target, self.source)
-        while forward.stalled or backward.stalled:  # noqa: ASYNC110
-            # A handshake needs both directions. TCP retransmits the SYN until they work.
-            await asyncio.sleep(RETRANSMISSION_S)
-        await asyncio.sleep(forward.link.delay_s + backward.link.delay_s)
         try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                while forward.stalled or backward.stalled:  # noqa: ASYNC110
+                    # A handshake needs both directions. TCP retransmits the SYN until they work.
+                    await asyncio.sleep(RETRANSMISSION_S)
+            await asyncio.sleep(forward.link.delay_s + backward.link.delay_s)
             loop = asyncio.get_running_loop()
             await loop.create_connection(lambda: self.far, *self._address)
         except OSError:
