@@ -126,6 +126,7 @@ def test_pipx_runs_demo_without_compiler(dist: Path, tmp_path: Path) -> None:
     shutil.copytree(dist, work / "dist")
     subprocess.run([sys.executable, "-m", "venv", tools], check=True)
     subprocess.run([tools / "bin/pip", "install", "--quiet", "pipx"], check=True)
+    (tools / "bin/ls").symlink_to("/bin/ls")
     environment = {k: v for k, v in os.environ.items() if k != "PYTHONPATH"}
     environment |= {"PATH": f"{tools}/bin", "CC": "false", "PIPX_HOME": f"{tmp_path}/pipx"}
     assert shutil.which("cc", path=environment["PATH"]) is None
