@@ -21,7 +21,7 @@ import redis
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.clients.runner import command_for
 from tests.support.docs.commands import with_cluster_ports
-from tests.works_with.uses import HERE, find_examples
+from tests.works_with.uses import HERE
 
 JOBS: Final = 20
 MAXMEMORY: Final = 6 * 2**20
@@ -53,9 +53,7 @@ def fill(client: redis.Redis) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(
-    "name", [use.path.name for use in find_examples() if use.category == "jobs"]
-)
+@pytest.mark.parametrize("name", sorted(path.name for path in HERE.glob("full_cache/*.*")))
 def test_full_cache_runs_every_job(name: str, cluster: LocalCluster, tmp_path: Path) -> None:
     client = redis.Redis.from_url(f"redis://{cluster.resp[0]}")
     client.flushall()

@@ -130,7 +130,7 @@ def command_for(program: Path, text: str) -> list[str | Path]:
         case suffix:
             packages.debian(" ".join(_DEBIAN.findall(text)).split())
             command = _INTERPRETERS[suffix]
-    path = directory / f"program{program.suffix}"
+    path = directory / f"program_{os.getpid()}{program.suffix}"  # test workers share the directory
     path.write_text(text)
     return [*command, path]
 
