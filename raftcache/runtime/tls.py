@@ -58,10 +58,12 @@ def context(
 def verify(cert: bytes, key: bytes | None, ca: bytes | None) -> None:
     """Raise ``ValueError`` unless a client that trusts ``ca`` accepts the certificate now.
 
-    Without ``ca``, the issuer is not checked. Host names never are.
+    Host names and revocation are not checked. Without ``ca``, neither are the issuers.
     """
+    if ca is None:
+        cert = certificates_in(cert, "the certificate file")[0]
     server = context(server=True, cert=cert, key=key)
-    client = context(server=False, ca=ca or certificates_in(cert, "the certificate file")[0])
+    client = context(server=False, ca=cert if ca is None else ca)
     client.check_hostname = False
     if ca is None:
         client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -72,7 +74,8 @@ def verify(cert: bytes, key: bytes | None, ca: bytes | None) -> None:
             with contextlib.suppress(ssl.SSLWantReadError):
                 side.do_handshake()
     except ssl.SSLError as error:
-        raise ValueError(describe_tls_failure(error, "this node", "this node's")) from None
+        reason = describe_tls_failure(error, "the new file", "the new file's")
+        raise ValueError(f"{reason}; install a valid certificate") from None
 
 
 def _load_certificate(ssl_context: ssl.SSLContext, cert: bytes, key: bytes) -> None:

@@ -174,6 +174,15 @@ def test_unusable_tls_files_are_rejected_with_reason(cert_directory: CaDirectory
             tls.context(**good | change)
 
 
+def test_verify_without_ca_ignores_expired_issuer() -> None:
+    """A chain may end with an expired cross-signed root, which clients ignore."""
+    root = certificates.create_ca("root", time.time() - 2 * certificates.DAY_S, 1)
+    leaf = certificates.issue(root, "n1", time.time(), 1, [HOST])
+    tls.verify(leaf.certificate_pem + root.certificate_pem, leaf.key_pem, None)
+    with pytest.raises(ValueError, match="has expired"):
+        tls.verify(leaf.certificate_pem, leaf.key_pem, root.certificate_pem)
+
+
 # -- watched files
 
 
@@ -252,7 +261,7 @@ async def test_reload_accepts_only_a_usable_certificate(
     ca = certificates.KeyPair.from_pem(*(x.read_bytes() for x in cert_directory.files("ca")))
     now, day_s = time.time(), certificates.DAY_S
     other_ca = certificates.create_ca("other", now, 1)
-    for issuer, name, issued_at, hosts, reason, only_peers_object in (
+    for issuer, name, issued_at, hosts, reason, is_peer_only in (
         (ca, "n1", now - 2 * day_s, [HOST], "has expired", False),
         (ca, "n1", now + day_s, [HOST], "is not yet valid", False),
         (ca, "n1", now, [], "not valid for this purpose", False),
@@ -263,7 +272,7 @@ async def test_reload_accepts_only_a_usable_certificate(
         pair = certificates.issue(issuer, name, issued_at, 1, hosts)
         cert.write_bytes(pair.certificate_pem)
         key.write_bytes(pair.key_pem)
-        is_rejected = reason is not None and ("peer" in sides or not only_peers_object)
+        is_rejected = reason is not None and ("peer" in sides or not is_peer_only)
         for watched in watchers:
             watched._interval_s, before = 0, watched.value
             with (

@@ -34,7 +34,7 @@ HIGH_WATER_BYTES: Final = 1024 * 1024
 RETRANSMISSION_S: Final = 0.2
 """Delay caused by a lost packet: the minimum retransmission timeout on Linux."""
 CONNECT_TIMEOUT_S: Final = 127.0
-"""When Linux abandons a connect (``tcp_syn_retries``). It bounds the sockets of a stalled link."""
+"""Linux's connect timeout (``tcp_syn_retries``). Limits the sockets held by a stalled link."""
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 """``SO_LINGER`` value that makes closing a socket send an RST."""
 _EOF: Final = b""

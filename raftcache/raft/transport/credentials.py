@@ -93,7 +93,10 @@ class NodeCredentials:
 
 
 def check_renewal(node: str, cert: bytes, key: bytes | None, ca: bytes | None) -> None:
-    """Raise ``ValueError`` unless peers that trust ``ca`` would accept ``cert`` for ``node``."""
+    """Raise ``ValueError`` unless ``cert`` is valid now, and ``ca`` issued it for ``node``.
+
+    This uses OpenSSL, so a simulated node cannot reload a certificate.
+    """
     verify(cert, key, ca)
     try:
         check_certificate(read_certificate(cert), node)

@@ -113,7 +113,7 @@ class TlsManager:
         self._use(self.files)
 
     def _check_change(self, old: Contents, new: Contents) -> None:
-        """Reject an invalid certificate. Its issuer is known only if peers use it too."""
+        """Reject an unusable certificate. Its CA and name are checked only if peers use it."""
         settings, (cert, key, _, _) = self.settings, new
         if not cert or cert == old[0]:
             return
