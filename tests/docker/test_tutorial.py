@@ -29,11 +29,13 @@ SECTIONS_UNDER_LOAD = ("Kill a node", "Partition a node", "Perform a rolling res
 def test_tutorial_runs_under_load(cluster: ComposeCluster) -> None:
     before = {node: cluster.inspect(node)["Id"] for node in ("n1", "n2", "n3", "n4", "n5")}
     run_section(cluster, "Start the cluster")
+    initial_capacity = capacity(cluster)  # the rolling restart splits the groups
+    assert initial_capacity
     with BackgroundLoad(cluster) as load:
         for section in SECTIONS_UNDER_LOAD:
             assert len(shell_examples(PAGE, section)) >= 3
             run_section(cluster, section)
-        grow_and_shrink(cluster)
+        grow_and_shrink(cluster, initial_capacity)
     check_history(load)
     assert all(cluster.inspect(node)["Id"] != old_id for node, old_id in before.items())
 
@@ -45,18 +47,19 @@ def test_harness_accepts_the_cluster(cluster: ComposeCluster, tmp_path: Path) ->
     assert "exited with status 0" in output and "cleanup: removed all" in output
 
 
-def grow_and_shrink(cluster: ComposeCluster) -> None:
-    def budget() -> int:
-        budgets = [int(group["budget_bytes"]) for group in cluster.status("n1")["placement"]]
-        return min(budgets) * len(budgets)
+def capacity(cluster: ComposeCluster) -> int:
+    budgets = [int(group["budget_bytes"]) for group in cluster.status("n1")["placement"]]
+    return min(budgets) * len(budgets)
 
-    examples, five_node_budget = shell_examples(PAGE, "Add and remove nodes"), budget()
+
+def grow_and_shrink(cluster: ComposeCluster, initial_capacity: int) -> None:
+    examples = shell_examples(PAGE, "Add and remove nodes")
     assert run_examples(cluster, examples[:4]).rstrip().endswith("bye")
     wait_until(
         lambda: sorted(cluster.replica_counts().values()) == [3] * 4 + [4] * 3,
         "replicas are balanced across seven nodes",
     )
-    wait_until(lambda: budget() >= 1.49 * five_node_budget, "the capacity has grown")
+    wait_until(lambda: capacity(cluster) >= 1.49 * initial_capacity, "the capacity has grown")
     run_examples(cluster, examples[4:])
     wait_until(
         lambda: sorted(cluster.replica_counts()) == list(NODES),
