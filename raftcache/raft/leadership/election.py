@@ -30,6 +30,8 @@ CRASH_STAGGER_S: Final = 0.015
 """Interval between the followers' pre-votes after a leader crash, to avoid split votes."""
 BOOTSTRAP_STAGGER_S: Final = 0.15
 """Interval between the first campaigns in a new group."""
+FIRST_ELECTION_WAIT_S: Final = 10.0
+"""Limit of ``awaits_all_voters``, because a voter may have failed permanently."""
 ELECTION_TIMEOUTS: Final = 6.0
 """Election timeouts without a leader after which requests stop waiting for one."""
 _NEVER: Final = -1e18
@@ -67,6 +69,7 @@ class Election:
 
         Otherwise a single crash could leave a majority without state, unless they skip recovery.
         """
+        self._began_at = self._now()
         self.first_candidate: str | None = None
         """The voter that campaigns first in a new group, instead of the preferred leader."""
         self._leaderless_s = 0.0
@@ -86,7 +89,7 @@ class Election:
 
     def bootstrap(self) -> None:
         """Schedule the first election of a new group, which has no lease to wait for."""
-        self._promised_until = _NEVER
+        self._promised_until, self._began_at = _NEVER, self._now()
         order = sorted(self._group.voters, key=lambda node: node != self.first_candidate)
         rank = order.index(self._group.node)
         self._deadline = self._now() + 0.005 + rank * BOOTSTRAP_STAGGER_S
@@ -209,7 +212,8 @@ class Election:
 
     def _count_pre_votes(self) -> None:
         group = self._group
-        unanimous = self.awaits_all_voters and not self._log.term
+        is_new = not self._log.term and self._now() < self._began_at + FIRST_ELECTION_WAIT_S
+        unanimous = self.awaits_all_voters and is_new
         needed = len(group.voters) if unanimous else group.majority
         if self._pre_votes and len(self._pre_votes[1].intersection(group.voters)) >= needed:
             self._pre_votes = None

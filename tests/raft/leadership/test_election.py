@@ -8,7 +8,7 @@ mechanisms.
 from __future__ import annotations
 
 from raftcache.raft import messages as wire
-from raftcache.raft.leadership.election import CRASH_STAGGER_S
+from raftcache.raft.leadership.election import CRASH_STAGGER_S, FIRST_ELECTION_WAIT_S
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
 from tests.support.raft.harness import GROUP, RaftCluster, outcomes
@@ -31,6 +31,15 @@ def test_bootstrap_elects_leader_if_preferred_replica_is_delayed() -> None:
     c.run_for(0.01)
     c.held.clear()
     c.until(lambda: c.leader is not None, limit_s=2.0)
+
+
+def test_bootstrap_waits_for_failed_voter_for_limited_time() -> None:
+    c = RaftCluster("abc")
+    c.until(lambda: not any(c[name].group.recovery.active for name in "bc"))
+    c.crash("a")
+    c.run_for(FIRST_ELECTION_WAIT_S - 1)
+    assert not c.leaders
+    c.until(lambda: c.leader is not None, limit_s=3.0)
 
 
 def test_pre_vote_is_rejected_while_leader_is_healthy() -> None:
