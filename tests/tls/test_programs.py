@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from cachetools import LRUCache
 from pymemcache.client.base import Client as Memcached
 
 from raftcache import Client, Forbidden
+from raftcache.runtime import certificates
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_UNAVAILABLE
@@ -284,13 +286,18 @@ def test_cli_rejects_invalid_node_certificate_with_reason(
         files = certs.issue("spare", node=True)
     else:
         hosts = ["elsewhere"] if kind == "misnamed" else [HOST]
-        files = secured.issue(kind, hosts=hosts, age_days=2 * (kind == "expired"))
+        # A node does not load an expired certificate, so this one expires 10 s from now.
+        age_days = (1 - 10 / certificates.DAY_S) * (kind == "expired")
+        files = secured.issue(kind, hosts=hosts, age_days=age_days)
     changes = {at: file.read_bytes() for at, file in zip(certs.files("node"), files, strict=True)}
     with replaced_files(secured, changes):
         since = len(secured.other.logged())
         if kind == "revoked":
             certs.revoke("spare")
             secured.other.wait_for_log("file reloaded", since)
+        elif kind == "expired":
+            expires_at = certificates.expiry([files[0].read_bytes()])
+            wait_until(lambda: time.time() > expires_at + 1, "the certificate has expired")
         args = "get", "a", "--url", secured.other.url, *secured.flags, "--crl", certs.crl
         assert f"the node's certificate {reason}" in raftcache(environment, *args)[1]
         secured.other.wait_for_log(logged, since)

@@ -86,7 +86,7 @@ class TlsCluster:
         self.foreign.init()
 
     def issue(
-        self, name: str, *, hosts: Sequence[str] = (), age_days: int = 0
+        self, name: str, *, hosts: Sequence[str] = (), age_days: float = 0
     ) -> tuple[Path, Path]:
         """Issue a certificate that is valid for one day, starting ``age_days`` ago, and return its
         files.
