@@ -45,6 +45,8 @@ MAX_MEMORY: Final = 2 * 1024 * 1024
 VALUE_BYTES: Final = (10, 100, 1_000, 4_000, 10_000, 20_000)
 FILL_INTERVAL_S: Final = 0.5
 CHECK_INTERVAL_S: Final = 0.2
+MAX_PROBE_PAUSE_S: Final = 60.0
+"""Below ``keepalive_timeout``, after which a node closes the idle HTTP connection of a probe."""
 PROBES_PER_S: Final = 3.0
 """Rate between the start of the fault and the end of the run, at both of which all probes run."""
 WORKLOADS: Final = ("register", "counter", "txn", "eviction", "no-evict")
@@ -227,7 +229,8 @@ class LastingRun:
                 if not has_resumed and began > self._fault_at:
                     has_resumed, self._resumed_at = True, scheduler.now
                     scheduler.log("resumed", f"{probe.kind} at {probe.node}")
-                due_at = scheduler.now + self._rng.expovariate(1.0 / interval_s)
+                pause_s = min(self._rng.expovariate(1.0 / interval_s), MAX_PROBE_PAUSE_S)
+                due_at = scheduler.now + pause_s
                 while began > self._fault_at and scheduler.now < due_at:
                     if began < self._stable_at <= scheduler.now:
                         break
