@@ -102,7 +102,9 @@ def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list
             valid = False
         if not valid or parts.path.strip("/") or parts.query or parts.fragment:
             # The URL may contain a password.
-            raise ValueError(f"URL {number} is invalid: expected an HTTP URL such as {DEFAULT_URL}")
+            raise ValueError(
+                f"URL {number} is invalid: expected an HTTP base URL such as {DEFAULT_URL}"
+            )
         if parts.password is not None and user is None and password is None:
             user, password = unquote(parts.username or ""), unquote(parts.password)
         found.append(f"{parts.scheme}://{address}")

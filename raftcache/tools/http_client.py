@@ -289,7 +289,7 @@ def _normalize_url(url: str) -> str:
         # Do not accept or print the URL: command lines are visible to all local users.
         raise UsageError("URLs must not contain a password; set RAFTCACHE_PASSWORD instead")
     if not usable:
-        raise UsageError(f"invalid URL {url!r}: expected a base URL such as {DEFAULT_URL}")
+        raise UsageError(f"invalid URL {url!r}: expected an HTTP base URL such as {DEFAULT_URL}")
     return f"{parts.scheme}://{parts.netloc}"
 
 
