@@ -9,6 +9,9 @@ C may return shortly and AB would not tolerate a failure. The rules are:
   one is committed. Their quorums therefore always overlap.
 - The leader must have committed an entry in its own term. Otherwise an unknown change by an earlier
   leader could still take effect (Ongaro, "bug in single-server membership changes", 2015).
+- Earlier entries commit only together with the new configuration. Otherwise a new voter could
+  complete their quorum while it still reports itself as a learner, whose log the
+  ``restart_check`` disregards.
 - A quorum of the new configuration must be caught up and not recovering lost state. Otherwise the
   group would wait for replicas that themselves need a quorum to recover.
 - A leader that is being removed transfers leadership first, and a configuration is not sent to the

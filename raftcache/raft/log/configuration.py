@@ -55,6 +55,8 @@ class ConfigurationTracker:
         self.committed = Configuration()
         self.latest = self.committed
         """Configuration currently in effect."""
+        self.pending_index = 0
+        """Index of the last unapplied configuration entry, or 0."""
         self._pending: list[tuple[int, Configuration]] = []
         """Unapplied configuration entries, with their indexes."""
         self.on_change: Callable[[], None] = lambda: None
@@ -84,6 +86,7 @@ class ConfigurationTracker:
         self._update_latest()
 
     def _update_latest(self) -> None:
+        self.pending_index = self._pending[-1][0] if self._pending else 0
         before, self.latest = self.latest, self.committed
         # A replica that is catching up may know a newer configuration than its log contains.
         if self._pending and self._pending[-1][1].version >= self.committed.version:

@@ -297,14 +297,16 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         """Advance the leader's commit index to the last entry of its term that a quorum has
         persisted (Raft section 5.4.2).
 
-        The leader's own disk counts like any other (Raft dissertation, section 10.2.1).
+        The leader's own disk counts like any other (Raft dissertation, section 10.2.1). A new
+        configuration commits nothing before its own entry (see ``reconfiguration``).
         """
         self.match_index[self._host.node] = self._log.durable_index
         # PySyncObj examines every entry after its commit index, which after a restart is the entire
-        # log (defect ``linear-commit``). Raise that index to the start of the term for one tick.
+        # log (defect ``linear-commit``). For one tick, skip those that a quorum does not commit.
         # This is safe only because a tick neither applies entries nor sends messages.
         committed = self.__raftCommitIndex
-        self.__raftCommitIndex = start = max(committed, self.__noopIDx - 1)
+        start = max(committed, self.__noopIDx - 1, self._log.configurations.pending_index - 1)
+        self.__raftCommitIndex = start
         self.doTick()
         if self.__raftCommitIndex == start:
             self.__raftCommitIndex = committed

@@ -366,6 +366,8 @@ class Recovery:
             follower.healthy = False
         if not (self._group.network.incarnation_acked and self._group.network.id_stored):
             return
+        if self._group.restart_check.waiting:
+            return  # this replica may have forgotten a later term
         self._campaign_if_due()  # so that the reply carries a term in which the sender can vote
         self._reply(node, message)
 

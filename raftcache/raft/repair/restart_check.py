@@ -4,8 +4,8 @@ A corrupt last WAL block looks like a torn write, and an older copy of a data di
 an earlier crash. Any restarted replica may therefore have forgotten terms, votes and entries:
 
 1. It *waits* for the term, last entry and configuration of its peers. Meanwhile it replies to their
-   queries and accepts entries, but counts toward no quorum: it does not vote, campaign, acknowledge
-   entries, confirm reads or grant leases.
+   restart checks and accepts entries, but counts toward no quorum: it does not vote, campaign,
+   acknowledge entries, confirm reads, grant leases or reply to a ``recovery``.
 2. It enters the highest reported term, and votes only in later ones.
 3. Until it has caught up with the reported logs, it helps to elect no log that is behind one of
    them, including its own.
