@@ -31,6 +31,7 @@ FAULTS_FLAGS ?=
 BENCH_FLAGS ?=
 SIM_FLAGS ?=
 MUTANTS_FLAGS ?= --jobs 2
+SPEC_FLAGS ?=
 CONSTRAINTS_FLAGS ?=
 
 ifeq ($(RAFTCACHE_PURE_PYTHON),1)
@@ -56,7 +57,7 @@ endif
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly faults sim mutants lint format bench constraints wheel dist docs docs-serve clean
+.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly faults sim mutants spec lint format bench constraints wheel dist docs docs-serve clean
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -98,6 +99,18 @@ sim: $(call with,server) ## Simulate clusters under random faults, deterministic
 
 mutants: $(call with,dev) ## Inject known bugs and check that a test detects each one
 	@$(BIN)/python -m jepsen_like mutants $(MUTANTS_FLAGS)
+
+spec: | $(VENV)/bin/python ## Check the model of the Raft protocol with Spin (about 7 minutes)
+	@if command -v spin >/dev/null && echo '#include <stdio.h>' | gcc -E - >/dev/null 2>&1; then :; \
+	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null \
+	    && echo 'Installing spin and gcc ...' \
+	    && apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
+	        apt-get -qq -y install --no-install-recommends spin gcc libc6-dev >/dev/null; then :; \
+	else \
+	    echo 'Cannot check the model: Spin, gcc or the C headers are missing. Install them:'; \
+	    echo '    sudo apt-get install spin gcc libc6-dev'; exit 1; \
+	fi
+	@$(BIN)/python -m jepsen_like spec $(SPEC_FLAGS)
 
 lint: $(call with,dev) ## Check style, types, import rules and the documentation site
 	@$(BIN)/ruff check .

@@ -126,6 +126,7 @@ nav:
       - Lua in the node's process: development/lua.md
       - Fuzzers and sweeps: development/fuzzers-and-sweeps.md
       - Simulator: development/simulator.md
+      - Protocol specification: development/specification.md
       - Benchmarking: development/benchmarking.md
       - Test results: development/test-results.md
       - Soak test report: development/soak.md

@@ -9,6 +9,7 @@
 - ``simulation``: deterministic simulation of whole clusters in one process, in simulated time.
 - ``guards``: disables individual safety mechanisms to show that each is necessary.
 - ``mutants``: injects bugs into the code to show that the tests detect them.
+- ``spec``: a model of one Raft group, checked with Spin.
 - ``live``: runs clusters of real processes under real faults.
 - ``controls``: third-party systems, known to be correct or incorrect, that validate the harness.
 - ``database``: counts stale reads of a cache in front of a real PostgreSQL.

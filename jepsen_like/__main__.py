@@ -31,8 +31,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     mutants = commands.add_parser(
         "mutants", help="inject bugs and verify that the tests detect them"
     )
+    spec = commands.add_parser("spec", help="check the model of the Raft protocol with Spin")
     argv = sys.argv[1:] if arguments is None else arguments
-    if {*argv[:1]} & {*commands.choices} - {"check"} and (problem := server_problem()):
+    if {*argv[:1]} & {*commands.choices} - {"check", "spec"} and (problem := server_problem()):
         parser.exit(2, f"jepsen_like: {problem}\n")
     # Import lazily, so that checking a history file does not require the system under test.
     if "sim" in argv[:1]:
@@ -57,6 +58,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from jepsen_like.mutants.command import add_arguments as add_mutant_arguments
 
         add_mutant_arguments(mutants)
+    if "spec" in argv[:1]:
+        from jepsen_like.spec.command import add_arguments as add_spec_arguments
+
+        add_spec_arguments(spec)
     options = parser.parse_args(argv)
     status: int = options.run(options)
     return status

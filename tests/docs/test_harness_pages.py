@@ -20,6 +20,7 @@ from jepsen_like.live import command as live_command
 from jepsen_like.live import failover_command, lasting_command
 from jepsen_like.mutants import command as mutants_command
 from jepsen_like.simulation import command as sim_command
+from jepsen_like.spec import command as spec_command
 from raftcache.testing.local_cluster import LocalCluster
 from tests.support.docs.commands import PYTHON, prepare_workdir, run_example
 from tests.support.docs.pages import blocks, read, shell_examples, shell_lines
@@ -46,6 +47,7 @@ def test_harness_commands_have_valid_flags() -> None:
         "failover": failover_command,
         "lasting": lasting_command,
         "mutants": mutants_command,
+        "spec": spec_command,
     }
     lines = [*shell_lines(SIMULATOR), *shell_lines(HARNESS), *shell_lines(RESULTS)]
     lines += re.findall(r"`(python -m jepsen_like .*?)`", read("jepsen_like/README.md"))
