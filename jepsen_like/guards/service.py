@@ -44,6 +44,11 @@ def _reply_without_quorum(self: GroupReads, node: str, round_id: int, term: int)
     return self._group.applied_index if self._group.is_leader else 0
 
 
+def _may_confirm_in_any_term(self: GroupReads) -> bool:
+    """Also ignore ``unverified`` at first, which is set until the leader commits in its term."""
+    return not (self._own_term_committed() and self._group.machine.clock.unverified)
+
+
 def _complete_ignoring_term(self: Proposal, executed: Any, discarded: int) -> None:
     self.done(ProposalOutcome.APPLIED, None if discarded else executed[1])
 
@@ -102,7 +107,7 @@ GUARDS: Final = (
         (),
         (9,),
         "a new leader serves reads before it knows what its predecessor committed",
-        ((GroupReads, "_own_term_committed", lambda self: True),),
+        ((GroupReads, "_may_confirm", _may_confirm_in_any_term),),
     ),
     Guard(
         "lease-drift",

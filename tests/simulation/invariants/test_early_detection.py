@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -32,6 +33,12 @@ def test_unconfirmed_leader_read_is_detected_without_partition(
 ) -> None:
     monkeypatch.setattr(GroupReads, "lease_valid", lambda self: True)
     assert violation_kinds(NO_FAULTS) == {"read served without a quorum"}
+
+
+def test_read_before_own_term_commit_is_detected_without_faults() -> None:
+    """Unlike in ``tests/guards``, other conditions of a whole node can mask the missing guard."""
+    options = replace(NO_FAULTS, groups=2, without=("own-term-reads",))
+    assert "read index from an earlier term" in violation_kinds(options)
 
 
 def test_missing_sync_is_detected_without_crash(
