@@ -33,6 +33,7 @@ WINDOW_INTERVALS: Final = 6
 BAD_INTERVALS: Final = 3
 """Balancing intervals within the window that make a node degraded. A pause counts only once."""
 LINK_WINDOW_INTERVALS: Final = 30
+WRITE_WINDOW_INTERVALS: Final = 20
 DEGRADED_S: Final = 20.0
 """Time for which a node stays degraded after its last bad interval."""
 PROBATION_S: Final = 300.0
@@ -56,6 +57,12 @@ class Health:
         self._timer_cpu = self._interval_cpu = self._cpu_time()
         self._causes: deque[str | None] = deque(maxlen=WINDOW_INTERVALS)
         self._shares: deque[float] = deque(maxlen=BAD_INTERVALS)
+        self._write_ages = deque([0.0], maxlen=WRITE_WINDOW_INTERVALS)
+
+    @property
+    def slowest_write_s(self) -> float:
+        """The highest recent age of a pending WAL write."""
+        return max(self._write_ages)
 
     def on_timer(self, next_delay_s: float) -> None:
         now, cpu = self._now(), self._cpu_time()
@@ -108,7 +115,8 @@ class Health:
         if starved:
             self._shares.append((cpu - self._interval_cpu) / elapsed_s)
         self._interval_at, self._interval_cpu, self._stalled_s = now, cpu, 0.0
-        if self._write_s() > MAX_WRITE_S:
+        self._write_ages.append(self._write_s())
+        if self._write_ages[-1] > MAX_WRITE_S:
             return DISK_UNRESPONSIVE
         return STARVED if starved else None
 

@@ -86,3 +86,16 @@ def test_leadership_settles_if_leading_starves_every_node(monkeypatch: pytest.Mo
     before = term(stage)
     throttle(stage, lambda: filter(None, [stage.cluster.leader(0)]), 40)
     assert 2 <= term(stage) - before <= 4
+
+
+@pytest.mark.slow
+def test_leadership_stays_if_all_disks_are_slow() -> None:
+    stage = Stage(groups=1, durable=True)
+    for disk in stage.cluster.disks.values():
+        disk.sync_seconds = (0.25, 1.0)
+    before, leader, seen = term(stage), stage.leader(0), set[str]()
+    for _ in range(60):
+        assert stage.set(b"key", b"value", leader).version
+        seen.update(degraded(stage, leader))
+    assert leader in seen
+    assert term(stage) == before
