@@ -25,6 +25,7 @@ from jepsen_like.simulation.coverage import SLOW_RECOVERIES, marks_reached, outa
 from jepsen_like.simulation.focus import FOCUSES, TESTERS
 from jepsen_like.simulation.options import (
     DISASTERS,
+    EVENTS,
     FLAGS,
     LASTING_FAULTS,
     REPLICATION,
@@ -69,6 +70,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         choices=("none", "any", *LASTING_FAULTS),
         help="require service during one fault that never heals, with production settings and a"
         " full cache, instead of a random fault schedule",
+    )
+    randomized.add_argument(
+        "--event",
+        choices=EVENTS,
+        help="force an election or restart all running nodes during the fault (requires --lasting)",
     )
     randomized.add_argument(
         "--seconds", type=float, help="duration of fault injection in simulated seconds"
@@ -193,6 +199,10 @@ def explicit_options(arguments: argparse.Namespace) -> dict[str, Any]:
             raise ValueError("--lasting requires at least 3 replicas")
         if "disk" in arguments.lasting and arguments.durable is False:
             raise ValueError(f"--lasting {arguments.lasting} cannot be combined with --memory")
+        if arguments.event == "restart" and arguments.durable is False:
+            raise ValueError("--lasting with --event restart cannot be combined with --memory")
+    elif arguments.event:
+        raise ValueError("--event requires --lasting")
     elif arguments.nodes not in (None, *REPLICATION):
         raise ValueError(f"--nodes {arguments.nodes} requires --lasting")
     return explicit

@@ -48,8 +48,11 @@ LASTING_FAULTS: Final = (
     "dead-zone",
     "slow-cpu",
     "slow-disk",
+    "all-disks-slow",
 )
 """Names of the faults in ``jepsen_like.simulation.lasting``."""
+EVENTS: Final = ("none", "election", "restart")
+"""What happens during a lasting fault. Some runs have no event, because it can end a stall."""
 LASTING_INTERVAL: Final = 4
 """One in this many seeds runs a lasting fault. ``focus.CYCLE`` depends on this."""
 LASTING_NODES: Final = (3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 6, 7, 8, 9)
@@ -125,6 +128,8 @@ class Options:
     """One of ``DISASTERS``, with its own cluster and clients, or empty for a fault schedule."""
     lasting: str = ""
     """One of ``LASTING_FAULTS``, or empty. ``seconds`` is then the required time of stability."""
+    event: str = "none"
+    """One of ``EVENTS``."""
 
     def command(self, seed: int) -> str:
         """Return the command line that replays this run, omitting what ``seed`` implies."""
@@ -146,6 +151,7 @@ class Options:
 
 FLAGS: Final[Mapping[str, Callable[[Any], str]]] = {
     "lasting": lambda value: f"--lasting {value or 'none'}",
+    "event": lambda value: f"--event {value}",
     "testers": lambda value: f"--testers {','.join(value) or 'none'}",
     "focus": lambda value: f"--focus {','.join(value) or 'none'}",
     "nodes": lambda value: f"--nodes {value}",
@@ -190,12 +196,14 @@ def _lasting_options(seed: int, fault: str, explicit: Mapping[str, Any]) -> Opti
     def choice(name: str, values: Sequence[Any]) -> Any:
         return explicit.get(name, random.Random(f"{seed}/{name}").choice(values))
 
-    nodes = choice("nodes", LASTING_NODES)
+    nodes = choice("nodes", NODES if fault == "all-disks-slow" else LASTING_NODES)  # a long run
+    event = choice("event", [x for x in EVENTS if explicit.get("durable", True) or x != "restart"])
     options = Options(
+        event=event,
         nodes=nodes,
         replication=choice("replication", (3, 3, 3, 5 if nodes >= 5 else 3)),
         groups=choice("groups", (2, 2, 3, 4)),
-        durable=choice("durable", (True, "disk" in fault)),
+        durable=choice("durable", (True, "disk" in fault or event == "restart")),
         # Only a small cluster is cheap enough to watch for slow oscillations.
         seconds=choice("seconds", (5.0, 5.0, 35.0 if nodes == 3 else 5.0)),
         clients=4,

@@ -136,6 +136,8 @@ class SimDisk:
         """Where ``is_durable`` last found its data, and starts its next search."""
         self.healthy_sync_seconds = self.sync_seconds = HEALTHY_SYNC_S
         """The normal and the current latency range of a disk call off the event loop."""
+        self.buffers_writes = False
+        """Whether a write without a sync keeps the normal latency."""
         self.free_bytes: int | None = None
         """Space left before writes fail with ENOSPC, or None for no limit."""
         self.errors: Counter[str] = Counter()

@@ -163,9 +163,10 @@ class SimRuntime:
         if self.process.alive:
             self._last_job_id += 1
             self._jobs[self._last_job_id] = (self._sim_disk.mark(), function)
-            disk, module = self._sim_disk, getattr(function, "func", function).__module__
-            only_computes = "acl" in (module or "").split(".")  # so a slow disk does not delay it
-            seconds = disk.healthy_sync_seconds if only_computes else disk.sync_seconds
+            disk, called = self._sim_disk, getattr(function, "func", function)
+            only_computes = "acl" in (called.__module__ or "").split(".")
+            buffered = disk.buffers_writes and called.__name__ == "write"
+            seconds = disk.healthy_sync_seconds if only_computes or buffered else disk.sync_seconds
             delay = disk.random.uniform(*seconds)
             self._scheduler.call_later(delay, self._complete, self._last_job_id, future)
         return future

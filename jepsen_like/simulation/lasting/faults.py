@@ -8,13 +8,13 @@ from typing import Final
 
 from jepsen_like.faults.partitions import CutMode, bidirectional_links
 from jepsen_like.simulation.cluster import CLIENTS, Cluster
-from jepsen_like.simulation.env.process import Process
 
 THROTTLED_S: Final = (0.08, 0.2)
 """Possible times for which a slow node waits for a CPU, as under a cgroup quota."""
 RUNNING_S: Final = 0.02
 HUNG_S: Final = 3600.0
 SYNC_RANGES_S: Final = ((0.05, 0.4), (1.0, 3.0), (HUNG_S, HUNG_S))
+ALL_SYNC_RANGES_S: Final = ((0.25, 0.3), (0.4, 0.5), (0.25, 1.0))
 WIPE_PROBABILITY: Final = 0.7
 
 
@@ -57,15 +57,38 @@ def inject(fault: str, cluster: Cluster, rng: random.Random, delay_s: float) -> 
             cluster.start(wiped)
             return f"{scope} delayed by {delay_s} s, {wiped} restarted without data"
         case "slow-cpu":
-            _throttle(cluster.nodes[victim].process, seconds := rng.choice(THROTTLED_S))
+            _throttle(cluster, victim, seconds := rng.choice(THROTTLED_S))
             return f"{victim} waits {seconds} s for {RUNNING_S} s of CPU"
         case "slow-disk":
             low, high = cluster.disks[victim].sync_seconds = rng.choice(SYNC_RANGES_S)
             return f"syncs of {victim} take {low} to {high} s"
+        case "all-disks-slow":
+            low, high = rng.choice(ALL_SYNC_RANGES_S)
+            for disk in cluster.disks.values():
+                disk.sync_seconds = low, high
+            return f"all syncs take {low} to {high} s"
         case "full-disk":
             _keep_full(cluster, victim)
             return f"disk of {victim} full"
     raise ValueError(f"unknown lasting fault: {fault}")
+
+
+def interrupt(event: str, cluster: Cluster, rng: random.Random, seconds: float) -> str:
+    """Take out a leader or all nodes for up to ``seconds``, and return a description."""
+    names, network = [*cluster.nodes], cluster.network
+    if event == "election":
+        leaders = [name for group in range(cluster.groups) if (name := cluster.leader(group))]
+        names = [leader := rng.choice(leaders or names)]
+        if not cluster.durable_mode or rng.random() < 0.5:
+            for link in bidirectional_links(names, [x for x in cluster.nodes if x != leader]):
+                if network.is_reachable(*link):
+                    network.block(*link)
+                    cluster.scheduler.call_later(seconds, network.unblock, link)
+            return f"{leader} isolated for {seconds:g} s"
+    for name in names:
+        cluster.crash(name, power=False)
+        cluster.scheduler.call_later(rng.uniform(0.0, seconds), cluster.start, name)
+    return f"{', '.join(names)} restarted"
 
 
 def has_failed_disk(cluster: Cluster, name: str) -> bool:
@@ -73,12 +96,21 @@ def has_failed_disk(cluster: Cluster, name: str) -> bool:
     return disk.free_bytes is not None or HUNG_S in disk.sync_seconds
 
 
+def has_unreachable_peer(cluster: Cluster) -> bool:
+    """Return whether a restarted node may wait for ``restart_wait``. A handshake needs a sync."""
+    return bool(cluster.lost_nodes) or any(
+        HUNG_S in cluster.disks[peer].sync_seconds or not cluster.network.is_reachable(name, peer)
+        for name, peer in permutations(cluster.names, 2)
+    )
+
+
 def _keep_full(cluster: Cluster, name: str) -> None:
     cluster.disks[name].free_bytes = 0
     cluster.scheduler.call_later(0.01, _keep_full, cluster, name)
 
 
-def _throttle(process: Process, seconds: float) -> None:
-    process.pause()
-    process.scheduler.call_later(seconds, process.resume)
-    process.scheduler.call_later(seconds + RUNNING_S, _throttle, process, seconds)
+def _throttle(cluster: Cluster, name: str, seconds: float) -> None:
+    if process := cluster.process(name):
+        process.pause()
+        cluster.scheduler.call_later(seconds, process.resume)
+    cluster.scheduler.call_later(seconds + RUNNING_S, _throttle, cluster, name, seconds)

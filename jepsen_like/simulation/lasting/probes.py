@@ -84,11 +84,14 @@ class Probe:
         try:
             await KINDS[self.kind](self)
         except (ProbeError, OutcomeUnknown, OSError) as error:
-            while self._connections:
-                self._connections.popitem()[1].abort()
+            self.disconnect()
             return f"{error!r:.400}"
         self._peer = ""
         return ""
+
+    def disconnect(self) -> None:
+        while self._connections:
+            self._connections.popitem()[1].abort()
 
     async def _open(
         self, node: str, protocol: str, parser: ReplyParser, role: str = ""
@@ -209,7 +212,7 @@ class Probe:
         nodes, reaches = self._target.nodes, self._links.is_reachable
         publishers = [x for x in nodes if all(reaches(x, y) and reaches(y, x) for y in nodes)]
         if self._peer not in publishers:
-            self._peer = self._rng.choice(publishers)
+            self._peer = self._rng.choice(publishers or nodes)
         await self._redis(f"SUBSCRIBE {(channel := f'{self._key}{self._value}')}")
         await self._redis(f"PUBLISH {channel} v", peer=True)
         message = await _receive(self._connections[self.node, "resp"])

@@ -2,14 +2,15 @@
 
 A *symptom* is a failed probe, an unready node, a missing replica or a change of leader. The run
 passes once there has been none for ``Options.seconds``, and every probe has then succeeded.
-It fails if a symptom appears after ``STALL_FACTOR`` times the expected recovery time.
+It fails if a symptom appears after ``STALL_FACTOR`` times the expected recovery time. That time
+counts from the end of the *event*, if there is one: a forced election or a restart of all nodes.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext, suppress
 from itertools import cycle
 from math import inf
@@ -22,7 +23,12 @@ from jepsen_like.simulation.coverage import OUTAGE_MS, SLOW_RECOVERIES
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.lasting import probes
-from jepsen_like.simulation.lasting.faults import has_failed_disk, inject
+from jepsen_like.simulation.lasting.faults import (
+    has_failed_disk,
+    has_unreachable_peer,
+    inject,
+    interrupt,
+)
 from jepsen_like.simulation.lasting.probes import REPLY_TIMEOUT_S, Probe
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import STALL_FACTOR, Options
@@ -33,10 +39,16 @@ from raftcache.config import Settings
 
 SERVICE_S: Final = 5.0
 """Expected time until service resumes, in addition to three election timeouts."""
+SLOW_DISKS_S: Final = 10.0
+"""Expected further time if all disks are slow, because a probe needs several commits."""
+SLOW_DISKS_TIMEOUT_S: Final = 30.0
+"""``default_timeout`` if all disks are slow. The ACL changes of 9 nodes commit one at a time."""
 REPAIR_S: Final = 5.0
 """Expected further time until replicas and leaders have stopped moving."""
 REMOVAL_S: Final = 3.0
 """Time for which a run continues after ``dead_node_timeout``, at least."""
+EVENT_TIMEOUTS: Final = 5
+"""Duration of an event in election timeouts, enough for an isolated leader to step down."""
 DELAYS_S: Final = (0.03, 0.065, 0.1, 0.2, 0.2)
 """Possible delays in each direction."""
 ROUND_TRIPS: Final = 5
@@ -61,6 +73,8 @@ _KEPT: Final = {f"{probes.PREFIX}kept{n}": str(n) * 20 * n for n in range(32)}
 
 
 class _Target(SimTarget):
+    excluded: Collection[str] = ()
+
     @property
     def nodes(self) -> tuple[str, ...]:
         """The nodes that must serve. Only one whose disk has failed may be unready instead."""
@@ -68,6 +82,7 @@ class _Target(SimTarget):
             name
             for name in self._cluster.names
             if name not in self._cluster.lost_nodes
+            and name not in self.excluded
             and not (
                 has_failed_disk(self._cluster, name) and _not_ready_reason(self._cluster, name)
             )
@@ -95,6 +110,7 @@ class LastingRun:
         default_s = Settings.model_fields["election_timeout"].default
         election_s = max(default_s, ROUND_TRIPS * 2 * self._delay_s)
         self._service_s = SERVICE_S + 3 * election_s
+        self._event_s = EVENT_TIMEOUTS * election_s
         self._dead_node_s = rng.uniform(1.0, 1.5) * self._service_s
         settings = {
             "election_timeout": election_s,
@@ -103,6 +119,10 @@ class LastingRun:
             "no_evict_prefixes": (probes.PREFIX, "{", *(x.prefix for x in _PROTECTED_KINDS)),
             "near_cache_prefixes": (probes.NEAR_PREFIX,),
         }
+        if options.lasting == "all-disks-slow":
+            settings["default_timeout"] = SLOW_DISKS_TIMEOUT_S
+            del settings["dead_node_timeout"]  # it also starts splits, which would take minutes
+            self._service_s += SLOW_DISKS_S
         self.cluster = cluster = Cluster(
             scheduler,
             options.nodes,
@@ -112,6 +132,8 @@ class LastingRun:
             settings=(*settings.items(), *options.settings),
         )
         cluster.use_production_limits()
+        for disk in cluster.disks.values():
+            disk.buffers_writes = True
         if rng.random() < 0.3 or options.lasting == "dead-zone":
             cluster.zones = dict(zip(cluster.names, cycle("abc")))
         self._invariants = InvariantChecker(cluster)
@@ -119,7 +141,9 @@ class LastingRun:
         load = ClientLoad(rate=6.0, attempt_s=REPLY_TIMEOUT_S)
         self.clients = WorkerPool(scheduler, self._target, options.clients, load, WORKLOADS)
         self._fault, self._fault_at = "no fault", inf
-        self._symptom_at = self._resumed_at = 0.0
+        self._symptom_at = self._resumed_at = self._event_at = 0.0
+        self._recoverable_at = inf
+        """From when every group has a connected majority that may vote."""
         self._succeeded_at: dict[Probe, float] = {}
         """The start of each probe's latest successful attempt."""
         self._leaders: dict[int, tuple[int, str | None]] = {}
@@ -155,12 +179,15 @@ class LastingRun:
         while not self._has_settled():
             await asyncio.sleep(CHECK_INTERVAL_S)
             self._observe()
-        outage_s = max(0.0, self._resumed_at - self._fault_at)
+        outage_s = max(0.0, self._resumed_at - self._recoverable_at)
         cluster.counts[OUTAGE_MS + self._options.lasting] = 1 + int(1000 * outage_s)
         cluster.counts[SLOW_RECOVERIES] += outage_s > self._service_s
         self._stopped = True
         self.clients.stop()
         await self._until(lambda: target.running == 1)
+        if self._options.lasting == "slow-disk":
+            # A late split makes that node unready for a few syncs, and these reads are not retried.
+            target.excluded = [max(cluster.names, key=lambda x: cluster.disks[x].sync_seconds)]
         values = await self._send([("GET", key) for key in _KEPT])
         if lost := {key: x for key, x in zip(_KEPT, values, strict=True) if x != _KEPT[key]}:
             self._violation("protected key lost", f"{lost!r:.200}")
@@ -176,6 +203,22 @@ class LastingRun:
         self._fault_at = self._symptom_at = self.scheduler.now
         self.cluster.counts[f"fault lasting {name}"] += 1
         self.scheduler.log("fault", self._fault)
+        if self._options.event == "none":
+            self._recoverable_at = self._fault_at
+        else:  # before, during or after the repair
+            self._event_at = self._fault_at + rng.uniform(0.0, self._dead_node_s + 1.0)
+            self.scheduler.call_at(self._event_at, self._interrupt)
+
+    def _interrupt(self) -> None:
+        cluster, event = self.cluster, self._options.event
+        description = interrupt(event, cluster, self.scheduler.make_rng("event"), self._event_s)
+        self._fault += f", then {description}"
+        self._symptom_at = self.scheduler.now
+        self._recoverable_at = self._event_at + self._event_s
+        if cluster.absent and has_unreachable_peer(cluster):
+            self._recoverable_at += cluster.settings("n1").restart_wait
+        cluster.counts[f"fault lasting with {event}"] += 1
+        self.scheduler.log("fault", description)
 
     # -- load
 
@@ -216,6 +259,8 @@ class LastingRun:
         interval_s = len(self.cluster.names) * len(probes.KINDS) / PROBES_PER_S
         while not self._stopped and probe.node not in self.cluster.lost_nodes:
             began = scheduler.now
+            if self._succeeded_at[probe] < self._event_at <= began:
+                probe.disconnect()  # a restart has closed its idle connections
             problem = await probe.attempt()
             if probe.node not in self._target.nodes:
                 await asyncio.sleep(1.0)
@@ -245,7 +290,7 @@ class LastingRun:
     def _symptom(self, kind: str, details: str, extra_s: float = 0.0) -> None:
         self._symptom_at = self.scheduler.now
         self.scheduler.log("symptom", f"{kind}: {details}")
-        if self._symptom_at > self._fault_at + STALL_FACTOR * (self._service_s + extra_s):
+        if self._symptom_at > self._recoverable_at + STALL_FACTOR * (self._service_s + extra_s):
             self._violation(f"{kind} during a lasting fault", details)
 
     def _observe(self) -> None:
