@@ -96,12 +96,14 @@ def has_failed_disk(cluster: Cluster, name: str) -> bool:
     return disk.free_bytes is not None or HUNG_S in disk.sync_seconds
 
 
-def has_unreachable_peer(cluster: Cluster) -> bool:
-    """Return whether a restarted node may wait for ``restart_wait``. A handshake needs a sync."""
-    return bool(cluster.lost_nodes) or any(
-        HUNG_S in cluster.disks[peer].sync_seconds or not cluster.network.is_reachable(name, peer)
-        for name, peer in permutations(cluster.names, 2)
+def is_cut(cluster: Cluster, name: str, peer: str) -> bool:
+    """Return whether two nodes cannot connect. After a restart, their handshake needs syncs."""
+    hung = any(HUNG_S in cluster.disks[x].sync_seconds for x in (name, peer))
+    connected = name == peer or (
+        name in cluster.nodes and cluster.nodes[name].peers.connected(peer)
     )
+    reaches = cluster.network.is_reachable
+    return (hung and not connected) or not (reaches(name, peer) and reaches(peer, name))
 
 
 def _keep_full(cluster: Cluster, name: str) -> None:

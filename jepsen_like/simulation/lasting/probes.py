@@ -20,7 +20,8 @@ from jepsen_like.clients.http_connection import Response, ResponseParser
 from jepsen_like.clients.memcached_protocol import Frame, ReplyReader
 from jepsen_like.clients.resp import Error, RespReader, as_text, encode_command
 from jepsen_like.clients.target import OutcomeUnknown
-from jepsen_like.simulation.env.links import Links
+from jepsen_like.simulation.cluster import Cluster
+from jepsen_like.simulation.lasting.faults import is_cut
 from jepsen_like.simulation.workloads.near import WebSocketParser
 from jepsen_like.simulation.workloads.target import SimTarget
 
@@ -58,8 +59,8 @@ def _http_request(line: str, body: str = "", header: str = "Accept: */*") -> byt
 class Probe:
     """One of ``KINDS`` at one node. Its connections stay open until a request fails."""
 
-    def __init__(self, target: SimTarget, links: Links, node: str, kind: str) -> None:
-        self._target, self._links, self.node, self.kind = target, links, node, kind
+    def __init__(self, target: SimTarget, cluster: Cluster, node: str, kind: str) -> None:
+        self._target, self._cluster, self.node, self.kind = target, cluster, node, kind
         self._prefix = f"{PREFIX}{node}:{kind}:"
         self._rng = target.make_rng(self._prefix)
         self._connections: dict[tuple[str, str], PipelinedConnection] = {}
@@ -209,8 +210,8 @@ class Probe:
 
     async def pubsub(self) -> None:
         """Publish at a node that reaches all subscribers, because nodes relay no messages."""
-        nodes, reaches = self._target.nodes, self._links.is_reachable
-        publishers = [x for x in nodes if all(reaches(x, y) and reaches(y, x) for y in nodes)]
+        nodes = self._target.nodes
+        publishers = [x for x in nodes if not any(is_cut(self._cluster, x, y) for y in nodes)]
         if self._peer not in publishers:
             self._peer = self._rng.choice(publishers or nodes)
         await self._redis(f"SUBSCRIBE {(channel := f'{self._key}{self._value}')}")

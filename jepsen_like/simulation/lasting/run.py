@@ -12,7 +12,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import nullcontext, suppress
-from itertools import cycle
+from itertools import cycle, permutations
 from math import inf
 from typing import Any, Final
 
@@ -23,12 +23,7 @@ from jepsen_like.simulation.coverage import OUTAGE_MS, SLOW_RECOVERIES
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.lasting import probes
-from jepsen_like.simulation.lasting.faults import (
-    has_failed_disk,
-    has_unreachable_peer,
-    inject,
-    interrupt,
-)
+from jepsen_like.simulation.lasting.faults import has_failed_disk, inject, interrupt, is_cut
 from jepsen_like.simulation.lasting.probes import REPLY_TIMEOUT_S, Probe
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import STALL_FACTOR, Options
@@ -111,7 +106,8 @@ class LastingRun:
         election_s = max(default_s, ROUND_TRIPS * 2 * self._delay_s)
         self._service_s = SERVICE_S + 3 * election_s
         self._event_s = EVENT_TIMEOUTS * election_s
-        self._dead_node_s = rng.uniform(1.0, 1.5) * self._service_s
+        # The event must not get a node removed, including the time that it takes to reconnect.
+        self._dead_node_s = max(rng.uniform(1.0, 1.5) * self._service_s, 1.5 * self._event_s)
         settings = {
             "election_timeout": election_s,
             "dead_node_timeout": self._dead_node_s,
@@ -171,7 +167,7 @@ class LastingRun:
         await asyncio.sleep(self._rng.uniform(1.0, 2.0))
         for kind in probes.KINDS:
             for node in cluster.names:
-                probe = Probe(target, cluster.network, node, kind)
+                probe = Probe(target, cluster, node, kind)
                 self._succeeded_at[probe] = 0.0
                 target.spawn(self._keep_probing(probe), sends_requests=False)
         await asyncio.sleep(self._rng.uniform(3, 30) * target.latency_s)  # transactions are open
@@ -215,7 +211,8 @@ class LastingRun:
         self._fault += f", then {description}"
         self._symptom_at = self.scheduler.now
         self._recoverable_at = self._event_at + self._event_s
-        if cluster.absent and has_unreachable_peer(cluster):
+        cut = any(is_cut(cluster, *pair) for pair in permutations(cluster.names, 2))
+        if cluster.absent and (cut or cluster.lost_nodes):
             self._recoverable_at += cluster.settings("n1").restart_wait
         cluster.counts[f"fault lasting with {event}"] += 1
         self.scheduler.log("fault", description)
