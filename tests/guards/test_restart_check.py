@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 from structlog.testing import capture_logs
 
@@ -228,3 +230,46 @@ def test_leader_does_not_count_waiting_replica_as_healthy() -> None:
     run_without(c, "a", wire.RecoveryReply, 0.5 * WAIT_S)
     assert not c["c"].group.followers["b"].healthy
     c.until(lambda: c["c"].group.followers["b"].healthy)
+
+
+def test_new_voter_commits_nothing_until_it_has_its_configuration() -> None:
+    """Until then, c reports itself as a learner, so a restart check would disregard its log."""
+    c, _ = started(voters="ab")
+    leader = c["a"].group
+    c.set_target_voters("abc")
+    with mock.patch.object(leader.reconfiguration, "_change") as change:
+        c.until(lambda: change.called)
+        c.isolate("b")
+        (write,) = c["a"].propose(b"x")
+        c.until(lambda: leader.followers["c"].match == leader.log.last_index)
+    c.isolate("c")
+    c.run_for(0.05)
+    assert (c["a"].voters, c["c"].voters, write.outcome) == ("abc", "ab", None)
+    partition(c, "b")
+    c.until(lambda: c["a"].state == [b"x"])
+
+
+def test_waiting_replica_does_not_confirm_deposed_leader_to_recovery() -> None:
+    c, copy = started("abcd", "abc")
+    suspended = c["a"].runtime.process
+    suspended.clock.set_rate(1e-9)
+    suspended.pause()
+    c.isolate("a")
+    campaign(c, "b")
+    c.change_voters("abd")
+    c.write("b", b"x")
+    c.crash("b")
+    c.crash("c")
+    c.disks["b"].restore(copy)
+    c.disks["c"].wipe()  # a node deletes a replica that has been removed
+    partition(c, "d")
+    suspended.clock.set_rate(1)
+    suspended.resume()
+    c.start("b")
+    c.start("c")
+    c["a"].propose(b"y")
+    c.run_for(0.3)
+    assert c["c"].group.recovery.active and not c["a"].state
+    c.heal()
+    c.converge()
+    assert c["a"].state == [b"x"]
