@@ -9,7 +9,7 @@ from __future__ import annotations
 import fcntl
 import gc
 import os
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from importlib.util import find_spec
 from typing import Any, Final
 
@@ -22,6 +22,8 @@ pytest.register_assert_rewrite("tests.support")
 import raftcache.compat.install  # noqa: E402, F401  (declares all commands and endpoints)
 from raftcache.native import core  # noqa: E402
 from tests.support import programs  # noqa: E402
+from tests.support.cluster.busy import Load  # noqa: E402
+from tests.support.cluster.stage import Stage  # noqa: E402
 from tests.support.repetitions import EXAMPLES  # noqa: E402
 
 TIERS: Final = frozenset({"integration", "e2e", "nightly"})
@@ -84,6 +86,20 @@ settings.register_profile(
     derandomize="CI" in os.environ,
 )
 settings.load_profile("raftcache")
+
+
+@pytest.fixture(autouse=True)
+def busy_run(request: pytest.FixtureRequest) -> Iterator[bool]:
+    """Return whether this is the busy run of a test with ``also_busy``, and set that up."""
+    if not getattr(request, "param", False):
+        yield False
+        return
+    Stage.loads = loads = list[Load]()
+    yield True
+    Stage.loads = None
+    assert loads, "the test has created no stage"
+    for load in reversed(loads):
+        load.finish()
 
 
 class SharedFixtureScheduling(LoadScopeScheduling):

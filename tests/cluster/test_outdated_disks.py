@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cluster.slots import SlotMap
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 
 pytestmark = pytest.mark.slow
@@ -29,6 +30,7 @@ def assert_kept_when_n1_returns(stage: Stage) -> None:
     assert stage.read(KEY, "n2").value == b"kept"
 
 
+@also_busy
 def test_node_reports_the_holder_that_it_waits_for() -> None:
     stage = Stage(groups=1, leader_placement="follow")
     roll_back_n2(stage, stage.cluster.disks["n2"].contents())
@@ -50,6 +52,7 @@ def test_copy_from_before_split_loses_no_write_of_child() -> None:
     assert_kept_when_n1_returns(stage)
 
 
+@also_busy
 def test_group_resumes_without_node_that_never_returns() -> None:
     stage = Stage(groups=1)
     for name in ("n2", "n3"):

@@ -10,6 +10,7 @@ import pytest
 from raftcache.cache.ops import BLOCKED, DeleteMany, Get, Result, Set, Status, TakeRefreshLease
 from raftcache.cluster import prefix_deletion
 from raftcache.cluster.prefix_deletion import PrefixDeletion
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 
 KEYS = [b"p*%d" % number for number in range(60)]
@@ -67,6 +68,7 @@ def test_prefix_deletion_ends_despite_concurrent_writes(stage: Stage) -> None:
     assert (done.result(), existing(stage, "n1")) == (Status.OK, OTHERS)
 
 
+@also_busy
 def test_prefix_deletion_revokes_leases_on_missing_keys(stage: Stage) -> None:
     leases = [TakeRefreshLease(key, 0, 60_000) for key in (b"p*missing", b"p*absent", b"other")]
     stage.batch(leases)

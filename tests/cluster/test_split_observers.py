@@ -13,6 +13,7 @@ from raftcache.cache.engine.records import ListRecord, StringRecord, decode_page
 from raftcache.cache.keyspace import store
 from raftcache.cache.ops import AcquireLease, Get, Result, Set, Status
 from raftcache.cluster.slots import SlotMap
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.http.simulated_client import PendingRequest, close_requests, resume, watch  # noqa: F401
 from tests.support.resp.simulated_client import Client
@@ -172,6 +173,7 @@ def test_split_disconnects_only_subscribers_that_may_miss_notifications(events: 
 # -- near caches
 
 
+@also_busy
 @pytest.mark.parametrize("key", [KEPT, MOVED])
 def test_near_cache_lease_delays_writes_and_is_not_renewed(key: bytes) -> None:
     stage = start(near_cache_prefixes=("key",))

@@ -18,6 +18,7 @@ from raftcache.cluster.replica.demand import MAX_WAIT_S, PEAK_WINDOW_S, DemandTr
 from raftcache.compat.redis.server.replies import OK
 from tests.support.cache.operations import apply_ops
 from tests.support.cache.strategies import configured
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 from tests.support.resp.wire import strings
@@ -303,6 +304,7 @@ def test_protected_keys_of_all_groups_raise_the_alarm_before_a_write_fails() -> 
     )
 
 
+@also_busy
 def test_maxmemory_survives_redistribution_and_restart() -> None:
     stage = start(durable=True)
     client = Client(stage, "n1")

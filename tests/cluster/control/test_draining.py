@@ -8,6 +8,7 @@ import pytest
 
 from raftcache.cache.ops import Get, Set
 from raftcache.cluster.control.controller import ABSENT_S
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 
 KEYS = [b"key-%d" % number for number in range(30)]
@@ -60,6 +61,7 @@ def test_stop_of_only_initial_member_waits_for_replicas() -> None:
     assert_all_keys(stage, "n1")
 
 
+@also_busy
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "replication"), [(2, 3), (3, 1), (3, 2), (3, 3), (5, 3)])
 def test_rolling_restart_driven_by_readiness_keeps_all_keys(size: int, replication: int) -> None:

@@ -10,6 +10,7 @@ from jepsen_like.faults.partitions import CutMode, bidirectional_links
 from raftcache.cluster.control.leader_balancer import FLAPPING_INTERVALS
 from raftcache.cluster.control.planner import ClusterState, NodeState, plan
 from raftcache.cluster.placement import place_groups, shared_leaders
+from tests.support.cluster.busy import also_busy_nightly
 from tests.support.cluster.stage import Stage
 from tests.support.logs import discard_logs  # noqa: F401
 
@@ -79,6 +80,7 @@ def test_groups_gather_while_the_shared_leader_is_down(stage: Stage) -> None:
     assert settled_leaders(stage, FLAPPING_INTERVALS - 10) == ["n1"] * 4
 
 
+@also_busy_nightly
 def test_groups_gather_after_a_full_restart(stage: Stage) -> None:
     for name in stage.cluster.names:
         stage.cluster.crash(name, power=True)

@@ -9,10 +9,12 @@ import pytest
 
 from raftcache.cluster.control.leader_balancer import BALANCE_INTERVAL_S
 from tests.support.acl.simulated_client import Client
+from tests.support.cluster.busy import also_busy, also_busy_nightly
 from tests.support.cluster.stage import Stage
 from tests.support.http.simulated_client import PendingRequest, close_requests  # noqa: F401
 
 
+@also_busy_nightly
 @pytest.mark.parametrize("group", range(2))
 def test_shutdown_leadership_is_not_transferred_back(stage: Stage, group: int) -> None:
     """This holds even though the node is the preferred leader and was recently ready."""
@@ -27,6 +29,7 @@ def test_shutdown_leadership_is_not_transferred_back(stage: Stage, group: int) -
     assert stage.leader(group) != node.settings.node
 
 
+@also_busy
 def test_shutdown_passes_on_leadership_received_late() -> None:
     stage = Stage(groups=1)
     leader = stage.leader(0)
@@ -39,6 +42,7 @@ def test_shutdown_passes_on_leadership_received_late() -> None:
     stage.until(lambda: not raft.is_leader, 0.5)
 
 
+@also_busy
 def test_shutdown_timeout_raises_no_errors(stage: Stage) -> None:
     """No other node can take over, and the timeout expires while the process is suspended."""
     leader = stage.leader(0)
@@ -58,6 +62,7 @@ def test_shutdown_timeout_raises_no_errors(stage: Stage) -> None:
     stage.wait(1.0)
 
 
+@also_busy
 def test_shutdown_of_two_nodes_waits_for_recovering_replicas() -> None:
     """Without disks, a restarted node copies its data from the others."""
     stage = Stage(durable=False, size=5, groups=1)
@@ -77,6 +82,7 @@ def test_shutdown_of_two_nodes_waits_for_recovering_replicas() -> None:
     assert stage.read(b"key-7", "n1").value == bytes(30_000)
 
 
+@also_busy
 def test_shutdown_does_not_trust_outdated_peer_readiness() -> None:
     """The stopping node is partitioned and has not noticed that a peer has lost its data."""
     stage = Stage(durable=False, groups=1)
@@ -94,6 +100,7 @@ def test_shutdown_does_not_trust_outdated_peer_readiness() -> None:
     assert stage.read(b"key", "n2").value == b"value"
 
 
+@also_busy
 def test_shutdown_does_not_trust_outdated_peer_shutdown() -> None:
     """The stopping node is partitioned and has not noticed that the peer restarted without data.
 
@@ -115,6 +122,7 @@ def test_shutdown_does_not_trust_outdated_peer_shutdown() -> None:
     assert stage.read(b"key", "n2").value == b"value"
 
 
+@also_busy
 @pytest.mark.parametrize("delay_s", [0.0, 0.003, 0.02])
 @pytest.mark.parametrize("size", [3, 5])
 def test_shutdown_of_all_diskless_nodes_does_not_deadlock(size: int, delay_s: float) -> None:
@@ -127,6 +135,7 @@ def test_shutdown_of_all_diskless_nodes_does_not_deadlock(size: int, delay_s: fl
     stage.until(lambda: len(stopped) == size, 5.0)
 
 
+@also_busy
 @pytest.mark.usefixtures("close_requests")
 def test_shutdown_gives_requests_the_whole_grace_period() -> None:
     stage = Stage(groups=1, default_timeout=5.0)

@@ -8,6 +8,7 @@ from jepsen_like.simulation.env.process import EPOCH
 from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS
 from raftcache.cache.ops import Set
 from raftcache.cluster.metadata.clock import SLEW_RATE
+from tests.support.cluster.busy import also_busy, also_busy_nightly
 from tests.support.cluster.stage import Stage
 
 TOLERANCE_S = 0.1
@@ -22,6 +23,7 @@ def jump(stage: Stage, name: str, seconds: float) -> None:
     stage.cluster.step_clock(name, seconds)
 
 
+@also_busy_nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [-7200.0, 30.0, 7200.0])
 @pytest.mark.parametrize("name", ["n1", "n2"])
@@ -37,6 +39,7 @@ def test_cluster_time_ignores_single_wrong_clock(name: str, seconds: float) -> N
     assert [*errors.values()] == pytest.approx([0.0] * 2, abs=TOLERANCE_S)
 
 
+@also_busy
 @pytest.mark.parametrize("name", ["n1", "n2", "n3"])
 def test_cluster_time_ignores_clock_wrong_since_bootstrap(name: str) -> None:
     stage = Stage(groups=3, wall_errors={name: 7200.0})
@@ -55,6 +58,7 @@ class UnreadyStage(Stage):
         return len(self.cluster.nodes) == len(self.cluster.names)
 
 
+@also_busy_nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3, 5])
 def test_expiration_time_is_accurate_from_first_write(size: int) -> None:
@@ -64,6 +68,7 @@ def test_expiration_time_is_accurate_from_first_write(size: int) -> None:
         assert 4000 < stage.write(Set(key, b"v", at_ms=at_ms)).ttl_ms <= 5000 + EPOCH_SLACK_MS
 
 
+@also_busy_nightly
 def test_cluster_time_agrees_on_nodes_without_group_0() -> None:
     stage = Stage(size=5, groups=5, replication=3)
     for name in stage.cluster.names:
@@ -73,6 +78,7 @@ def test_cluster_time_agrees_on_nodes_without_group_0() -> None:
     assert max(times) - min(times) < TOLERANCE_S
 
 
+@also_busy_nightly
 @pytest.mark.slow
 def test_cluster_time_slews_when_majority_steps_back() -> None:
     stage = Stage()
@@ -88,6 +94,7 @@ def test_cluster_time_slews_when_majority_steps_back() -> None:
     assert stage.scheduler.now - started >= 2.8 / SLEW_RATE
 
 
+@also_busy
 def test_cluster_time_steps_when_majority_is_far_ahead() -> None:
     """This happens, for example, after all machines were suspended."""
     stage = Stage()
@@ -97,6 +104,7 @@ def test_cluster_time_steps_when_majority_is_far_ahead() -> None:
     assert time_offsets(stage) == pytest.approx([30_000.0] * 3, abs=TOLERANCE_S)
 
 
+@also_busy
 def test_cluster_time_resumes_from_log_after_full_restart() -> None:
     stage = Stage()
     stage.set(b"k", b"v")
@@ -109,6 +117,7 @@ def test_cluster_time_resumes_from_log_after_full_restart() -> None:
     assert min(node.wall() for node in stage.cluster.nodes.values()) >= before - TOLERANCE_S
 
 
+@also_busy
 def test_cluster_time_is_accurate_after_short_outage() -> None:
     stage = Stage()
     for name in stage.cluster.names:
@@ -119,6 +128,7 @@ def test_cluster_time_is_accurate_after_short_outage() -> None:
     assert time_offsets(stage) == pytest.approx([0.0] * 3, abs=TOLERANCE_S)
 
 
+@also_busy
 def test_expiration_time_is_accurate_after_full_outage() -> None:
     """The logged time lags by the whole outage, so a new leader first waits for the cluster
     time.
@@ -136,6 +146,7 @@ def test_expiration_time_is_accurate_after_full_outage() -> None:
         assert written.ttl_ms / 1000 == pytest.approx(remaining_s, abs=TOLERANCE_S)
 
 
+@also_busy
 def test_absolute_expiration_survives_a_leader_that_was_replaying_its_log() -> None:
     stage = Stage(groups=1)
     stage.wait(30)

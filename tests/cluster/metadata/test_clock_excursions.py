@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.cache.ops import Fence, Set, Status
 from raftcache.cluster.metadata import clock
+from tests.support.cluster.busy import also_busy, also_busy_nightly
 from tests.support.cluster.clocks import DAY_S, restart, step_all, time_error_s
 from tests.support.cluster.stage import Stage
 
@@ -48,6 +49,7 @@ def test_cluster_time_returns_within_90_s(size: int, event: str) -> None:
     assert stage.read(b"key").ttl_ms / 1000 == pytest.approx(600 - elapsed_s, abs=2)
 
 
+@also_busy
 def test_cluster_time_does_not_follow_short_step_back() -> None:
     stage = Stage(groups=1)
     stage.wait(1)
@@ -56,6 +58,7 @@ def test_cluster_time_does_not_follow_short_step_back() -> None:
     assert time_error_s(stage) < 1
 
 
+@also_busy
 @pytest.mark.usefixtures("short_delay")
 def test_cluster_time_returns_without_group_0() -> None:
     stage = Stage(groups=3, replication=1)
@@ -64,6 +67,7 @@ def test_cluster_time_returns_without_group_0() -> None:
     end_excursion(stage)
 
 
+@also_busy_nightly
 @pytest.mark.usefixtures("short_delay")
 @pytest.mark.parametrize("error_s", [-DAY_S, DAY_S])
 def test_idle_group_counts_outage_after_boot_with_wrong_clocks(error_s: float) -> None:
@@ -87,6 +91,7 @@ def test_version_increases_if_log_is_lost_after_excursion() -> None:
     assert versions[0] < versions[1]
 
 
+@also_busy
 @pytest.mark.usefixtures("short_delay")
 @pytest.mark.parametrize("restarts", [False, True])
 def test_forwarded_transaction_passes_fence_of_excursion(restarts: bool) -> None:

@@ -10,6 +10,7 @@ from raftcache.cache.ops import AcquireLease, Condition, Count, Get, Match, Stat
 from raftcache.cluster.messages import TimeRequest
 from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.clocks import DAY_S, restart, step_all
 from tests.support.cluster.stage import Stage
 
@@ -50,7 +51,16 @@ def await_leader(stage: Stage, group: int = 0) -> None:
     stage.wait(0.1)
 
 
-@pytest.mark.parametrize("operation", IS_GONE)
+@pytest.mark.parametrize(
+    ("operation", "busy_run"),
+    [pytest.param(x, False, id=x) for x in IS_GONE]
+    + [
+        pytest.param(x, True, id=f"{x}-busy", marks=pytest.mark.slow)
+        for x in IS_GONE
+        if x not in ("scan", "count")  # these would see the other keys
+    ],
+    indirect=["busy_run"],
+)
 def test_first_operation_after_outage_misses_expired_key(operation: str) -> None:
     stage = Stage()
     for via in ("n1", "n2"):
@@ -59,6 +69,7 @@ def test_first_operation_after_outage_misses_expired_key(operation: str) -> None
         assert IS_GONE[operation](stage, key, via)
 
 
+@also_busy
 @pytest.mark.parametrize(("size", "down"), [(1, 1), (3, 2), (3, 3)])
 @pytest.mark.parametrize(("idle_s", "down_s"), [(4, 0.1), (0, 4)])
 def test_ttl_counts_idle_time_and_downtime(
@@ -72,6 +83,7 @@ def test_ttl_counts_idle_time_and_downtime(
         key.check(via=name)
 
 
+@also_busy
 def test_ttl_is_not_extended_by_repeated_transfers() -> None:
     stage = Stage(groups=1)
     key = TimedKey(stage)
@@ -80,6 +92,7 @@ def test_ttl_is_not_extended_by_repeated_transfers() -> None:
     key.check(0.25)
 
 
+@also_busy
 @pytest.mark.parametrize("error_s", [-DAY_S, DAY_S])
 @pytest.mark.parametrize("wrong", ["n1", "n2", "n1 n2"])
 def test_ttl_ignores_wrong_minority_in_outage(wrong: str, error_s: float) -> None:
@@ -92,6 +105,7 @@ def test_ttl_ignores_wrong_minority_in_outage(wrong: str, error_s: float) -> Non
     key.check()
 
 
+@also_busy
 def test_ttl_ignores_wrong_clock_while_node_is_missing() -> None:
     stage = Stage(groups=1)
     key = TimedKey(stage)
@@ -102,6 +116,7 @@ def test_ttl_ignores_wrong_clock_while_node_is_missing() -> None:
     key.check()
 
 
+@also_busy
 @pytest.mark.parametrize("operation", ["get", "add"])
 def test_operation_waits_while_leader_awaits_further_clocks(operation: str) -> None:
     stage = Stage(groups=1)
@@ -113,6 +128,7 @@ def test_operation_waits_while_leader_awaits_further_clocks(operation: str) -> N
     assert IS_GONE[operation](stage, b"key", "n1")
 
 
+@also_busy
 def test_ttl_set_while_clocks_disagree_survives_their_correction() -> None:
     """Two nodes cannot tell which is wrong, so the cluster time omits the outage at first."""
     stage = Stage(groups=1)
@@ -128,6 +144,7 @@ def test_ttl_set_while_clocks_disagree_survives_their_correction() -> None:
     key.check(3.0)
 
 
+@also_busy
 def test_step_under_idle_leader_is_not_taken_for_downtime() -> None:
     stage = Stage(groups=1)
     key = TimedKey(stage)
@@ -138,6 +155,7 @@ def test_step_under_idle_leader_is_not_taken_for_downtime() -> None:
     key.check()
 
 
+@also_busy
 def test_step_during_election_of_running_replica_has_no_effect() -> None:
     stage = Stage(groups=1)
     key = TimedKey(stage)
@@ -150,6 +168,7 @@ def test_step_during_election_of_running_replica_has_no_effect() -> None:
     key.check()
 
 
+@also_busy
 def test_ttl_counts_outage_without_group_0() -> None:
     stage = Stage(groups=3, replication=1)
     key, lost = TimedKey(stage, stage.key_of(1)), stage.leader(0)
@@ -161,6 +180,7 @@ def test_ttl_counts_outage_without_group_0() -> None:
     assert not stage.node(home).clock.known
 
 
+@also_busy
 def test_ttl_counts_outage_during_split() -> None:
     stage = Stage(groups=1, real_retention=True)
     stage.slots = SlotMap(2)
@@ -172,6 +192,7 @@ def test_ttl_counts_outage_during_split() -> None:
         key.check()
 
 
+@also_busy
 def test_follower_reports_no_ttl_from_clock_of_snapshot() -> None:
     stage = Stage(groups=1)
     key, name = TimedKey(stage), stage.followers(0)[0]
@@ -181,6 +202,7 @@ def test_follower_reports_no_ttl_from_clock_of_snapshot() -> None:
     key.check(via=name)
 
 
+@also_busy
 @pytest.mark.parametrize("size", [1, 3])
 def test_ttl_counts_outage_before_cluster_time_steps_back(size: int) -> None:
     stage = Stage(size=size)
@@ -195,6 +217,7 @@ def test_ttl_counts_outage_before_cluster_time_steps_back(size: int) -> None:
         stage.wait(1)
 
 
+@also_busy
 def test_delayed_clock_samples_do_not_shorten_ttl() -> None:
     stage = Stage(groups=1)
     key, leader = TimedKey(stage), stage.node(stage.leader(0))
@@ -208,7 +231,7 @@ def test_delayed_clock_samples_do_not_shorten_ttl() -> None:
 
 
 def test_step_during_restart_expires_no_key_before_its_near_copies() -> None:
-    stage = Stage(groups=1, near_cache_prefixes="key", near_cache_lease=2, default_timeout=5)
+    stage = Stage(groups=1, near_cache_prefixes=("key",), near_cache_lease=2, default_timeout=5)
     TimedKey(stage)
     stage.wait(0.2)
     requested_at = stage.scheduler.now

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftcache.cache.ops import Idempotent, Incr, Set, Status
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.writes import fill
 
@@ -53,6 +54,7 @@ def test_one_full_disk_rejects_no_writes(stage: Stage) -> None:
     assert not stage.node(leader).status().groups[0].disk_writable
 
 
+@also_busy
 def test_full_disks_fail_read_of_expired_key(
     stage: Stage,
 ) -> None:

@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster.replica.replica import Replica
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 
@@ -88,6 +89,7 @@ class Scene(Stage):
         return keys, until
 
 
+@also_busy
 @pytest.mark.parametrize("policy", ["cache-lru", "allkeys-lfu", "cache-s3fifo", "volatile-ttl"])
 def test_near_keys_are_evicted_ahead_of_need(policy: str) -> None:
     scene = Scene(policy=policy)
@@ -102,6 +104,7 @@ def test_near_keys_are_evicted_ahead_of_need(policy: str) -> None:
     assert scene.replica.demand.report().pinned < 0.11 * scene.table.budget
 
 
+@also_busy
 @pytest.mark.parametrize("policy", ["noeviction", "volatile-lru"])
 def test_policy_protects_near_keys(policy: str) -> None:
     scene = Scene(policy=policy)
@@ -111,6 +114,7 @@ def test_policy_protects_near_keys(policy: str) -> None:
     assert scene.present(keys) == len(keys)
 
 
+@also_busy
 def test_subscribers_see_evictions() -> None:
     scene = Scene(notify_keyspace_events="Eeg")
     client = Client(scene, "n2")
@@ -121,6 +125,7 @@ def test_subscribers_see_evictions() -> None:
     assert b":evicted\r\n$%d\r\n%b\r\n" % (len(first), first) in events and b":del" not in events
 
 
+@also_busy
 @pytest.mark.parametrize("native", [False, True])
 @pytest.mark.parametrize("event", ["none", "flush", "failover"])
 def test_held_key_is_evicted_only_after_its_lease(event: str, native: bool) -> None:
@@ -138,6 +143,7 @@ def test_held_key_is_evicted_only_after_its_lease(event: str, native: bool) -> N
     assert scene.within_budget()
 
 
+@also_busy
 def test_only_unprotected_near_keys_wait_while_eviction_lags() -> None:
     scene = Scene()
     scene.set(b"session:source", b"v")
@@ -172,6 +178,7 @@ def test_only_unprotected_near_keys_wait_while_eviction_lags() -> None:
     assert scene.result(restore).status is Status.OK and rounds > 2
 
 
+@also_busy
 def test_pipelined_writers_with_mixed_sizes_see_no_errors() -> None:
     scene = Scene()
     first, sizes = Client(scene, "n2"), itertools.cycle((10, 300, 60_000, 5_000, 40, 20_000, 1))
@@ -184,6 +191,7 @@ def test_pipelined_writers_with_mixed_sizes_see_no_errors() -> None:
     assert scene.within_budget()
 
 
+@also_busy
 @pytest.mark.parametrize(("hot", "cold"), [(b"near:", b"page:"), (b"page:", b"near:")])
 def test_near_and_other_keys_share_one_order(hot: bytes, cold: bytes) -> None:
     scene = Scene()
@@ -204,6 +212,7 @@ def test_held_key_counts_as_recently_used() -> None:
     assert scene.present(keys) == len(keys) and not scene.node().holders.counters.revocations
 
 
+@also_busy
 def test_copies_that_are_no_longer_read_do_not_displace_other_keys() -> None:
     scene = Scene()
     keys = scene.fill(0.5)
@@ -213,6 +222,7 @@ def test_copies_that_are_no_longer_read_do_not_displace_other_keys() -> None:
     assert scene.present(keys) < 0.3 * scene.capacity
 
 
+@also_busy
 def test_eviction_proceeds_although_every_key_is_held() -> None:
     scene = Scene()
     keys, _ = scene.lag()
@@ -240,6 +250,7 @@ def test_locked_keys_are_kept_and_delay_no_write() -> None:
     assert scene.present(keys) == len(keys) == len(scene.replica.machine.participant.locks)
 
 
+@also_busy
 def test_budget_shrinks_below_the_near_keys() -> None:
     scene = Scene()
     scene.hold(scene.fill(1.0))
@@ -249,12 +260,14 @@ def test_budget_shrinks_below_the_near_keys() -> None:
     scene.until(lambda: machine.stats.bytes <= limit)
 
 
+@also_busy
 def test_budget_grows_before_near_keys_are_evicted() -> None:
     scene = Scene(groups=2)
     keys = scene.fill(1.5, b"near:{%b}" % scene.key_of(0))
     assert scene.present(keys) == len(keys)
 
 
+@also_busy
 def test_split_passes_on_the_eviction_and_its_wait() -> None:
     scene = Scene()
     keys, until = scene.lag()
@@ -268,6 +281,7 @@ def test_split_passes_on_the_eviction_and_its_wait() -> None:
     scene.until(lambda: all(x.stats.bytes <= x.settings.budget_bytes for x in machines))
 
 
+@also_busy
 def test_removal_of_the_prefix_waits_for_the_holders_and_ends_the_lag() -> None:
     scene = Scene()
     keys, until = scene.lag()

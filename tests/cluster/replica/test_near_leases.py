@@ -40,6 +40,7 @@ from raftcache.cluster.replica import near_holders, near_leases
 from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.compat.redis.commands.rendering import checked
 from raftcache.compat.redis.server.commands import transactions
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 
@@ -70,7 +71,9 @@ def shared_stage() -> Stage:
 
 
 @pytest.fixture
-def stage(shared_stage: Stage) -> Stage:
+def stage(shared_stage: Stage, busy_run: bool) -> Stage:
+    if busy_run:
+        return start(leader_placement="follow")
     shared_stage.wait(near_leases.MAX_COOLDOWN_S)
     return shared_stage
 
@@ -123,6 +126,7 @@ WRITES = [
 ]
 
 
+@also_busy
 @pytest.mark.slow
 @pytest.mark.parametrize("commands", WRITES, ids=" ".join)
 def test_write_waits_one_lease_and_delays_no_other_client(
@@ -152,6 +156,7 @@ def test_write_waits_one_lease_and_delays_no_other_client(
     assert stage.read(names["<k>"].encode()).version != version
 
 
+@also_busy
 def test_packed_transaction_waits_for_lease(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transactions, "LARGE_BYTES", 0)
     key, other, client = new_key(stage), new_key(stage, 0, "a"), Client(stage, "n2")
@@ -162,6 +167,7 @@ def test_packed_transaction_waits_for_lease(stage: Stage, monkeypatch: pytest.Mo
     assert unpack.call_count > 1 and stage.read(key.encode()).value == b"new"
 
 
+@also_busy
 def test_lease_is_denied_while_a_write_is_in_flight() -> None:
     stage = start(leader_placement="follow")
     key, leader = new_key(stage), stage.node()
@@ -178,6 +184,7 @@ def test_lease_is_denied_while_a_write_is_in_flight() -> None:
     assert (results[0].status, results[0].parts) == (Status.NOT_FOUND, ())
 
 
+@also_busy
 def test_isolated_leader_grants_no_lease() -> None:
     stage = start(leader_placement="follow")
     stage.isolate("n1")
@@ -185,6 +192,7 @@ def test_isolated_leader_grants_no_lease() -> None:
     assert (result.status, result.parts) == (Status.UNAVAILABLE, ())
 
 
+@also_busy
 def test_restore_waits_for_lease(stage: Stage) -> None:
     key, first = new_key(stage), new_key(stage, 0, "a").encode()
     page = msgspec.msgpack.encode(
@@ -195,6 +203,7 @@ def test_restore_waits_for_lease(stage: Stage) -> None:
     assert stage.read(key.encode()).value == b"v"
 
 
+@also_busy
 def test_blocked_client_waits_for_lease_on_destination(stage: Stage) -> None:
     source, destination, consumer = new_key(stage, 0, "a"), new_key(stage), Client(stage, "n2")
     consumer.send(("BLMOVE", source, destination, "LEFT", "LEFT", "0"))
@@ -205,6 +214,7 @@ def test_blocked_client_waits_for_lease_on_destination(stage: Stage) -> None:
     assert consumer.pipeline(("LLEN", destination), ("LLEN", source)) == [b":1\r\n", b":0\r\n"]
 
 
+@also_busy
 def test_copy_granted_while_effects_are_staged_is_revoked(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,6 +228,7 @@ def test_copy_granted_while_effects_are_staged_is_revoked(
     assert stage.read(key.encode()).value == b"new"
 
 
+@also_busy
 def test_delayed_pipeline_keeps_its_order(stage: Stage) -> None:
     key, other, client = new_key(stage), new_key(stage, 0, "a"), Client(stage, "n2")
     assert acquire(stage, key)
@@ -228,6 +239,7 @@ def test_delayed_pipeline_keeps_its_order(stage: Stage) -> None:
     assert client.replies(3) == [b"+OK\r\n", b"+OK\r\n", b"$1\r\n1\r\n"]
 
 
+@also_busy
 def test_reads_and_watched_keys_revoke_nothing(stage: Stage) -> None:
     key, other, client = new_key(stage), new_key(stage, 0, "a"), Client(stage, "n2")
     assert acquire(stage, key)
@@ -236,6 +248,7 @@ def test_reads_and_watched_keys_revoke_nothing(stage: Stage) -> None:
     assert duration(stage, lambda: client.pipeline(*commands)) < PROMPT_S
 
 
+@also_busy
 def test_acknowledgment_ends_the_wait(stage: Stage) -> None:
     key, node = new_key(stage), stage.node("n3")
     holder = node.holders.open()
@@ -257,6 +270,7 @@ def test_acknowledgment_ends_the_wait(stage: Stage) -> None:
     holder.close()
 
 
+@also_busy
 def test_writes_wait_for_the_revocation_of_their_own_key(stage: Stage) -> None:
     node, holder = stage.node(), stage.node().holders.open()
     acknowledged, ignored = new_key(stage), new_key(stage)
@@ -278,6 +292,7 @@ def test_writes_wait_for_the_revocation_of_their_own_key(stage: Stage) -> None:
     stage.result(writes[-1])
 
 
+@also_busy
 def test_holder_that_keeps_reading_is_not_renewed_and_loses_its_session(stage: Stage) -> None:
     key, other, holder, node = new_key(stage), new_key(stage), next(_holders), stage.node()
     first, timeouts = acquire(stage, key, holder), node.holders.counters.timeouts["ann"]
@@ -294,6 +309,7 @@ def test_holder_that_keeps_reading_is_not_renewed_and_loses_its_session(stage: S
     assert node.holders.counters.timeouts["ann"] > timeouts
 
 
+@also_busy
 def test_revocation_of_all_copies_delays_no_write_to_other_keys(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -308,6 +324,7 @@ def test_revocation_of_all_copies_delays_no_write_to_other_keys(
     assert waits_one_lease(stage.scheduler.now - started)
 
 
+@also_busy
 def test_only_strings_and_missing_keys_with_the_prefix_are_granted(stage: Stage) -> None:
     collection, expiring = new_key(stage), new_key(stage)
     Client(stage, "n1").pipeline(("RPUSH", collection, "a"), ("SET", expiring, "v", "PX", "10000"))
@@ -370,6 +387,7 @@ def test_find_prefixed_writes_rules_out_reads_and_other_keys() -> None:
     assert find_prefixed_writes(decode_commands(ops.encode()), (b"near:",)) == [1, 3]
 
 
+@also_busy
 def test_settings_that_waited_for_a_lease_overtake_writes_that_wait_for_memory() -> None:
     """The settings carry the larger budget, so they must not queue behind those writes."""
     stage = start(leader_placement="follow", max_memory=4 * 2**20, max_value_bytes=2**21)
@@ -400,6 +418,7 @@ def test_timeouts_are_counted_for_a_bounded_number_of_users(stage: Stage) -> Non
     assert (len(timeouts), timeouts["ann"], timeouts["user-0"]) == (256, 1, 0)
 
 
+@also_busy
 @pytest.mark.parametrize("line", ["EVAL redis.call('SET',KEYS[1],1) 1 {}", "HSET {} f v"])
 def test_pipeline_waits_one_lease_for_holders_that_renew(stage: Stage, line: str) -> None:
     keys, client = [new_key(stage) for _ in range(4)], Client(stage, "n2")
@@ -410,6 +429,7 @@ def test_pipeline_waits_one_lease_for_holders_that_renew(stage: Stage, line: str
     assert duration(stage, lambda: client.replies(len(keys))) < LEASE_S / 2 + PROMPT_S
 
 
+@also_busy
 def test_new_holder_id_does_not_evade_the_suspension(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     stage = start(leader_placement="follow")
@@ -423,6 +443,7 @@ def test_new_holder_id_does_not_evade_the_suspension(monkeypatch: pytest.MonkeyP
     assert acquire(stage, key)
 
 
+@also_busy
 def test_timeout_behind_a_lease_names_the_cause(stage: Stage) -> None:
     key = new_key(stage)
     assert acquire(stage, key)

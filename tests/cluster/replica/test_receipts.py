@@ -31,6 +31,7 @@ from raftcache.cluster.replica import proposer, receipts
 from raftcache.cluster.txn import coordinator
 from raftcache.compat.redis.evaluation import evaluator
 from raftcache.raft.log.proposals import ProposalOutcome
+from tests.support.cluster.busy import also_busy_nightly
 from tests.support.cluster.stage import Stage
 
 KEY = b"key"
@@ -215,6 +216,7 @@ def test_long_read_before_a_write_is_repeated_in_order(stage: Stage) -> None:
     assert results[1].value == b"*3001\r\n" + b"$1\r\nx\r\n" * 3001
 
 
+@also_busy_nightly
 @pytest.mark.parametrize("kind", WRITES)
 def test_write_that_times_out_behind_a_lock_is_not_applied(
     stage: Stage, kind: str, monkeypatch: pytest.MonkeyPatch

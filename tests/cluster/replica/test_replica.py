@@ -12,6 +12,7 @@ from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Incr, Result, Set, Status
 from raftcache.cluster.replica import proposer
 from raftcache.cluster.service import Consistency
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 
 
@@ -30,6 +31,7 @@ def test_replicas_have_identical_state(stage: Stage) -> None:
         assert len(states) == 1
 
 
+@also_busy
 def test_expired_key_stays_expired_after_failover(stage: Stage) -> None:
     key, leader = stage.key_of(0), stage.leader(0)
     survivor = stage.followers(0)[0]
@@ -43,6 +45,7 @@ def test_expired_key_stays_expired_after_failover(stage: Stage) -> None:
     assert stage.read(key, survivor).status is Status.NOT_FOUND
 
 
+@also_busy
 @pytest.mark.parametrize("native", [False, True])
 def test_lease_read_does_not_reveal_an_uncommitted_expiration(native: bool) -> None:
     stage = Stage(groups=1, native=native)
@@ -56,6 +59,7 @@ def test_lease_read_does_not_reveal_an_uncommitted_expiration(native: bool) -> N
     assert read().status is Status.UNAVAILABLE
 
 
+@also_busy
 def test_group_clock_continues_after_idle_leader_crash(stage: Stage) -> None:
     """The new leader continues from the last time that it received, not from the last log entry."""
     key, leader = stage.key_of(0), stage.leader(0)
@@ -68,6 +72,7 @@ def test_group_clock_continues_after_idle_leader_crash(stage: Stage) -> None:
     assert stage.read(key, survivor).status is Status.NOT_FOUND
 
 
+@also_busy
 def test_restarted_node_learns_clock_of_idle_group(stage: Stage) -> None:
     """Nothing is written meanwhile, so with time only in log entries the key would live 8 s
     longer.
@@ -87,6 +92,7 @@ def test_restarted_node_learns_clock_of_idle_group(stage: Stage) -> None:
     assert stage.read(key, survivor).status is Status.NOT_FOUND
 
 
+@also_busy
 def test_ttl_ignores_system_clock_jumps(stage: Stage) -> None:
     key = stage.key_of(0)
     stage.set(key, b"v", ttl_ms=10_000)
@@ -126,6 +132,7 @@ def test_settings_are_replicated_from_leader(stage: Stage) -> None:
     assert budget > 0
 
 
+@also_busy
 def test_lease_reads_need_no_round_trip(stage: Stage) -> None:
     key, leader = stage.key_of(0), stage.leader(0)
     stage.set(key, b"v")
@@ -212,6 +219,7 @@ def test_recovering_follower_forwards_bounded_stale_reads() -> None:
     assert replica.raft.recovery.active
 
 
+@also_busy
 def test_isolated_follower_hides_expired_keys(stage: Stage) -> None:
     """The follower receives no log entries and relies on its own clock."""
     key = stage.key_of(0)
@@ -232,6 +240,7 @@ def test_large_value_reaches_every_replica(stage: Stage) -> None:
         assert stage.read(b"large", name).value == value
 
 
+@also_busy
 def test_diskless_node_recovers_all_data_after_restart() -> None:
     stage = Stage(durable=False)
     for i in range(200):
@@ -247,6 +256,7 @@ def test_diskless_node_recovers_all_data_after_restart() -> None:
     assert stage.stale(b"meanwhile", "n2").value == b"v"
 
 
+@also_busy
 def test_diskless_cluster_survives_rolling_restart() -> None:
     stage = Stage(durable=False)
     stage.set(b"key", b"value")

@@ -18,6 +18,7 @@ from raftcache.raft.member_list import SplitStage
 from raftcache.raft.messages import ClusterInfo, WireError
 from raftcache.raft.replication.batching import LARGE_OPERATIONS
 from tests.support.cache.strategies import snapshot_of
+from tests.support.cluster.busy import PREFIXES, also_busy
 from tests.support.cluster.stage import Stage
 
 KEYS = [b"key-%d" % number for number in range(40)]
@@ -93,7 +94,7 @@ def check_finished(stage: Stage, keys: Iterable[bytes] = KEYS, groups: int = 2) 
     for group in range(groups):
         machines = [each.machine for _, each in stage.cluster.replicas(group)]
         assert len({*map(snapshot_of, machines)}) == 1
-        stored = {key for key, _ in rows(machines[0].cache.table)}
+        stored = {key for key, _ in rows(machines[0].cache.table) if not key.startswith(PREFIXES)}
         assert stored == {key for key in keys if slots.group_of(key) == group}
 
 
@@ -119,6 +120,7 @@ def test_split_survives_power_failure_and_loss_of_leader(step: str) -> None:
     check_finished(stage)
 
 
+@also_busy
 @pytest.mark.parametrize("step", ["divided", "detached", "adopted"])
 def test_in_memory_split_survives_restart_of_leader(step: str) -> None:
     stage = splitting(durable=False)
@@ -128,6 +130,7 @@ def test_in_memory_split_survives_restart_of_leader(step: str) -> None:
     check_finished(stage)
 
 
+@also_busy
 def test_late_adoption_does_not_advance_clock_beyond_later_entries() -> None:
     stage = splitting()
     late = replica(stage, "n3", 1)
@@ -270,6 +273,7 @@ def test_voters_do_not_change_until_split_has_finished() -> None:
     stage.until(lambda: bool(stage.node("n4").replicas))
 
 
+@also_busy
 def test_detach_waits_for_locks_and_delays_new_votes() -> None:
     stage = splitting()
     parent = replica(stage, "n1", 0)

@@ -8,6 +8,7 @@ from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Condition, Delete, Get, Idempotent, Incr, Match, Set, Status
 from raftcache.cluster.replica import proposer
 from raftcache.config.limits import Limits
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 
 
@@ -337,6 +338,7 @@ def test_follower_serves_reads_locally(size: int, extra_rounds: int) -> None:
     assert reads.rounds == before + extra_rounds + 1, "the leader's own reads always need a round"
 
 
+@also_busy
 def test_follower_forwards_read_of_expired_key(stage: Stage) -> None:
     """A key must not be reported as missing before its expiration is logged.
 

@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.batches import ENCODED_TOO_LARGE
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
     leave_prepared,
@@ -171,6 +172,7 @@ def test_read_only_transaction_without_reply_is_unavailable(
     assert result[0].status is Status.UNAVAILABLE
 
 
+@also_busy
 def test_operation_on_locked_key_waits_for_transaction(stage: Stage) -> None:
     one, two = stage.key_of(0), stage.key_of(1)
     stage.write(Set(one, b"1"))

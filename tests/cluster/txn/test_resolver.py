@@ -30,6 +30,7 @@ from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.native import ENABLED
 from raftcache.raft.log.proposals import ProposalOutcome
+from tests.support.cluster.busy import also_busy_nightly
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
     run_transaction,
@@ -431,6 +432,7 @@ def test_missing_vote_is_awaited_while_disks_are_full(
     assert numbers(results[0]) == [1, 1]
 
 
+@also_busy_nightly
 def test_lost_vote_of_a_group_with_an_unknown_clock_is_resolved() -> None:
     stage = Stage(size=4, replication=3)
     stage.wait(coordinator.LIFETIME_MS / 1000 + 1)
@@ -506,6 +508,7 @@ def test_vote_resent_after_its_deadline_commits_once(pipeline: str, resent_after
     assert [stage.read(key).value for key in keys.values()] == [b"1", b"1"]
 
 
+@also_busy_nightly
 @pytest.mark.parametrize("remaining_ms", [-500, 500])
 def test_transaction_renews_an_outdated_clock_reading(remaining_ms: int) -> None:
     stage, name = with_outdated_reading(remaining_ms)

@@ -24,6 +24,7 @@ from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.native import ENABLED
 from raftcache.runtime.counters import SequencerCounters
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import leave_prepared, run_transaction, start_transaction
 from tests.support.resp.simulated_client import Client, front_end
@@ -135,6 +136,7 @@ def test_epoch_applies_reply_limit_to_each_transaction(stage: Stage) -> None:
     assert (stage.read(one).value, stage.read(two).value) == (b"2", None)
 
 
+@also_busy
 def test_expired_transaction_does_not_fail_its_epoch(stage: Stage) -> None:
     node, op = stage.node(stage.leader(0)), increments(stage.key_of(0), stage.key_of(1))
     hurried: list[Result] = []

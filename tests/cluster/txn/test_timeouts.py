@@ -14,6 +14,7 @@ from raftcache.compat.redis.evaluation.cross_group_overlay import KeyReader
 from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
 from raftcache.compat.redis.server.plans import CHUNK_KEYS
 from tests.support.cache.overlay import call
+from tests.support.cluster.busy import also_busy_nightly
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import start_transaction
 from tests.support.resp.simulated_client import Client, front_end
@@ -124,6 +125,7 @@ def test_multi_step_commands_keep_an_extended_timeout(stage: Stage, native: bool
     assert (reader.unread, mover.unread) == (b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n", b":1\r\n")
 
 
+@also_busy_nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("via", ["n1", "n3"])
 @pytest.mark.parametrize("is_large", [True, False])

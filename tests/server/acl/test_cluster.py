@@ -12,6 +12,7 @@ from raftcache.cluster.metadata.users import MAX_BYTES
 from raftcache.compat.redis.server.replies import UNAVAILABLE, error
 from tests.support.acl.simulated_client import NO_KEY, OK, WRONGPASS, Client, set_user
 from tests.support.cache.snapshots import restore_machine
+from tests.support.cluster.busy import also_busy, also_busy_nightly
 from tests.support.cluster.stage import Stage
 from tests.support.repetitions import nightly
 from tests.support.resp.wire import strings
@@ -34,6 +35,7 @@ def connect_early(stage: Stage, node: str) -> Client:
     return Client(stage, node)
 
 
+@also_busy
 def test_acl_change_is_enforced_on_all_nodes_once_acknowledged() -> None:
     stage = Stage(size=5, replication=3, durable=False, native=True)
     nodes = stage.cluster.names
@@ -45,6 +47,7 @@ def test_acl_change_is_enforced_on_all_nodes_once_acknowledged() -> None:
         assert {each.call("GET a") for each in clients} == {NO_KEY}
 
 
+@also_busy
 def test_concurrent_acl_changes_are_all_applied() -> None:
     stage = Stage(durable=False)
     admins = [Client(stage, node) for node in NODES * 4]
@@ -81,6 +84,7 @@ def stale_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     )  # bypass the cache
 
 
+@also_busy
 @pytest.mark.usefixtures("stale_reads")
 def test_partitioned_node_rejects_key_access_after_lease() -> None:
     stage = Stage(durable=False, native=True)
@@ -102,6 +106,7 @@ def test_partitioned_node_rejects_key_access_after_lease() -> None:
     assert reader.call("GET a") == NO_KEY
 
 
+@also_busy
 @pytest.mark.usefixtures("stale_reads")
 @pytest.mark.parametrize("deletes_unknown_user", [False, True])
 def test_cluster_without_users_needs_no_lease(deletes_unknown_user: bool) -> None:
@@ -115,6 +120,7 @@ def test_cluster_without_users_needs_no_lease(deletes_unknown_user: bool) -> Non
     assert reader.call("GET a") == NULL
 
 
+@also_busy
 @pytest.mark.slow
 @pytest.mark.parametrize("empty", [False, True])
 @pytest.mark.parametrize("reaches_others", [False, True])
@@ -154,6 +160,7 @@ def test_starting_node_does_not_admit_revoked_clients(empty: bool, reaches_other
     assert anonymous.call("GET a") == NOAUTH
 
 
+@also_busy
 def test_users_migrate_with_their_group_to_new_nodes() -> None:
     stage = Stage(size=1, replication=1, groups=1)
     set_user(stage, "app", "~a* +@all")
@@ -167,6 +174,7 @@ def test_users_migrate_with_their_group_to_new_nodes() -> None:
     assert Client(stage, "n2", "app").pipeline("GET a", "GET b") == [NULL, NO_KEY]
 
 
+@also_busy_nightly
 @pytest.mark.slow
 @pytest.mark.usefixtures("stale_reads")
 @pytest.mark.parametrize("seed", [1, nightly(4)])
@@ -208,6 +216,7 @@ def test_revoked_permission_never_outlives_lease_under_faults(seed: int) -> None
     assert checked and len({Client(stage, name).call("ACL LIST") for name in machines.names}) == 1
 
 
+@also_busy
 def test_recreated_user_is_a_different_user() -> None:
     stage = Stage(durable=False)
     stage.lead(0, "n1")
@@ -219,6 +228,7 @@ def test_recreated_user_is_a_different_user() -> None:
     stage.until(lambda: revoked_client.closed, 20)
 
 
+@also_busy
 def test_scripts_use_caller_permissions_on_the_leader() -> None:
     stage = Stage(durable=False, groups=1)
     stage.lead(0, "n1")
@@ -237,6 +247,7 @@ def test_scripts_use_caller_permissions_on_the_leader() -> None:
     assert admin.call("ACL LOG").count(b"lua") == 3, "denials are logged on the client's node"
 
 
+@also_busy
 @pytest.mark.parametrize("node", ["n1", "n2"])
 def test_earlier_commands_in_transaction_do_not_widen_script_permissions(node: str) -> None:
     stage = Stage(durable=False, groups=1)
@@ -248,6 +259,7 @@ def test_earlier_commands_in_transaction_do_not_widen_script_permissions(node: s
         assert OK + b"-ERR ACL failure in script: No permissions to access a key" in reply
 
 
+@also_busy
 def test_user_table_size_is_limited() -> None:
     stage = Stage(size=1, durable=False)
     admin, rules = Client(stage), " ".join(f"~{number}{'k' * 500}" for number in range(15))
@@ -257,6 +269,7 @@ def test_user_table_size_is_limited() -> None:
     assert admin.call("ACL DELUSER u0") == b":1\r\n"
 
 
+@also_busy
 @pytest.mark.parametrize("revocation", ["ACL DELUSER rogue", "ACL SETUSER rogue -@all"])
 @pytest.mark.parametrize("node", ["n1", "n2"])
 def test_queued_acl_change_cannot_undo_revocation_of_its_user(revocation: str, node: str) -> None:

@@ -16,6 +16,7 @@ from jepsen_like.simulation.cluster import HTTP_PORT, MEMCACHED_PORT
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.testing.cluster import Cluster
 from tests.support.acl.simulated_client import OK, WRONGPASS, Client, set_user
+from tests.support.cluster.busy import also_busy, also_busy_nightly
 from tests.support.cluster.stage import Stage
 
 LEASE_S = 5.0
@@ -39,6 +40,7 @@ def change_while_suspended(stage: Stage, command: str, user: str = "") -> None:
     stage.wait(3)
 
 
+@also_busy_nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("native", [False, True])
 @pytest.mark.parametrize("protocol", ["resp", "resp-login", "http", "memcached"])
@@ -69,6 +71,7 @@ def test_suspended_node_rejects_deleted_user(protocol: str, native: bool) -> Non
     assert stage.read(b"k").value is None
 
 
+@also_busy
 def test_suspended_node_enforces_first_user_change_on_new_connection() -> None:
     stage = Stage(durable=False, groups=1)
     client = Client(stage, "n3")
@@ -80,6 +83,7 @@ def test_suspended_node_enforces_first_user_change_on_new_connection() -> None:
     assert client.reply() == NOAUTH
 
 
+@also_busy
 @pytest.mark.parametrize(
     ("command", "method"), [("SUBSCRIBE news", "send_message"), ("MONITOR", "push")]
 )
@@ -94,6 +98,7 @@ def test_suspended_node_pushes_nothing_to_deleted_user(command: str, method: str
     assert client.closed and b"secret" not in client.data
 
 
+@also_busy
 def test_lease_ignores_confirmation_received_late() -> None:
     stage = Stage(durable=False, groups=1)
     stage.lead(0, "n1")
@@ -212,6 +217,7 @@ def test_forced_recovery_adopts_user_table_of_diverged_replica() -> None:
     assert_revoked(stage, ("n1", "n3"), available=True)
 
 
+@also_busy
 def test_blank_node_adopts_user_table_while_group_0_has_no_leader() -> None:
     stage = with_users(durable=False, size=5, groups=1, replication=1)
     revoke(stage)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.env.scheduler import Scheduler
@@ -16,6 +16,7 @@ from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.topology import Topology
 from raftcache.config import Member
 from raftcache.raft.member_list import BootstrapConfig, MemberList, NodeProfile
+from tests.support.cluster.busy import Load, busy_settings
 
 T = TypeVar("T")
 TIMEOUT_S = 5.0
@@ -42,6 +43,9 @@ class Stage:
     By default it has three nodes and two groups. Time advances only while a method is waiting.
     """
 
+    loads: ClassVar[list[Load] | None] = None
+    """If set, new stages have the busy set-up, and add their loads to this list."""
+
     def __init__(
         self,
         *,
@@ -66,6 +70,9 @@ class Stage:
                 is the harder case for most protocols, and the leaders stay where they were elected.
             settings: Additional settings for all nodes.
         """
+        fills = "max_memory" not in settings
+        if self.loads is not None:
+            settings = busy_settings(settings)
         self.scheduler = Scheduler("stage")
         self.cluster = Cluster(
             self.scheduler,
@@ -83,9 +90,13 @@ class Stage:
             self.cluster.pure_python_nodes = set() if native else {*self.cluster.names}
         self.cluster.wall_offsets.update(wall_errors or {})
         self.cluster.zones.update(zones or {})
+        if self.loads is not None:
+            self.loads.append(Load(self.cluster, fills=fills))
         self.cluster.start_all()
         self.slots = SlotMap(groups)
         self.until(lambda: self.ready() and self._bootstrapped(), 10.0)
+        if self.loads:
+            self.loads[-1].start()
 
     def until(self, predicate: Callable[[], bool], limit_s: float = TIMEOUT_S) -> float:
         """Advance time until ``predicate`` holds, and return the elapsed seconds."""

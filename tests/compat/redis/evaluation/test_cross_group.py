@@ -29,6 +29,7 @@ from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation import cross_group_overlay as cluster_overlay
 from raftcache.compat.redis.evaluation.cross_group_overlay import KeyReader, sleep
 from raftcache.compat.redis.evaluation.overlay import Overlay
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
     run_transaction,
@@ -96,6 +97,7 @@ def test_cross_group_commands_keep_values_and_expirations(
     stage.until(lambda: transactions_settled(stage))
 
 
+@also_busy
 def test_cross_group_evaluation_keeps_or_changes_each_ttl(stage: Stage) -> None:
     kept, changed = stage.key_of(0), stage.key_of(1)
     for key in (kept, changed):

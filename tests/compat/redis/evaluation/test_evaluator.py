@@ -32,6 +32,7 @@ from raftcache.compat.redis.evaluation import evaluator as evaluation
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.runtime.counters import GroupMetrics
 from tests.support.cache.overlay import call
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 from tests.support.resp.simulated_client import Client
 
@@ -203,6 +204,7 @@ def test_evaluation_that_waits_for_another_node_is_not_busy(stage: Stage, idle: 
     assert leader_of(stage).busy is not idle
 
 
+@also_busy
 def test_write_that_waited_for_an_evaluation_gets_its_full_ttl(stage: Stage) -> None:
     script, key = SuspendedScript(stage), stage.key_of(0, 1)
     script.start()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.compat.redis.commands.spec import TABLE
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 
@@ -55,6 +56,7 @@ def test_script_can_call_commands_without_keys(client: Client) -> None:
     assert client.pipeline(flush, ("SELECT", "1"), ("DBSIZE",))[::2] == [b"+OK\r\n", b":0\r\n"]
 
 
+@also_busy
 def test_time_in_script_matches_expiration_times(client: Client) -> None:
     script = """
         redis.call('SET', KEYS[1], 1, 'PX', 5000)

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from raftcache.compat.redis.pubsub.channels import SLOW_NODE_TIMEOUT_S
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.resp.comparison import transcript
 from tests.support.resp.server import Served
@@ -111,6 +112,7 @@ def test_message_waits_for_earlier_writes_and_commit() -> None:
     assert received(listener, 3) == [b"set", b"exec", b"last"]
 
 
+@also_busy
 def test_subscriber_survives_restart_of_other_node() -> None:
     stage = Stage(durable=False)
     listener = subscriber(stage, "n1")

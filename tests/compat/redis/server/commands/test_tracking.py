@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands import tracking
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.resp.comparison import transcript
 from tests.support.resp.server import Served
@@ -66,6 +67,7 @@ def stage() -> Stage:
     return Stage(durable=False, size=4, groups=1, replication=3)
 
 
+@also_busy
 def test_change_expiration_and_flushall_invalidate_on_all_nodes(
     stage: Stage,
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.cluster.busy import also_busy, also_busy_nightly
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import GROUPS, Client, front_end
 
@@ -45,6 +46,7 @@ def test_ttl_counts_down_on_all_nodes_without_writes(stage: Stage) -> None:
     assert (rejected, accepted) == (b":0\r\n", b":1\r\n")
 
 
+@also_busy_nightly
 def test_expireat_uses_leader_clock_and_round_trips(stage: Stage) -> None:
     """The node that receives the command is 1 hour ahead, and later becomes the leader."""
     group = stage.slots.group_of(b"k")
@@ -74,6 +76,7 @@ def test_expireat_uses_leader_clock_and_round_trips(stage: Stage) -> None:
         assert parse_int(ttl) == pytest.approx(50_000, rel=0.02)
 
 
+@also_busy
 def test_expiretime_is_stable_across_nodes_and_time(stage: Stage) -> None:
     clients = [Client(stage, name) for name in stage.cluster.names]
     clients[0].pipeline(("SET", "k", "v", "PX", "60000"))
