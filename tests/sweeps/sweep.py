@@ -16,7 +16,7 @@ import os
 import pickle
 import traceback
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from functools import cache, partial
 from typing import Final, TypeVar
@@ -24,7 +24,6 @@ from typing import Final, TypeVar
 import pytest
 
 from jepsen_like.simulation.cluster import trace_logs
-from tests.support.repetitions import nightly
 from tests.sweeps.disturbances import DISTURBANCES, Script, leader_pause, sequencer_isolation
 from tests.sweeps.world import STEP_S, World
 
@@ -33,23 +32,29 @@ FAILOVERS: Final = (sequencer_isolation, leader_pause)
 """One failover of each group, after which the former leader returns."""
 MIN_STEPS: Final = 2
 MAX_STEPS: Final = 150
+BUSY_STRIDE: Final = 4
+"""A busy sweep skips steps, because a hop across its slow link takes this many."""
 SETUP_S: Final = 0.1
 """Time for the part of a request that precedes ``World.swept``."""
 LIMIT_S: Final = 120.0
 
 
-def sweep(*relevant: Script) -> Callable[[Script], Callable[..., None]]:
+def sweep(
+    *relevant: Script, busy: Sequence[Script] = ()
+) -> Callable[[Script], Callable[..., None]]:
     """Turn a request into one test per disturbance.
 
     Only the ``FAILOVERS`` and the ``relevant`` disturbances run outside the nightly tier. A
-    disturbance is relevant if the request has its own code to handle it.
+    disturbance is relevant if the request has its own code to handle it. The disturbances in
+    ``busy`` run again in the busy set-up, and those after the first do so in the nightly tier.
     """
-    cases = [x if x in (*FAILOVERS, *relevant) else nightly(x) for x in DISTURBANCES]
+    cases = [_case(x, busy=False, regular=x in (*FAILOVERS, *relevant)) for x in DISTURBANCES]
+    cases += [_case(x, busy=True, regular=x is busy[0]) for x in busy]
 
     def as_test(request: Script) -> Callable[..., None]:
-        @pytest.mark.parametrize("disturbance", cases)
-        def test(forker: Executor, disturbance: Script) -> None:
-            if failure := forker.submit(first_failure, request, disturbance).result():
+        @pytest.mark.parametrize(("disturbance", "busy"), cases)
+        def test(forker: Executor, disturbance: Script, busy: bool) -> None:
+            if failure := forker.submit(first_failure, request, disturbance, busy).result():
                 pytest.fail(failure, pytrace=False)
 
         # The test takes the name of the request, so pickle needs another path to the request.
@@ -60,26 +65,30 @@ def sweep(*relevant: Script) -> Callable[[Script], Callable[..., None]]:
     return as_test
 
 
-def first_failure(request: Script, disturbance: Script) -> str | None:
+def _case(disturbance: Script, *, busy: bool, regular: bool) -> object:
+    name, marks = disturbance.__name__ + "-busy" * busy, () if regular else pytest.mark.nightly
+    return pytest.param(disturbance, busy, id=name, marks=marks)
+
+
+def first_failure(request: Script, disturbance: Script, busy: bool) -> str | None:
     """Run a sweep, and describe its first failure. Call this only through ``forker``."""
     try:
-        _in_copy(partial(_run, _world(), request, disturbance))
+        _in_copy(partial(_run, _world(busy), request, disturbance))
     except CopyError as error:
         return str(error)
     return None
 
 
 @cache
-def _world() -> World:
+def _world(busy: bool) -> World:
     warnings.simplefilter("error")
     gc.disable()  # a collection would copy all shared pages
     trace_logs(None)
-    world = World()
-    trace_logs(world.cluster)
-    return world
+    return World(busy=busy)
 
 
 def _run(world: World, request: Script, disturbance: Script) -> None:
+    trace_logs(world.cluster)
     scheduler, world.client = world.stage.scheduler, world.clients[DISTURBANCES[disturbance]]
 
     async def disturb() -> None:
@@ -104,6 +113,8 @@ def _run(world: World, request: Script, disturbance: Script) -> None:
             assert not scheduler.violations, str(scheduler.violations[0])
             assert both.done(), "the request or the disturbance has not ended"
             both.result()
+            for load in world.loads:
+                load.finish()
         except Exception as error:
             title = f"RAFTCACHE_STEP={step}: {error!r}"
             raise CopyError("\n".join([title, *world.history, traceback.format_exc()])) from None
@@ -116,7 +127,7 @@ def _run(world: World, request: Script, disturbance: Script) -> None:
         run_case(int(replayed))
         return
     disturbed = 0
-    for step in range(MAX_STEPS):
+    for step in range(0, MAX_STEPS, BUSY_STRIDE if world.loads else 1):
         struck_at, replied_at = _in_copy(partial(run_case, step))
         if replied_at < strike_at:
             break

@@ -12,6 +12,7 @@ from tests.sweeps.client import Client, failed
 from tests.sweeps.disturbances import (
     competing_transaction,
     competing_writes,
+    leadership_transfer,
     lost_group,
     revocation,
     split,
@@ -30,7 +31,7 @@ async def test_prefix_deletion_is_complete(world: World) -> None:
         check_outcome(reply, value, before=1, after=0)
 
 
-@sweep(lost_group, split)
+@sweep(lost_group, split, busy=[leadership_transfer])
 async def test_flush_is_complete(world: World) -> None:
     async with world.swept(atomic=False) as client:
         reply = await client.redis("FLUSHALL")

@@ -17,6 +17,8 @@ from tests.sweeps.disturbances import (
     own_node_isolation,
     peer_connection_reset,
     replica_move,
+    sequencer_crash,
+    sequencer_isolation,
     split,
 )
 from tests.sweeps.sweep import sweep
@@ -94,7 +96,7 @@ async def test_tracked_key_is_invalidated(world: World) -> None:
         await world.until(lambda: reader.lost or any(x[0] == b"invalidate" for x in reader.replies))
 
 
-@sweep(replica_move, split)
+@sweep(replica_move, split, busy=[replica_move])
 async def test_watch_stream_reports_a_change_once(world: World) -> None:
     stream = await connect(world.client.node, "http", parser := EventStreamParser())
     stream.write(http_request("GET /v1/watch?prefix=k:"))
@@ -118,7 +120,7 @@ async def test_watch_stream_reports_a_change_once(world: World) -> None:
     assert versions == sorted({*versions}) and len(versions) == changes, versions
 
 
-@sweep(peer_connection_reset)
+@sweep(peer_connection_reset, busy=[peer_connection_reset, sequencer_crash])
 async def test_acl_change_reaches_other_nodes(world: World) -> None:
     async with world.swept() as client:
         reply = await client.redis("ACL SETUSER ann on")
@@ -132,7 +134,7 @@ class _WebSocket(WSConnection):
         return [json.loads(x.data) for x in self.events() if isinstance(x, events.TextMessage)]
 
 
-@sweep(leadership_transfer, split)
+@sweep(leadership_transfer, split, busy=[leadership_transfer, split, sequencer_isolation])
 async def test_write_waits_for_the_near_cache(world: World) -> None:
     key, socket = key_of("near:", 2), _WebSocket(ConnectionType.CLIENT)
     holder = await connect("n4", "http", socket)

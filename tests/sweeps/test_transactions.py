@@ -11,6 +11,7 @@ from tests.sweeps.disturbances import (
     competing_transaction,
     competing_write_and_read,
     competing_writes,
+    leader_pause,
     leadership_transfer,
     lost_group,
     revocation,
@@ -31,7 +32,7 @@ async def test_mget_is_atomic(world: World) -> None:
     await world.transaction([f"MGET {A} {B}"], lambda a, b: ([str(a), str(b)], a, b))
 
 
-@sweep(*DISTURBANCES)
+@sweep(*DISTURBANCES, busy=[sequencer_crash, split, leader_pause, revocation])
 async def test_multi_is_atomic(world: World) -> None:
     commands = ["MULTI", f"INCR {A}", f"INCR {B}", "EXEC"]
     await world.transaction(commands, _increment_both)

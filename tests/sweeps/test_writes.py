@@ -9,10 +9,14 @@ from tests.sweeps.client import Failure, failed
 from tests.sweeps.disturbances import (
     DISTURBANCES,
     client_connection_reset,
+    leader_pause,
+    leader_power_loss,
     lost_group,
     own_node_shutdown,
     peer_connection_reset,
     revocation,
+    sequencer_crash,
+    snapshot_installation,
     split,
 )
 from tests.sweeps.sweep import sweep
@@ -30,7 +34,7 @@ async def test_pipeline_applies_each_write_once_and_in_order(world: World) -> No
         check_outcome(write, value, before=1, after=2)
 
 
-@sweep(*DISTURBANCES)
+@sweep(*DISTURBANCES, busy=[own_node_shutdown, leader_power_loss, snapshot_installation])
 async def test_overlapping_writes_of_all_protocols_apply_once(world: World) -> None:
     async with world.swept() as client:
         first = asyncio.create_task(client.memcached(f"incr {KEYS[0]} 1"))
@@ -44,7 +48,7 @@ async def test_overlapping_writes_of_all_protocols_apply_once(world: World) -> N
         check_outcome(reply, value, before=1, after=2)
 
 
-@sweep(client_connection_reset, split)
+@sweep(client_connection_reset, split, busy=[split, sequencer_crash])
 async def test_idempotent_retry_returns_the_first_result(world: World) -> None:
     request = (f"POST /v1/keys/{KEYS[2]}/incr", "Idempotency-Key: once")
     async with world.swept() as client:
@@ -77,7 +81,7 @@ async def test_staged_command_over_http_applies_once(world: World) -> None:
     check_outcome(reply, await world.read(f"LRANGE {key} 0 -1"), before=[], after=elements)
 
 
-@sweep(lost_group)
+@sweep(lost_group, busy=[leader_pause])
 async def test_memcached_gat_touches_all_keys(world: World) -> None:
     async with world.swept(atomic=False) as client:
         reply = await client.memcached(f"gat 1000 {A} {B}")

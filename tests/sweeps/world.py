@@ -22,6 +22,7 @@ from typing import Any, Final
 from jepsen_like.simulation.cluster import CLIENTS
 from jepsen_like.simulation.env.process import Process
 from raftcache.cluster.slots import SlotMap
+from tests.support.cluster.busy import Load
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 from tests.sweeps.client import HANG_S, Client, Failure, failed
 
@@ -52,7 +53,9 @@ class World:
     client: Client
     """The client whose request is swept."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, busy: bool) -> None:
+        self.loads: list[Load] = []
+        Stage.loads = self.loads if busy else None
         self.stage = Stage(
             size=4,
             replication=3,
@@ -63,7 +66,7 @@ class World:
             log_retention=LOG_BYTES,
             max_value_bytes=LOG_BYTES,
             leader_placement="spread",
-            near_cache_prefixes=("near:",),
+            near_cache_prefixes=("near:", A, "k:") if busy else ("near:",),
         )
         self.cluster, self.network = self.stage.cluster, self.stage.cluster.network
         self.network.quantum, self.network.split_probability = STEP_S, 0.0
