@@ -12,7 +12,7 @@ from raftcache.cluster.metadata.users import MAX_BYTES
 from raftcache.compat.redis.server.replies import UNAVAILABLE, error
 from tests.support.acl.simulated_client import NO_KEY, OK, WRONGPASS, Client, set_user
 from tests.support.cache.snapshots import restore_machine
-from tests.support.cluster.busy import also_busy, also_busy_nightly
+from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.repetitions import nightly
 from tests.support.resp.wire import strings
@@ -174,7 +174,6 @@ def test_users_migrate_with_their_group_to_new_nodes() -> None:
     assert Client(stage, "n2", "app").pipeline("GET a", "GET b") == [NULL, NO_KEY]
 
 
-@also_busy_nightly
 @pytest.mark.slow
 @pytest.mark.usefixtures("stale_reads")
 @pytest.mark.parametrize("seed", [1, nightly(4)])
