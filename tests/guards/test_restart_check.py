@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 from raftcache.raft import messages as wire
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.options import RaftOptions
+from raftcache.raft.replication.progress import SNAPSHOT
 from tests.support.raft.harness import RaftCluster
 from tests.support.raft.scenario import campaign, partition, slow_disk
 
@@ -273,3 +274,29 @@ def test_waiting_replica_does_not_confirm_deposed_leader_to_recovery() -> None:
     c.heal()
     c.converge()
     assert c["a"].state == [b"x"]
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+def test_recovery_sends_no_acknowledgment_that_the_wait_held_back(snapshot: bool) -> None:
+    """A peer reveals the rollback while b is syncing data from the deposed leader."""
+    c, copy = started()
+    c.write("a", b"w")
+    c.isolate("a")
+    campaign(c, "c")
+    c.until(lambda: c["c"].group.leader_ready)
+    c.write("c", b"x")
+    c.crash("b")
+    c.disks["b"].restore(copy)
+    (write,) = c["a"].propose(b"y")
+    slow_disk(c, "b", 0.05)
+    partition(c, "c")
+    c.start("b")
+    c.drop("a", "b", None if snapshot else wire.LastAcknowledged)
+    if snapshot:
+        c["a"].group.followers["b"].state = SNAPSHOT
+        c["a"].group.snapshots.start("b")
+    c.run_for(0.03)
+    c.deliver("c", "b", 1)
+    assert c["b"].group.recovery.active
+    c.run_for(0.5)
+    assert write.outcome is None and not c["a"].group.followers["b"].match

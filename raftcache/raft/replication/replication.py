@@ -404,6 +404,9 @@ class Replication:
 
     def _acknowledge(self, node: str, term: int, next_index: int) -> None:
         """Acknowledge the durable entries below ``next_index``, suppressing rapid repeats."""
+        recovery = self._group.recovery
+        if recovery.active and recovery.ignores_messages:
+            return  # the entries arrived before the recovery, perhaps from a deposed leader
         durable = self._durable_next(node, term, next_index)
         if durable is None:
             return
