@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.simulation.env.scheduler import Violation
@@ -24,6 +24,23 @@ MARGIN_S: Final = 0.5
 
 ProgressCallback = Callable[["ReducedRun", int], None]
 """Callback invoked after each run with the best result so far and the number of runs."""
+_T = TypeVar("_T")
+
+
+def minimize(items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> Sequence[_T]:
+    """Remove ever smaller subsets of ``items`` until no single one can be removed (ddmin)."""
+    parts = 2
+    while items:
+        size = -(-len(items) // parts)
+        for offset in range(0, len(items), size):
+            if fails(candidate := [*items[:offset], *items[offset + size :]]):
+                items, parts = candidate, max(parts - 1, 2)
+                break
+        else:
+            if size == 1:
+                break
+            parts = min(2 * parts, len(items))
+    return items
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,11 +70,11 @@ class _Shrinker:
     def shrink(self) -> None:
         self._truncate_after_violation()
         self._try_candidate(self.best.faults, buggify=0.0)
-        self._remove_faults()
+        minimize(self.best.faults, self._try_candidate)
         self._shorten_faults()
         self._shorten_run()
         self._reduce_clients()
-        self._remove_faults()
+        minimize(self.best.faults, self._try_candidate)
 
     def _try_candidate(self, faults: Sequence[Fault], **changes: Any) -> bool:
         """Return whether a candidate reproduces the violation, and if so, keep it as ``best``."""
@@ -83,21 +100,6 @@ class _Shrinker:
         if end < self.best.options.seconds:
             faults = [fault for fault in self.best.faults if fault.start < end]
             self._try_candidate(faults, seconds=end)
-
-    def _remove_faults(self) -> None:
-        """Remove ever smaller subsets of faults until no single fault can be removed (ddmin)."""
-        parts = 2
-        while self.best.faults:
-            faults = self.best.faults
-            size = -(-len(faults) // parts)
-            for offset in range(0, len(faults), size):
-                if self._try_candidate(faults[:offset] + faults[offset + size :]):
-                    parts = max(parts - 1, 2)
-                    break
-            else:
-                if size == 1:
-                    return
-                parts = min(2 * parts, len(faults))
 
     def _shorten_faults(self) -> None:
         """Halve the duration of each fault for as long as the run still fails."""

@@ -10,10 +10,11 @@ from jepsen_like.simulation.env.scheduler import Scheduler
 from tests.support.repetitions import DEFAULT_EXAMPLES, EXAMPLES
 
 
-def run_cases(case: Callable[[Random], object], count: int) -> None:
+def run_cases(case: Callable[[Random], object], count: int, start: int = 0) -> None:
     """Call ``case`` with ``count`` seeds, scaled by ``EXAMPLES``, or with ``RAFTCACHE_SEED``."""
     only = os.environ.get("RAFTCACHE_SEED")
-    for seed in [int(only)] if only else range(max(1, count * EXAMPLES // DEFAULT_EXAMPLES)):
+    count = max(1, count * EXAMPLES // DEFAULT_EXAMPLES)
+    for seed in [int(only)] if only else range(start, start + count):
         try:
             case(Random(seed))
         except BaseException as error:
