@@ -48,7 +48,7 @@ class Reconfiguration:
         self.learner: str | None = None
         self._target: tuple[str, ...] | None = None
         self._round_index, self._round_started_at = 0, NEVER
-        """Index to reach within an election timeout (Raft dissertation, section 4.2.1)."""
+        """Index to reach within an election timeout of its commit (Raft dissertation, 4.2.1)."""
 
     @property
     def can_change(self) -> bool:
@@ -64,6 +64,8 @@ class Reconfiguration:
         if target is None or target == voters:
             self.stop()
             return
+        if group.commit_index < self._round_index <= self._log.last_index:
+            self._round_started_at = group.runtime.now()
         to_add = next((node for node in target if node not in voters), None)
         if to_add != self.learner:
             self._set_learner(to_add)

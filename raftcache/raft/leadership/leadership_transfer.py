@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftcache.raft.group import RaftGroup
 
 TRANSFER_TIMEOUTS: Final = 2.0
-"""Timeout for a leadership transfer, as a multiple of the election timeout."""
+"""Election timeouts for which a transfer may last once a quorum has synced the log."""
 FULL_DISK_INTERVAL: Final = 10.0
 """Election timeouts between transfer attempts of a leader whose disk is full."""
 
@@ -29,6 +29,7 @@ class LeadershipTransfer:
         self.active = False
         self._target: str | None = None
         """Transfer target, or None for the follower with the longest log."""
+        self._timeout_s = TRANSFER_TIMEOUTS * group.options.election_timeout_s
         self._deadline = 0.0
         self._timeout_now_sent = False
         self._next_full_disk_attempt_at = -1e18
@@ -41,7 +42,7 @@ class LeadershipTransfer:
         group = self._group
         if group.is_leader and not self.active and self._successors(target):
             self.active, self._target, self._timeout_now_sent = True, target, False
-            self._deadline = self._now() + TRANSFER_TIMEOUTS * group.options.election_timeout_s
+            self._deadline = self._now() + self._timeout_s
             group.replication.flush_deferred()
             group.schedule()
 
@@ -70,6 +71,8 @@ class LeadershipTransfer:
     def advance(self) -> None:
         """Send ``TimeoutNow`` once the target has the entire log, or end the transfer."""
         group, successors = self._group, self._successors(self._target)
+        if group.commit_index < group.log.last_index and not group.followers.disks_full:
+            self._deadline = self._now() + self._timeout_s  # new proposals would wait anyway
         timed_out = self._now() >= self._deadline or buggify("transfer aborted")
         if not group.is_leader or timed_out or not successors:
             self.active = False

@@ -60,7 +60,8 @@ RECORD_RETRY_S: Final = 0.5
 LEADER_LOST_TIMEOUT_S: Final = 1.0
 """Time without a leader after which a replica that is catching up queries its peers again."""
 CAMPAIGN_INTERVAL_S: Final = 2.0
-"""Interval between a survivor's campaigns, which can fail while peers are down."""
+MAX_CAMPAIGN_INTERVAL_S: Final = 16.0
+"""Interval between a survivor's campaigns. It doubles, because syncs can take longer."""
 SKIPPED_TERMS: Final = 1_000_000
 """A forced recovery raises the term by a random 1 to 2 times this value.
 
@@ -150,7 +151,7 @@ class Recovery:
 
         Winning an election is not enough, because it may be deposed before a follower catches up.
         """
-        self._campaigned_at = -1e18
+        self._campaign_at, self._campaign_interval_s = -1e18, CAMPAIGN_INTERVAL_S
         self._started_empty = False
         self._loaded_index = self._log.last_index
         """An earlier process may have acknowledged up to here, even beyond ``durable_index``."""
@@ -326,7 +327,8 @@ class Recovery:
             return False
         assert self._group.network.id_stored
         self._group.restart_check.end()
-        self.survivor, self._campaigned_at = len(configuration.voters) > 1, -1e18
+        self.survivor = len(configuration.voters) > 1
+        self._campaign_at, self._campaign_interval_s = -1e18, CAMPAIGN_INTERVAL_S
         if self.active:
             self._forcing = True
             self._finish(bootstrap=False)
@@ -344,15 +346,12 @@ class Recovery:
 
     def _campaign_if_due(self) -> None:
         """Campaign as the survivor. An attempt that starts no new term does not count."""
-        now, term = self._runtime.now(), self._log.term
-        if (
-            self.survivor
-            and not self._group.has_leader
-            and now - self._campaigned_at >= CAMPAIGN_INTERVAL_S + self._slack_s
-        ):
+        now, term, interval_s = self._runtime.now(), self._log.term, self._campaign_interval_s
+        if self.survivor and not self._group.has_leader and now >= self._campaign_at:
             self._group.election.campaign()
             if self._log.term > term:
-                self._campaigned_at = now
+                self._campaign_at = now + interval_s + self._slack_s
+                self._campaign_interval_s = min(2 * interval_s, MAX_CAMPAIGN_INTERVAL_S)
 
     def on_request(self, node: str, message: wire.RecoveryRequest) -> None:
         """Reply with this replica's status. A recovery waits until this node has verified it."""
