@@ -85,7 +85,7 @@ class Reconfiguration:
 
     def _set_learner(self, node: str | None) -> None:
         self.stop()
-        self._round_started_at = NEVER
+        self._round_index, self._round_started_at = 0, NEVER
         if node is not None and self._group.network.connected(node):
             mark("learner starts catching up")
             self.learner = node

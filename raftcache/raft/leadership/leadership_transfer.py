@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 TRANSFER_TIMEOUTS: Final = 2.0
 """Election timeouts for which a transfer may last once a quorum has synced the log."""
+MAX_TRANSFER_TIMEOUTS: Final = 15.0
+"""Election timeouts for which a transfer may last in all."""
 FULL_DISK_INTERVAL: Final = 10.0
 """Election timeouts between transfer attempts of a leader whose disk is full."""
 
@@ -29,8 +31,7 @@ class LeadershipTransfer:
         self.active = False
         self._target: str | None = None
         """Transfer target, or None for the follower with the longest log."""
-        self._timeout_s = TRANSFER_TIMEOUTS * group.options.election_timeout_s
-        self._deadline = 0.0
+        self._began_at = self._deadline = 0.0
         self._timeout_now_sent = False
         self._next_full_disk_attempt_at = -1e18
 
@@ -42,9 +43,15 @@ class LeadershipTransfer:
         group = self._group
         if group.is_leader and not self.active and self._successors(target):
             self.active, self._target, self._timeout_now_sent = True, target, False
-            self._deadline = self._now() + self._timeout_s
+            self._began_at = self._now()
+            self._extend_deadline()
             group.replication.flush_deferred()
             group.schedule()
+
+    def _extend_deadline(self) -> None:
+        timeout_s = self._group.options.election_timeout_s
+        limit = self._began_at + MAX_TRANSFER_TIMEOUTS * timeout_s
+        self._deadline = min(self._now() + TRANSFER_TIMEOUTS * timeout_s, limit)
 
     def transfer_if_disk_full(self) -> None:
         """Transfer leadership if this leader's disk is full and a quorum has free space."""
@@ -72,7 +79,7 @@ class LeadershipTransfer:
         """Send ``TimeoutNow`` once the target has the entire log, or end the transfer."""
         group, successors = self._group, self._successors(self._target)
         if group.commit_index < group.log.last_index and not group.followers.disks_full:
-            self._deadline = self._now() + self._timeout_s  # new proposals would wait anyway
+            self._extend_deadline()  # new proposals would wait anyway
         timed_out = self._now() >= self._deadline or buggify("transfer aborted")
         if not group.is_leader or timed_out or not successors:
             self.active = False

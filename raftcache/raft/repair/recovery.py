@@ -60,8 +60,8 @@ RECORD_RETRY_S: Final = 0.5
 LEADER_LOST_TIMEOUT_S: Final = 1.0
 """Time without a leader after which a replica that is catching up queries its peers again."""
 CAMPAIGN_INTERVAL_S: Final = 2.0
+"""First interval between a survivor's campaigns. It doubles, because syncs can take longer."""
 MAX_CAMPAIGN_INTERVAL_S: Final = 16.0
-"""Interval between a survivor's campaigns. It doubles, because syncs can take longer."""
 SKIPPED_TERMS: Final = 1_000_000
 """A forced recovery raises the term by a random 1 to 2 times this value.
 

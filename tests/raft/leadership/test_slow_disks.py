@@ -121,3 +121,21 @@ def test_removed_replica_does_not_make_voters_split_their_votes() -> None:
     for name in "bc":
         c.deliver("d", name)
     c.until(lambda: c.leader is not None, 3 * SYNC_S)
+
+
+def test_replica_with_hung_disk_notices_that_its_leader_is_silent() -> None:
+    c = started()
+    slow_disk(c, "c", 1000)
+    c.elect("b")
+    c.isolate("c")
+    c.until(lambda: not c["c"].group.has_leader)
+
+
+def test_transfer_ends_if_majority_of_disks_hangs() -> None:
+    c = started()
+    for name in "bc":
+        slow_disk(c, name, 1000)
+    c["a"].propose(b"x")
+    c["a"].group.transfers.begin("b")
+    assert not c["a"].group.accepts_proposals
+    c.until(lambda: c["a"].group.accepts_proposals)
