@@ -57,12 +57,12 @@ class Health:
         self._timer_cpu = self._interval_cpu = self._cpu_time()
         self._causes: deque[str | None] = deque(maxlen=WINDOW_INTERVALS)
         self._shares: deque[float] = deque(maxlen=BAD_INTERVALS)
-        self._write_ages = deque([0.0], maxlen=WRITE_WINDOW_INTERVALS)
+        self._write_ages = deque([0.0] * BAD_INTERVALS, maxlen=WRITE_WINDOW_INTERVALS)
 
     @property
     def slowest_write_s(self) -> float:
-        """The highest recent age of a pending WAL write."""
-        return max(self._write_ages)
+        """The highest recent age of a pending WAL write, apart from brief stalls."""
+        return sorted(self._write_ages)[-BAD_INTERVALS]
 
     def on_timer(self, next_delay_s: float) -> None:
         now, cpu = self._now(), self._cpu_time()
