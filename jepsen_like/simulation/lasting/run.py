@@ -129,7 +129,7 @@ class LastingRun:
         )
         cluster.use_production_limits()
         for disk in cluster.disks.values():
-            disk.buffers_writes = True
+            disk.buffers_writes = options.event != "none" or options.lasting == "all-disks-slow"
         if rng.random() < 0.3 or options.lasting == "dead-zone":
             cluster.zones = dict(zip(cluster.names, cycle("abc")))
         self._invariants = InvariantChecker(cluster)

@@ -59,6 +59,7 @@ class _Promises:
     entries: list[Entry] = field(default_factory=list)
     forgotten: tuple[int, int] = (0, 0)
     """End of the committed entries that the node had acknowledged before a rollback."""
+    rolled_back: bool = False
     lease_until: float = 0.0
 
 
@@ -85,7 +86,6 @@ class Checker:
         self._checked: dict[str, tuple[Any, ...]] = {}
         self._request: Any = None
         """The message that is being handled."""
-        self.rolled_back = False
         self.proposals: list[tuple[Member, Proposal]] = []
         self.pending_reads: Counter[Member] = Counter()
         self.confirmed_reads = 0
@@ -145,7 +145,7 @@ class Checker:
         if snapshot := log.stored_snapshot:
             _, state = msgspec.msgpack.decode(b"".join(snapshot.chunks))
             assert state == _state(self.committed[: snapshot.header.index]), "wrong snapshot"
-        if not self.rolled_back:
+        if not promised.rolled_back:
             assert log.term >= promised.term, "term lost"
             assert log.voted_for or log.term not in promised.votes, "vote lost"
         # A recovery can learn a committed configuration before its entry.
@@ -302,7 +302,8 @@ class Checker:
 
     def on_rolled_back(self, name: str) -> None:
         """Release ``name`` from the promises on which no commit has relied."""
-        promised, self.rolled_back = self._promises[name], True
+        promised = self._promises[name]
+        promised.rolled_back = True
         kept = _common_prefix(promised.entries, self.committed)
         promised.forgotten, promised.entries = max(promised.forgotten, _end(kept)), []
         promised.term = min(promised.term, _end(self.committed)[0])
