@@ -281,6 +281,7 @@ def test_recovery_sends_no_acknowledgment_that_the_wait_held_back(snapshot: bool
     """A peer reveals the rollback while b is syncing data from the deposed leader."""
     c, copy = started()
     c.write("a", b"w")
+    c.converge()
     c.isolate("a")
     campaign(c, "c")
     c.until(lambda: c["c"].group.leader_ready)
