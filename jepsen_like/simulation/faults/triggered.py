@@ -101,7 +101,9 @@ def arm_trigger(
 
 def _arm_focus(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Arm a random half of the marks in focus, so that the frequent ones do not always win."""
-    only = [name for name in all_marks() if context.marks.in_focus(name) and rng.random() < 0.5]
+    only = [
+        name for name in sorted(all_marks()) if context.marks.in_focus(name) and rng.random() < 0.5
+    ]
     arm_trigger(context, rng, seconds, only, (*FAULT_KINDS, "depose"), MAX_FOCUS_FAULTS)
 
 
