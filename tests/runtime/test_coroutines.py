@@ -1,0 +1,35 @@
+"""Coroutines that are driven by callbacks."""
+
+import asyncio
+
+import pytest
+
+from raftcache.runtime.coroutines import Reply, start
+
+
+async def collect(replies: list[Reply[int]], received: list[float]) -> None:
+    for reply in replies:
+        received.append(6 / await reply)
+
+
+def test_reply_resumes_its_waiter_before_it_returns() -> None:
+    first, second, third, received = Reply(), Reply(), Reply(), []
+    start(collect([first, second, third], received))
+    second(2)
+    assert received == []
+    first(1)
+    assert received == [6, 3]
+    third(3)
+    assert received == [6, 3, 2]
+
+
+def test_exception_reaches_the_caller_of_the_reply() -> None:
+    reply = Reply()
+    start(collect([reply], []))
+    with pytest.raises(ZeroDivisionError):
+        reply(0)
+
+
+def test_awaiting_the_event_loop_is_an_error() -> None:
+    with pytest.raises(TypeError, match="has no task"):
+        start(asyncio.sleep(0))
