@@ -227,78 +227,111 @@ class SharedRequest(ClientRequest):
         self.finish(results)
 
 
-class Batch:
+class Batch(msgspec.Struct, eq=False):
     """Operations for one group that are routed and executed as a unit.
 
-    Args:
-        attempt_ended: Called as ``attempt_ended(batch, outcome, results)`` after each attempt.
-            There is one result per operation if the outcome is ``APPLIED``, and none otherwise.
-        deadline: Monotonic deadline in seconds; 0 for no deadline.
-        max_staleness_s: Staleness bound of a ``STALE_READ``; None for no bound.
-        target: New leader for a ``TRANSFER``; empty for any node.
+    A batch is executed in one or more *attempts*. Each goes to a replica, a sequencer or another
+    node, and ends with ``end_attempt``.
     """
 
-    def __init__(
-        self,
-        group: int,
-        kind: BatchKind,
-        attempt_ended: AttemptEnded,
-        deadline: float = 0.0,
-        max_staleness_s: float | None = None,
-        target: str = "",
-    ) -> None:
-        self.group = group
-        self.arc: Arc | None = None
-        """The arc for which the operations were planned, or None if they do not depend on it."""
-        self.kind = kind
-        self.deadline = deadline
-        self.extensible_until = 0.0
-        """Limit on extending the deadline for a large command, or 0 for no extension."""
-        self.working = False
-        """Whether this node is doing slow work for the batch, such as encoding a large reply."""
-        self.max_staleness_s = max_staleness_s
-        self.target = target
-        self._attempt_ended = attempt_ended
-        self.ops = CommandBatch()
-        self.size = 0
-        """Total bytes of keys and values."""
-        self.parts: list[tuple[ClientRequest, Sequence[int], slice]] = []
-        """Each request, with its operations' positions in the request and in ``ops``."""
-        self.pipelines: Sequence[int] = ()
-        """The length of each pipeline in ``ops``, if the kind is in ``PIPELINED_KINDS``.
+    group: int
+    kind: BatchKind
+    attempt_ended: AttemptEnded
+    """Receives one result per operation if the outcome is ``APPLIED``, and none otherwise."""
+    deadline: float = 0.0
+    """Monotonic deadline, or 0 for none."""
+    extensible_until: float = 0.0
+    """Limit on extending the deadline for a large command, or 0 for no extension."""
 
-        A pipeline is a run of operations from one client, which must be applied in order. One
-        pipeline may overtake another.
-        """
-        self.parent: Batch | None = None
-        """The batch from which ``sub_batch`` took the operations."""
-        self.finished = False
-        """Whether the results have been delivered to the requests."""
-        self.recalled = False
-        """Whether the current attempt must end early (see ``routing.revocation``)."""
-        self.idempotent = kind not in MUTATING_KINDS
-        """Whether the batch can be executed again after an unknown outcome."""
-        self.attempt: Attempt | None = None
-        """On the sender of forwarded writes, their identity until their outcome is known."""
-        self.receipts: tuple[WriteReceipt, ...] = ()
-        """On the leader, the receipts to log with ``ops``."""
-        self.needs_leader = kind not in _FOLLOWER_KINDS
+    # -- contents
+
+    ops: CommandBatch = msgspec.field(default_factory=CommandBatch)
+    size: int = 0
+    """Total bytes of keys and values."""
+    arc: Arc | None = None
+    """The arc for which the operations were planned, or None if they do not depend on it."""
+    parts: list[tuple[ClientRequest, Sequence[int], slice]] = []
+    """Each request, with its operations' positions in the request and in ``ops``."""
+    pipelines: Sequence[int] = ()
+    """The length of each pipeline in ``ops``, if the kind is in ``PIPELINED_KINDS``.
+
+    A pipeline is a run of operations from one client, which must be applied in order. One
+    pipeline may overtake another.
+    """
+    max_staleness_s: float | None = None
+    """Staleness bound of a ``STALE_READ``, or None for no bound."""
+    target: str = ""
+    """New leader for a ``TRANSFER``, or empty for any node."""
+    parent: Batch | None = None
+    """The batch from which ``sub_batch`` took the operations."""
+    receipts: tuple[WriteReceipt, ...] = ()
+    """On the leader, the receipts to log with ``ops``."""
+
+    # -- routing
+
+    idempotent: bool = False
+    """Whether the batch can be executed again after an unknown outcome, as any read can."""
+    needs_leader: bool = False
+    sent_to: str = ""
+    """The node to which the batch was last forwarded."""
+    attempt: Attempt | None = None
+    """On the sender of forwarded writes, their identity until their outcome is known."""
+    ticket: Ticket | None = None
+    """Identifies the current attempt, if it goes to another node's sequencer."""
+    recalled: bool = False
+    """Whether the current attempt must end early (see ``routing.revocation``)."""
+    blocked: bool = False
+    """Whether the batch was resubmitted because of a locked key or a near cache lease."""
+    waiting_since: float = 0.0
+    """When the batch began to wait for locked keys, or 0."""
+    finished: bool = False
+    """Whether the results have been delivered to the requests."""
+
+    # -- progress, which only the transitions below change
+
+    in_flight_write: bool = False
+    """Whether the current attempt may be applied."""
+    maybe_applied: bool = False
+    """Whether an earlier attempt may have been applied."""
+    working: bool = False
+    """Whether this node is doing slow work for the batch, which extends its deadline."""
+
+    def __post_init__(self) -> None:
+        if self.kind not in MUTATING_KINDS:
+            self.idempotent = True
+        if self.kind not in _FOLLOWER_KINDS:
+            self.needs_leader = True
+
+    # -- transitions
+
+    def hand_over(self) -> None:
+        """Record that the batch is proposed or forwarded, so that its writes may be applied."""
+        self.in_flight_write = self.kind in MUTATING_KINDS
+
+    def take_back(self) -> None:
+        """Record that the current attempt has applied nothing, and is waiting again."""
         self.in_flight_write = False
-        """Whether the current attempt was forwarded or proposed, and so may be applied."""
-        self.maybe_applied = False
-        """Whether an earlier attempt may have been applied."""
-        self.sent_to = ""
-        """The node to which the batch was last forwarded."""
-        self.sent_at = 0.0
-        """When the batch was forwarded, or the last chunk of its results arrived."""
-        self.ticket: Ticket | None = None
-        """Identifies the current attempt, if it goes to another node's sequencer."""
-        self.blocked = False
-        """Whether the batch was resubmitted because of a locked key or a near cache lease."""
-        self.waiting_since = 0.0
-        """When the batch began to wait for locked keys, or 0."""
-        self.partial: list[Result] = []
-        """Results received so far from the node to which the batch was forwarded."""
+
+    def begin_slow_work(self) -> None:
+        self.working = True
+
+    def end_slow_work(self) -> None:
+        self.working = False
+
+    def end_attempt(self, outcome: ProposalOutcome, results: Results = _NO_RESULTS) -> None:
+        """Report the outcome of the current attempt."""
+        self.in_flight_write = self.working = self.recalled = False
+        self.attempt_ended(self, outcome, results)
+
+    def mark_in_doubt(self) -> None:
+        """Record that the last attempt has an unknown outcome."""
+        self.maybe_applied = self.kind in MUTATING_KINDS
+
+    def mark_resolved(self) -> None:
+        """Forget the forwarded attempt, whose outcome is known or no longer needed."""
+        self.attempt, self.maybe_applied = None, False
+
+    # -- operations and requests
 
     def is_abandoned(self, now: float) -> bool:
         """Return whether no further operation of the batch may be applied."""
@@ -373,11 +406,6 @@ class Batch:
             for caller in request.callers_at(indexes)
         ]
 
-    def end_attempt(self, outcome: ProposalOutcome, results: Results = _NO_RESULTS) -> None:
-        """Report the outcome of the current attempt."""
-        self.working = self.recalled = False
-        self._attempt_ended(self, outcome, results)
-
     def deliver(self, results: Sequence[Result]) -> None:
         """Pass each request in the batch the results of its own operations."""
         if len(self.parts) == 1:
@@ -412,7 +440,7 @@ def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LO
     """
     on_end = partial(_on_sub_batch_ended, batch, indexes, skipped_result)
     part = Batch(batch.group, batch.kind, on_end, batch.deadline)
-    batch.in_flight_write = batch.kind in MUTATING_KINDS
+    batch.hand_over()
     part.ops = CommandBatch([batch.ops[index] for index in indexes])
     part.size, part.needs_leader = sum(map(size_of, part.ops)), batch.needs_leader
     part.parent, part.max_staleness_s, part.arc = batch, batch.max_staleness_s, batch.arc
@@ -447,8 +475,9 @@ def split_pipelines(batch: Batch) -> list[Batch]:
     batches, start = [], 0
     for length in batch.pipelines:
         span, start = slice(start, start + length), start + length
-        part = Batch(batch.group, batch.kind, batch._attempt_ended, batch.deadline)
-        part.extensible_until = batch.extensible_until
+        part = Batch(
+            batch.group, batch.kind, batch.attempt_ended, batch.deadline, batch.extensible_until
+        )
         part.add(request, indexes[span], ops[span], keys_and_size(ops[span])[1])
         batches.append(part)
     return batches

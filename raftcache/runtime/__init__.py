@@ -20,6 +20,7 @@
 - ``logs``: structured logging.
 - ``output``: standard streams and log files that never block.
 - ``callbacks``: helpers for callbacks and futures.
+- ``coroutines``: coroutines that callbacks resume, without a task.
 - ``fatal``: exits the process after an error that may have left Raft state inconsistent.
 - ``checksums``: CRC-32.
 """

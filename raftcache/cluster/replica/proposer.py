@@ -207,7 +207,7 @@ class Proposer:
         if len(entry) > self._options.max_frame and self._reject_oversized(batches):
             return
         for batch in batches:
-            batch.in_flight_write = True
+            batch.hand_over()
         count, raised_term = sum(map(len, ops)) + extra, term if epoch_ms else self._raised_term
         applied = partial(replica.isolated, self._entry_ended, batches, count, now, raised_term)
         if replica.machine.settings.near_cache_prefixes:
@@ -323,7 +323,7 @@ class Proposer:
         self._plain_next |= bool(first) and _is_evaluated(first[0])
         while completed and completed[-1][1] and completed[-1][1][0] == POSTPONED:
             batch, _ = completed.pop()
-            batch.in_flight_write = False
+            batch.take_back()
             self._requeue([batch])
         self.schedule()
 

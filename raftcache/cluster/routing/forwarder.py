@@ -17,6 +17,7 @@ from functools import partial
 from io import BytesIO
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from raftcache.cache.command_batch import (
@@ -71,6 +72,16 @@ _SLOW_KINDS: Final = frozenset(
 """Kinds of batches whose late replies do not mark a node as unresponsive."""
 
 
+class _Sent(msgspec.Struct):
+    """A forwarded batch that awaits its reply."""
+
+    batch: Batch
+    progress_at: float
+    """When the batch was sent, or its transfer or recipient last made progress."""
+    results: list[Result] = []
+    """The results so far of a reply that spans several messages."""
+
+
 class _Fragments:
     """The fragments of one large message that have arrived so far."""
 
@@ -123,7 +134,7 @@ class Forwarder:
         """The fragments received so far of each node's next large message."""
         self.to_sequencer: Callable[[Batch], None] = lambda batch: None
         """A callback that passes a batch of cross-group transactions to this node's sequencer."""
-        self._sent: dict[int, Batch] = {}
+        self._sent: dict[int, _Sent] = {}
         """Batches awaiting a reply, by ``Forward.id``."""
         self._sender = runtime.random.getrandbits(63)
         self._unresolved: dict[int, dict[int, None]] = defaultdict(dict)
@@ -183,9 +194,9 @@ class Forwarder:
         return True
 
     def _await_reply(self, node: str, message_id: int, batch: Batch) -> None:
-        batch.in_flight_write = batch.kind in MUTATING_KINDS
-        batch.sent_to, batch.sent_at, batch.partial = node, self._runtime.now(), []
-        self._sent[message_id] = batch
+        batch.hand_over()
+        batch.sent_to = node
+        self._sent[message_id] = _Sent(batch, self._runtime.now())
 
     def _new_attempt(self, group: int, message_id: int) -> Attempt:
         unresolved = self._unresolved[group]
@@ -197,7 +208,7 @@ class Forwarder:
         """Let the replicas drop the receipts of the last attempt to forward ``batch``."""
         if batch.attempt is not None:
             del self._unresolved[batch.group][batch.attempt.id]
-            batch.attempt, batch.maybe_applied = None, False
+            batch.mark_resolved()
 
     def _forward_in_fragments(
         self, message: Forward, fragments: Iterator[bytes], batch: Batch
@@ -213,7 +224,7 @@ class Forwarder:
             if batch.finished or message.id not in self._sent:
                 yield Fragment(-1, b"")
                 return
-            batch.sent_at = now = self._runtime.now()
+            self._sent[message.id].progress_at = now = self._runtime.now()
             batch.extend(now + remaining_s)
             message.fragments += 1
         if message.remaining_ms:
@@ -244,17 +255,17 @@ class Forwarder:
     def on_in_progress(self, node: str, message: InProgress) -> None:
         """Restart the timeouts of forwarded batches that ``node`` reports as still in progress."""
         now = self._runtime.now()
-        for batch in map(self._sent.get, message.ids):
-            if batch is not None and batch.sent_to == node:
-                batch.sent_at = now
-                batch.extend(now + self._timeout_s)
+        for sent in map(self._sent.get, message.ids):
+            if sent is not None and sent.batch.sent_to == node:
+                sent.progress_at = now
+                sent.batch.extend(now + self._timeout_s)
 
     def send_recalls(self) -> None:
         """Notify the recipients of the recalled batches. A notice may overtake a large batch."""
         recalls: dict[str, list[int]] = {}
-        for message_id, batch in self._sent.items():
-            if batch.recalled:
-                recalls.setdefault(batch.sent_to, []).append(message_id)
+        for message_id, sent in self._sent.items():
+            if sent.batch.recalled:
+                recalls.setdefault(sent.batch.sent_to, []).append(message_id)
         for node, ids in recalls.items():
             self._peers.send(node, payload(Recall(ids)))
 
@@ -273,9 +284,10 @@ class Forwarder:
             value = self._reassemble(node, message.fragments).reply.getvalue()
             if not message.results:
                 message.results, value = value, b""
-        batch = self._sent.get(message.id)
-        if batch is None or batch.sent_to != node:
+        sent = self._sent.get(message.id)
+        if sent is None or sent.batch.sent_to != node:
             return  # timed out, or addressed to an earlier incarnation of this node
+        batch = sent.batch
         try:
             outcome = ProposalOutcome(message.outcome)
         except ValueError:
@@ -295,14 +307,14 @@ class Forwarder:
                 batch.end_attempt(ProposalOutcome.UNKNOWN)
                 return
             count = len(batch.ops)
-            if batch.partial or len(results) < count:
-                self._collect(batch, results)
-                if len(batch.partial) < count:  # more chunks will follow
+            if sent.results or len(results) < count:
+                self._collect(sent, results)
+                if len(sent.results) < count:  # more chunks will follow
                     if batch.idempotent and buggify("rest of a reply lost"):
                         self._remove_pending(message.id)
                         batch.end_attempt(ProposalOutcome.UNKNOWN)
                     return
-                results = Results(batch.partial)
+                results = Results(sent.results)
             if len(results) != count:
                 raise WireError(f"unexpected number of results from {node!r}: {len(results)}")
         self._remove_pending(message.id)
@@ -312,17 +324,18 @@ class Forwarder:
                 node, batch.group, message.leader, message.no_leader_expected
             )
 
-    def _collect(self, batch: Batch, results: Sequence[Result]) -> None:
+    def _collect(self, sent: _Sent, results: Sequence[Result]) -> None:
         """Buffer partial results of a forwarded batch whose reply spans several messages."""
-        batch.partial += results
-        batch.sent_at = self._runtime.now()
+        sent.results += results
+        sent.progress_at, ops = self._runtime.now(), sent.batch.ops
         self._buffered_bytes += total_value_bytes(results)
-        if self._buffered_bytes > self._max_buffered_bytes and all(map(_only_reads, batch.ops)):
+        if self._buffered_bytes > self._max_buffered_bytes and all(map(_only_reads, ops)):
             # Too much is buffered, probably because of this reply, so drop its remaining results.
-            batch.partial += [_TOO_LARGE] * (len(batch.ops) - len(batch.partial))
+            sent.results += [_TOO_LARGE] * (len(ops) - len(sent.results))
 
     def _remove_pending(self, message_id: int) -> None:
-        self._buffered_bytes -= total_value_bytes(self._sent.pop(message_id).partial)
+        if results := self._sent.pop(message_id).results:
+            self._buffered_bytes -= total_value_bytes(results)
 
     def on_timer(self) -> None:
         """End overdue batches as ``UNKNOWN``.
@@ -336,9 +349,9 @@ class Forwarder:
         timeout_s = 0.0 if buggify("reply not awaited") else REPLY_TIMEOUT_S + self._peers.slack_s
         cutoff = self._runtime.now() - timeout_s
         overdue = [
-            (message_id, batch)
-            for message_id, batch in self._sent.items()
-            if batch.sent_at <= cutoff
+            (message_id, sent.batch)
+            for message_id, sent in self._sent.items()
+            if sent.progress_at <= cutoff
         ]
         waiting = []
         for message_id, batch in overdue:
@@ -363,10 +376,10 @@ class Forwarder:
         """End the batches sent to ``node`` as ``UNKNOWN``, and drop the replies to it."""
         self._queued_chunks.pop(node, None)
         self._fragments.pop(node, None)
-        for message_id, batch in list(self._sent.items()):
-            if batch.sent_to == node:
+        for message_id, sent in list(self._sent.items()):
+            if sent.batch.sent_to == node:
                 self._remove_pending(message_id)
-                batch.end_attempt(ProposalOutcome.UNKNOWN)
+                sent.batch.end_attempt(ProposalOutcome.UNKNOWN)
 
     # -- serving other nodes
 
@@ -375,31 +388,35 @@ class Forwarder:
         chunks = self._reassemble(node, message.fragments).request if message.fragments else ()
         if not message.ops:
             message.ops, chunks = b"".join(chunks), ()
-        on_end = partial(self._send_reply, node, self._peers.incarnation_of(node), message.id)
-        staleness = message.max_staleness_ms
-        remaining_ms = message.remaining_ms
+        try:
+            ops = decode_commands(message.ops)
+        except ValueError as error:
+            raise WireError(f"invalid operations from {node!r}: {error}") from None
+        origin = node, self._peers.incarnation_of(node), message.id
+        staleness_ms, remaining_ms = message.max_staleness_ms, message.remaining_ms
+        deadline = self._runtime.now() + remaining_ms / 1000 if remaining_ms else 0.0
         batch = Batch(
             message.group,
             message.kind,
-            on_end,
-            self._runtime.now() + remaining_ms / 1000 if remaining_ms else 0.0,
-            max_staleness_s=None if staleness < 0 else staleness / 1000,
+            partial(self._send_reply, *origin),
+            deadline,
+            extensible_until=deadline + message.extension_ms / 1000
+            if message.extension_ms
+            else 0.0,
+            ops=ops,
+            size=sum(map(len, chunks), len(message.ops)),
+            arc=message.arc,
+            pipelines=message.pipelines,
+            max_staleness_s=None if staleness_ms < 0 else staleness_ms / 1000,
             target=message.target,
+            needs_leader=True,
+            ticket=message.ticket,
         )
-        batch.needs_leader = True
-        batch.ticket, batch.arc = message.ticket, message.arc
-        if message.extension_ms:
-            batch.extensible_until = batch.deadline + message.extension_ms / 1000
-        try:
-            batch.ops = decode_commands(message.ops)
-        except ValueError as error:
-            raise WireError(f"invalid operations from {node!r}: {error}") from None
-        batch.size, batch.pipelines = sum(map(len, chunks), len(message.ops)), message.pipelines
         if (batch.pipelines or batch.kind in PIPELINED_KINDS) and (
             sum(batch.pipelines) != len(batch.ops) or min(batch.pipelines, default=0) < 1
         ):
             raise WireError(f"invalid pipeline lengths from {node!r}")
-        self._serving[batch] = node, self._peers.incarnation_of(node), message.id
+        self._serving[batch] = origin
         if message.attempt is not None:
             batch.receipts = (WriteReceipt(message.attempt),)
             self._running.add(message.attempt)

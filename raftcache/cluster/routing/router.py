@@ -74,7 +74,6 @@ from raftcache.cluster.batches import (
     DECLINED,
     ENCODED_TOO_LARGE,
     MAX_BATCH_REPLY_FACTOR,
-    MUTATING_KINDS,
     PIPELINED_KINDS,
     RESENT,
     Batch,
@@ -408,8 +407,15 @@ class Router:
         if earlier is not None and earlier.can_accept(size, request.deadline):
             batch, earlier = earlier, None
         else:
-            batch = Batch(group, kind, self._attempt_ended, request.deadline, max_staleness)
-            batch.idempotent, batch.arc = idempotent, arc
+            batch = Batch(
+                group,
+                kind,
+                self._attempt_ended,
+                request.deadline,
+                arc=arc,
+                max_staleness_s=max_staleness,
+                idempotent=idempotent,
+            )
             self._allow_extension(batch)
             self._open[batch_key] = batch
             self.outstanding[batch] = None
@@ -519,7 +525,6 @@ class Router:
 
     def _attempt_ended(self, batch: Batch, outcome: ProposalOutcome, results: Results) -> None:
         """Complete the requests of ``batch`` after an attempt, or retry it if that is safe."""
-        batch.in_flight_write = False
         if batch.finished:
             return
         if batch.attempt is not None:
@@ -562,7 +567,7 @@ class Router:
                 self._finish_all(batch, _UNKNOWN)
                 return
             if outcome is ProposalOutcome.UNKNOWN:
-                batch.maybe_applied = batch.kind in MUTATING_KINDS
+                batch.mark_in_doubt()
             self._park(batch)
 
     def _settle(self, batch: Batch, outcome: ProposalOutcome, results: Results) -> Results:
@@ -682,11 +687,17 @@ class Router:
         """Resubmit the operations in ``retry`` or ``crossing``, and complete the others."""
         assert batch.attempt is None, "receipts refer to positions in the whole batch"
         rest = Batch(
-            batch.group, batch.kind, self._attempt_ended, batch.deadline, batch.max_staleness_s
+            batch.group,
+            batch.kind,
+            self._attempt_ended,
+            batch.deadline,
+            batch.extensible_until,
+            arc=batch.arc,
+            max_staleness_s=batch.max_staleness_s,
+            idempotent=batch.idempotent,
+            blocked=batch.kind is not _SEQUENCE and Result(_LOCKED) in results,
+            maybe_applied=batch.maybe_applied,
         )
-        rest.extensible_until, rest.arc = batch.extensible_until, batch.arc
-        rest.blocked = batch.kind is not _SEQUENCE and Result(_LOCKED) in results
-        rest.idempotent, rest.maybe_applied = batch.idempotent, batch.maybe_applied
         done: list[tuple[ClientRequest, list[int], list[Result]]] = []
         all_ops, pending = [*batch.ops], [*retry]
         for each in crossing:

@@ -126,7 +126,7 @@ class Resolver:
         ``reported`` is empty unless the sequencer has replied with some results ``UNKNOWN``.
         """
         assert batch.ticket is not None
-        batch.in_flight_write = True
+        batch.hand_over()
         attempt = _Attempt(batch, reported)
         self._enqueue(batch.ticket, attempt)
         if reported:

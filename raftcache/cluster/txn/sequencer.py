@@ -120,7 +120,7 @@ class _Submission:
 
     def extend(self, deadline: float) -> None:
         """Extend the deadline during a large command, as far as the client allows."""
-        self.batch.working = True
+        self.batch.begin_slow_work()
         self.batch.extend(deadline)
         self.expires_at = max(self.expires_at, self.batch.deadline - EXPIRY_MARGIN_S)
 
@@ -412,7 +412,7 @@ class Sequencer:
         member, batch = pipeline.members[pipeline.running], pipeline.submission.batch
         if not pipeline.running:
             commit.pipelines.append(pipeline)
-            batch.in_flight_write = True
+            batch.hand_over()
         pipeline.running += 1
         commit.members.append(member)
         commit.keys += member.keys

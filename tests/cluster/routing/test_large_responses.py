@@ -86,7 +86,7 @@ def test_chunked_read_is_retried_after_leader_crash() -> None:
     keys = [*keys * 10, b"{%b}missing" % keys[0]]
     pending = node.batch([Get(key) for key in keys], node.now() + 5.0)
     leader = stage.leader(group)
-    stage.until(lambda: any(batch.partial for batch in node.router.outstanding))
+    stage.until(lambda: any(sent.results for sent in node.router.forwarder._sent.values()))
     assert not pending.done()
     stage.cluster.crash(leader, power=False)
     *found, missing = stage.result(pending)

@@ -97,7 +97,7 @@ def withhold_replies(stage: Stage) -> None:
     node = stage.node(stage.leader(0))
 
     def submit(batch: Batch) -> None:
-        batch._attempt_ended = lambda *_: None
+        batch.attempt_ended = lambda *_: None
         node.sequencer.submit(batch)
 
     node.router.forwarder.to_sequencer = submit

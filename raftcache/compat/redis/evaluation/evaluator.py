@@ -353,7 +353,7 @@ class CommandEvaluator(Evaluator):
             resolved = [resolve_placeholders(each, replies) for each in results]
             batch.end_attempt(_APPLIED, Results(resolved))
 
-        batch.working = True
+        batch.begin_slow_work()
         self._build_replies(long_replies, on_built)
 
     def _build_replies(
@@ -499,7 +499,8 @@ class CommandEvaluator(Evaluator):
     def _is_on_trial(self, pipeline: _Pipeline) -> bool:
         """Return whether the next slice of ``pipeline`` is a trial. This uses up a promotion."""
         if pipeline is self._promoted:
-            self._promoted, pipeline.submission.batch.working = None, False
+            self._promoted = None
+            pipeline.submission.batch.end_slow_work()
             return False
         resting = pipeline.submission.arrived < self._rest_until or buggify("command put on trial")
         return bool(resting or self._slow or self._promoted)
@@ -511,7 +512,7 @@ class CommandEvaluator(Evaluator):
         self._slow = deque(each for each in self._slow if not each.submission.due)
         for pipeline in self._slow:
             mark("slow command is queued")
-            pipeline.submission.batch.working = True
+            pipeline.submission.batch.begin_slow_work()
         may_be_slow = self._evaluation is not None and not self._evaluation.claim.on_trial
         if self._promoted or may_be_slow or self._runtime.now() < self._rest_until:
             return
@@ -720,7 +721,7 @@ class CommandEvaluator(Evaluator):
             if len(prepared) < len(batch.ops) or batch.is_abandoned(now):
                 batch.end_attempt(_NOT_APPLIED)
                 continue
-            batch.in_flight_write = True
+            batch.hand_over()
             logged = Batch(batch.group, BatchKind.WRITE, partial(_pass_on, batch), batch.deadline)
             logged.ops, logged.size, logged.arc = CommandBatch(prepared), batch.size, batch.arc
             batches.append(logged)
@@ -740,7 +741,7 @@ class CommandEvaluator(Evaluator):
             self._isolate(pipelines, _INVALID)
         else:
             for submission in submissions:
-                submission.batch.in_flight_write = True
+                submission.batch.hand_over()
             if buggify("effects made to fail validation"):
                 evaluation.effects = replace(evaluation.effects, staged=(0, 0))
             ended: AttemptEnded = partial(
@@ -799,7 +800,7 @@ class CommandEvaluator(Evaluator):
         ready = [each for each in pipelines if not each.long_replies]
         for pipeline in [each for each in pipelines if each.long_replies]:
             replies, pipeline.long_replies = pipeline.long_replies, ()
-            pipeline.submission.batch.working = True
+            pipeline.submission.batch.begin_slow_work()
             self._build_replies(replies, partial(self._on_replies_built, pipeline))
         now = self._runtime.now()
         for pipeline in ready:
@@ -830,7 +831,7 @@ class CommandEvaluator(Evaluator):
             self._promote()
 
     def _on_replies_built(self, pipeline: _Pipeline, replies: Sequence[Result]) -> None:
-        pipeline.submission.batch.working = False
+        pipeline.submission.batch.end_slow_work()
         # No receipt has these replies, so the sender must have them before a later write applies.
         pipeline.submission.due |= pipeline.needs_receipt_from(pipeline.evaluated)
         results, span = pipeline.submission.results, slice(pipeline.applied, pipeline.evaluated)
@@ -892,7 +893,10 @@ class CommandEvaluator(Evaluator):
         if outcome is not ProposalOutcome.UNKNOWN:
             if submission.pending:
                 return
-            batch.in_flight_write = submission.progress
+            if submission.progress:
+                batch.hand_over()
+            else:
+                batch.take_back()
             if lock_table.is_expiring(batch, submission.since, now) and all(
                 each.lock is not None for each in submission.pipelines
             ):
