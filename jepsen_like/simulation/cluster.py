@@ -1196,6 +1196,15 @@ class Cluster:
             node.runtime.spawn(request(node, rng.choice((0.03, 0.3))), "bootstrap")
         self.scheduler.call_later(BOOTSTRAP_RETRY_S, self._request_bootstrap)
 
+    def proposer_waits(self) -> list[str]:
+        """Describe why leaders are not proposing their queued work, for the report of a stall."""
+        return [
+            f"group {group} on {name} waits for {wait.name}"
+            for name, node in self.nodes.items()
+            for group, replica in node.replicas.items()
+            if (wait := replica.proposer.waits_for) is not None
+        ]
+
     def all_ready(self) -> bool:
         """Return whether all nodes are running and ready."""
         nodes = self.nodes.values()

@@ -352,7 +352,8 @@ class SimRun:
             slow = scheduler.now > since + expected_s
         self.cluster.counts[SLOW_RECOVERIES] += slow and not found
         for problem in found:
-            scheduler.violation(kind, f"after {scheduler.now - since:.0f} s, {problem}")
+            details = "; ".join([problem, *self.cluster.proposer_waits()])
+            scheduler.violation(kind, f"after {scheduler.now - since:.0f} s, {details}")
 
     def _on_mark(self, name: str) -> None:
         """Send requests during the handoff of a split, which is too short for the normal load."""

@@ -288,6 +288,7 @@ class LastingRun:
         self._symptom_at = self.scheduler.now
         self.scheduler.log("symptom", f"{kind}: {details}")
         if self._symptom_at > self._recoverable_at + STALL_FACTOR * (self._service_s + extra_s):
+            details = "; ".join([details, *self.cluster.proposer_waits()])
             self._violation(f"{kind} during a lasting fault", details)
 
     def _observe(self) -> None:

@@ -2,16 +2,19 @@
 
 1. ``submit`` queues the batch. All writes queued by the end of an event-loop iteration become one
    log entry, whichever node they came from.
-2. ``_admit_next`` dequeues the batches that fit, and holds back those that must wait for memory,
+2. ``_propose_next`` selects the next work, or returns the ``Wait`` that prevents any proposal.
+3. ``_admit_next`` dequeues the batches that fit, and holds back those that must wait for memory,
    near cache leases or locks.
-3. ``_propose`` stamps the entry with the group clock and passes it to Raft.
-4. ``_entry_ended`` delivers the results after ``Replica.apply``, or reports the failure.
+4. ``_propose`` stamps the entry with the group clock and passes it to Raft.
+5. ``_entry_ended`` delivers the results after ``Replica.apply``, or reports the failure.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from raftcache.cache.command_batch import CommandBatch, Results, encode_entry
@@ -59,6 +62,33 @@ PAUSE_POLL_S: Final = 0.01
 """Interval at which a ``Stage`` is retried while a backup has paused proposals."""
 
 _OK: Final = Result(Status.OK)
+_is_heavy: Final = attrgetter("ops.heavy")
+
+
+class Wait(Enum):
+    """Why a leader cannot propose yet. Whatever ends a wait calls ``Proposer.schedule``."""
+
+    EARLIER_TERMS = auto()
+    """Unapplied entries of earlier terms may lock keys. ``Replica.on_leadership`` ends the wait."""
+    DOWNTIME = auto()
+    """The group clock may not include an outage yet. ``Downtime`` ends the wait."""
+    CLUSTER_TIME = auto()
+    """Expiration times need the cluster time. ``Proposer.update_epoch`` ends the wait.
+
+    If the log has an earlier value, ``Replica.on_timer`` ends it after ``CLUSTER_TIME_TIMEOUT_S``.
+    """
+    PAUSE = auto()
+    """A backup or a split step needs the state unchanged. Its ``Proposer.resume`` ends the wait."""
+    MEMORY_RESERVE = auto()
+    """The node is low on memory. ``MemoryReserve`` ends the wait with ``Proposer.throttle``."""
+    MEMORY_BUDGET = auto()
+    """The group has requested a larger budget. ``DemandTracker`` ends the wait."""
+    FLOW_CONTROL = auto()
+    """Entries are in flight, or more writes are expected. ``DispatchWindow`` ends the wait."""
+    EVALUATION = auto()
+    """An evaluation is suspended. The ``Evaluator`` ends the wait when it completes."""
+    RESCHEDULED = auto()
+    """An evaluation has just ended, and has already scheduled the next attempt."""
 
 
 class Proposer:
@@ -85,6 +115,7 @@ class Proposer:
         """Whether the next log entry is reserved for writes that the leader need not evaluate."""
         self._in_flight = InFlight(host.peers.batching, self.schedule, options.max_in_flight)
         """Flow control that decides when the next log entry may be proposed."""
+        self._wait: Wait | None = None
         self.pauses = 0
         """Number of backups and split steps that have paused proposals."""
         self._epoch_ms = 0
@@ -119,45 +150,51 @@ class Proposer:
     def _has_other_work(self) -> bool:
         return self._replica.evaluator.active or self._settings_writer.due or self._split_due
 
+    @property
+    def waits_for(self) -> Wait | None:
+        """Why the last attempt left work unproposed, or None if it did not."""
+        return self._wait if self.has_queue or self._has_other_work else None
+
     def _propose_waiting(self) -> None:
+        raft = self._replica.raft
+        while self._small or self._large or self._has_other_work:
+            if not raft.accepts_proposals:
+                self.reject_waiting(raft.rejection_outcome())
+                return
+            self._wait = self._propose_next()
+            if self._wait is not None:
+                return
+
+    def _propose_next(self) -> Wait | None:
+        """Propose the most urgent work as one log entry, or return why it has to wait."""
         replica = self._replica
         evaluator = replica.evaluator
-        while self._small or self._large or self._has_other_work:
-            if not replica.raft.accepts_proposals:
-                self.reject_waiting(replica.raft.rejection_outcome())
-                return
-            if not replica.raft.leader_ready:
-                return  # entries of earlier terms may lock keys; ``Replica`` resumes
-            if self._awaits_clock:
-                return  # ``Downtime`` resumes
-            if not (self._epoch_ms or (replica.machine.cache.epoch_ms and self.has_awaited_time)):
-                return  # expiration times need the epoch; ``update_epoch`` resumes
-            if self.pauses or replica.raft.throttled:
-                return
-            if self._split_due and not evaluator.started:
-                if not self._may_propose(LARGE_OPERATIONS, alone=True):
-                    return
-                self._propose_split_step()
-                continue
-            if self._settings_writer.due and not evaluator.started:
-                # The budget can be checked against the memory usage only if nothing is in flight.
-                if not self._may_propose(LARGE_OPERATIONS, alone=True):
-                    return
-                if batches := self._admit([self._settings_writer.take()]):
-                    self._propose(batches)
-                continue
-            if replica.demand.holding and not evaluator.started:
-                return  # ``DemandTracker`` resumes
-            plain_first = (
-                self._plain_next and not evaluator.started and (self._small or self._large)
-            )
-            if evaluator.active and not plain_first:
-                self._evaluate()
-                return
-            if not self._may_propose():
-                return
-            if batches := self._admit_next():
-                self._propose(batches)
+        if not replica.raft.leader_ready:
+            return Wait.EARLIER_TERMS
+        if self._awaits_clock:
+            return Wait.DOWNTIME
+        if not (self._epoch_ms or (replica.machine.cache.epoch_ms and self.has_awaited_time)):
+            return Wait.CLUSTER_TIME
+        if self.pauses:
+            return Wait.PAUSE
+        if replica.raft.throttled:
+            return Wait.MEMORY_RESERVE
+
+        # Nothing overtakes an evaluation that has started, because an entry could invalidate it.
+        if self._split_due and not evaluator.started:
+            return self._propose_split_step()
+        if self._settings_writer.due and not evaluator.started:
+            return self._propose_settings()
+        if replica.demand.holding and not evaluator.started:
+            return Wait.MEMORY_BUDGET
+        if evaluator.active and (evaluator.started or not (self._plain_next and self.has_queue)):
+            return self._evaluate()
+
+        if not self._may_propose():
+            return Wait.FLOW_CONTROL
+        if batches := self._admit_next():
+            self._propose(batches)
+        return None
 
     def _may_propose(self, evaluated: int = 0, alone: bool = False) -> bool:
         """Return whether a log entry may be proposed now. If not, ``schedule`` is called later.
@@ -167,7 +204,9 @@ class Proposer:
             alone: Whether the entry must wait until no other entry is in flight.
         """
         raft, queued = self._replica.raft, self._small + self._large
-        operations = sum([len(batch.ops) for batch in queued], evaluated)
+        operations = evaluated
+        for batch in queued:
+            operations += len(batch.ops)
         pipelined = raft.replication.link_delay.is_slow
         if pipelined or buggify("entry pipelined across a fast link"):
             # Pipelined entries delay heartbeats and small writes no more than one entry can.
@@ -331,7 +370,7 @@ class Proposer:
         """End all batches that have not been proposed."""
         waiting = self._small + self._large
         self._small, self._large, self._settings_writer.due = [], [], False
-        self._split_due = False
+        self._split_due, self._wait = False, None
         self._replica.isolated(self._replica.evaluator.reject, outcome)
         for_each(waiting, lambda batch: batch.end_attempt(outcome))
 
@@ -371,7 +410,7 @@ class Proposer:
             batches = replica.leases.admit(batches)
         # ``admit`` must see every two-phase commit ``Prepare`` to record the keys that it will
         # lock. Such batches are always ``heavy``.
-        if replica.locked or any(batch.ops.heavy for batch in batches):
+        if replica.locked or any(map(_is_heavy, batches)):
             return replica.locks.admit(batches)
         return batches
 
@@ -417,15 +456,25 @@ class Proposer:
         raft = self._replica.raft
         return not raft.closed and raft.leader_ready and raft.accepts_proposals and not self.pauses
 
-    # -- splits
+    # -- settings and splits
+
+    def _propose_settings(self) -> Wait | None:
+        # The budget can be checked against the memory usage only if nothing is in flight.
+        if not self._may_propose(LARGE_OPERATIONS, alone=True):
+            return Wait.FLOW_CONTROL
+        if batches := self._admit([self._settings_writer.take()]):
+            self._propose(batches)
+        return None
 
     def reserve_split_step(self) -> None:
         """Reserve the next log entry for ``Split.next_step``."""
         self._split_due = True
         self.schedule()
 
-    def _propose_split_step(self) -> None:
+    def _propose_split_step(self) -> Wait | None:
         """Propose the step, and nothing else until its entry has ended."""
+        if not self._may_propose(LARGE_OPERATIONS, alone=True):
+            return Wait.FLOW_CONTROL
         self._split_due = False
         if (op := self._next_split_step()) is not None:
             if type(op) is not Adopt or op.handoff:
@@ -434,16 +483,16 @@ class Proposer:
             batch.ops = CommandBatch([op])
             self.pause()
             self._propose([batch])
+        return None
 
     # -- evaluated commands
 
-    def _evaluate(self) -> None:
+    def _evaluate(self) -> Wait:
         """Evaluate the queued commands once no log entry is in flight, and then propose their
         effects.
 
         Other write batches do not overtake an evaluation. They share its log entry, and those that
-        do not fit get the next one, so neither kind of batch can starve the other. ``schedule`` is
-        called when there is more to do.
+        do not fit get the next one, so neither kind of batch can starve the other.
         """
         evaluator = self._replica.evaluator
         if not evaluator.started:
@@ -451,12 +500,12 @@ class Proposer:
             alone = not (in_flight and buggify("leader runs commands with log entries in flight"))
             operations = evaluator.operations if alone else LARGE_OPERATIONS
             if not self._may_propose(operations, alone):
-                return
+                return Wait.FLOW_CONTROL
             self._evaluation_epoch_ms = self._epoch_ms
             self._plain_next = True  # even if the evaluation is canceled
             evaluator.start(self._epoch_ms)
         if evaluator.suspended:
-            return
+            return Wait.EVALUATION
         batches, evaluated = evaluator.finish()
         extra = evaluated - sum(len(batch.ops) for batch in batches)
         if batches:
@@ -465,6 +514,7 @@ class Proposer:
             self._propose(batches, extra, self._evaluation_epoch_ms)
         self._plain_next = bool(self._small or self._large)
         self.schedule()
+        return Wait.RESCHEDULED
 
     def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
         """Propose one chunk of large effects. ``finish`` receives whether it was stored."""

@@ -101,8 +101,8 @@ class Stage:
     def until(self, predicate: Callable[[], bool], limit_s: float = TIMEOUT_S) -> float:
         """Advance time until ``predicate`` holds, and return the elapsed seconds."""
         started = self.scheduler.now
-        assert self.scheduler.run_until(predicate, started + limit_s), (
-            "timed out waiting for the condition"
+        assert self.scheduler.run_until(predicate, started + limit_s), "; ".join(
+            ["timed out waiting for the condition", *self.cluster.proposer_waits()]
         )
         assert self.scheduler.violations == []
         return self.scheduler.now - started
