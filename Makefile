@@ -30,6 +30,8 @@ DEMO_FLAGS ?=
 FAULTS_FLAGS ?=
 BENCH_FLAGS ?=
 SIM_FLAGS ?=
+BASE ?= HEAD
+SAME_TRACE_FLAGS ?=
 MUTANTS_FLAGS ?= --jobs 2
 SPEC_FLAGS ?=
 CONSTRAINTS_FLAGS ?=
@@ -57,7 +59,7 @@ endif
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly faults sim mutants spec lint format bench constraints wheel dist docs docs-serve clean
+.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly faults sim same-trace mutants spec lint format bench constraints wheel dist docs docs-serve clean
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -96,6 +98,9 @@ test-nightly: $(call with,dev) ## Run the exhaustive tests
 
 sim: $(call with,server) ## Simulate clusters under random faults, deterministically (1 minute)
 	@$(BIN)/python -m jepsen_like sim $(SIM_FLAGS)
+
+same-trace: $(call with,server) ## Check that simulated events are the same as at BASE=<commit> (3 minutes)
+	@$(BIN)/python -m jepsen_like same-trace --base '$(BASE)' $(SAME_TRACE_FLAGS)
 
 mutants: $(call with,dev) ## Inject known bugs and check that a test detects each one
 	@$(BIN)/python -m jepsen_like mutants $(MUTANTS_FLAGS)

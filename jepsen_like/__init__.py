@@ -13,6 +13,7 @@
 - ``live``: runs clusters of real processes under real faults.
 - ``controls``: third-party systems, known to be correct or incorrect, that validate the harness.
 - ``database``: counts stale reads of a cache in front of a real PostgreSQL.
+- ``checkouts``: runnable copies of other commits.
 - ``report``: charts, timelines and progress output.
 
 See README.md for the commands.

@@ -25,6 +25,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     commands = parser.add_subparsers(dest="command", required=True)
     _add_check(commands.add_parser("check", help="check a history file or recheck a recorded run"))
     simulation = commands.add_parser("sim", help="run a deterministic cluster simulation")
+    same_trace = commands.add_parser("same-trace", help="compare simulations with another commit")
     live = commands.add_parser("run", help="test a real cluster under injected faults")
     failover = commands.add_parser("failover", help="count client errors in real leader failures")
     lasting = commands.add_parser("lasting", help="test a full cluster under faults that last")
@@ -42,6 +43,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         add_arguments(simulation)
         if arguments is None:
             gc.freeze()  # the garbage collections after each run need not visit the modules
+    if "same-trace" in argv[:1]:
+        from jepsen_like.simulation.same_trace import add_arguments as add_same_trace_arguments
+
+        add_same_trace_arguments(same_trace)
     if "run" in argv[:1]:
         from jepsen_like.live.command import add_arguments as add_run_arguments
 

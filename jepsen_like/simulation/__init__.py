@@ -24,5 +24,6 @@ or reads the real clock.
 - ``coverage``: counters that show whether faults had an effect.
 - ``campaign``: execution of many seeds, each in its own process.
 - ``shrink``: minimization of failing runs.
+- ``same_trace``: comparison with the events of another commit, which ``tracer`` prints.
 - ``command``: ``python -m jepsen_like sim``.
 """
