@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -38,6 +38,7 @@ from raftcache.cluster.topology import Topology
 from raftcache.cluster.usage.reporter import UsageReporter
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.runtime.callbacks import set_result_if_pending
+from raftcache.runtime.coroutines import Reply, start_with_callback, start_with_reply
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import Tick
 
@@ -250,25 +251,26 @@ def submit_to_arcs(
     ``finish`` receives the results in order, so there may be more results than ``arcs``. Without
     ``halve``, it receives ``ARC_SPLIT`` for such an arc.
     """
-    received: dict[int, Sequence[Result]] = {}
-    if not arcs:
-        finish(())
 
-    def on_results(index: int, results: Sequence[Result]) -> None:
+    def submit(arc: Arc) -> Reply[Sequence[Result]]:
+        reply: Reply[Sequence[Result]] = Reply()
+        service.submit((op,), deadline, reply, arc=arc, max_staleness=max_staleness, caller=caller)
+        return reply
+
+    start_with_callback(_gather_arcs(submit, arcs, halve), finish)
+
+
+async def _gather_arcs(
+    submit: Callable[[Arc], Reply[Sequence[Result]]], arcs: Sequence[Arc], halve: bool
+) -> Sequence[Result]:
+    async def results_of(arc: Arc) -> Sequence[Result]:
+        results = await submit(arc)
         if halve and results[0] == ARC_SPLIT:
-            done = partial(collect, index)
-            submit_to_arcs(service, op, halves(arcs[index]), deadline, done, max_staleness, caller)
-        else:
-            collect(index, results)
+            return await _gather_arcs(submit, halves(arc), halve)
+        return results
 
-    def collect(index: int, results: Sequence[Result]) -> None:
-        received[index] = results
-        if len(received) == len(arcs):
-            finish([result for each in sorted(received) for result in received[each]])
-
-    for index, arc in enumerate(arcs):
-        done = partial(on_results, index)
-        service.submit((op,), deadline, done, arc=arc, max_staleness=max_staleness, caller=caller)
+    replies = [start_with_reply(results_of(arc)) for arc in arcs]
+    return [result for reply in replies for result in await reply]
 
 
 def results_from_arcs(

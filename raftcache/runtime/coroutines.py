@@ -10,8 +10,10 @@ collector would run the cleanup at an arbitrary time.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
+
+from raftcache.runtime.effects import Runtime
 
 T = TypeVar("T")
 
@@ -46,3 +48,32 @@ def start(coroutine: Coroutine[Any, None, None]) -> None:
     if not isinstance(reply, Reply):
         raise TypeError(f"{coroutine!r} has no task, so it cannot await {reply!r}")
     reply.waiter = coroutine
+
+
+def start_with_callback(coroutine: Coroutine[Any, None, T], finish: Callable[[T], object]) -> None:
+    """Start ``coroutine``, and pass its result to ``finish``."""
+    start(_deliver(coroutine, finish))
+
+
+async def _deliver(coroutine: Coroutine[Any, None, T], finish: Callable[[T], object]) -> None:
+    finish(await coroutine)
+
+
+def start_with_reply(coroutine: Coroutine[Any, None, T]) -> Reply[T]:
+    """Start ``coroutine`` now, so that the caller can do other work before it awaits the result."""
+    reply: Reply[T] = Reply()
+    start(_deliver(coroutine, reply))
+    return reply
+
+
+def sleep(runtime: Runtime, seconds: float) -> Reply[None]:
+    elapsed: Reply[None] = Reply()
+    runtime.call_later(seconds, elapsed)
+    return elapsed
+
+
+def later_tick(runtime: Runtime) -> Reply[None]:
+    """Pause long work until a later tick, whose whole budget it may use."""
+    resumed: Reply[None] = Reply()
+    runtime.tick.defer(resumed, long=True)
+    return resumed

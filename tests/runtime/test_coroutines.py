@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftcache.runtime.coroutines import Reply, start
+from raftcache.runtime.coroutines import Reply, start, start_with_reply
 
 
 async def collect(replies: list[Reply[int]], received: list[float]) -> None:
@@ -33,3 +33,24 @@ def test_exception_reaches_the_caller_of_the_reply() -> None:
 def test_awaiting_the_event_loop_is_an_error() -> None:
     with pytest.raises(TypeError, match="has no task"):
         start(asyncio.sleep(0))
+
+
+def test_start_with_reply_runs_a_coroutine_before_its_result_is_awaited() -> None:
+    first, second, order, received = Reply(), Reply(), [], []
+
+    async def record(reply: Reply[int]) -> int:
+        order.append(await reply)
+        return order[-1]
+
+    start(collect([start_with_reply(record(first)), start_with_reply(record(second))], received))
+    second(2)
+    first(1)
+    assert (order, received) == ([2, 1], [6, 3])
+
+
+def test_immediate_replies_do_not_deepen_the_stack() -> None:
+    replies, received = [Reply() for _ in range(5000)], []
+    start(collect(replies, received))
+    for reply in reversed(replies):
+        reply(1)
+    assert len(received) == len(replies)

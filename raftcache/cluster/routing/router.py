@@ -104,6 +104,7 @@ from raftcache.config.limits import Limits
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.replication.batching import Linger
 from raftcache.raft.transport.peers import Peers
+from raftcache.runtime import coroutines
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise
 from raftcache.runtime.counters import GroupMetrics
@@ -140,9 +141,7 @@ class TransactionResolver(Protocol):
 class Rerouted(Protocol):
     """See ``txn.rerouting.ReroutedPipeline``."""
 
-    def submit_next(self) -> None: ...
-
-    def sequence_next(self) -> None: ...
+    async def run(self, *, sequence_first: bool = False) -> None: ...
 
 
 class Router:
@@ -614,7 +613,7 @@ class Router:
         owners = [(request, i) for request, indexes, _ in batch.parts for i in indexes]
         request, indexes = owners[span[0]][0], [owners[position][1] for position in span]
         ops = [batch.ops[position] for position in span]
-        self.reroute(batch, request, indexes, ops).sequence_next()
+        coroutines.start(self.reroute(batch, request, indexes, ops).run(sequence_first=True))
 
     def _on_split(self, batch: Batch) -> None:
         """Handle a batch whose arc has split."""
@@ -637,7 +636,7 @@ class Router:
             owned = zip(request.callers_at(indexes), indexes, ops, strict=True)
             for _, pipeline in groupby(owned, lambda each: each[0]):
                 _, own_indexes, own_ops = zip(*pipeline, strict=True)
-                self.reroute(batch, request, own_indexes, own_ops).submit_next()
+                coroutines.start(self.reroute(batch, request, own_indexes, own_ops).run())
 
         mark("batch rerouted after a split")
         self._remove(batch)

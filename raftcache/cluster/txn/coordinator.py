@@ -13,7 +13,7 @@ completes the transaction accordingly (see ``Transactions.recover``).
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -68,6 +68,7 @@ from raftcache.cluster.txn.slices import (
     split_into_slices,
 )
 from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.coroutines import Reply, later_tick, sleep, start, start_with_reply
 from raftcache.runtime.effects import Runtime
 
 LIFETIME_MS: Final = 10_000
@@ -214,35 +215,16 @@ class Transactions:
 
     # -- completion and recovery
 
-    def decide(
-        self,
-        txn: bytes,
-        voters: TransactionVoters,
-        *,
-        commit: bool,
-        then: Callable[[], None] = lambda: None,
-    ) -> None:
-        """Send the decision to all groups, and call ``then`` when all reply or time out.
+    async def decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
+        """Send the decision to all groups, and wait until they reply or time out.
 
         The groups may discard their votes only after all of them have acknowledged a commit.
         """
         mark("transaction decided")
         if buggify("coordinator leaves transaction decision to recovery"):
             self.coordinated.discard(txn)
-            then()
             return
-        decided = partial(self._on_decided, txn, voters, commit, then)
-        self._run_step(partial(Decide, commit=commit), txn, voters, decided)
-
-    def _on_decided(
-        self,
-        txn: bytes,
-        voters: TransactionVoters,
-        commit: bool,
-        then: Callable[[], None],
-        results: Sequence[Result],
-    ) -> None:
-        then()
+        results = await self._run_step(partial(Decide, commit=commit), txn, voters)
         if any(result.status is not Status.OK for result in results):
             self._postpone_recovery(txn)
             return
@@ -251,47 +233,32 @@ class Transactions:
             for group, vote_id, _ in votes_of(txn, voters):
                 self._committed.setdefault(group, []).append(vote_id)
 
-    def recover(
-        self, txn: bytes, voters: TransactionVoters, then: Callable[[], None] = lambda: None
-    ) -> None:
-        """Query the votes and decide accordingly. ``then`` is called even on failure."""
+    async def recover(self, txn: bytes, voters: TransactionVoters) -> None:
+        """Query the votes, and decide if they determine the outcome."""
         mark("transaction recovery started")
-        self._run_step(QueryVote, txn, voters, partial(self._on_votes_queried, txn, voters, then))
-
-    def _on_votes_queried(
-        self,
-        txn: bytes,
-        voters: TransactionVoters,
-        then: Callable[[], None],
-        votes: Sequence[Result],
-    ) -> None:
+        votes = await self._run_step(QueryVote, txn, voters)
         statuses = {vote.status for vote in votes}
         if statuses == {Status.OK}:
-            self.decide(txn, voters, commit=True, then=then)
+            await self.decide(txn, voters, commit=True)
         elif statuses & {Status.ABORTED, Status.NOT_FOUND}:
-            self.decide(txn, voters, commit=False, then=then)
+            await self.decide(txn, voters, commit=False)
         else:
             self._postpone_recovery(txn)  # the unavailable group's vote may be decisive
-            then()
 
     def _postpone_recovery(self, txn: bytes) -> None:
         """Postpone the recovery of a transaction because one of its groups is unavailable."""
         self.runtime.call_later(RECOVERY_RETRY_S, self.coordinated.discard, txn)
 
     def _run_step(
-        self,
-        step: Callable[[bytes, int], TwoPhaseCommit],
-        txn: bytes,
-        voters: TransactionVoters,
-        finish: FinishCallback,
-    ) -> None:
+        self, step: Callable[[bytes, int], TwoPhaseCommit], txn: bytes, voters: TransactionVoters
+    ) -> Reply[Sequence[Result]]:
         """Send ``step(vote ID, voting deadline)`` to every participant."""
         self.coordinated.add(txn)
         steps = [
             (group, step(vote_id, until_ms)) for group, vote_id, until_ms in votes_of(txn, voters)
         ]
         timeout_s = STEP_TIMEOUT_S + self._slack_s + extra_time_s([group for group, _ in voters])
-        Round(self.router, steps, self.runtime.now() + timeout_s, finish).begin()
+        return Round(self.router, steps, self.runtime.now() + timeout_s).run()
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
@@ -328,9 +295,9 @@ class Transactions:
                 overdue_ms = now_ms  # another node has lost contact with the coordinator
             if now_ms >= overdue_ms or buggify("transaction recovered early"):
                 if transaction.committed:  # other groups may have discarded their votes
-                    self.decide(txn, voters, commit=True)
+                    start(self.decide(txn, voters, commit=True))
                 else:
-                    self.recover(txn, voters)
+                    start(self.recover(txn, voters))
 
 
 class Coordinator:
@@ -354,9 +321,9 @@ class Coordinator:
         self._forwarded = forwarded or ForwardedRuns()
         self._op = op
         self._deadline = deadline
-        self._deliver, self._on_end = finish, on_end
-        self._pending = 1
-        """Steps left before ``on_end``: the result, and each decision in flight."""
+        self._finish, self._on_end = finish, on_end
+        self._decisions: list[Reply[None]] = []
+        """The second phase of each attempt. Only ``on_end`` waits for them."""
         atomic = op.op if isinstance(op, Idempotent) else op
         assert isinstance(atomic, Atomic)
         self._atomic = atomic
@@ -368,139 +335,172 @@ class Coordinator:
         self._slots = owner.slots
         """The map with which ``_slices`` were planned."""
         self._slices: list[Slice] = []
-        self._extra_s = self._attempted_at = 0.0
+        self._extra_s = 0.0
         self._was_declined = False
 
     def begin(self) -> None:
-        """Split the transaction by Raft group, and start executing it."""
-        steps = split_into_slices(self._atomic, self._slots.group_of, long=self._long)
-        self._split(steps, self._owner.runtime.now())
+        start(self._run())
 
-    def _replan(self) -> None:
-        """Start again with the current slot map. No earlier attempt may be able to commit."""
-        mark("transaction replanned after a split")
-        self._slots = self._owner.slots
-        if needs_all_groups(self._atomic, self._slots):
-            self._finish((Result(Status.CROSS_GROUP),))
-        else:
-            self.begin()
-
-    def _split(self, steps: Generator[None, None, list[Slice]], started: float) -> None:
-        owner = self._owner
+    async def _run(self) -> None:
+        """Execute the transaction and deliver its result. Plan it again if a group has split."""
+        while True:
+            await self._plan()
+            results = await self._execute()
+            if results[0] != ARC_SPLIT:
+                break
+            mark("transaction replanned after a split")
+            self._slots = self._owner.slots
+            if needs_all_groups(self._atomic, self._slots):
+                results = (Result(Status.CROSS_GROUP),)
+                break
         try:
-            next(steps)
-        except StopIteration as done:
-            self._slices = done.value
-        else:
-            owner.runtime.tick.defer(partial(self._split, steps, started), long=True)
-            return
+            self._finish(results)
+        finally:
+            start(self._end())
+
+    async def _end(self) -> None:
+        """Call ``on_end`` once no decision is in flight."""
+        for decision in self._decisions:
+            await decision
+        if self._long:
+            self._owner.runtime.tick.release(self._slices, 1)
+        if self._on_end is not None:
+            self._on_end()
+
+    async def _plan(self) -> None:
+        """Split the transaction by Raft group, and extend the deadline of a large one."""
+        runtime = self._owner.runtime
+        started = runtime.now()
+        steps = split_into_slices(self._atomic, self._slots.group_of, long=self._long)
+        while True:
+            try:
+                next(steps)
+            except StopIteration as done:
+                self._slices = done.value
+                break
+            await later_tick(runtime)
         keys = sum(len(each.ops) for each in self._slices) if self._long else 0
         self._extra_s = extra_time_s([each.group for each in self._slices], keys=keys)
         if self._deadline > started:
-            split_s = owner.runtime.now() - started if self._long else 0.0
+            split_s = runtime.now() - started if self._long else 0.0
             self._deadline = extended(self._deadline, self._deadline + self._extra_s + split_s)
-        self._execute()
 
-    def _finish(self, results: Sequence[Result]) -> None:
-        try:
-            self._deliver(results)
-        finally:
-            self._count_down()
+    async def _execute(self) -> Sequence[Result]:
+        """Execute the transaction with the cheapest protocol that suits its operations.
 
-    def _count_down(self) -> None:
-        self._pending -= 1
-        if not self._pending and self._long:
-            self._owner.runtime.tick.release(self._slices, 1)
-        if not self._pending and self._on_end is not None:
-            self._on_end()
+        The result may be ``ARC_SPLIT`` only if no attempt can still commit.
+        """
+        needs_receipt = self._forwarded.runs and not self._read_only  # only a vote leaves one
+        if not needs_receipt:
+            if len(self._slices) == 1 and (self._atomic.ops or self._session is not None):
+                return await self._submit_to_group(self._slices[0].group)
+            if self._read_only and self._session is None and not self._long:
+                return await self._read()
+        return (await self._commit(sequential=self._long or buggify("sequential transaction")),)
 
-    def _execute(self) -> None:
-        """Execute the transaction with the cheapest protocol that suits its operations."""
-        owner, groups = self._owner, [each.group for each in self._slices]
-        if self._forwarded.runs and not self._read_only:  # only a vote leaves a receipt
-            self._prepare(sequential=self._long or buggify("sequential transaction"))
-        elif len(groups) == 1 and (self._atomic.ops or self._session is not None):
-            arc = self._slots.arcs[groups[0]]
-            owner.router.submit(
-                (self._op,), self._deadline, self._on_result, arc=arc, caller=self.caller
-            )
-        elif self._read_only and self._session is None and not self._long:
-            self._read()
-        else:
-            self._prepare(sequential=self._long or buggify("sequential transaction"))
-
-    def _on_result(self, results: Sequence[Result]) -> None:
-        if results[0] == ARC_SPLIT:
-            self._replan()
-        else:
-            self._finish(results)
+    def _submit_to_group(self, group: int) -> Reply[Sequence[Result]]:
+        reply: Reply[Sequence[Result]] = Reply()
+        arc = self._slots.arcs[group]
+        self._owner.router.submit((self._op,), self._deadline, reply, arc=arc, caller=self.caller)
+        return reply
 
     # -- lock-free reads
 
     # native="convert_to_read_unchanged"
-    def _read(self, attempt: int = 1) -> None:
-        """Read the keys from all groups in parallel, without locks.
+    async def _read(self) -> Sequence[Result]:
+        """Read the keys from all groups in parallel, without locks unless they keep changing.
 
         This node first records the highest version that it knows for each group. If no key has a
         higher version, all values were current at that instant, so the read is linearizable.
         """
         owner = self._owner
-        # Sample all versions before sending any read: this is the linearization point.
-        reads = [
-            (each.group, ReadUnchanged(each.all_keys(), owner.version_of(each.group)))
-            for each in self._slices
-        ]
-        on_read = partial(self._on_read, attempt)
-        Round(owner.router, reads, self._deadline, on_read, self._slots).begin()
+        for _ in range(READ_ATTEMPTS):
+            # Sample all versions before sending any read: this is the linearization point.
+            reads = [
+                (each.group, ReadUnchanged(each.all_keys(), owner.version_of(each.group)))
+                for each in self._slices
+            ]
+            replies = await Round(owner.router, reads, self._deadline, self._slots).run()
+            self._deadline = extended(self._deadline, final_deadline(replies, self._deadline))
+            for each, reply in zip(self._slices, replies, strict=True):
+                if not reply.parts:
+                    return (reply,)
+                owner.note_version(each.group, reply.version)
+            changed = {reply.status for reply in replies} != {Status.OK} and len(replies) > 1
+            if not (changed or buggify("lock-free read conflicts")):
+                return RenewedResults([self._read_result(replies)], self._deadline)
+            del replies  # the values may be large, and the next attempt may wait
+        if self._on_end is None:
+            return await self._read_through_sequencer()
+        return (await self._commit(sequential=False),)
 
-    def _on_read(self, attempt: int, replies: Sequence[Result]) -> None:
-        self._deadline = extended(self._deadline, final_deadline(replies, self._deadline))
+    def _read_result(self, replies: Sequence[Result]) -> Result:
+        """Check the watched keys, and merge the replies to a lock-free read."""
         for each, reply in zip(self._slices, replies, strict=True):
-            if not reply.parts:
-                self._on_result((reply,))
-                return
-            self._owner.note_version(each.group, reply.version)
-        changed = {reply.status for reply in replies} != {Status.OK} and len(replies) > 1
-        if changed or buggify("lock-free read conflicts"):
-            if attempt < READ_ATTEMPTS:
-                self._read(attempt + 1)
-            elif self._on_end is None:  # the sequencer orders the read among the writes
-                self._owner.router.sequence(
-                    (self._op,), self._deadline, self._on_sequenced, self.caller
-                )
-            else:
-                self._prepare(sequential=False)
-            return
-        watches_intact = all(
-            unchanged(version, current.version, current.number)
-            for each, reply in zip(self._slices, replies, strict=True)
-            for (_, version), current in zip(
-                each.watched, reply.parts[len(each.ops) :], strict=True
-            )
-        )
+            watched = reply.parts[len(each.ops) :]
+            for (_, version), current in zip(each.watched, watched, strict=True):
+                if not unchanged(version, current.version, current.number):
+                    return Result(Status.PRECONDITION_FAILED)
         parts = tuple(
             to_inspect_result(result) if type(op) is Inspect else result
             for op, result in zip(self._atomic.ops, self._results(replies), strict=True)
-            if watches_intact
         )
-        status = Status.OK if watches_intact else Status.PRECONDITION_FAILED
-        self._finish(RenewedResults([Result(status, parts=parts)], self._deadline))
+        return Result(Status.OK, parts=parts)
 
-    def _on_sequenced(self, results: Sequence[Result]) -> None:
-        """Deliver a read's result. A retry is safe, so ``UNKNOWN`` becomes ``UNAVAILABLE``."""
-        unknown = results[0].status is Status.UNKNOWN
-        self._finish((Result(Status.UNAVAILABLE),) if unknown else results)
+    async def _read_through_sequencer(self) -> Sequence[Result]:
+        """Have the sequencer order the read among the writes."""
+        reply: Reply[Sequence[Result]] = Reply()
+        self._owner.router.sequence((self._op,), self._deadline, reply, self.caller)
+        results = await reply
+        if results[0].status is Status.UNKNOWN:
+            return (Result(Status.UNAVAILABLE),)  # a read is safe to retry
+        return results
 
     # -- two-phase commit
 
-    def _prepare(self, *, sequential: bool) -> None:
-        """Request all votes in parallel or, if ``sequential``, each after the previous yes."""
-        if self._slots is not self._owner.slots:
-            self._replan()
-            return
-        owner, txn = self._owner, self._owner.runtime.random.randbytes(TXN_BYTES)
-        groups = [each.group for each in self._slices]
-        voters, self._attempted_at = owner.voters(groups, self._extra_s), owner.runtime.now()
+    async def _commit(self, *, sequential: bool) -> Result:
+        """Attempt two-phase commit until a final result, the deadline or a split."""
+        runtime = self._owner.runtime
+        while self._slots is self._owner.slots:
+            started = runtime.now()
+            if (result := await self._attempt(sequential)) is not None:
+                return result
+            if not sequential:
+                sequential = True  # wait for the locks in each group
+            elif 1000 * (runtime.now() - started) > RECOVER_MS:
+                # Recovery may have aborted this slow attempt, and would abort the next one too.
+                sequential = False
+            else:
+                await sleep(runtime, LOCK_RETRY_DELAY_S)
+        return ARC_SPLIT
+
+    async def _attempt(self, sequential: bool) -> Result | None:
+        """Collect the votes and send the decision. Return the result, or None to retry.
+
+        The groups vote in parallel or, if ``sequential``, each after the previous yes.
+        """
+        owner, forwarded = self._owner, self._forwarded
+        txn = owner.runtime.random.randbytes(TXN_BYTES)
+        voters = owner.voters([each.group for each in self._slices], self._extra_s)
+        requests = self._prepare_requests(txn, voters, sequential)
+        # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
+        attempt_deadline = min(float(self._deadline), owner.attempt_deadline(self._extra_s))
+        ballot = Ballot(owner, self._slots, requests, forwarded, self._deadline)
+        votes = await ballot.collect(attempt_deadline, sequential=sequential)
+        mark("votes on a transaction received")
+        owner.note_votes(voters, votes)
+        if (commit := forwarded.committed) is None:
+            self._decisions.append(start_with_reply(owner.recover(txn, voters)))
+            return Result(Status.UNAVAILABLE if self._read_only else Status.UNKNOWN)
+        self._send_decision(txn, voters, commit=commit)
+        if forwarded.fenced:
+            return Result(Status.UNAVAILABLE)
+        return await self._conclude(votes, commit, sequential)
+
+    def _prepare_requests(
+        self, txn: bytes, voters: TransactionVoters, sequential: bool
+    ) -> Sequence[tuple[int, Prepare]]:
+        """Return the group and the ``Prepare`` of each slice."""
         requests: list[tuple[int, Prepare]] = []
         # Slices that vote in parallel get equal shares of the reply limit. In sequential mode,
         # ``Round`` gives each slice what the earlier ones have left.
@@ -508,7 +508,7 @@ class Coordinator:
         share = (
             0
             if limit and buggify("transaction participants get zero reply size limit")
-            else limit // len(groups)
+            else limit // len(voters)
         )
         for each, (group, vote_id, until_ms) in zip(
             self._slices, votes_of(txn, voters), strict=True
@@ -526,38 +526,30 @@ class Coordinator:
                 hold_ms=self.hold_ms,
             )
             requests.append((group, prepare))
-        # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
-        attempt_deadline = min(float(self._deadline), owner.attempt_deadline(self._extra_s))
-        on_votes = partial(self._on_votes, txn, voters, sequential)
-        attached = self._forwarded.attach(requests, [each.indexes for each in self._slices])
-        ballot = Ballot(owner, self._slots, attached, self._forwarded, self._deadline, on_votes)
-        ballot.begin(attempt_deadline, sequential=sequential)
+        return self._forwarded.attach(requests, [each.indexes for each in self._slices])
 
-    def _on_votes(
-        self, txn: bytes, voters: TransactionVoters, sequential: bool, votes: Sequence[Result]
-    ) -> None:
-        """Commit, abort or retry. Sequential ``votes`` end at the first rejection."""
-        mark("votes on a transaction received")
-        owner, commit = self._owner, self._forwarded.committed
-        owner.note_votes(voters, votes)
-        if commit is None:
-            self._pending += 1
-            owner.recover(txn, voters, self._count_down)
-            self._finish((Result(Status.UNAVAILABLE if self._read_only else Status.UNKNOWN),))
-            return
-        self._decide(txn, voters, commit=commit)
-        if self._forwarded.fenced:
-            self._finish((Result(Status.UNAVAILABLE),))
-        else:
-            self._conclude(votes, commit, sequential)
+    def _send_decision(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
+        self._decisions.append(start_with_reply(self._owner.decide(txn, voters, commit=commit)))
 
-    def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
-        """Deliver the result or retry, depending on the votes."""
+    async def _conclude(
+        self, votes: Sequence[Result], commit: bool, sequential: bool
+    ) -> Result | None:
+        """Return the result of a decided attempt, or None to retry."""
+        if not commit:
+            return self._result_of_abort(votes, sequential)
+        runtime = self._owner.runtime
+        results: list[Result] = []
+        for _ in self._merge_steps(votes, results):
+            if self._long and runtime.tick.exhausted:
+                await later_tick(runtime)
+        return Result(Status.OK, parts=tuple(results))
+
+    def _result_of_abort(self, votes: Sequence[Result], sequential: bool) -> Result | None:
+        """Return the result of an aborted attempt, or None to retry."""
         owner, statuses = self._owner, {vote.status for vote in votes}
         reason = next((vote for vote in votes if vote.status not in _NOT_A_REJECTION), None)
         # If this session already committed in one group, the others have since discarded it.
         maybe_applied = Status.CREATED in statuses
-        elapsed_ms = 1000 * (owner.runtime.now() - self._attempted_at)
         if (
             DECLINED in votes
             and not self._was_declined
@@ -567,43 +559,32 @@ class Coordinator:
             self._deadline = ExtensibleDeadline(
                 self._deadline + owner.router.limits.max_command_time
             )
-        # Committed, now or by an earlier attempt of the same session.
-        if commit and self._long:
-            results: list[Result] = []
-            self._merge(self._merge_steps(votes, results), results)
-        elif commit or statuses == {Status.CREATED}:
-            self._finish((Result(Status.OK, parts=self._results(votes)),))
+        # Committed by an earlier attempt of the same session.
+        if statuses == {Status.CREATED}:
+            return Result(Status.OK, parts=self._results(votes))
         # A slice has exceeded its share of the reply limit, but the whole may still fit.
-        elif not sequential and any(failed_part(vote) == REPLY_TOO_LARGE for vote in votes):
+        if not sequential and any(failed_part(vote) == REPLY_TOO_LARGE for vote in votes):
             mark("transaction retried sequentially after oversized reply")
-            self._prepare(sequential=True)
+            return None
         # A later transaction of the session has replaced this one's result in at least one group.
-        elif Status.STALE_SEQUENCE in statuses:
-            self._finish((Result(Status.STALE_SEQUENCE),))
-        elif Status.RESULT_DISCARDED in statuses:
-            self._finish((Result(Status.RESULT_DISCARDED),))
+        if Status.STALE_SEQUENCE in statuses:
+            return Result(Status.STALE_SEQUENCE)
+        if Status.RESULT_DISCARDED in statuses:
+            return Result(Status.RESULT_DISCARDED)
         # Rejected for a permanent reason.
-        elif reason is not None and not maybe_applied:
+        if reason is not None and not maybe_applied:
             parts = self._results(votes) if reason.parts else ()
             result = Result(reason.status, reason.version, reason.value, flags=reason.flags)
-            self._finish((replace(result, number=reason.number, parts=parts),))
+            return replace(result, number=reason.number, parts=parts)
         # The sequencer queues the transaction until the group is no longer busy.
-        elif DECLINED in votes and self._on_end is not None and not maybe_applied:
-            self._finish((DECLINED,))
-        # No lock to wait for, or no time left.
-        elif Status.ABORTED not in statuses or owner.runtime.now() >= self._deadline:
-            if maybe_applied:
-                mark("retry finds its record in only some groups")
-            self._finish((Result(Status.UNKNOWN if maybe_applied else Status.UNAVAILABLE),))
-        # Recovery may have aborted this slow attempt, and would abort the next sequential one too.
-        elif sequential and elapsed_ms > RECOVER_MS:
-            self._prepare(sequential=False)
-        # Still locked after a sequential attempt.
-        elif sequential:
-            owner.runtime.call_later(LOCK_RETRY_DELAY_S, partial(self._prepare, sequential=True))
-        # Locked: retry sequentially, waiting for the locks in each group.
-        else:
-            self._prepare(sequential=True)
+        if DECLINED in votes and self._on_end is not None and not maybe_applied:
+            return DECLINED
+        # A key is locked, and there is time to wait for it.
+        if Status.ABORTED in statuses and owner.runtime.now() < self._deadline:
+            return None
+        if maybe_applied:
+            mark("retry finds its record in only some groups")
+        return Result(Status.UNKNOWN if maybe_applied else Status.UNAVAILABLE)
 
     def _results(self, replies: Sequence[Result]) -> tuple[Result, ...]:
         results: list[Result] = []
@@ -617,25 +598,9 @@ class Coordinator:
             indexes = recorded_indexes(self._slices, replies)
         return merge_results(len(self._atomic.ops), indexes, replies, results)
 
-    def _merge(self, steps: Iterator[None], results: list[Result]) -> None:
-        """Run ``steps`` over several ticks, and deliver the ``results`` that it fills in."""
-        tick = self._owner.runtime.tick
-        for _ in steps:
-            if tick.exhausted:
-                tick.defer(partial(self._merge, steps, results), long=True)
-                return
-        self._finish((Result(Status.OK, parts=tuple(results)),))
-
-    def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
-        self._pending += 1
-        self._owner.decide(txn, voters, commit=commit, then=self._count_down)
-
 
 class Ballot:
-    """The voting phase of one attempt. It queries a missing vote until the clients' ``deadline``.
-
-    The outcome is stored in ``forwarded`` before ``finish`` receives the votes.
-    """
+    """The voting phase of an attempt. It queries a missing vote until the clients' ``deadline``."""
 
     def __init__(
         self,
@@ -644,67 +609,66 @@ class Ballot:
         requests: Sequence[tuple[int, Prepare]],
         forwarded: ForwardedRuns,
         deadline: float,
-        finish: FinishCallback,
     ) -> None:
         self._owner, self._requests, self._forwarded = owner, requests, forwarded
-        self._deadline, self._finish = float(deadline), finish
+        self._deadline = float(deadline)
         self._voters, self._slots = requests[0][1].groups, slots
 
-    def begin(self, attempt_deadline: float, *, sequential: bool = False) -> None:
-        owner = self._owner
-        owner.coordinated.add(self._requests[0][1].txn)
-        Round(
-            owner.router, self._requests, attempt_deadline, self._on_votes, self._slots, sequential
-        ).begin()
+    async def collect(
+        self, attempt_deadline: float, *, sequential: bool = False
+    ) -> Sequence[Result]:
+        """Return the votes, and store the outcome in ``forwarded``.
 
-    def _on_votes(self, received: Sequence[Result]) -> None:
-        votes = [*received]
-        if len(votes) < len(self._voters):
-            self._end(votes)
-            return
-        if buggify("vote reply lost"):
-            votes[-1] = _UNKNOWN
+        There are fewer votes than voters if a failure has left some requests unsent.
+        """
+        owner, forwarded = self._owner, self._forwarded
+        owner.coordinated.add(self._requests[0][1].txn)
+        voting = Round(owner.router, self._requests, attempt_deadline, self._slots, sequential)
+        votes = [*await voting.run()]
+        if len(votes) == len(self._voters):
+            if buggify("vote reply lost"):
+                votes[-1] = _UNKNOWN
+            self._apply_voting_deadlines(votes)
+            missing = [index for index, vote in enumerate(votes) if vote.status is Status.UNKNOWN]
+            in_doubt = missing and outcome_of(self._voters, votes) is None
+            # Other nodes resolve their own transactions. They may reach a group that this node
+            # cannot.
+            if in_doubt and forwarded.has_local_clients:
+                await self._query(votes, missing)
+        fence = max((vote.token for vote in votes if vote.status is Status.ABORTED), default=0)
+        owner.fence = max(owner.fence, fence)
+        forwarded.fenced = fence > 0
+        forwarded.committed = outcome_of(self._voters, votes)
+        return votes
+
+    def _apply_voting_deadlines(self, votes: list[Result]) -> None:
+        """Replace each lost vote that can only be no, and each no that may hide an earlier yes."""
         for index, (vote, (_, until_ms)) in enumerate(zip(votes, self._voters, strict=True)):
             resent = vote.status is Status.ABORTED and vote.flags == RESENT
             if until_ms == _PAST:
                 votes[index] = _PRESUMED_NO if vote.status is Status.UNKNOWN else vote
             elif resent and not may_vote(until_ms, vote.number):
                 votes[index] = _UNKNOWN  # another copy of the request can have a different vote
-        missing = [index for index, vote in enumerate(votes) if vote.status is Status.UNKNOWN]
-        in_doubt = missing and outcome_of(self._voters, votes) is None
-        # Other nodes resolve their own transactions. They may reach a group that this node cannot.
-        if not (in_doubt and self._forwarded.has_local_clients):
-            self._end(votes)
-            return
+
+    async def _query(self, votes: list[Result], missing: list[int]) -> None:
+        """Fill in the ``votes`` at the ``missing`` indexes, as far as the groups report them."""
         queries = [
             (group, QueryVote(prepare.txn, prepare.until_ms, with_result=True))
             for group, prepare in (self._requests[index] for index in missing)
         ]
-        on_queried = partial(self._on_queried, votes, missing)
-        Round(self._owner.router, queries, self._deadline, on_queried).begin()
-
-    def _on_queried(self, votes: list[Result], missing: list[int], found: Sequence[Result]) -> None:
+        found = await Round(self._owner.router, queries, self._deadline).run()
         for index, vote in zip(missing, found, strict=True):
             if vote.status in (Status.OK, Status.ABORTED):
                 votes[index] = vote
             elif vote.status is Status.NOT_FOUND:
                 mark("lost vote queried after its deadline")
-        self._end(votes)
-
-    def _end(self, votes: Sequence[Result]) -> None:
-        fence = max((vote.token for vote in votes if vote.status is Status.ABORTED), default=0)
-        self._owner.fence = max(self._owner.fence, fence)
-        self._forwarded.fenced = fence > 0
-        self._forwarded.committed = outcome_of(self._voters, votes)
-        self._finish(votes)
 
 
 class Round:
     """One phase of a transaction, with one (group, operation) request per slice.
 
     Each group has a queue, or all share one if ``sequential``. Queues run in parallel, and stop at
-    their first failure. ``finish`` receives the submitted operations' results, in order.
-    Operations on keys need ``slots``, the map with which they were planned.
+    their first failure. Operations on keys need ``slots``, the map with which they were planned.
     """
 
     def __init__(
@@ -712,14 +676,13 @@ class Round:
         router: Router,
         requests: Sequence[tuple[int, TwoPhaseCommit | ReadUnchanged]],
         deadline: float,
-        finish: FinishCallback,
         slots: SlotMap | None = None,
         sequential: bool = False,
     ) -> None:
         self._submit = router.submit
         self._requests, self._slots = requests, slots
         self._deadline = deadline
-        self._finish = finish
+        self._reply: Reply[Sequence[Result]] = Reply()
         self._queues: dict[int, list[int]] = defaultdict(list)
         """Stacks of the unsubmitted indexes in ``_requests``, by group or all at key 0."""
         for index in reversed(range(len(requests))):
@@ -727,10 +690,11 @@ class Round:
         self._results: dict[int, Result] = {}
         self._sequential, self._reply_bytes = sequential, 0
 
-    def begin(self) -> None:
-        """Submit the first operation of each queue."""
+    def run(self) -> Reply[Sequence[Result]]:
+        """Start the queues. The reply has the results of the submitted operations, in order."""
         for queue in [*self._queues]:
             self._submit_next(queue)
+        return self._reply
 
     def _submit_next(self, queue: int) -> None:
         index = self._queues[queue].pop()
@@ -753,7 +717,7 @@ class Round:
         del self._queues[queue]
         if not self._queues:
             ordered = [self._results[index] for index in sorted(self._results)]
-            self._finish(RenewedResults(ordered, self._deadline))
+            self._reply(RenewedResults(ordered, self._deadline))
 
 
 def _large_transactions(replica: Replica, lifetime_ms: int) -> set[bytes]:

@@ -158,22 +158,23 @@ class Epoch(Coordinator):
         super().__init__(owner, atomic, deadline, finish, on_end, forwarded)
         self._members = members
 
-    def begin(self) -> None:
-        """Request the votes of all groups in parallel."""
+    async def _plan(self) -> None:
         self._slices = split_by_group(self._atomic.ops, self._slots.groups_of)
-        self._prepare(sequential=False)
 
-    def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> None:
+    async def _execute(self) -> Sequence[Result]:
+        return (await self._commit(sequential=False),)
+
+    async def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> Result:
+        """Return the result of the only attempt. The sequencer retries the members."""
         mark("votes on a transaction epoch received")
         if not commit:
             causes = (vote.status for vote in votes if vote.status not in _TRANSIENT)
             status = next(causes, Status.ABORTED)
             declined = status is Status.ABORTED and DECLINED in votes
-            self._finish((DECLINED if declined else Result(status),))
-            return
+            return DECLINED if declined else Result(status)
         parts, results, start = self._results(votes), [], 0
         for member in self._members:
             stop = start + len(member.parts or ())
             results.append(member.result(parts[start:stop]))
             start = stop
-        self._finish((Result(_OK, parts=tuple(results)),))
+        return Result(_OK, parts=tuple(results))

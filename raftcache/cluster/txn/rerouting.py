@@ -40,6 +40,8 @@ from raftcache.cluster.txn.coordinator import Transactions, split_result
 from raftcache.cluster.txn.evaluator import needs_all_groups
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.runtime.buggify import mark
+from raftcache.runtime.callbacks import reraise
+from raftcache.runtime.coroutines import Reply, start_with_reply
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 
@@ -73,8 +75,38 @@ class ReroutedPipeline:
             else:
                 self._commands += ([op] for op in run)
 
-    def submit_next(self) -> None:
-        """Start the next step."""
+    async def run(self, *, sequence_first: bool = False) -> None:
+        """Run the steps in order, until one of them fails.
+
+        Args:
+            sequence_first: Whether the first command needs the sequencer, whatever its keys.
+        """
+        request, indexes, runtime = self._request, self._indexes, self._transactions.runtime
+        step = self._sequence_next() if sequence_first else self._submit_next()
+        while True:
+            results = await step
+            count = len(results)
+            request.renew(final_deadline(results, request.deadline))
+            failed = any(x.status is Status.UNKNOWN or x.status in NOT_APPLIED for x in results)
+            if failed or PIPELINE_FULL in [*results]:  # the later commands must not overtake these
+                skipped = [_UNAVAILABLE if failed else PIPELINE_FULL] * (len(indexes) - count)
+                request.add_results(indexes, [*results, *skipped])
+                return
+            if not self._commands:
+                request.add_results(indexes, results)
+                return
+            if type(self._deadline) is ExtensibleDeadline:
+                request.renew(runtime.now() + self._router.limits.default_timeout)
+                self._deadline = ExtensibleDeadline(request.deadline)
+            step = self._submit_next()
+            try:
+                request.add_results(indexes[:count], results)
+            except Exception as error:  # a front end's error must not lose the remaining results
+                runtime.call_soon(reraise, error)
+            indexes = indexes[count:]
+
+    def _submit_next(self) -> Reply[Sequence[Result]]:
+        """Start a step with the leading single-group commands, or else with one transaction."""
         slots, ops, groups = self._transactions.slots, list[Any](), set[int]()
         while self._commands:
             keys = [key for op in self._commands[0] for key in all_keys(op) or [key_of(op) or b""]]
@@ -83,50 +115,32 @@ class ReroutedPipeline:
                 break
             ops += self._commands.popleft()
         if not ops:
-            self._submit_transaction()
-            return
+            return start_with_reply(self._run_transaction())
+        reply: Reply[Sequence[Result]] = Reply()
         self._router.submit(
             ops,
             self._deadline,
-            self._on_results,
+            reply,
             max_staleness=self._max_staleness_s,
             read_kind=self._read_kind,
             caller=self._caller,
         )
+        return reply
 
-    def sequence_next(self) -> None:
+    def _sequence_next(self) -> Reply[Sequence[Result]]:
         """Start a step in which the sequencer evaluates the next command."""
-        ops = self._commands.popleft()
-        self._router.sequence(ops, self._deadline, self._on_results, self._caller)
+        reply: Reply[Sequence[Result]] = Reply()
+        self._router.sequence(self._commands.popleft(), self._deadline, reply, self._caller)
+        return reply
 
-    def _submit_transaction(self) -> None:
+    async def _run_transaction(self) -> Sequence[Result]:
         mark("command spans groups after a split")
         if not isinstance(self._commands[0][0], Get | SetMany | Atomic | Idempotent):
-            self.sequence_next()
-            return
+            return await self._sequence_next()
         ops = self._commands.popleft()
         wraps = isinstance(ops[0], Get | SetMany)
-
-        def finish(results: Sequence[Result]) -> None:
-            self._on_results(split_result(results[0], len(ops)) if wraps else results)
-
         op = Atomic(tuple(ops)) if wraps else ops[0]
-        self._sequencer.atomically(op, self._deadline, finish, self._caller)
-
-    def _on_results(self, results: Sequence[Result]) -> None:
-        request, indexes, count = self._request, self._indexes, len(results)
-        request.renew(final_deadline(results, request.deadline))
-        failed = any(x.status is Status.UNKNOWN or x.status in NOT_APPLIED for x in results)
-        if failed or PIPELINE_FULL in [*results]:  # the later commands must not overtake these
-            skipped = [_UNAVAILABLE if failed else PIPELINE_FULL] * (len(indexes) - count)
-            request.add_results(indexes, [*results, *skipped])
-            return
-        if self._commands:
-            if type(self._deadline) is ExtensibleDeadline:
-                request.renew(
-                    self._transactions.runtime.now() + self._router.limits.default_timeout
-                )
-                self._deadline = ExtensibleDeadline(request.deadline)
-            self._indexes = indexes[count:]
-            self.submit_next()
-        request.add_results(indexes[:count], results)
+        reply: Reply[Sequence[Result]] = Reply()
+        self._sequencer.atomically(op, self._deadline, reply, self._caller)
+        results = await reply
+        return split_result(results[0], len(ops)) if wraps else results

@@ -30,6 +30,7 @@ from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.native import ENABLED
 from raftcache.raft.log.proposals import ProposalOutcome
+from raftcache.runtime import coroutines
 from tests.support.cluster.busy import also_busy_nightly
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
@@ -537,6 +538,7 @@ def test_vote_resent_before_its_deadline_is_valid_commits_once() -> None:
     results = start_transaction(stage, increments(stage), name)
     stage.wait(0.5)
     assert stage.submit(delayed[0], 1, name).status is Status.OK
-    stage.node(stage.leader(1)).transactions.recover(delayed[0].txn, delayed[0].groups)
+    transactions = stage.node(stage.leader(1)).transactions
+    coroutines.start(transactions.recover(delayed[0].txn, delayed[0].groups))
     stage.until(lambda: bool(results))
     assert numbers(results[0]) == [1, 1]

@@ -13,6 +13,7 @@ from raftcache.cluster.txn import coordinator
 from raftcache.compat.redis.evaluation.cross_group_overlay import KeyReader
 from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
 from raftcache.compat.redis.server.plans import CHUNK_KEYS
+from raftcache.runtime.coroutines import sleep
 from tests.support.cache.overlay import call
 from tests.support.cluster.busy import also_busy_nightly
 from tests.support.cluster.stage import Stage
@@ -101,8 +102,9 @@ def lock_keys(stage: Stage, is_large: bool = True) -> tuple[bytes, bytes, bytes]
     node, committed = stage.node("n3"), list[Result]()
     decide = node.transactions.decide
 
-    def decide_slowly(*args: Any, **options: Any) -> None:
-        node.runtime.call_later(SLOW_S, lambda: decide(*args, **options))
+    async def decide_slowly(*args: Any, **options: Any) -> None:
+        await sleep(node.runtime, SLOW_S)
+        await decide(*args, **options)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(node.transactions, "decide", decide_slowly)
@@ -171,9 +173,11 @@ def test_wide_transaction_of_a_failed_coordinator_is_recovered_within_the_timeou
     stage = Stage(groups=64)
     stage.wait(0.5)
     failed, survivor, decided = stage.leader(0), stage.followers(0)[0], list[object]()
-    monkeypatch.setattr(
-        stage.node(failed).transactions, "decide", lambda *x, **_: decided.append(x)
-    )
+
+    async def withhold_decision(*args: Any, **_: Any) -> None:
+        decided.append(args)
+
+    monkeypatch.setattr(stage.node(failed).transactions, "decide", withhold_decision)
     start_transaction(stage, Atomic(tuple(Incr(stage.key_of(x)) for x in range(64))), failed)
     stage.until(lambda: bool(decided))
     stage.cluster.crash(failed, power=False)

@@ -67,6 +67,7 @@ from raftcache.compat.redis.evaluation.cross_group_overlay import (
 )
 from raftcache.compat.redis.evaluation.evaluator import EvaluatorHost
 from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.coroutines import Reply, start, start_with_callback, start_with_reply
 
 SHARED_S: Final = 0.02
 """Evaluation time after which the remaining operations are left to the next commit."""
@@ -145,7 +146,7 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
 
 
 class _Evaluation:
-    """One cross-group evaluation, with its retries. All methods except ``end`` run in a fiber."""
+    """One cross-group evaluation, with its retries. It runs in a fiber until ``end``."""
 
     def __init__(
         self,
@@ -171,9 +172,8 @@ class _Evaluation:
         self._lock: _LockingRead | None = None
         self._evaluation_s = 0.0
         """Duration of the previous attempt's evaluation, in seconds."""
-        self._pending = 1
-        """Steps left before ``on_end``: delivering the results, and each decision in flight."""
-        self._on_end: Callable[[], None] = lambda: None
+        self._decisions: list[Reply[None]] = []
+        """The second phase of each commit and locking read. Only ``on_end`` waits for them."""
 
     def run(self) -> Sequence[Result]:
         """Evaluate and commit leading operations, retrying conflicts until the deadline."""
@@ -209,7 +209,6 @@ class _Evaluation:
         self, results: Sequence[Result], finish: FinishCallback, on_end: Callable[[], None]
     ) -> None:
         """Release any key locks, and pass ``results`` to the caller."""
-        self._on_end = on_end
         self._unlock()
         for op in self._ops:
             if type(op) is Atomic:
@@ -217,12 +216,12 @@ class _Evaluation:
         try:
             finish(results)
         finally:
-            self._count_down()
+            start(self._call_when_decided(on_end))
 
-    def _count_down(self) -> None:
-        self._pending -= 1
-        if not self._pending:
-            self._on_end()
+    async def _call_when_decided(self, on_end: Callable[[], None]) -> None:
+        for decision in self._decisions:
+            await decision
+        on_end()
 
     @contextmanager
     def _renewing(self, reader: KeyReader | None = None) -> Iterator[None]:
@@ -275,8 +274,9 @@ class _Evaluation:
     def _unlock(self) -> None:
         lock, self._lock = self._lock, None
         if lock is not None and lock.held is not None:
-            self._pending += 1
-            self._transactions.decide(*lock.held, commit=True, then=self._count_down)
+            self._decisions.append(
+                start_with_reply(self._transactions.decide(*lock.held, commit=True))
+            )
 
     # -- one attempt
 
@@ -381,15 +381,16 @@ class _Evaluation:
         deadline = min(float(self._deadline) + extra_s, transactions.attempt_deadline(extra_s))
         forwarded = self._forwarded
         attached = forwarded.attach(requests, evaluated=results)
-        ballot = partial(Ballot, transactions, slots, attached, forwarded, self._deadline)
-        votes: Sequence[Result] = wait(lambda finish: ballot(finish).begin(deadline))
+        ballot = Ballot(transactions, slots, attached, forwarded, self._deadline)
+        votes: Sequence[Result] = wait(
+            lambda finish: start_with_callback(ballot.collect(deadline), finish)
+        )
         if len(votes) == len(voters):
             transactions.note_votes(voters, votes)
-        self._pending += 1
         if (commit := forwarded.committed) is None:
-            transactions.recover(txn, voters, self._count_down)
+            self._decisions.append(start_with_reply(transactions.recover(txn, voters)))
             return [_UNKNOWN] * len(results)
-        transactions.decide(txn, voters, commit=commit, then=self._count_down)
+        self._decisions.append(start_with_reply(transactions.decide(txn, voters, commit=commit)))
         if forwarded.fenced:
             return [_UNAVAILABLE]
         return results if commit else self._rejection(votes)
@@ -427,12 +428,12 @@ class _LockingRead(Coordinator):
     def keys(self) -> set[bytes]:
         return {op.key for op in self._atomic.ops}
 
-    def _execute(self) -> None:
-        self._prepare(sequential=True)
+    async def _execute(self) -> Sequence[Result]:
+        return (await self._commit(sequential=True),)
 
-    def _decide(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
+    def _send_decision(self, txn: bytes, voters: TransactionVoters, *, commit: bool) -> None:
         if commit:
             self._owner.coordinated.discard(txn)
             self.held = txn, voters
         else:
-            self._owner.decide(txn, voters, commit=False)
+            start(self._owner.decide(txn, voters, commit=False))
