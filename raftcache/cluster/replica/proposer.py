@@ -387,9 +387,12 @@ class Proposer:
     def decline_votes(self) -> None:
         """Reject queued ``Prepare`` batches as ``BUSY`` (see ``can_be_declined``)."""
         for queue in (self._small, self._large, self._replica.evaluator.prepares):
-            for batch in [x for x in queue if x.ops and all(map(can_be_declined, x.ops))]:
+            declined = dict.fromkeys(x for x in queue if x.ops and all(map(can_be_declined, x.ops)))
+            waiting = [batch for batch in queue if batch not in declined]
+            queue.clear()
+            queue.extend(waiting)
+            for batch in declined:
                 mark("busy leader declines to vote on a transaction")
-                queue.remove(batch)
                 batch.end_attempt(ProposalOutcome.BUSY)
 
     # -- admission
@@ -417,7 +420,9 @@ class Proposer:
     def _drop_abandoned(self, batches: list[Batch]) -> list[Batch]:
         """Fail the batches that are abandoned or bound to another term, and return the rest."""
         now, term = self._runtime.now(), self._replica.raft.log.term
-        abandoned = [x for x in batches if x.is_abandoned(now) or not x.may_be_logged_in(term)]
+        abandoned = {
+            x: None for x in batches if x.is_abandoned(now) or not x.may_be_logged_in(term)
+        }
         if not abandoned:
             return batches
         for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
