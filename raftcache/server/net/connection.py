@@ -243,6 +243,8 @@ class ClientConnection(Client):
         """Set the user, and disable the fast path until the next ``update_fastpath``."""
         self.user, self._logged_in, self._user_confirmed = user, True, self.access.current
         self.fastpath_eligible = False
+        if self.memory_bytes:
+            self._memory.update_rank(self)
         if not self.busy:
             self.logins.clear()
         if user is not None:

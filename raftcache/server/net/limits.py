@@ -17,7 +17,9 @@ State that clients share, such as queued watch events, also counts toward the bu
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
+from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -60,6 +62,18 @@ EVICTION_MESSAGE: Final = (
 _log: Final = structlog.get_logger()
 
 
+class _Rank(NamedTuple):
+    """A client's position in the eviction order. The lowest is evicted first.
+
+    Unauthenticated clients come first, or many small ones could displace the others.
+    """
+
+    authenticated: bool
+    negated_bytes: int
+    arrival: int
+    client: ClientConnection
+
+
 class ClientMemoryBudget:
     """Enforces ``max_memory_clients`` by pausing or disconnecting clients."""
 
@@ -71,8 +85,11 @@ class ClientMemoryBudget:
         """Number of clients disconnected to enforce the limit on client memory."""
         self._tight = False
         """Whether connections use more than half of ``_limit``."""
-        self._holders: dict[ClientConnection, None] = {}
+        self._holders: dict[ClientConnection, _Rank] = {}
         """Clients whose reported memory use is not 0."""
+        self._ranking: list[_Rank] = []
+        """The values of ``_holders``, sorted."""
+        self._arrivals = itertools.count()
         self._paused: dict[ClientConnection, None] = {}
         """Clients whose reading is paused, in the order in which they will be resumed."""
         self._favored: dict[ClientConnection, None] = {}
@@ -140,10 +157,7 @@ class ClientMemoryBudget:
         limit = self._limit
         if client in self._favored:
             self._progress += abs(delta)
-        if size:
-            self._holders[client] = None
-        else:
-            self._holders.pop(client, None)
+        self.update_rank(client)
         if size <= SMALL_BYTES:
             self._favored.pop(client, None)
             if client in self._paused:
@@ -155,15 +169,22 @@ class ClientMemoryBudget:
             self._pause_large([client] if self._tight else list(self._holders))
         self._tight = self._connection_bytes > limit // 2
         while self._connection_bytes > limit:
-            # Evict unauthenticated clients first, or many small ones could displace the others.
-            self._evict(
-                max(
-                    self._holders,
-                    key=lambda holder: (not holder.authenticated, holder.memory_bytes),
-                )
-            )
+            self._evict(self._ranking[0].client)
         if self._paused:
             self._resume()
+
+    def update_rank(self, client: ClientConnection) -> None:
+        """Update the eviction order after a change of ``memory_bytes`` or ``authenticated``."""
+        previous = self._holders.get(client)
+        if previous is not None:
+            del self._ranking[bisect_left(self._ranking, previous)]
+        if client.memory_bytes:
+            arrival = next(self._arrivals) if previous is None else previous.arrival
+            rank = _Rank(client.authenticated, -client.memory_bytes, arrival, client)
+            self._holders[client] = rank
+            insort(self._ranking, rank)
+        else:
+            self._holders.pop(client, None)
 
     def _pause_large(self, clients: list[ClientConnection]) -> None:
         for client in clients:
