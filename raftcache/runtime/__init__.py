@@ -21,6 +21,7 @@
 - ``output``: standard streams and log files that never block.
 - ``callbacks``: helpers for callbacks and futures.
 - ``coroutines``: coroutines that callbacks resume, without a task.
+- ``fifo_lock``: a lock for tasks, whose waiters can be canceled in constant time.
 - ``fatal``: exits the process after an error that may have left Raft state inconsistent.
 - ``checksums``: CRC-32.
 """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from functools import cache, cached_property
 from typing import Final
@@ -10,6 +9,7 @@ from typing import Final
 from aiohttp import web
 
 from raftcache.runtime.counters import FrontEndCounters, Traffic
+from raftcache.runtime.fifo_lock import FifoLock
 from raftcache.server.http.application import create_application
 from raftcache.server.http.origins import AllowedHosts
 from raftcache.server.http.responses import format_date
@@ -40,7 +40,7 @@ class HttpServer(Server[HttpConnection]):
         super().__init__(context, Traffic())
         self.service, self.limits = context.service, context.limits
         self.counters = counters
-        self.encode_lock = asyncio.Lock()
+        self.encode_lock = FifoLock()
         """Bounds the memory of responses being encoded, which no client is charged for."""
         self.deletions = 0
         """Number of prefix deletions in progress."""

@@ -141,7 +141,10 @@ async def usage(request: web.Request, query: ReportQuery) -> web.Response:
             f"This node has reached max_usage_reports ({MAX_WAITING}). Retry later.",
             headers={"Retry-After": str(RETRY_AFTER_S)},
         )
-    await asyncio.shield(report.done)
+    # With ``asyncio.shield``, each disconnect would search the callbacks of the other requests.
+    done = asyncio.Event()
+    report.done.add_done_callback(lambda _: done.set())
+    await done.wait()
     async with server_of(request).encode_lock:  # any number of requests can share a report
         if (tick := server_of(request).service.tick).exhausted:
             await tick.pause()
