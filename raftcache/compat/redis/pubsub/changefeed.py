@@ -7,8 +7,10 @@ invalidate all keys when the recorder cannot confirm that it is up to date.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
@@ -39,6 +41,16 @@ class KeyListener(Protocol):
         ...
 
 
+@dataclass(slots=True, eq=False)
+class _Waiter:
+    """A client that waits until all groups deliver ``interest``."""
+
+    interest: Interest
+    since: float
+    deadline: float
+    finish: FinishCallback
+
+
 class ChangeFeeds:
     """Delivers the changes of all groups to this node's clients. Implements ``recorder.Feed``."""
 
@@ -56,9 +68,9 @@ class ChangeFeeds:
         self._staleness_s = max(settings.readonly_staleness, 4 * heartbeat_s) - heartbeat_s
         """The allowed staleness, less one heartbeat because it is only checked periodically."""
         self.key_listeners: dict[KeyListener, None] = {}
-        self._reserved: list[Interest] = []
-        """One item per active ``reserve`` block."""
-        self._waiting: list[tuple[Interest, float, float, FinishCallback]] = []
+        self._reserved: Counter[Interest] = Counter()
+        """Number of active ``reserve`` blocks."""
+        self._waiting: dict[_Waiter, None] = {}
         self._requested = Interest.NONE
         self._empty_at = self._now()
         """The last time at which no client cached anything."""
@@ -76,25 +88,27 @@ class ChangeFeeds:
         Register the listener in the callback that leaves the ``with`` block. Otherwise a timer can
         close the feeds in between, and reopening them invalidates the client's cache.
         """
-        self._reserved.append(interest)
+        self._reserved[interest] += 1
         try:
             yield partial(self._wait, interest)
         finally:
-            self._reserved.remove(interest)
+            self._reserved[interest] -= 1
 
     def _wait(self, interest: Interest, deadline: float, finish: FinishCallback) -> None:
         """Call ``finish`` once all groups deliver ``interest``, or fail at ``deadline``."""
-        self._waiting.append((interest, self._now(), deadline, finish))
+        waiter = _Waiter(interest, self._now(), deadline, finish)
+        self._waiting[waiter] = None
         self._request()
-        self.on_progress()
+        self._finish_if_due(waiter)
 
     @property
     def _interest(self) -> Interest:
         interest = Interest.KEYS if self.key_listeners else Interest.NONE
         if self._subscriptions.keyspace_subscribers:
             interest |= Interest.EVENTS
-        for reserved in self._reserved:
-            interest |= reserved
+        for reserved, count in self._reserved.items():
+            if count:
+                interest |= reserved
         return interest
 
     def _request(self) -> None:
@@ -104,12 +118,14 @@ class ChangeFeeds:
         self._recorder.set_feed(self, self._requested, self._staleness_s / 4)
 
     def on_progress(self) -> None:
-        for waiting in [*self._waiting]:
-            interest, since, deadline, finish = waiting
-            ready = self._recorder.delivers(interest, since)
-            if ready or deadline <= self._now():
-                self._waiting.remove(waiting)
-                finish([Result(Status.OK if ready else Status.UNAVAILABLE)])
+        for waiter in [*self._waiting]:
+            self._finish_if_due(waiter)
+
+    def _finish_if_due(self, waiter: _Waiter) -> None:
+        ready = self._recorder.delivers(waiter.interest, waiter.since)
+        if ready or waiter.deadline <= self._now():
+            del self._waiting[waiter]
+            waiter.finish([Result(Status.OK if ready else Status.UNAVAILABLE)])
 
     def on_record(self, group: int, record: ChangeRecord) -> None:
         mark("key changes about to be delivered")
