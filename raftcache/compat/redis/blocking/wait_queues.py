@@ -149,7 +149,7 @@ class WaitQueues:
         if update.reset:
             self.remove_node(node)
         for wait_id in update.ended:
-            self._withdraw((node, wait_id))
+            self._end_wait((node, wait_id))
         for wait in update.added:
             self._add(queued := _Queued(node, wait, local=node == self._replica.topology.node))
             if any(has_wrong_type(self._value(each.key), each) for each in wait.awaited):
@@ -160,6 +160,17 @@ class WaitQueues:
         """Remove all blocked clients of ``node`` from the queues."""
         for client in [x for x in (*self._queued, *self._evaluated) if x[0] == node]:
             self._withdraw(client)
+
+    def _end_wait(self, client: Client) -> None:
+        """Withdraw a client, but check its keys only if they may have elements for other clients.
+
+        A check visits all queues of a key, and a stream can have one per client.
+        """
+        queued = self._queued.get(client)
+        if queued is None or any(each.key in self._ready for each in queued.wait.awaited):
+            self._withdraw(client)
+        else:
+            self._dequeue(queued)
 
     def _withdraw(self, client: Client) -> None:
         self._evaluated.pop(client, None)
@@ -175,13 +186,17 @@ class WaitQueues:
         self._mark_changed(each.key for each in wait.awaited)
 
     def _remove(self, client: Client) -> _Queued | None:
-        queued = self._queued.pop(client, None)
-        if queued is None:
-            return None
+        queued = self._queued.get(client)
+        if queued is not None:
+            self._mark_changed(each.key for each in queued.wait.awaited)
+            self._dequeue(queued)
+        return queued
+
+    def _dequeue(self, queued: _Queued) -> None:
+        client, wait = queued.client, queued.wait
+        del self._queued[client]
         self.bytes_by_node[client[0]] -= queued.bytes
         self._woken.pop(client, None)
-        wait = queued.wait
-        self._mark_changed(each.key for each in wait.awaited)
         for each in dict.fromkeys(wait.awaited):
             queues = self._queues[each.key]
             del queues[each][bisect_left(queues[each], (wait.since, client))]
@@ -189,7 +204,6 @@ class WaitQueues:
                 del queues[each]
             if not queues:
                 del self._queues[each.key]
-        return queued
 
     def on_timer(self) -> None:
         """Remove woken clients after ``GRACE_S``.
