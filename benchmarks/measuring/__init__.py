@@ -4,6 +4,7 @@
 ``load``               the load generator
 ``delay``              relays that delay the traffic between nodes
 ``triggered_node``     a node that starts background work on request, for ``large_keyspace.py``
+``counting``           the simulated cluster and the tracer of ``counts.py``
 ``machine``            host description and CPU accounting
 ``shapes``             values of every type and size, for ``memory.py``
 ``stats``              interleaved rounds, their aggregation, and table formatting

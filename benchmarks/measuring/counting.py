@@ -1,0 +1,315 @@
+"""The measurement of ``counts.py``, which runs this file against the packages of any commit.
+
+Three production nodes with default settings run on the simulator's runtime. Latencies are constant
+and code takes no time, so the requests of all clients arrive together and form full batches.
+
+The counts include raftcache, aiohttp and the libraries that they call, also for heartbeats and
+other periodic work. They omit C code, and what the simulator replaces: the event loop, TLS and the
+disk threads. Resuming a generator or coroutine counts as a call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import re
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import count, cycle, islice
+from multiprocessing.context import ForkProcess
+from pathlib import Path
+from types import FrameType
+from typing import Any, NamedTuple
+
+import msgspec
+
+from jepsen_like.simulation.cluster import HTTP_PORT, PEER_PORT, RESP_PORT, SECRET, trace_logs
+from jepsen_like.simulation.env.disk import SimDisk
+from jepsen_like.simulation.env.network import Network
+from jepsen_like.simulation.env.runtime import SimRuntime
+from jepsen_like.simulation.env.scheduler import Scheduler
+from raftcache.cluster.slots import SlotMap
+from raftcache.cluster.usage.traffic import PERIOD_S, RECENT_PERIODS
+from raftcache.compat.install import install
+from raftcache.config import Member, Settings
+from raftcache.native import core
+from raftcache.node import Node
+from raftcache.raft.messages import encode_messages
+from raftcache.server.frontends import FrontEnds
+
+LATENCY_S = 0.0001
+SYNC_S = 0.0005
+SETTLE_S = 3.0
+TIMEOUT_S = 30.0
+REQUESTS = 100
+MIN_ROUNDS = 5
+"""A measurement has about ``REQUESTS`` requests, but at least this many per client."""
+KEYS = 100
+"""Keys per group."""
+VALUE = "x" * 100
+MEMBERS = [
+    Member(id=x, peer=f"{x}:{PEER_PORT}", http=f"{x}:{HTTP_PORT}", resp=f"{x}:{RESP_PORT}")
+    for x in ("n1", "n2", "n3")
+]
+
+
+class Cost(NamedTuple):
+    """Averages per request. Calls and bytecodes are by function."""
+
+    calls: dict[str, float]
+    bytecodes: dict[str, float]
+    messages: float
+
+    @property
+    def totals(self) -> tuple[float, float, float]:
+        return sum(self.calls.values()), sum(self.bytecodes.values()), self.messages
+
+
+def http(method: str, path: str, body: str = "", headers: str = "") -> str:
+    headers += f"Content-Length: {len(body)}\r\n" if body else ""
+    return f"{method} /v1/{path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n{body}"
+
+
+def resp(*arguments: str) -> str:
+    return f"*{len(arguments)}\r\n" + "".join(f"${len(x)}\r\n{x}\r\n" for x in arguments)
+
+
+class Workload(NamedTuple):
+    port: int
+    request: str
+    """Each ``KEY_____`` is replaced with the next key. Consecutive keys are in different groups."""
+    pipeline: int = 1
+    at_leader: bool = True
+
+
+KEY = "KEY_____"
+_GET, _PUT = http("GET", f"keys/{KEY}"), http("PUT", f"keys/{KEY}", VALUE)
+_SET = f'{{"op":"set","key":"{KEY}","value":"{VALUE}"}}'
+_ATOMIC = f'{{"atomic":true,"operations":[{_SET},{_SET}]}}'
+_ETAG_LIST = 'If-None-Match: "1", "2"\r\n'  # which the fast path leaves to aiohttp
+_JSON = "Content-Type: application/json\r\n"
+WORKLOADS = {
+    "get": Workload(HTTP_PORT, _GET),
+    "get-follower": Workload(HTTP_PORT, _GET, at_leader=False),
+    "get-aiohttp": Workload(HTTP_PORT, http("GET", f"keys/{KEY}", headers=_ETAG_LIST)),
+    "put": Workload(HTTP_PORT, _PUT),
+    "put-follower": Workload(HTTP_PORT, _PUT, at_leader=False),
+    "put-aiohttp": Workload(HTTP_PORT, http("PUT", f"keys/{KEY}", VALUE, _ETAG_LIST)),
+    "transaction": Workload(HTTP_PORT, http("POST", "batch", _ATOMIC, _JSON)),
+    "set-pipelined": Workload(RESP_PORT, resp("SET", KEY, VALUE), pipeline=16),
+    "mset": Workload(RESP_PORT, resp("MSET", KEY, VALUE, KEY, VALUE)),
+}
+SUCCESS = {HTTP_PORT: b"HTTP/1.1 20", RESP_PORT: b"+OK\r\n"}
+
+
+class Client(asyncio.Protocol):
+    """A connection that sends the next request or pipeline once the previous one has succeeded."""
+
+    def __init__(self, workload: Workload, keys: Iterator[str]) -> None:
+        self._workload, self._keys = workload, keys
+        self.remaining = 0
+        self.last_reply = b""
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+
+    def start(self, rounds: int) -> None:
+        self.remaining = rounds * self._workload.pipeline
+        self._send()
+
+    def _send(self) -> None:
+        template = self._workload.request * self._workload.pipeline
+        self._transport.write(re.sub(KEY, lambda _: next(self._keys), template).encode())
+
+    def data_received(self, data: bytes) -> None:
+        self.last_reply = data
+        replies = data.count(SUCCESS[self._workload.port])
+        self.remaining -= replies
+        if replies and self.remaining and self.remaining % self._workload.pipeline == 0:
+            self._send()
+
+
+def alternating_keys(slots: SlotMap) -> Iterator[str]:
+    by_group = []
+    for group in range(slots.groups):
+        names = (f"key:{number:04}" for number in count())
+        by_group.append([*islice((x for x in names if slots.group_of(x.encode()) == group), KEYS)])
+    return cycle(key for keys in zip(*by_group, strict=True) for key in keys)
+
+
+class Cluster:
+    """A running cluster in which one node leads all groups."""
+
+    def __init__(self) -> None:
+        self.scheduler = Scheduler(0)
+        self.scheduler.environment_first = True
+        self._network = network = Network(self.scheduler)
+        network.latency, network.jitter, network.split_probability = LATENCY_S, 0.0, 0.0
+        self._clients = self._runtime("clients")
+        self.nodes: dict[str, Node] = {}
+        for member in MEMBERS:
+            runtime = self._runtime(member.id)
+            runtime.spawn(self._start_node(member.id, runtime), "start")
+        self.scheduler.run(SETTLE_S)
+        self._check()
+        topology = self.nodes["n1"].topology
+        if not self._wait(lambda: len({*topology.leaders}) == 1 and all(topology.leaders)):
+            raise SystemExit(f"the groups have no common leader: {topology.leaders}")
+        self.scheduler.run(self.scheduler.now + SETTLE_S)
+        self._leader = topology.leaders[0]
+        self._keys = alternating_keys(topology.slots)
+        self.send(self.connect(WORKLOADS["put"], KEYS), rounds=topology.slots.groups)
+
+    def _runtime(self, name: str) -> SimRuntime:
+        disk = SimDisk(self.scheduler.make_rng(name))
+        disk.healthy_sync_seconds = disk.sync_seconds = SYNC_S, SYNC_S
+        return SimRuntime(self.scheduler, self._network, disk, name)
+
+    async def _start_node(self, name: str, runtime: SimRuntime) -> None:
+        settings = Settings(
+            node=name,
+            members=MEMBERS,
+            data_dir=Path("/data"),
+            secret=SECRET,
+            allow_unauthenticated=True,
+        )
+        node = self.nodes[name] = Node(settings, runtime)
+        front_ends = FrontEnds(node, node.settings, node.metrics, native=node.native)
+        install(node, front_ends)
+        node.open()
+        await node.start()
+        await front_ends.start()
+        if name == "n1":
+            await asyncio.sleep(SETTLE_S / 2)
+            await node.bootstrapper.request(node.now() + TIMEOUT_S)
+
+    def _check(self) -> None:
+        if self.scheduler.violations:
+            raise SystemExit(str(self.scheduler.violations[0]))
+
+    def _wait(self, done: Callable[[], bool]) -> bool:
+        in_time = self.scheduler.run_until(done, self.scheduler.now + TIMEOUT_S)
+        self._check()
+        return in_time
+
+    def connect(self, workload: Workload, clients: int) -> list[Client]:
+        host = next(name for name in self.nodes if (name == self._leader) == workload.at_leader)
+        connected = []
+
+        async def connect() -> None:
+            client = Client(workload, self._keys)
+            await self._clients.connect(host, workload.port, lambda: client)
+            connected.append(client)
+
+        for _ in range(clients):
+            self._clients.spawn(connect(), "connect")
+        self._wait(lambda: len(connected) == clients)
+        return connected
+
+    def send(self, clients: list[Client], rounds: int) -> float:
+        """Run requests until all replicas have applied them. Return the time to the last reply."""
+        started_at = self.scheduler.now
+        for client in clients:
+            client.start(rounds)
+        for client in clients:
+            if not self._wait(lambda client=client: not client.remaining):
+                raise SystemExit(f"a request failed: {client.last_reply!r}")
+        elapsed_s = self.scheduler.now - started_at
+        self._wait(self._converged)
+        return elapsed_s
+
+    def _converged(self) -> bool:
+        return all(
+            replica.raft.applied_index == self.nodes[self._leader].replicas[group].raft.commit_index
+            for node in self.nodes.values()
+            for group, replica in node.replicas.items()
+        )
+
+    def warm_up(self, clients: list[Client]) -> None:
+        """Fill caches, and make usage sampling as sparse as it becomes if this load continues."""
+        traffic = [node.usage.traffic for node in self.nodes.values()]
+        samplers = [sampler for each in traffic for sampler in (each.reads, each.writes)]
+        for sampler in samplers:
+            sampler.recent = 0
+        elapsed_s = self.send(clients, MIN_ROUNDS)
+        for sampler in samplers:
+            sampler.recent = int(sampler.recent / elapsed_s * RECENT_PERIODS * PERIOD_S)
+            sampler.restart()
+
+
+class Tracer:
+    """Counts the work in the callbacks of simulated nodes."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._calls, self._bytecodes = Counter[str](), Counter[str]()
+        self._messages = 0
+
+    @contextmanager
+    def counting(self) -> Iterator[None]:
+        sys._getframe().f_trace_opcodes = True  # Python 3.12 requires this before settrace
+        sys.settrace(self._on_call)
+        try:
+            yield
+        finally:
+            sys.settrace(None)
+
+    def _on_call(self, frame: FrameType, event: str, argument: object) -> Any:
+        module = frame.f_globals.get("__name__", "")
+        if self._scheduler.current is None or module.startswith(("jepsen_like", "__main__")):
+            return None
+        if not module.startswith(("raftcache", "aiohttp")) and frame.f_back.f_trace is None:
+            return None  # a library that the simulator has called
+        name = f"{module.removeprefix('raftcache.')}:{frame.f_code.co_qualname}"
+        self._calls[name] += 1
+        if frame.f_code is encode_messages.__code__:
+            self._messages += len(frame.f_locals["messages"])
+
+        bytecodes = 0
+
+        def on_event(frame: FrameType, event: str, argument: object) -> None:
+            nonlocal bytecodes
+            if event == "opcode":
+                bytecodes += 1
+            elif event == "return":
+                self._bytecodes[name] += bytecodes
+
+        frame.f_trace, frame.f_trace_lines, frame.f_trace_opcodes = on_event, False, True
+        return on_event
+
+    def cost(self, requests: int) -> Cost:
+        return Cost(
+            {name: total / requests for name, total in self._calls.items()},
+            {name: total / requests for name, total in self._bytecodes.items()},
+            self._messages / requests,
+        )
+
+
+def measure(cluster: Cluster, workload: Workload, clients: int) -> None:
+    """Print the ``Cost`` as a line of JSON."""
+    connections = cluster.connect(workload, clients)
+    cluster.warm_up(connections)
+    tracer, rounds = Tracer(cluster.scheduler), max(MIN_ROUNDS, REQUESTS // clients)
+    with tracer.counting():
+        cluster.send(connections, rounds)
+    print(msgspec.json.encode(tracer.cost(clients * rounds * workload.pipeline)).decode())
+
+
+def main(cases: list[tuple[str, int]]) -> None:
+    trace_logs(None)
+    core.set_knob("random_hash_seed", 0)
+    cluster = Cluster()
+    gc.disable()  # finalizers would run at arbitrary points
+    for name, clients in cases:
+        # Each case runs in a fork, so that it does not depend on the earlier ones.
+        process = ForkProcess(target=measure, args=(cluster, WORKLOADS[name], clients))
+        process.start()
+        process.join()
+        if process.exitcode:
+            raise SystemExit(f"the workload {name} failed")
+
+
+if __name__ == "__main__":
+    main(msgspec.json.decode(sys.argv[1]))

@@ -1,0 +1,31 @@
+"""Tests of the benchmark that counts calls, bytecodes and messages."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from raftcache.native import ENABLED
+from tests.support.paths import ROOT
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not ENABLED, reason="counts the C fast path")]
+
+
+def run(*arguments: str) -> str:
+    command = [sys.executable, str(ROOT / "benchmarks/counts.py"), *arguments]
+    return subprocess.check_output(command, text=True, timeout=300)
+
+
+def test_counts_are_repeatable_and_independent_of_other_workloads() -> None:
+    assert run("put", "--clients", "48").splitlines()[-1] in run("--clients", "48").splitlines()
+
+
+def test_counts_of_put_cover_only_the_nodes() -> None:
+    output = run("put", "--clients", "1", "--functions", "10000")
+    assert "| storage.wal:" in output
+    assert "aiohttp" not in output
+    assert "jepsen_like" not in output
+    messages = float(output.split("|")[-2])
+    assert 2 <= messages < 3  # one follower receives the entry at once, and the other in batches
