@@ -1,6 +1,8 @@
 """A cluster node, assembled from its components.
 
 ``Node`` constructs the components in dependency order and passes client requests to them.
+``_close_cycles`` connects the few that depend on each other.
+
 ``cluster.dispatch`` delivers timer ticks, peer messages and connection events. ``server.frontends``
 provides the client listeners, and ``cli.process`` runs the node as a process.
 """
@@ -37,8 +39,8 @@ from raftcache.cluster.control.controller import Controller
 from raftcache.cluster.control.decommission import RemovalClient
 from raftcache.cluster.control.forced_recovery import ForcedRecovery
 from raftcache.cluster.control.health import HUNG_WRITE_S, Health
-from raftcache.cluster.control.leader_balancer import LeaderBalancer
-from raftcache.cluster.control.reports import Reports
+from raftcache.cluster.control.leader_balancer import LeaderBalancer, PreferredLeaders
+from raftcache.cluster.control.reports import LocalState, Reports
 from raftcache.cluster.control.shutdown import GracefulStop
 from raftcache.cluster.dispatch import (
     CONTROL_INTERVAL_S,
@@ -85,7 +87,7 @@ from raftcache.config.types import LOCK_PREFIX
 from raftcache.native import ENABLED
 from raftcache.raft.log.log import Log
 from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError
-from raftcache.raft.member_list import BootstrapConfig, NodeProfile
+from raftcache.raft.member_list import BootstrapConfig, MemberList, NodeProfile
 from raftcache.raft.messages import GroupMessage, Payload
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.transport.credentials import NodeCredentials
@@ -161,7 +163,6 @@ class Node:
         near_prefixes = _prefixes(settings.near_cache_prefixes)
         self.holders = NearHolders(peers, self.name, self.replicas, settings, near_prefixes)
         self.replica_manager = ReplicaManager(self)
-        peers.membership.may_found = self.replica_manager.may_found
         self._timer: Cancellable | None = None
         self._control_at = self._settled_at = self.now()
         self.dispatcher = Dispatcher()
@@ -169,79 +170,84 @@ class Node:
         self._create_control_plane()
         self._create_data_plane()
         self._create_administration()
+        self._close_cycles()
         self._register_handlers()
         runtime.background.activity = self._client_activity
 
     def _create_control_plane(self) -> None:
         runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
-        self.reports = Reports(
-            runtime,
-            peers,
-            topology,
-            self.replicas,
-            self.replica_manager.replicas,
+        self.health = Health(runtime, self.data.wal.write_age_s if self.data else lambda: 0.0)
+        self._preferred = PreferredLeaders(topology, settings.leader_placement)
+        local = LocalState(
+            self._replica_options().configure,
+            settings.dead_node_timeout,
             self._disk_writable,
+            self._spare_bytes,
         )
-        self.replica_manager.peer_epochs = self.reports.epochs
+        self.reports = Reports(
+            runtime, peers, topology, self.replicas, self.replica_manager.replicas, local
+        )
         self.bootstrapper = Bootstrap(runtime, peers, topology, self.reports)
-        self.reports.settings = self._replica_options().configure
-        self.reports.spare_bytes = self._spare_bytes
-        self.reports.dead_node_timeout_s = settings.dead_node_timeout
         self.agreement = SettingsAgreement(runtime, topology, self.replicas, self.reports)
         self.controller = Controller(
-            runtime, peers, topology, self.replicas, self.reports, self.agreement
+            runtime, peers, topology, self.replicas, self.reports, self.agreement, self.health
         )
         self.budgets = self.controller.budgets
         self.removals = RemovalClient(runtime, peers, topology, self.controller.on_remove)
 
     def _create_data_plane(self) -> None:
         runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
-        self.router = Router(runtime, peers, topology, self.replicas, self.group_metrics, settings)
+        self.router = Router(
+            runtime,
+            peers,
+            topology,
+            self.replicas,
+            self.group_metrics,
+            settings,
+            would_fit=self.budgets.would_fit,
+            has_broken_links=self._preferred.has_broken_links,
+        )
         self.client_memory = self.router.memory
         self.revocations = self.router.revocations
-        self.router.rejections.would_fit = self.budgets.would_fit
         self.transactions = Transactions(runtime, topology, self.replicas, self.router)
         self.sequencer = Sequencer(self.transactions, self.holders.prefixes)
-        self.router.forwarder.to_sequencer = self.sequencer.submit
         self.note_disconnect = self.router.note_disconnect
-        self.router.resolver = Resolver(self.transactions, self.clock)
-        self.router.reroute = partial(ReroutedPipeline, self.transactions, self.sequencer)
+        self._resolver = Resolver(self.transactions, self.clock)
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
         manager = self.replica_manager
-        self.reserve = MemoryReserve(runtime, settings, manager.replicas, manager.deleted)
-        self.reserve.abort_backups = self.backups.frozen.abort_all
+        self.reserve = MemoryReserve(
+            runtime, settings, manager.replicas, manager.deleted, self.backups.frozen.abort_all
+        )
         file = None if self.data is None else HintFile(runtime, self.data.users)
         self.users = UserStore(
             peers, self.router, self.replicas, topology, self.clock, settings, file
         )
-        self.controller.awaited_members = self.users.awaited_members
         self.usage = UsageReporter(runtime, peers, topology, manager.replicas)
         self.watches = Watches(self, settings)
         self.client_memory.sources.append(self._shared_client_bytes)
 
     def _create_administration(self) -> None:
         runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
-        self.health = Health(runtime, self.data.wal.write_age_s if self.data else lambda: 0.0)
-        self.controller.broken_links = lambda: self.health.broken_links
         self.balancer = LeaderBalancer(
             runtime,
             peers,
             topology,
             self.replicas,
-            settings.leader_placement,
+            self._preferred,
             self.router.transfer,
             self.health,
         )
-        self.router.leaders.has_broken_links = self.balancer.preferred.has_broken_links
         self.forced_recovery = ForcedRecovery(
             peers, topology, self.replica_manager, self.reports, self.bootstrapper
         )
-        peers.check_list = self.forced_recovery.check_list
         self.reporter = StatusReporter(self)
-        self.metrics = Metrics(self.status, self.group_metrics)
-        self.metrics.watch = self.watches.counters
-        self.metrics.near_cache = self.holders.counters
-        self.metrics.sequencer = self.sequencer.counters
+        self.metrics = Metrics(
+            self.status,
+            self.group_metrics,
+            watch=self.watches.counters,
+            near_cache=self.holders.counters,
+            sequencer=self.sequencer.counters,
+        )
         if settings.peer_cert_file is not None:
             self.metrics.certificates["peer_cert_file"] = self._credentials.expires_at
         self.memory_pressure = MemoryPressure(runtime.now, self.replicas, self.group_metrics)
@@ -256,10 +262,19 @@ class Node:
             self.balancer,
             self.removals,
             self.reports,
+            self._has_transactions,
         )
-        self.graceful_stop.has_transactions = lambda: (
-            self.sequencer.busy and self.router.leaders.select_sequencer() is not None
-        )
+
+    def _close_cycles(self) -> None:
+        """Give components what had to be constructed after them. None of it has a default."""
+        # Transactions send their steps through the router, which passes transactions to them.
+        self.router.forwarder.to_sequencer = self.sequencer.submit
+        self.router.resolver = self._resolver
+        self.router.reroute = partial(ReroutedPipeline, self.transactions, self.sequencer)
+        # The user table is written through the router, which needs the controller's budgets.
+        self.controller.awaited_members = self.users.awaited_members
+        # Budgets react to reports, and send reports of their own.
+        self.reports.listener = self.budgets.on_report
 
     def _register_handlers(self) -> None:
         self.dispatcher.register(
@@ -277,7 +292,7 @@ class Node:
             self.clock,
             self.router,
             self.router.forwarder,
-            self.router.resolver,
+            self._resolver,
             self.transactions,
             self.sequencer,
             self.backups,
@@ -290,13 +305,16 @@ class Node:
             self.overviews,
             self.usage,
             self.balancer,
-            self.balancer.preferred,
+            self._preferred,
         )
 
     @property
     def native(self) -> bool:
         """Whether the C extension is in use."""
         return ENABLED
+
+    def _has_transactions(self) -> bool:
+        return self.sequencer.busy and self.router.leaders.select_sequencer() is not None
 
     def _shared_client_bytes(self) -> int:
         return self.watches.queued_bytes + self.holders.queued_bytes
@@ -354,7 +372,8 @@ class Node:
             )
 
     def make_replica(self, group: int) -> Replica:
-        replica = self.replica_type(group, self, self._open_log(group), self._replica_options())
+        log, siblings = self._open_log(group), self.replica_manager.replicas
+        replica = self.replica_type(group, self, log, self._replica_options(), siblings)
         self.peers.groups[group] = replica.raft.on_message
         return replica
 
@@ -483,6 +502,12 @@ class Node:
 
     def on_absent_group(self, node: str, message: GroupMessage) -> None:
         self.replica_manager.on_absent_group(node, message)
+
+    def check_list(self, member_list: MemberList) -> None:
+        self.forced_recovery.check_list(member_list)
+
+    def may_found(self, child: int) -> bool:
+        return self.replica_manager.may_found(child)
 
     def on_member_list(self) -> None:
         member_list, before = self.peers.membership.member_list, [*self.topology.listed]

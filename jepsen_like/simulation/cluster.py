@@ -12,7 +12,7 @@ import contextlib
 import traceback
 import weakref
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -243,8 +243,15 @@ class SimReplica(Replica):
     node: SimNode
     observer: Observer
 
-    def __init__(self, group: int, host: ReplicaHost, log: Log, options: ReplicaOptions) -> None:
-        super().__init__(group, host, log, options)
+    def __init__(
+        self,
+        group: int,
+        host: ReplicaHost,
+        log: Log,
+        options: ReplicaOptions,
+        siblings: Mapping[int, Replica],
+    ) -> None:
+        super().__init__(group, host, log, options, siblings)
         self.reader.serve = self._serve_read  # type: ignore[method-assign]
         self.reader.submit_direct = self._submit_direct  # type: ignore[method-assign]
         self.reader.serve_direct = self._serve_direct  # type: ignore[method-assign]

@@ -324,16 +324,22 @@ class Metrics(Collector):
     """Prometheus collector for one node."""
 
     def __init__(
-        self, status: Callable[[], ClusterStatus], groups: Mapping[int, GroupMetrics]
+        self,
+        status: Callable[[], ClusterStatus],
+        groups: Mapping[int, GroupMetrics],
+        *,
+        watch: WatchCounters | None = None,
+        near_cache: NearCacheCounters | None = None,
+        sequencer: SequencerCounters | None = None,
     ) -> None:
         """``status`` is called on each scrape. The caller may add to ``groups`` later."""
         self._status = status
         self._groups = groups
         self.front_ends: list[FrontEndCounters] = []
         self.resp = RespCounters()
-        self.watch = WatchCounters()
-        self.near_cache = NearCacheCounters()
-        self.sequencer = SequencerCounters()
+        self._watch = watch or WatchCounters()
+        self._near_cache = near_cache or NearCacheCounters()
+        self._sequencer = sequencer or SequencerCounters()
         self.auth_failures = {"http": 0, "resp": 0, "memcached": 0}
         self.audit_counts: Mapping[tuple[str, str, str], int] = {}
         """See ``Audit.counts``."""
@@ -379,9 +385,9 @@ class Metrics(Collector):
         yield from _memory_metrics(status)
         yield from _request_metrics(self.front_ends)
         yield from _resp_metrics(self.resp)
-        yield from _watch_metrics(self.watch)
-        yield from _near_cache_metrics(self.near_cache)
-        yield from _sequencer_metrics(self.sequencer)
+        yield from _watch_metrics(self._watch)
+        yield from _near_cache_metrics(self._near_cache)
+        yield from _sequencer_metrics(self._sequencer)
         failures = _Counter(
             "raftcache_auth_failures",
             "Total number of failed authentication attempts.",

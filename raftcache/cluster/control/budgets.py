@@ -68,7 +68,7 @@ class Budgets:
         self._peers = peers
         self._topology = topology
         self._replicas = replicas
-        self._reports, reports.listener = reports, self._on_report
+        self._reports = reports
         self.allocation = Allocation()
         """The latest committed allocation that this node has received."""
         self._received_at = 0.0
@@ -208,7 +208,7 @@ class Budgets:
         """Send this node's status report without waiting for the timer."""
         self._reports.send_soon()
 
-    def _on_report(self, node: str, report: NodeReport) -> None:
+    def on_report(self, node: str, report: NodeReport) -> None:
         """Handle a status report of any node, including this one."""
         if self._runtime.now() >= self._next_update_at:
             self._forget()

@@ -38,6 +38,7 @@ from raftcache.cluster.control.decommission import (
     lost_majority,
     rejection_reason,
 )
+from raftcache.cluster.control.health import Health
 from raftcache.cluster.control.planner import ClusterState, NodeState, ReplicaMove
 from raftcache.cluster.control.rebalance import Rebalancer
 from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
@@ -76,6 +77,12 @@ _log = structlog.get_logger()
 class Controller:
     """One node's controller. Unless the node leads group 0, it only tracks the published plan."""
 
+    awaited_members: Callable[[], Collection[str]]
+    """Returns the members that may hold the newest user table, and so must stay listed.
+
+    ``Node`` sets it.
+    """
+
     def __init__(
         self,
         runtime: Runtime,
@@ -84,6 +91,7 @@ class Controller:
         replicas: Mapping[int, Replica],
         reports: Reports,
         agreement: SettingsAgreement,
+        health: Health,
     ) -> None:
         self.budgets = Budgets(runtime, peers, topology, replicas, reports, lambda: self.plan.move)
         self.splitter = Splitter(peers, topology, reports, agreement, self.budgets)
@@ -93,6 +101,7 @@ class Controller:
         self._replicas = replicas
         self._reports = reports
         self._agreement = agreement
+        self._health = health
         self._plan, self._plan_at = _IDLE, 0.0
         self._logged, self._logged_bytes = MemberList(), b""
         """The membership list in the state machine of group 0."""
@@ -104,9 +113,6 @@ class Controller:
         self._moves: Rebalancer | None = None
         self._accepted: RemoveReply | None = None
         """The reply to the last accepted removal, whose estimate precedes its evictions."""
-        self.awaited_members: Callable[[], Collection[str]] = tuple
-        """Returns the members that may hold the newest user table, and so must stay listed."""
-        self.broken_links: Callable[[], Collection[str]] = tuple
         self._reached_at: dict[str, float] = {}
         """When only other nodes last reached each member, while this one was not the controller."""
 
@@ -136,7 +142,9 @@ class Controller:
         }
         if not self._is_active:
             self._moves = None
-            reached = self._reached_at | dict.fromkeys(self.broken_links(), self._runtime.now())
+            reached = self._reached_at | dict.fromkeys(
+                self._health.broken_links, self._runtime.now()
+            )
             self._reached_at = {x: at for x, at in reached.items() if x in self._topology.listed}
         elif self._reports_seen != self._reports.count:
             self._reports_seen = self._reports.count

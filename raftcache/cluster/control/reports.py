@@ -47,11 +47,23 @@ class LeaderReport(NamedTuple):
     report: GroupReport
 
 
+class LocalState(NamedTuple):
+    """The sources of the ``NodeReport`` fields that do not come from replicas."""
+
+    settings: Configure
+    dead_node_timeout_s: float
+    disk_writable: Callable[[], bool]
+    spare_bytes: Callable[[], tuple[int | None, int | None]]
+
+
 class Reports:
     """Exchange of status reports.
 
     ``replicas`` receive client requests. ``hosted`` also includes learners and stopped replicas.
     """
+
+    listener: Callable[[str, NodeReport], None]
+    """Receives each recorded report and its sender, which may be this node. ``Node`` sets it."""
 
     def __init__(
         self,
@@ -60,19 +72,18 @@ class Reports:
         topology: Topology,
         replicas: Mapping[int, Replica],
         hosted: Mapping[int, Replica],
-        disk_writable: Callable[[], bool],
+        local: LocalState,
     ) -> None:
         self._runtime, self._now = runtime, runtime.now
         self._peers = peers
         self._topology = topology
         self._replicas = replicas
         self._hosted = hosted
-        self._disk_writable = disk_writable
+        self.settings, self.dead_node_timeout_s = local.settings, local.dead_node_timeout_s
+        self._disk_writable, self._spare_bytes = local.disk_writable, local.spare_bytes
         self.nodes: dict[str, NodeReport] = {}
         """The latest status report of this node and of each connected peer."""
         self.received_at: dict[str, float] = {}
-        self.epochs: dict[str, list[int]] = {}
-        """For each connected peer, the epoch of each group as known to that peer."""
         self._announced = [0] * topology.groups
         """The epoch of each group, as last broadcast by this node."""
         self._groups: dict[int, tuple[str, GroupReport, float]] = {}
@@ -82,14 +93,8 @@ class Reports:
         self._next_report_at = 0.0
         self.count = 0
         """Number of reports processed, by which other components detect new ones."""
-        self.settings = Configure(0, "", 0, 0)
-        self.dead_node_timeout_s = 0.0
-        """``raftcache.node`` must set this and ``settings`` before the first report."""
         self._lifecycle = Lifecycle.RUNNING
         self.allocation_revision = 0
-        self.listener: Callable[[str, NodeReport], None] = lambda node, report: None
-        """Receives each recorded report and its sender, which may be this node."""
-        self.spare_bytes: Callable[[], tuple[int | None, int | None]] = lambda: (None, None)
         self._sending = self._closed = False
 
     def leader_report(self, group: int) -> LeaderReport | None:
@@ -237,7 +242,7 @@ class Reports:
             allocation_revision=self.allocation_revision,
             owners=self._topology.slots.groups,
             stored_child=self._stored_child(),
-            spare_bytes=self.spare_bytes(),
+            spare_bytes=self._spare_bytes(),
         )
 
     @handles(NodeEvent.PEER_UP)
@@ -274,7 +279,7 @@ class Reports:
         for group, configuration in enumerate(report.placement):
             topology.on_committed(group, configuration)
         if report.placement:
-            self.epochs[node] = [each.epoch for each in report.placement]
+            topology.peer_epochs[node] = [each.epoch for each in report.placement]
         configurations = topology.configurations
         report.led_groups = [
             x for x in report.led_groups if x.configuration.epoch >= configurations[x.id].epoch
@@ -291,7 +296,7 @@ class Reports:
     def on_down(self, node: str) -> None:
         self.nodes.pop(node, None)
         self.received_at.pop(node, None)
-        self.epochs.pop(node, None)
+        self._topology.peer_epochs.pop(node, None)
 
 
 def _summary(report: NodeReport) -> tuple[object, ...]:

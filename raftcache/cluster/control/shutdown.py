@@ -51,6 +51,7 @@ class GracefulStop:
         balancer: LeaderBalancer,
         removals: RemovalClient,
         reports: Reports,
+        has_transactions: Callable[[], bool],
     ) -> None:
         self._settings = settings
         self._runtime = runtime
@@ -60,7 +61,7 @@ class GracefulStop:
         self._removals = removals
         self._reports = reports
         self.stopping = False
-        self.has_transactions: Callable[[], bool] = lambda: False
+        self._has_transactions = has_transactions
         """Returns whether this former sequencer still has transactions to finish."""
         self._have_data: set[str] = set()
         """Peers that have confirmed since the shutdown began that their replicas are intact."""
@@ -205,7 +206,7 @@ class GracefulStop:
         deadline = self._runtime.now() + 4 * self._settings.election_timeout
         while (  # noqa: ASYNC110  (there is no event to wait on)
             self._runtime.now() < deadline
-            and (self._balancer.transfer_all() or self.has_transactions())
+            and (self._balancer.transfer_all() or self._has_transactions())
         ):
             await asyncio.sleep(self._settings.heartbeat_interval / 4)
         voters = (replica.raft for replica in self._replicas.values() if replica.serves)

@@ -21,7 +21,7 @@ other reason for deletion is a forced recovery that has superseded the replica (
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from typing import Final, Protocol
 
 import structlog
@@ -64,8 +64,6 @@ class ReplicaManager:
         self._owner = owner
         self.make_evaluator: Callable[[Replica], Evaluator] = lambda replica: Evaluator()
         """Creates the evaluator of each replica. It must be set before the first ``add``."""
-        self.peer_epochs: Mapping[str, Sequence[int]] = {}
-        """``Node`` sets this to ``Reports.epochs``."""
         self._topology = owner.topology
         self.heartbeat_due = False
         """True in every second ``NodeEvent.TIMER``. A follower with a leader skips the others."""
@@ -82,7 +80,6 @@ class ReplicaManager:
         """Create the replica of ``group``. May raise ``OSError`` or ``CorruptDataError``."""
         replica = self.replicas[group] = self._owner.make_replica(group)
         replica.evaluator = self.make_evaluator(replica)
-        replica.split.siblings = self.replicas
         self.update(group)
 
     @property
@@ -138,7 +135,7 @@ class ReplicaManager:
         topology.on_committed(group, configurations.committed)
         known = topology.configurations[group]
         if known.epoch:
-            reported = self.peer_epochs.items()
+            reported = topology.peer_epochs.items()
             replica.raft.fenced = {
                 node for node, x in reported if group >= len(x) or x[group] < known.epoch
             }

@@ -7,7 +7,7 @@ replica of the group. Redis commands and scripts go through the ``Evaluator`` fi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
 from typing import Final, Protocol
 
 from raftcache import __version__
@@ -77,7 +77,14 @@ class ChangeListener(Protocol):
 class Replica:
     """A cache state machine together with its Raft group."""
 
-    def __init__(self, group: int, host: ReplicaHost, log: Log, options: ReplicaOptions) -> None:
+    def __init__(
+        self,
+        group: int,
+        host: ReplicaHost,
+        log: Log,
+        options: ReplicaOptions,
+        siblings: Mapping[int, Replica],
+    ) -> None:
         self.id = group
         self.machine = _without_slots(options)
         self.machine.cache.limits = options.work
@@ -111,7 +118,7 @@ class Replica:
         """The batches whose timeouts are extended for a large transaction's locks."""
         self._recency = Recency(runtime.now, options.touch_interval_s, host.touches)
         self._settings_writer = SettingsWriter(self, host)
-        self.split = Split(self, host)
+        self.split = Split(self, host, siblings)
         self.proposer = Proposer(
             self, host, self._recency, self._settings_writer, self.split.next_step
         )
@@ -134,7 +141,7 @@ class Replica:
         expected = host.topology.configurations[group]
         self.raft = RaftGroup(group, expected, options.raft, log, self, host.peers)
         self.receipts = WriteReceipts(self.raft, runtime.now)
-        self.raft.gate = self.split
+        self.raft.gate = self.split  # not an argument, because the gate uses ``self.raft``
 
     @property
     def arc(self) -> Arc:

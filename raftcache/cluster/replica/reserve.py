@@ -60,6 +60,7 @@ class MemoryReserve:
         settings: Settings,
         replicas: Mapping[int, Replica],
         deleted: list[Replica],
+        abort_backups: Callable[[], None],
     ) -> None:
         self._runtime = runtime
         self._replicas, self._deleted = replicas, deleted
@@ -68,7 +69,7 @@ class MemoryReserve:
         self._retention = settings.log_retention
         self.allocated_bytes: Callable[[], int] | None = None
         """Returns the memory of the process's stored data. If None, only logs are limited."""
-        self.abort_backups: Callable[[], None] = lambda: None
+        self._abort_backups = abort_backups
         self._overhead = 0
         """Allocated but unaccounted bytes, measured while nothing is retained."""
         self._allowed = 0.0
@@ -103,7 +104,7 @@ class MemoryReserve:
                 self._resume_at = now + BACKOFF_S
             self._trim(replicas, int(HIGH * self.limit) - retained, log_trimming.abandon_followers)
             if retained > HIGH * self.limit:
-                self.abort_backups()
+                self._abort_backups()
                 for replica in replicas:
                     replica.raft.state_check.cancel()
         self._throttle(replicas, used, retained, now)

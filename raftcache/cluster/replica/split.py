@@ -78,11 +78,13 @@ class Handoff(NamedTuple):
 class Split(StateGate):
     """The splits of one replica, first as a child and then as a parent."""
 
-    def __init__(self, replica: Splittable, host: ReplicaHost) -> None:
+    def __init__(
+        self, replica: Splittable, host: ReplicaHost, siblings: Mapping[int, Splittable]
+    ) -> None:
         self._replica, self._host = replica, host
         self._topology, self._now = host.topology, host.runtime.now
-        self.siblings: Mapping[int, Splittable] = {}
-        """All replicas of this node. Set by ``ReplicaManager``."""
+        self._siblings = siblings
+        """All replicas of this node."""
         self.handoffs: dict[int, Handoff] = {}
         """The handoffs that this replica has detached, by child."""
         self.deferring = False
@@ -130,8 +132,8 @@ class Split(StateGate):
         child = generation - 1  # all earlier splits are finished
         if child <= self._replica.id or self._is_finished(child):
             return True
-        if child in self.siblings:
-            return self.siblings[child].split.stored
+        if child in self._siblings:
+            return self._siblings[child].split.stored
         # A forced recovery may have removed this node from the child.
         known = self._topology.configurations[child:generation]
         return any(each.epoch and self._topology.node not in each.voters for each in known)
@@ -176,11 +178,11 @@ class Split(StateGate):
             _log.info("split: detached slots", group=replica.id, child=child, index=index)
             replica.demand.reset()
             replica.raft.log.request_snapshot()  # or a restart would load the child's keys twice
-            if child in self.siblings:
-                self._host.runtime.call_soon(self.siblings[child].split.advance)
+            if child in self._siblings:
+                self._host.runtime.call_soon(self._siblings[child].split.advance)
         elif op.handoff:
             mark("split: Adopt applied")
-            adopted = self.siblings[parent_of(replica.id)].split.handoffs.pop(replica.id).machine
+            adopted = self._siblings[parent_of(replica.id)].split.handoffs.pop(replica.id).machine
             adopted.succeed(machine, index)
             # A later command may be from a leader whose snapshot omitted the elapsed time.
             later = any(map(self._command_at, range(index + 1, replica.raft.log.last_index + 1)))
@@ -226,7 +228,7 @@ class Split(StateGate):
         if replica.raft.closed:
             return
         for child in [*self.handoffs]:
-            local = self.siblings.get(child)
+            local = self._siblings.get(child)
             if self._is_finished(child) if local is None else not local.split.empty:
                 self._free(child)
         if self.empty:
@@ -278,7 +280,7 @@ class Split(StateGate):
 
     @property
     def _parent(self) -> Splittable | None:
-        return self.siblings.get(parent_of(self._replica.id)) if self._replica.id else None
+        return self._siblings.get(parent_of(self._replica.id)) if self._replica.id else None
 
     @property
     def _handoff(self) -> Handoff | None:

@@ -104,6 +104,9 @@ class _Fragments:
 class Forwarder:
     """Sender and receiver of forwarded batches."""
 
+    to_sequencer: Callable[[Batch], None]
+    """Passes a batch of cross-group transactions to this node's sequencer. ``Node`` sets it."""
+
     def __init__(
         self,
         runtime: Runtime,
@@ -132,8 +135,6 @@ class Forwarder:
         self._noticed_at = 0.0
         self._fragments: dict[str, _Fragments] = {}
         """The fragments received so far of each node's next large message."""
-        self.to_sequencer: Callable[[Batch], None] = lambda batch: None
-        """A callback that passes a batch of cross-group transactions to this node's sequencer."""
         self._sent: dict[int, _Sent] = {}
         """Batches awaiting a reply, by ``Forward.id``."""
         self._sender = runtime.random.getrandbits(63)

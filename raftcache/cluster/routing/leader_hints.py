@@ -34,6 +34,7 @@ class LeaderHints:
         peers: Peers,
         topology: Topology,
         replicas: Mapping[int, Replica],
+        has_broken_links: Callable[[str], bool],
     ) -> None:
         self._runtime = runtime
         self._peers = peers
@@ -47,7 +48,7 @@ class LeaderHints:
         """Half heartbeats for which each remote group has had no connected replica."""
         self.positions: dict[int, tuple[int, int]] = {}
         """The term and commit index that each group's leader has last reported."""
-        self.has_broken_links: Callable[[str], bool] = lambda node: False
+        self._has_broken_links = has_broken_links
 
     def position_of(self, group: int) -> tuple[int, int]:
         """Return the last known term and commit index of ``group``."""
@@ -83,7 +84,7 @@ class LeaderHints:
         leader = self._topology.leaders[group]
         if leader is None or leader == self._topology.node or not self._is_responsive(leader):
             return None
-        if self.has_broken_links(leader):  # it may not reach the other leaders
+        if self._has_broken_links(leader):  # it may not reach the other leaders
             return None
         replica = self._replicas.get(group)
         return leader if replica is None or replica.raft.election.has_leader_contact else None

@@ -36,9 +36,11 @@ def _needed_bytes(op: Op | None) -> int | None:
 class MemoryRejections:
     """A node's counter of ``GroupMetrics.rejected_writes``."""
 
-    def __init__(self, metrics: Mapping[int, GroupMetrics]) -> None:
+    def __init__(
+        self, metrics: Mapping[int, GroupMetrics], would_fit: Callable[[int, int | None], bool]
+    ) -> None:
         self._metrics = metrics
-        self.would_fit: Callable[[int, int | None], bool] = lambda _group, _size: False
+        self._would_fit = would_fit
         """See ``Budgets.would_fit``."""
 
     def record_batch(self, batch: Batch, results: Sequence[Result]) -> list[Result]:
@@ -62,7 +64,7 @@ class MemoryRejections:
             result = with_group(result, group)
         if (group := rejecting_group(result)) is not None:
             self._metrics[group].rejected_writes += 1
-            if result.status is Status.TOO_LARGE and self.would_fit(group, _needed_bytes(op)):
+            if result.status is Status.TOO_LARGE and self._would_fit(group, _needed_bytes(op)):
                 result = as_out_of_memory(result)
         return replace(result, number=Cause.COUNTED)
 

@@ -147,6 +147,7 @@ class Rerouted(Protocol):
 class Router:
     """The request router of a node."""
 
+    # ``Node`` sets these, because transactions need the router in order to be constructed.
     resolver: TransactionResolver
     reroute: Callable[[Batch, ClientRequest, Sequence[int], Sequence[Op]], Rerouted]
 
@@ -158,6 +159,9 @@ class Router:
         replicas: Mapping[int, Replica],
         metrics: Mapping[int, GroupMetrics],
         limits: Limits,
+        *,
+        would_fit: Callable[[int, int | None], bool],
+        has_broken_links: Callable[[str], bool],
     ) -> None:
         self._runtime = runtime
         self._node, self._topology = topology.node, topology
@@ -165,9 +169,9 @@ class Router:
         self._metrics = metrics
         self.limits = limits
         self.slack_s = peers.slack_s
-        self.leaders = LeaderHints(runtime, peers, topology, replicas)
+        self.leaders = LeaderHints(runtime, peers, topology, replicas, has_broken_links)
         self.revocations = Revocations(runtime, limits, self._cancel_revoked)
-        self.rejections = MemoryRejections(metrics)
+        self.rejections = MemoryRejections(metrics, would_fit)
         self._linger = Linger(runtime, self._schedule)
         """Delays forwarding after each reply, to collect the same clients' next requests."""
         self.memory = ClientMemory(runtime.now, limits.max_memory_clients)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raftcache.cache.ops import Eval, Result, Status
+from raftcache.cache.ops import Eval, Result
 from raftcache.cache.types.allowance import Allowance
 from raftcache.cluster.hint_file import HintFile
 from raftcache.compat.redis.blocking.blocked_clients import BlockedClients
@@ -23,6 +23,9 @@ from raftcache.node import Node
 class RedisComponents:
     """The Redis state of a node. Must be created before ``Node.open``."""
 
+    run_script: Callable[[Eval, Overlay], Result]
+    """Runs a Lua script. ``RespServer`` sets it, because scripts call the server's commands."""
+
     def __init__(self, node: Node) -> None:
         runtime, peers, topology = node.runtime, node.peers, node.topology
         file = None if node.data is None else HintFile(runtime, node.data.scripts)
@@ -34,8 +37,6 @@ class RedisComponents:
             node, node.watches.recorder, node.reports, self.channels.subscriptions, node.settings
         )
         self.wall = node.wall
-        self.run_script: Callable[[Eval, Overlay], Result] = lambda op, _: Result(Status.INVALID)
-        """Runs a Lua script. The RESP server sets this function."""
         self.reply_builder = ReplyBuilder(runtime.tick, node.settings.max_memory_clients // 4)
         self.allowance = Allowance(
             runtime.now, node.settings.max_command_time, node.settings.work.size

@@ -108,7 +108,7 @@ class Handshake:
         trusted = membership.accepts_cluster_id(node, introduction, address, unreachable)
         if (joining and trusted) or introduction.cluster_id == membership.cluster_id:
             self._check_cluster_version(node, introduction)
-            self._peers.check_list(introduction.member_list)
+            self._peers.events.check_list(introduction.member_list)
             if joining and introduction.colocate_prefixes != options.colocate_prefixes:
                 self._peers.events.on_layout_mismatch(introduction.colocate_prefixes)
             self._check_colocate_prefixes(introduction)

@@ -61,6 +61,7 @@ class Membership:
     Args:
         first_incarnation: A unique number for this start, normally from the wall clock.
         on_change: Called with the new state whenever it must be persisted.
+        may_found: See ``PeerEvents.may_found``.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class Membership:
         first_incarnation: int,
         state: MembershipState,
         on_change: Callable[[MembershipState], None],
+        may_found: Callable[[int], bool],
     ) -> None:
         self._node = node
         self._seeds = tuple(seeds)
@@ -91,7 +93,7 @@ class Membership:
         """Each restarted node's earlier incarnations, oldest first, until it has checked them."""
         self.founding = state.founding
         """The child that needs no recovery here (see ``cluster.replica.manager``), or 0."""
-        self.may_found: Callable[[int], bool] = lambda child: False
+        self._may_found = may_found
         earlier = state.starts[-MAX_STORED_INCARNATIONS:]
         self.incarnation = first_incarnation
         self._raise_incarnation_above(max(earlier, default=0))
@@ -140,7 +142,7 @@ class Membership:
             }
             _logger.info("joined cluster", cluster_id=cluster_id)
         elif (child := member_list.groups - 1) >= self.member_list.groups:
-            founds = self._node in member_list.founders.voters and self.may_found(child)
+            founds = self._node in member_list.founders.voters and self._may_found(child)
             self.founding = child if founds else 0
         self.member_list, self.other_members = member_list, self.other_members_of(member_list)
         self._on_change(self.state)

@@ -100,6 +100,14 @@ class PeerEvents(Protocol):
         """Handle a message for a group that is not in ``Peers.groups``."""
         ...
 
+    def check_list(self, member_list: MemberList) -> None:
+        """Raise ``WireError`` to reject a peer of this cluster because of its list."""
+        ...
+
+    def may_found(self, child: int) -> bool:
+        """Return whether this node can start a replica of a split's ``child`` without recovery."""
+        ...
+
     def on_member_list(self) -> None:
         """Handle this node's adoption of a cluster ID or a newer membership list."""
         ...
@@ -162,6 +170,7 @@ class Peers:
             int(runtime.wall() * 1000) << 10 | runtime.random.getrandbits(10),
             state or MembershipState(),
             persist,
+            events.may_found,
         )
         self._addresses = AddressBook(options.node, options.seeds)
         self._addresses.set_member_list(self.membership.member_list)
@@ -193,8 +202,6 @@ class Peers:
         self._backoff: dict[str, float] = {}
         self.survivor = False
         """Whether this node is the survivor of a forced recovery."""
-        self.check_list: Callable[[MemberList], None] = lambda member_list: None
-        """Raises ``WireError`` to reject a peer of this cluster because of its list."""
         self._logged_failures: dict[str, tuple[str, float]] = {}
         """Reason and time of the last logged connection failure, by node."""
         self._unauthenticated_logged_at: dict[str, float] = {}
@@ -334,7 +341,7 @@ class Peers:
     def on_cluster_info(self, node: str, info: wire.ClusterInfo) -> None:
         """Handle ``ClusterInfo``. The IDs can differ if both nodes connected while blank."""
         if info.id == self.membership.cluster_id:
-            self.check_list(info.member_list)
+            self.events.check_list(info.member_list)
         self.join_cluster(info.id, info.member_list)
         if info.id != self.membership.cluster_id:
             raise WireError(f"peer belongs to another cluster with the same name (ID {info.id})")

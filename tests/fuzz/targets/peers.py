@@ -17,6 +17,7 @@ from jepsen_like.simulation.env.network import Network
 from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.raft import messages as wire
+from raftcache.raft.member_list import MemberList
 from raftcache.raft.transport.link import PeerLink
 from raftcache.raft.transport.peers import PeerOptions, Peers
 from raftcache.runtime import certificates
@@ -63,6 +64,12 @@ class Events:
 
     def on_congested(self, node: str, congested: bool) -> None:
         """Ignore the event."""
+
+    def check_list(self, member_list: MemberList) -> None:
+        """Accept every list."""
+
+    def may_found(self, child: int) -> bool:
+        return False
 
     def on_id_stored(self) -> None:
         """Ignore the event."""

@@ -593,7 +593,9 @@ def test_recording_lost_incarnation_covers_earlier_ones() -> None:
     Recovering a second time while that peer recovers would leave no quorum. Regression test for
     simulator seed 704.
     """
-    membership = Membership("a", {"b", "c"}, 100, MembershipState(starts=[10]), lambda _: None)
+    membership = Membership(
+        "a", {"b", "c"}, 100, MembershipState(starts=[10]), lambda _: None, lambda _: False
+    )
     assert membership.has_lost_incarnation(50)
     membership.record_lost_incarnation(50)
     assert not membership.has_lost_incarnation(50) and not membership.has_lost_incarnation(40)
@@ -606,12 +608,12 @@ def test_recording_lost_incarnation_covers_earlier_ones() -> None:
 def test_restored_copy_gets_unique_incarnation_if_clock_is_behind() -> None:
     """Otherwise the rollback would go undetected. Regression test for simulator seed 3001414."""
     copy = MembershipState(starts=[1_000])
-    before = Membership("a", {"b", "c"}, 10, copy, lambda _: None)
-    after = Membership("a", {"b", "c"}, 20, copy, lambda _: None)
+    before = Membership("a", {"b", "c"}, 10, copy, lambda _: None, lambda _: False)
+    after = Membership("a", {"b", "c"}, 20, copy, lambda _: None, lambda _: False)
     assert 1_000 < before.incarnation != after.incarnation > 1_000
-    assert Membership("a", {"b", "c"}, 30, after.state, lambda _: None).has_lost_incarnation(
-        before.incarnation
-    )
+    assert Membership(
+        "a", {"b", "c"}, 30, after.state, lambda _: None, lambda _: False
+    ).has_lost_incarnation(before.incarnation)
 
 
 def test_only_members_restarting_without_data_are_reported() -> None:
@@ -619,7 +621,7 @@ def test_only_members_restarting_without_data_are_reported() -> None:
 
     An operator might otherwise force a recovery and discard acknowledged writes.
     """
-    membership = Membership("a", {"b", "c"}, 1, MembershipState(), lambda _: None)
+    membership = Membership("a", {"b", "c"}, 1, MembershipState(), lambda _: None, lambda _: False)
     for node in "bc":
         membership.accepts_cluster_id(node, INTRODUCTION)
     membership.join("id", MemberList())
@@ -632,7 +634,9 @@ def test_only_members_restarting_without_data_are_reported() -> None:
 
 def test_uninitialized_node_trusts_peer_that_bootstrapped_with_it() -> None:
     """If only one node has stored the cluster ID, no majority can ever confirm it."""
-    membership = Membership("a", {"b", "c"}, 100, MembershipState(starts=[10, 20]), lambda _: None)
+    membership = Membership(
+        "a", {"b", "c"}, 100, MembershipState(starts=[10, 20]), lambda _: None, lambda _: False
+    )
     introduction = msgspec.structs.replace(INTRODUCTION, cluster_id="id")
     assert not membership.accepts_cluster_id(
         "b", msgspec.structs.replace(introduction, incarnations={"a": 15})

@@ -52,6 +52,12 @@ class Events:
     def on_member_list(self) -> None:
         """Do nothing. Tests read ``Peers.membership`` instead."""
 
+    def check_list(self, member_list: MemberList) -> None:
+        """Accept every list."""
+
+    def may_found(self, child: int) -> bool:
+        return False
+
     def on_id_stored(self) -> None:
         """Do nothing. Tests read ``Peers.id_stored`` instead."""
 

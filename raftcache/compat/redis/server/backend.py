@@ -37,6 +37,7 @@ class Backend:
         counters: RespCounters,
         max_staleness_s: float,
         idle_timeout_s: float,
+        describe: Callable[[Session], str],
     ) -> None:
         self.context, self.redis, self.counters = context, redis, counters
         service, limits = context.service, context.limits
@@ -64,7 +65,7 @@ class Backend:
         """The ``Monitors``, or None if no client is monitoring."""
         self.pause: Any = None
         """The active ``CLIENT PAUSE``, or None (see ``commands.admin.pause``)."""
-        self.describe: Callable[[Session], str] = lambda session: ""
+        self.describe = describe
         """Formatter for a client's line in ``CLIENT LIST``."""
         self.on_disconnect: list[Callable[[Session], None]] = []
         """Callbacks that release their references to a closed connection's session."""

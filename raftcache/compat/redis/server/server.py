@@ -33,8 +33,9 @@ class RespServer(Server[Connection]):
     ) -> None:
         self.counters = counters or RespCounters()
         super().__init__(context, self.counters)
-        self.backend = Backend(context, redis, self.counters, max_staleness_s, idle_timeout_s)
-        self.backend.describe = describe
+        self.backend = Backend(
+            context, redis, self.counters, max_staleness_s, idle_timeout_s, describe
+        )
         redis.run_script = ScriptExecutor(self.backend).run
         if context.native:
             self.use_fastpath(RedisFastPath(self.backend).native)
