@@ -13,6 +13,7 @@ Subpackages (each may import only the subpackages listed below it):
 Shared modules:
 
 - ``ops``: operations, results, and ``LogCommand``, the payload of a log entry.
+- ``result_views``: names for the fields of a result whose meaning depends on the operation.
 - ``command_batch``: encoded batches of operations for one group, and their results.
 - ``result_size``: enforces the size limit of results.
 - ``memory_errors``: the results and messages for writes that fail for lack of memory.

@@ -89,9 +89,7 @@ class Status(enum.IntEnum):
     WRONG_TYPE = 17
     """A string operation found a ``Collection``; nothing changed.
 
-    The result of a ``Get`` still reports the key's version and expiration. The result's ``flags``
-    field identifies the collection type (``Collection.number``), and its ``value`` is the encoding
-    and size, for example ``listpack 230``.
+    A ``Get`` still reports the key's version, expiration, type and size (see ``KeyRead``).
     """
     LIMIT_EXCEEDED = 18
     """A limit on work or size was exceeded; nothing changed.
@@ -106,7 +104,7 @@ class Status(enum.IntEnum):
     SESSIONS_FULL = 20
     """The group cannot store another plain session; nothing changed."""
     DATE_REJECTED = 21
-    """A dated write is too old or in the future. ``number`` is a date that the group accepts.
+    """A dated write is too old or in the future (see ``DateRejection``).
 
     This attempt changed nothing, but an earlier one may have been applied.
     """
@@ -316,9 +314,8 @@ class ConfigOverride(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 class TakeRefreshLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
     """Acquire the exclusive lease to recompute a key's value.
 
-    ``version`` is the version of the entry that the client read, or 0 if the key was missing. If
-    the lease is granted, the result is ``CREATED``, and its ``number`` is the token for
-    ``Match.REFRESH_LEASE``. Otherwise, ``number`` is the token of the current lease, if any.
+    ``version`` is the version of the entry that the client read, or 0 if the key was missing. The
+    result is a ``RefreshLeaseResult``, with the status ``CREATED`` if the lease is granted.
     """
 
     key: bytes
@@ -509,9 +506,7 @@ class Export(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=35):
 class AcquireLease(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=46):
     """A ``Get`` at the leader that also requests a lease to keep the result in a near cache.
 
-    If the leader grants the lease (see ``cluster.replica.near_leases``), the result has one part.
-    Its ``version`` is the ID of the lease session, its ``number`` the duration of the lease in
-    milliseconds, and its ``ttl_ms`` the lifetime of the copy.
+    The result is a ``LeaseGrant`` (see ``cluster.replica.near_leases``).
     """
 
     key: bytes
@@ -527,18 +522,14 @@ class Inspect(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
     """A ``Get`` that returns a key's metadata without its string value.
 
     The value therefore does not count toward the reply size limit of a transaction
-    (``Atomic.max_reply_bytes``). The result's ``flags`` field is the length of the string.
+    (``Atomic.max_reply_bytes``). ``KeyRead.string_length`` is still available.
     """
 
     key: bytes
 
 
 class Peek(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=90):
-    """Return a key's metadata without counting as an access.
-
-    The result's ``value`` is the size of the value in decimal, ``flags`` is the number of its type,
-    and ``number`` is ``Table.frequency``.
-    """
+    """Return a key's ``KeyMetadata`` without counting as an access."""
 
     key: bytes
 
@@ -557,7 +548,8 @@ class Restore(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=80):
     """Atomically store a page of ``cache.engine.records`` in the group that owns ``key``.
 
     The result is ``OUT_OF_MEMORY`` if the page fits only after evictions and ``evict`` is False.
-    Its ``number`` counts the records skipped because a client changed a partly restored key.
+    On success, it is a ``RestoredPage``.
+
     ``whole`` is the hash of the request that this is a part of, if any. It identifies a retry,
     whose parts differ after a split.
     """
@@ -640,13 +632,8 @@ class Count(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
 class Scan(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     """Examine about ``count`` keys of ``database`` (see ``cache.keyspace.scan``). Read-only.
 
-    The result's ``value`` lists the keys that pass all filters, encoded with ``encode_keys``. Its
-    ``version`` is the number of keys in the database, and its ``number`` is 0 at the end.
-
-    In hash order, the scan begins at the position ``cursor``, and ``number`` is the next position.
-    The ``number`` of the only part is the group's hash seed, which must not reach a client.
-    In key order, it begins at ``start``, ``number`` counts the examined keys, and the ``value`` of
-    the only part is the next ``start``.
+    In hash order, the scan begins at the position ``cursor``, and in key order at ``start``. The
+    result is a ``ScanPage``.
     """
 
     cursor: int
@@ -809,9 +796,8 @@ class Effects(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defau
     ``compat.redis.evaluation.overlay``).
 
     Every replica checks that the state used by the operations is unchanged, and then installs the
-    changes. The result is ``OK``, and its ``number`` is how far the group's version counter has
-    advanced past ``version``. Otherwise nothing changes, and the result is ``PRECONDITION_FAILED``
-    or ``LOCKED``: the operations must be evaluated again.
+    changes. The result is ``OK`` (see ``InstalledEffects``). Otherwise nothing changes, and the
+    result is ``PRECONDITION_FAILED`` or ``LOCKED``: the operations must be evaluated again.
 
     As the first operation of a log entry, an ``Effects`` is installed at its own ``time_ms``,
     before the entry removes expired data.
@@ -901,7 +887,7 @@ class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     stamps: tuple[int, int] | None = None
     """The lowest and highest stamp of the forwarded transactions in the commit, if it has any.
 
-    If a ``Fence`` has reached the lowest, the vote is ``ABORTED`` with the fence as ``token``.
+    If a ``Fence`` has reached the lowest, the vote is ``ABORTED`` (see ``Vote.fence``).
     """
     manifest: bytes = b""
     """Opaque data for the vote receipt (see ``cluster.txn.manifests``)."""
@@ -927,7 +913,7 @@ class Decide(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
 class Forget(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
     """Discard this group's prepare records of transactions that all participants have committed.
 
-    The result's ``number`` is the state machine time.
+    The result is a ``ForgetResult``.
     """
 
     txns: tuple[bytes, ...]
@@ -936,8 +922,7 @@ class Forget(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
 class Fence(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
     """Vote no from now on for stamps up to ``last`` (see ``cluster.txn.resolver``).
 
-    The result's ``value`` has the vote receipts for the stamps from ``first`` to ``last``. They are
-    complete only for stamps above its ``number``.
+    The result is a ``FenceResult``, with the vote receipts from ``first`` to ``last``.
     """
 
     first: int
@@ -948,8 +933,8 @@ class ReadUnchanged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     """Read keys and check that none has changed since the group's version counter was ``version``.
 
     The operation is read-only. The status is ``OK`` if no key has changed and
-    ``PRECONDITION_FAILED`` otherwise. The result's ``parts`` are the individual reads, and its
-    ``version`` is the current value of the counter.
+    ``PRECONDITION_FAILED`` otherwise. The result's ``parts`` are the individual reads (see
+    ``GroupRead``).
     """
 
     keys: tuple[bytes, ...]
@@ -1002,6 +987,8 @@ class Result(msgspec.Struct, array_like=True, gc=False):
 
     Fields that do not apply to the operation have their default values. Results must not be
     modified, because the state machine caches them for idempotent retries.
+
+    Some operations give the fields other meanings. Use their views in ``cache.result_views``.
     """
 
     status: Status
@@ -1012,13 +999,7 @@ class Result(msgspec.Struct, array_like=True, gc=False):
     """Remaining TTL, or -1 if the key does not expire."""
     flags: int = 0
     number: int = 0
-    """A number whose meaning depends on the operation.
-
-    For ``Incr``, it is the new value. For a ``Get`` of an existing key, it is the expiration as a
-    Unix time in milliseconds, or 0 for none. For a ``Get`` of a missing key, it is a past value of
-    the group's version counter: the key has been missing ever since the counter had that value.
-    Other operations document their own use. For some outcomes, it is a ``Cause``.
-    """
+    """The integer that the operation returns, such as the new value of ``Incr``, or a ``Cause``."""
     parts: tuple[Result, ...] = ()
     """Results of the operations of an ``Atomic``, in order."""
     token: int = 0
@@ -1067,13 +1048,6 @@ def mark_indeterminate(
         unknown if is_rejected and result != ARC_SPLIT else result
         for is_rejected, result in zip(rejected, results, strict=True)
     ]
-
-
-def to_inspect_result(read: Result) -> Result:
-    """Convert the result of a ``Get`` to that of an ``Inspect``."""
-    if read.status is not Status.OK or read.value is None:
-        return read
-    return msgspec.structs.replace(read, value=None, flags=len(read.value))
 
 
 def watch_token(read: Result) -> int:

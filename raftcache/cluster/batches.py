@@ -71,8 +71,6 @@ ENCODED_TOO_LARGE: Final = Result(Status.LIMIT_EXCEEDED, number=Cause.ENCODED_TO
 
 DECLINED: Final = Result(Status.ABORTED, number=Cause.DECLINED)
 """Result of a ``Prepare`` that a busy leader rejected without logging it. It is a no vote."""
-RESENT: Final = 1
-"""``Result.flags`` of a no vote on a ``Prepare`` that may have been logged before."""
 
 _MAX_PACKED_BYTES: Final = 1024 * 1024
 """Maximum size that a ``Packed`` operation is charged in batches and queues."""

@@ -27,8 +27,8 @@ from raftcache.cache.ops import (
     RevokeRefreshLeases,
     Scan,
     Status,
-    decode_keys,
 )
+from raftcache.cache.result_views import ScanPage
 from raftcache.cluster.batches import Caller
 from raftcache.cluster.packing import in_chunks
 from raftcache.cluster.service import Service, results_from_arcs
@@ -96,7 +96,7 @@ class PrefixDeletion:
             page = await self._step(op, arc)
             if page.status is not Status.OK and page != ARC_SPLIT:
                 return page.status
-            keys = decode_keys(page.value)
+            keys = ScanPage(page).decode_keys()
             if not self._prefix.startswith(LOCK_PREFIX):
                 keys = [key for key in keys if not key.startswith(LOCK_PREFIX)]
             for chunk in in_chunks(keys, lambda _: 1, MAX_CHUNK_KEYS):

@@ -34,8 +34,8 @@ from raftcache.cache.ops import (
     Set,
     Status,
     stale_flags,
-    to_inspect_result,
 )
+from raftcache.cache.result_views import KeyMetadata, KeyRead
 from raftcache.cache.types.collection import length_of
 from raftcache.cache.types.integers import parse_integer
 
@@ -80,16 +80,21 @@ def _peek(cache: Cache, op: Peek, entry: Entry | None, version: int) -> Evaluate
 def peek(cache: Cache, key: bytes, entry: Entry | None, now_ms: int) -> Result:
     if entry is None or 0 < entry.deadline <= now_ms:
         return Result(Status.NOT_FOUND)
-    read, size = read_entry(cache, entry, now_ms), b"%d" % length_of(entry.value)
-    kind = read.flags if _is_collection(entry) else 0
-    return Result(_OK, entry.version, size, read.ttl_ms, kind, cache.table.frequency(key))
+    read = read_entry(cache, entry, now_ms)
+    return KeyMetadata.build(
+        version=entry.version,
+        ttl_ms=read.ttl_ms,
+        kind=KeyRead(read).kind,
+        value_bytes=length_of(entry.value),
+        frequency=cache.table.frequency(key),
+    )
 
 
 @operation(Inspect, reads=True, may_miss=True, native="apply_inspect")
 def _inspect(cache: Cache, op: Inspect, entry: Entry | None, version: int) -> Evaluated:
     if entry is None:
         return Result(Status.NOT_FOUND), Effect.NONE
-    return to_inspect_result(read_entry(cache, entry, cache.time_ms)), Effect.READ
+    return KeyRead.without_value(read_entry(cache, entry, cache.time_ms)), Effect.READ
 
 
 @operation(Check, reads=True)
@@ -103,7 +108,7 @@ def _check(cache: Cache, op: Check, entry: Entry | None, version: int) -> Evalua
 
 # native="read_entry"
 def read_entry(cache: Cache, entry: Entry, now_ms: int) -> Result:
-    """Return the result of a ``Get`` that finds ``entry`` at ``now_ms`` on the group clock."""
+    """Return the ``KeyRead`` of a ``Get`` that finds ``entry`` at ``now_ms`` on the group clock."""
     value, version, deadline, flags, date, token = entry
     status = _OK
     if type(value) is not bytes:

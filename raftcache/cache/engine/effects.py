@@ -29,6 +29,7 @@ from raftcache.cache.ops import (
     Status,
     unchanged,
 )
+from raftcache.cache.result_views import InstalledEffects
 from raftcache.cache.types.collection import TYPES
 from raftcache.cache.types.runs import paced
 from raftcache.native import ENABLED, core
@@ -81,7 +82,7 @@ def install(cache: Cache, sessions: Sessions, op: Effects, *, large: bool = Fals
         else:
             result = rebase(use.result, op.version, shift)
             sessions.remember(cache, use.session, use.seq, use.digest, result)
-    return Result(Status.OK, number=shift) if shift else _OK
+    return InstalledEffects.build(shift) if shift else _OK
 
 
 def _install_in_c(cache: Cache, sessions: Sessions, op: Effects) -> bool:

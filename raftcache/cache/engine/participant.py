@@ -41,6 +41,7 @@ from raftcache.cache.ops import (
     Result,
     Status,
 )
+from raftcache.cache.result_views import ForgetResult, Vote
 from raftcache.cache.types.runs import paced
 from raftcache.native import core
 
@@ -125,8 +126,7 @@ class Participant:
 
         Returns:
             ``OK`` for a yes vote, with the results of the operations as ``parts``. ``ABORTED`` for
-            a no vote with a transient cause, such as a lock conflict; a retry may succeed. An
-            ``ABORTED`` result carries the timestamp of the last applied log entry as ``number``.
+            a no vote with a transient cause, such as a lock conflict; a retry may succeed.
             Any other status is the reason why the transaction must not be applied.
         """
         now_ms = cache.time_ms
@@ -137,15 +137,15 @@ class Participant:
         if self.outcomes.get(op.txn, (0, False))[1]:
             return self.vote_receipts.result_of(op.txn)
         if not may_vote(op.until_ms, now_ms) or op.txn in self.outcomes:
-            return Result(Status.ABORTED, number=now_ms)
+            return Vote.no(now_ms)
         if op.stamps is not None and op.stamps[0] <= self.vote_receipts.fence:
-            fenced = Result(Status.ABORTED, number=now_ms, token=self.vote_receipts.fence)
+            fenced = Vote.no(now_ms, fence=self.vote_receipts.fence)
             return self._vote_no(op, fenced)
         full = len(self.prepared) >= MAX_PREPARED or self.bytes >= max(
             MAX_PREPARED_BYTES, cache.table.budget
         )
         if full or self.blocks(op):
-            return self._vote_no(op, Result(Status.ABORTED, number=now_ms))
+            return self._vote_no(op, Vote.no(now_ms))
         if (session := op.session) is not None:
             cached = sessions.check_retry(cache, *session)
             if cached is not None:
@@ -215,7 +215,7 @@ class Participant:
         elif self.outcomes[op.txn][1]:
             result = self.vote_receipts.result_of(op.txn)
         else:
-            return Result(Status.ABORTED, number=cache.time_ms)
+            return Vote.no(cache.time_ms)
         return result if op.with_result else Result(Status.OK)
 
     def _abort_unprepared(self, cache: Cache, op: QueryVote | Decide) -> None:
@@ -267,7 +267,7 @@ class Participant:
             if transaction is not None and transaction.committed:
                 del self.prepared[txn]
                 self.outcomes[txn] = transaction.until_ms, True
-        return Result(Status.OK, number=now_ms)
+        return ForgetResult.build(now_ms)
 
     def clear(self, *, keep_locks: bool) -> None:
         """Discard pending writes, since prepared transactions are serialized before a ``Clear``."""
@@ -302,7 +302,7 @@ def _prepare_effects(
     """Validate the effects in a ``Prepare``, buffer them in ``writes`` and return the vote."""
     cache = writes.cache
     if not effects.is_current(cache, sessions, op):
-        return Result(Status.ABORTED, number=cache.time_ms)
+        return Vote.no(cache.time_ms)
     result = Result(Status.OK) if evaluated is None else evaluated
     if result.status is not Status.OK:
         return result

@@ -28,6 +28,7 @@ from raftcache.cache.keyspace.notifications import with_implicit_events
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import INT64_MAX, INT64_MIN, MAX_TTL_MS, Restore, Result, Status
+from raftcache.cache.result_views import RestoredPage
 from raftcache.cache.types import hashes, lists, sets, streams
 from raftcache.cache.types.btree import walk
 from raftcache.cache.types.collection import Collection, Value, length_of
@@ -398,7 +399,7 @@ def _restore(transaction: Transaction, op: Restore) -> Result:
         removed = [key for key, entry in entries.items() if entry is None]
         events = [("restore", key) for key, entry in entries.items() if entry is not None]
         transaction.events += with_implicit_events(events, new, removed)
-    return Result(Status.OK, number=skipped)
+    return RestoredPage.build(skipped)
 
 
 def _entries(

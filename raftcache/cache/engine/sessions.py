@@ -53,6 +53,7 @@ from raftcache.cache.ops import (
     SessionUse,
     Status,
 )
+from raftcache.cache.result_views import DateRejection
 
 SESSION_ENTRY_BYTES: Final = 112
 """Memory overhead of a stored session. Unlike a key, it has a TTL and is in no ordered index."""
@@ -195,7 +196,7 @@ class SessionTable:
             return None
         if (offered := next_open(now_us, 0)) > latest_us + MARGIN_US:
             offered = next_open(spare_us, SPARE_OFFSET_US)
-        return None if use.seq == offered else Result(Status.DATE_REJECTED, number=offered)
+        return None if use.seq == offered else DateRejection.build(offered)
 
     def is_oversized(self, encoded: bytes) -> bool:
         """Return whether a result is never stored, because it would displace most others."""

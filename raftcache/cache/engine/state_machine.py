@@ -94,6 +94,7 @@ from raftcache.cache.ops import (
     WriteUsers,
     decode_receipts,
 )
+from raftcache.cache.result_views import GroupRead
 from raftcache.cache.types.meter import UNLIMITED, Meter, charge
 from raftcache.native import ENABLED, core
 
@@ -823,8 +824,7 @@ class Machine:
 
     def _unchanged(self, op: ReadUnchanged, parts: Sequence[Result]) -> Result:
         changed = self.cache.changed_since(op.version, op.keys)
-        status = Status.PRECONDITION_FAILED if changed else Status.OK
-        return Result(status, self.cache.table.version, parts=tuple(parts))
+        return GroupRead.build(tuple(parts), self.cache.table.version, changed=changed)
 
     def _query_other(self, op: Any) -> Result:
         if type(op) is Count:

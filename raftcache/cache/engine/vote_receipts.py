@@ -13,6 +13,7 @@ import msgspec
 
 from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.ops import Fence, Result, Status
+from raftcache.cache.result_views import FenceResult
 
 RETENTION_MS: Final = 30_000
 MAX_BYTES: Final = 8 * 1024 * 1024
@@ -119,4 +120,4 @@ class VoteReceipts:
             for each in self.table.values()
             if each.stamps[0] <= op.last and op.first <= each.stamps[1]
         ]
-        return Result(Status.OK, value=_encode(found), number=self.horizon)
+        return FenceResult.build(_encode(found), self.horizon)

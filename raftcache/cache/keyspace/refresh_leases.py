@@ -22,6 +22,7 @@ from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
 from raftcache.cache.keyspace.table import AnyTable
 from raftcache.cache.ops import MAX_TTL_MS, ReleaseRefreshLease, Result, Status, TakeRefreshLease
+from raftcache.cache.result_views import RefreshLeaseResult
 from raftcache.cache.types.hashing import hash_of
 
 MAX_LEASES: Final = 16_384
@@ -62,9 +63,9 @@ class RefreshLeases:
         expired = not version and table.missing_since(op.key) == op.version
         current = self.token(op.key, table.time_ms) or 0
         if current and self._is_owner(op):
-            return Result(Status.CREATED, number=current)
+            return RefreshLeaseResult.granted(current)
         if current or not (version == op.version or expired):
-            return Result(Status.PRECONDITION_FAILED, number=current)
+            return RefreshLeaseResult.denied(current)
         key_hash = hash_of(op.key, self._seed)
         self.table.pop(key_hash, None)
         if len(self.table) >= MAX_LEASES:
@@ -74,7 +75,7 @@ class RefreshLeases:
         self.table[key_hash] = RefreshLease(
             until_ms, table.version, op.key[:MAX_PREFIX_BYTES], op.owner
         )
-        return Result(Status.CREATED, number=table.version)
+        return RefreshLeaseResult.granted(table.version)
 
     def token(self, key: bytes, now_ms: int) -> int | None:
         """Return the token of the unexpired lease on ``key``, if any."""

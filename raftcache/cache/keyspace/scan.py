@@ -21,7 +21,8 @@ from raftcache.cache.keyspace import hash_slots
 from raftcache.cache.keyspace.glob import glob, literal_prefix
 from raftcache.cache.keyspace.ring import Arc, halves
 from raftcache.cache.keyspace.table import HASH_BITS, AnyTable, IndexItem, index_item
-from raftcache.cache.ops import ARC_SPLIT, Result, Scan, decode_keys
+from raftcache.cache.ops import ARC_SPLIT, Result, Scan
+from raftcache.cache.result_views import ScanPage
 
 MAX_POSITION: Final = 1 << HASH_BITS
 FETCHED_KEYS: Final = 16
@@ -94,16 +95,17 @@ class FullScan:
     def advance(self, result: Result) -> list[bytes]:
         """Advance past a step, and return its keys. After ``ARC_SPLIT``, both halves repeat it."""
         op, arc, left = self._pending.pop(0)
+        page = ScanPage(result)
         if result == ARC_SPLIT:
             self._pending[:0] = [(op, half, left) for half in halves(arc)]
-        elif result.number:
+        elif not page.is_last:
             if op.in_key_order:
-                left = (result.version if left is None else left) - result.number
-                op = replace(op, start=result.parts[0].value, in_key_order=left > 0)
+                left = (page.database_size if left is None else left) - page.examined
+                op = replace(op, start=page.next_start, in_key_order=left > 0)
             else:
-                op = replace(op, cursor=result.number)
+                op = replace(op, cursor=page.cursor)
             self._pending.insert(0, (op, arc, left))
-        return decode_keys(result.value)
+        return page.decode_keys()
 
 
 def matcher(

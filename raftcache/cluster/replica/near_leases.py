@@ -23,13 +23,12 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, chain, pairwise
 from typing import Any, Final, Protocol
 
-from msgspec.structs import replace
-
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results, find_prefixed_writes
 from raftcache.cache.engine.written_keys import ALL_KEYS, written_keys
 from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import AcquireLease, Configure, Effects, Eval, Evict, Result, Status
+from raftcache.cache.result_views import LeaseGrant
 from raftcache.cluster.batches import Batch, sub_batch
 from raftcache.cluster.messages import RevocationAck, RevokeCopies
 from raftcache.cluster.replica.evaluator import Evaluator
@@ -222,7 +221,7 @@ class NearLeases:
             session.until = now + self._lease_s
             lease_ms = int(1000 * self._lease_s * (1 - self._max_drift))
         self._counters.grants += 1
-        return replace(read, parts=(Result(Status.OK, session.id, None, ttl_ms, 0, lease_ms),))
+        return LeaseGrant.build(read, session_id=session.id, lease_ms=lease_ms, copy_ttl_ms=ttl_ms)
 
     def _is_in_flight(self, key: bytes) -> bool:
         return any(key in keys or ALL_KEYS in keys for _, keys in self._in_flight)

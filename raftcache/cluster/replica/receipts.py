@@ -23,6 +23,7 @@ import msgspec
 from raftcache.cache.command_batch import Results, decode_results, total_value_bytes
 from raftcache.cache.engine.effects import rebase
 from raftcache.cache.ops import Attempt, Result, Status, WriteReceipt
+from raftcache.cache.result_views import InstalledEffects
 from raftcache.raft.group import RaftGroup
 from raftcache.runtime.buggify import mark
 
@@ -144,5 +145,6 @@ def _results_of(record: _Record) -> Iterator[tuple[int, Result]]:
         if installed.status is not Status.OK:
             return
         replies = decode_results(receipt.replies)
-        results = [rebase(each, receipt.version, installed.number) for each in replies]
+        shift = InstalledEffects(installed).version_shift
+        results = [rebase(each, receipt.version, shift) for each in replies]
     yield from zip(receipt.indexes or range(len(results)), results, strict=True)

@@ -10,7 +10,8 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import Results
 from raftcache.cache.databases import PREFIXES, name_of
 from raftcache.cache.keyspace.scan import candidates, matcher, scan_position
-from raftcache.cache.ops import Result, Scan, Status, encode_keys
+from raftcache.cache.ops import Result, Scan
+from raftcache.cache.result_views import ScanPage
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.slots import SlotMap
@@ -87,18 +88,16 @@ def scan_steps(machine: Callable[[], Machine], op: Scan, slots: SlotMap) -> Iter
     matches = matcher(op.pattern, op.slot, op.database, slots.slot_of)
     prefix, start = PREFIXES[op.database] + op.prefix, PREFIXES[op.database] + op.start
     kind = op.kind.decode("latin-1")
-    result = Result(Status.OK, machine().cache.size_of(op.database))
-    seed = machine().cache.table.seed
-    if not op.in_key_order:
-        result.parts = (Result(Status.OK, number=seed),)
+    database_size, seed = machine().cache.size_of(op.database), machine().cache.table.seed
+    cursor, next_start, examined = 0, None, 0
     keys, size, room, last_rank = list[bytes](), 0, op.max_bytes, -1
     for examined, (rank, key) in enumerate(candidates(lambda: machine().cache.table, op)):
         if examined >= count or size >= MAX_BYTES or (keys and len(key) > room):
             if op.in_key_order:
-                result.number, result.parts = examined, (Result(Status.OK, value=name_of(key)),)
+                next_start = name_of(key)
                 break
             if rank != last_rank:  # a cursor cannot point between keys with the same position
-                result.number = scan_position(key, seed)
+                cursor = scan_position(key, seed)
                 break
         size, last_rank = size + len(key), rank
         if matches(key) and key.startswith(prefix) and key >= start:
@@ -108,5 +107,7 @@ def scan_steps(machine: Callable[[], Machine], op: Scan, slots: SlotMap) -> Iter
                 room -= len(key)
         if (examined + 1) % KEYS_PER_TIME_CHECK == 0:
             yield None
-    result.value = encode_keys(keys)
-    yield result
+    if op.in_key_order:
+        yield ScanPage.in_key_order(keys, database_size, next_start=next_start, examined=examined)
+    else:
+        yield ScanPage.in_hash_order(keys, database_size, cursor=cursor, seed=seed)

@@ -40,8 +40,6 @@ from functools import partial
 from itertools import accumulate, groupby, islice
 from typing import Any, Final, Protocol
 
-from msgspec.structs import replace
-
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import needs_evaluation
@@ -70,12 +68,12 @@ from raftcache.cache.ops import (
     TwoPhaseCommit,
     Write,
 )
+from raftcache.cache.result_views import Vote
 from raftcache.cluster.batches import (
     DECLINED,
     ENCODED_TOO_LARGE,
     MAX_BATCH_REPLY_FACTOR,
     PIPELINED_KINDS,
-    RESENT,
     Batch,
     Caller,
     Callers,
@@ -538,9 +536,7 @@ class Router:
             if results.has_memory_error:
                 results = Results(self.rejections.record_batch(batch, results))
             if batch.maybe_applied and type(batch.ops[0]) is Prepare:
-                results = Results(
-                    [replace(x, flags=RESENT) if x.status is Status.ABORTED else x for x in results]
-                )
+                results = Results([Vote.as_resent(vote) for vote in results])
             if results.locked:
                 result_list = [*results]
                 if results.locked < len(result_list) and POSTPONED in result_list:

@@ -40,12 +40,11 @@ from raftcache.cache.ops import (
     Status,
     TwoPhaseCommit,
     Write,
-    to_inspect_result,
     unchanged,
 )
+from raftcache.cache.result_views import ForgetResult, GroupRead, KeyRead, Vote
 from raftcache.cluster.batches import (
     DECLINED,
-    RESENT,
     Caller,
     ExtensibleDeadline,
     FinishCallback,
@@ -200,7 +199,7 @@ class Transactions:
             if vote == DECLINED:
                 self.declined_at[group] = self.runtime.now()
             elif vote is not _PRESUMED_NO:
-                self._clocks[group] = vote.number, self.runtime.now()
+                self._clocks[group] = Vote(vote).clock_ms, self.runtime.now()
 
     def version_of(self, group: int) -> int:
         """Return the last key version that ``group`` has assigned, as far as this node knows."""
@@ -278,7 +277,7 @@ class Transactions:
     def _on_forgotten(self, group: int, results: Sequence[Result]) -> None:
         """Renew the clock reading, whose drift would otherwise accumulate in voting deadlines."""
         if results[0].status is Status.OK:
-            self._clocks[group] = results[0].number, self.runtime.now()
+            self._clocks[group] = ForgetResult(results[0]).clock_ms, self.runtime.now()
 
     def _recover_overdue(self, replica: Replica) -> None:
         now_ms, recover_ms = replica.clock.now_ms(), RECOVER_MS + int(1000 * self.router.slack_s)
@@ -425,7 +424,7 @@ class Coordinator:
             for each, reply in zip(self._slices, replies, strict=True):
                 if not reply.parts:
                     return (reply,)
-                owner.note_version(each.group, reply.version)
+                owner.note_version(each.group, GroupRead(reply).version_counter)
             changed = {reply.status for reply in replies} != {Status.OK} and len(replies) > 1
             if not (changed or buggify("lock-free read conflicts")):
                 return RenewedResults([self._read_result(replies)], self._deadline)
@@ -439,10 +438,10 @@ class Coordinator:
         for each, reply in zip(self._slices, replies, strict=True):
             watched = reply.parts[len(each.ops) :]
             for (_, version), current in zip(each.watched, watched, strict=True):
-                if not unchanged(version, current.version, current.number):
+                if not unchanged(version, current.version, KeyRead(current).missing_since):
                     return Result(Status.PRECONDITION_FAILED)
         parts = tuple(
-            to_inspect_result(result) if type(op) is Inspect else result
+            KeyRead.without_value(result) if type(op) is Inspect else result
             for op, result in zip(self._atomic.ops, self._results(replies), strict=True)
         )
         return Result(Status.OK, parts=parts)
@@ -635,7 +634,8 @@ class Ballot:
             # cannot.
             if in_doubt and forwarded.has_local_clients:
                 await self._query(votes, missing)
-        fence = max((vote.token for vote in votes if vote.status is Status.ABORTED), default=0)
+        fences = [Vote(vote).fence for vote in votes if vote.status is Status.ABORTED]
+        fence = max(fences, default=0)
         owner.fence = max(owner.fence, fence)
         forwarded.fenced = fence > 0
         forwarded.committed = outcome_of(self._voters, votes)
@@ -644,10 +644,10 @@ class Ballot:
     def _apply_voting_deadlines(self, votes: list[Result]) -> None:
         """Replace each lost vote that can only be no, and each no that may hide an earlier yes."""
         for index, (vote, (_, until_ms)) in enumerate(zip(votes, self._voters, strict=True)):
-            resent = vote.status is Status.ABORTED and vote.flags == RESENT
+            resent = vote.status is Status.ABORTED and Vote(vote).was_resent
             if until_ms == _PAST:
                 votes[index] = _PRESUMED_NO if vote.status is Status.UNKNOWN else vote
-            elif resent and not may_vote(until_ms, vote.number):
+            elif resent and not may_vote(until_ms, Vote(vote).clock_ms):
                 votes[index] = _UNKNOWN  # another copy of the request can have a different vote
 
     async def _query(self, votes: list[Result], missing: list[int]) -> None:

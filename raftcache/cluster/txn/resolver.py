@@ -31,6 +31,7 @@ from typing import Any, Final, Protocol
 from raftcache.cache.command_batch import Results
 from raftcache.cache.engine.vote_receipts import VoteReceipt, decode_retained, decode_vote_receipts
 from raftcache.cache.ops import Atomic, Fence, Idempotent, Result, Status
+from raftcache.cache.result_views import FenceResult
 from raftcache.cluster.batches import (
     DEADLINE_TOLERANCE_S,
     EXPIRY_MARGIN_S,
@@ -192,7 +193,7 @@ class _Resolution:
     def on_reply(self, group: int, results: Sequence[Result]) -> None:
         reply = self._replies[group] = results[0]
         if reply.status is Status.OK:
-            for receipt in decode_vote_receipts(reply.value or b""):
+            for receipt in decode_vote_receipts(FenceResult(reply).receipts):
                 manifest = decode_manifest(receipt.manifest)
                 self._voters.update(manifest.groups)
                 votes = self._commits[receipt.txn[:TXN_BYTES]]
@@ -221,7 +222,7 @@ class _Resolution:
         replies = [self._replies[group] for group in groups]
         if any(reply.status is not Status.OK for reply in replies):
             return _UNKNOWN
-        if any(ticket.stamp <= reply.number for reply in replies):
+        if any(ticket.stamp <= FenceResult(reply).horizon for reply in replies):
             mark("transaction receipts discarded")
             return _UNKNOWN
         # A retry needs time to commit before the margin begins, or its outcome would be unknown.

@@ -17,6 +17,7 @@ from msgspec import Meta
 
 from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
 from raftcache.cache.ops import REVOKED, REVOKED_REASON, Result, Status
+from raftcache.cache.result_views import DateRejection
 from raftcache.server.http.validation import shorten
 
 TYPE_PREFIX: Final = "urn:raftcache:problem:"
@@ -362,7 +363,7 @@ def problem_for_result(result: Result, headers: Mapping[str, str] = {}) -> Probl
     if kind.status == 503:
         headers = {"Retry-After": str(RETRY_AFTER_S), **headers}
     version = result.version if kind is ProblemType.PRECONDITION_FAILED else 0
-    time_us = result.number if kind is ProblemType.TIME_REJECTED else 0
+    time_us = DateRejection(result).offered_us if kind is ProblemType.TIME_REJECTED else 0
     return ProblemError(kind, detail, headers=headers, version=version, time_us=time_us)
 
 

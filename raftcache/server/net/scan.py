@@ -16,7 +16,8 @@ from itertools import accumulate
 
 from raftcache.cache.databases import name_of
 from raftcache.cache.keyspace.scan import MAX_POSITION, scan_position, span
-from raftcache.cache.ops import MAX_SCAN_BYTES, Result, decode_keys
+from raftcache.cache.ops import MAX_SCAN_BYTES, Result
+from raftcache.cache.result_views import ScanPage
 from raftcache.server.acl import User
 
 
@@ -40,13 +41,14 @@ class VisibleScan:
 
     def add(self, result: Result) -> bool:
         """Add the result of a ``Scan`` at ``position``. Return whether the page is complete."""
-        following = result.number or MAX_POSITION + 1
-        self._end = self._end or max(self.position, 1) + span(self._count, result.version)
-        keys = {name_of(key): key for key in decode_keys(result.value)}
+        page = ScanPage(result)
+        following = page.cursor or MAX_POSITION + 1
+        self._end = self._end or max(self.position, 1) + span(self._count, page.database_size)
+        keys = {name_of(key): key for key in page.decode_keys()}
         visible = self._user.visible_keys([*keys], self._database)
 
         def position_of(name: bytes) -> int:
-            return scan_position(keys[name], result.parts[0].number)
+            return scan_position(keys[name], page.seed)
 
         remaining = self._limit - len(self.names)
         sizes = [*accumulate(map(len, visible), initial=self.size)]

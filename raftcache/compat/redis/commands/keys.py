@@ -9,6 +9,7 @@ from typing import Final
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import Condition, Expire, Match, Move, Result, Status
+from raftcache.cache.result_views import KeyRead
 from raftcache.cache.types.collection import type_name
 from raftcache.compat.redis.commands.arguments import (
     SYNTAX,
@@ -96,8 +97,7 @@ def exists(caller: Caller, args: list[bytes]) -> OpsPlan:
 def type_(caller: Caller, args: list[bytes]) -> OpsPlan:
     def render(results: Sequence[Result]) -> bytes:
         (result,) = results
-        number = result.flags if result.status is Status.WRONG_TYPE else 0
-        return simple(type_name(number) if _found(result) else "none")
+        return simple(type_name(KeyRead(result).kind) if _found(result) else "none")
 
     return OpsPlan((inspect(caller, args[1]),), render)
 
@@ -139,14 +139,14 @@ command(
     READ,
     keys_at=ONE_KEY,
     summary="Returns the expiration of a key as a Unix time in seconds.",
-)(_ttl_handler(lambda found: (found.number + 500) // 1000))
+)(_ttl_handler(lambda found: (KeyRead(found).expires_at_ms + 500) // 1000))
 command(
     "pexpiretime",
     2,
     READ,
     keys_at=ONE_KEY,
     summary="Returns the expiration of a key as a Unix time in milliseconds.",
-)(_ttl_handler(lambda found: found.number))
+)(_ttl_handler(lambda found: KeyRead(found).expires_at_ms))
 
 
 def _expire_handler(

@@ -24,6 +24,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.result_size import trim_results
+from raftcache.cache.result_views import KeyRead
 from raftcache.cache.types.meter import charge
 from raftcache.compat.redis.commands import Args, Expiry, Reply, StringUpdate
 from raftcache.compat.redis.commands.arguments import (
@@ -177,8 +178,7 @@ def strlen(caller: Caller, args: list[bytes]) -> OpsPlan:
 
 
 def _render_length(results: Sequence[Result]) -> bytes:
-    result = checked(results[0])
-    return integer(result.flags if result.value is None else len(result.value))
+    return integer(KeyRead(checked(results[0])).string_length)
 
 
 @command("getrange", 4, "readonly", bytes, summary="Returns a substring of a string.")

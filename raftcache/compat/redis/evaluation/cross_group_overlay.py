@@ -25,6 +25,7 @@ from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import AnyTable, Entry, Table
 from raftcache.cache.ops import KEEP_TTL, Change, Effects, Export, Get, Result, Status
+from raftcache.cache.result_views import KeyRead
 from raftcache.cache.types.allowance import Claim
 from raftcache.cache.types.collection import Value, unpack
 from raftcache.cache.types.meter import Meter
@@ -240,8 +241,9 @@ class KeyReader:
             if replica is None:
                 break
             local = _copy(replica, key)
-            if local is not None and (local[0].version or local[0].number) >= version:
-                return local  # for a missing key, ``number`` is at least its last version
+            # ``missing_since`` is at least the last version of a missing key.
+            if local and (local[0].version or KeyRead(local[0]).missing_since) >= version:
+                return local
         return None
 
 
@@ -257,7 +259,7 @@ def _copy(replica: Replica, key: bytes) -> tuple[Result, Value | None] | None:
     cache = replica.machine.cache
     entry, now_ms = cache.table.get(key), max(replica.clock.now_ms(), cache.time_ms)
     if entry is None:
-        return Result(Status.NOT_FOUND, number=cache.table.missing_since(key)), None
+        return KeyRead.missing(since=cache.table.missing_since(key)), None
     return None if 0 < entry.deadline <= now_ms else (read_entry(cache, entry, now_ms), entry.value)
 
 
@@ -301,16 +303,19 @@ class ClusterOverlay(Overlay):
         read, value = self._reader.get(key)
         if value is None:
             return None
-        deadline = self.cache.time_ms + max(read.ttl_ms, 1) if read.number else 0
-        self._dates.add(str(read.number))  # clients could choose integers that collide
+        expires_at_ms = KeyRead(read).expires_at_ms
+        deadline = self.cache.time_ms + max(read.ttl_ms, 1) if expires_at_ms else 0
+        self._dates.add(str(expires_at_ms))  # clients could choose integers that collide
         flags = read.flags if type(value) is bytes else 0
-        return Entry(value, read.version, deadline, flags, read.number, read.token)
+        return Entry(value, read.version, deadline, flags, expires_at_ms, read.token)
 
     def _missing_since(self, key: bytes) -> int:
         if key in self._pending:
             return self._version
         read, value = self._reader.get(key)
-        return read.number if value is None else self._version  # created since ``_fetch``
+        if value is not None:  # created since ``_fetch``
+            return self._version
+        return KeyRead(read).missing_since
 
     def _can_refer(self, key: bytes, source: bytes) -> bool:
         return source == key or self._reader.group_of(key) == self._reader.group_of(source)

@@ -54,6 +54,7 @@ from raftcache.cache.ops import (
     Status,
     WriteReceipt,
 )
+from raftcache.cache.result_views import InstalledEffects, Vote
 from raftcache.cache.types.allowance import TRIAL_S, Allowance, Claim
 from raftcache.cluster import packing
 from raftcache.cluster.batches import (
@@ -695,7 +696,7 @@ class CommandEvaluator(Evaluator):
         except (CrossGroupError, TrialExpiredError):
             result = _CROSS_GROUP
         except KeyLockedError:
-            result = Result(Status.ABORTED, number=now_ms)
+            result = Vote.no(now_ms)
         except Exception as error:
             self._runtime.call_soon(reraise, error)
             result = _INVALID
@@ -777,8 +778,8 @@ class CommandEvaluator(Evaluator):
         clients.
         """
         if outcome is _APPLIED and results[0].status is Status.OK:
-            if results[0].number:
-                _shift_versions(pipelines, version, results[0].number)
+            if shift := InstalledEffects(results[0]).version_shift:
+                _shift_versions(pipelines, version, shift)
             self._accept(pipelines)
             if self.blocked:
                 self.release()

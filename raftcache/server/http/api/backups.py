@@ -36,6 +36,7 @@ from raftcache.cache.ops import (
     Status,
     Write,
 )
+from raftcache.cache.result_views import RestoredPage
 from raftcache.cluster.backup.coordinator import BackupRejectedError, BackupUnavailableError
 from raftcache.cluster.control.planner import hosted
 from raftcache.cluster.messages import BackupStep
@@ -584,7 +585,7 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
             "The page may be partly restored, because a group is unavailable. Send it again with"
             " the same session and seq.",
         ) from None
-    return json_response(Restored(sum(result.number for result in results)))
+    return json_response(Restored(sum(RestoredPage(result).skipped for result in results)))
 
 
 async def _store_page(

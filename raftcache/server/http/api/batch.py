@@ -17,6 +17,7 @@ from raftcache.cache.keyspace.protection import LOCK_PREFIX
 from raftcache.cache.memory_errors import MEMORY_ERRORS
 from raftcache.cache.ops import CLIENT_STATUSES, NOT_APPLIED, Expire, Result, Status
 from raftcache.cache.result_size import trim_results
+from raftcache.cache.result_views import DateRejection
 from raftcache.cluster.txn.sequencer import TIMEOUTS
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.runtime.tick import Tick
@@ -298,7 +299,9 @@ def _render(
                     output.ttl_ms = result.ttl_ms
         elif result.status in _DETAILED:
             output.detail = detail_of(result)
-            output.time_us = result.number if result.status is Status.DATE_REJECTED else 0
+            output.time_us = (
+                DateRejection(result).offered_us if result.status is Status.DATE_REJECTED else 0
+            )
         yield output
 
 

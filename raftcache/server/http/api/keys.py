@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
     Status,
     TakeRefreshLease,
 )
+from raftcache.cache.result_views import RefreshLeaseResult
 from raftcache.cluster.service import Consistency
 from raftcache.server.http.api.leases import LEASE_HEADER, HolderId, read_with_lease
 from raftcache.server.http.api.watch import read_blocking
@@ -386,9 +387,9 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         another = lease.status is Status.PRECONDITION_FAILED
         headers[RECACHE] = "pending" if another else "granted"
         if lease.status is Status.CREATED:
-            headers[RECACHE_TOKEN] = str(lease.number)
+            headers[RECACHE_TOKEN] = str(RefreshLeaseResult(lease).token)
         elif another:
-            headers[RECACHE_PENDING] = str(lease.number)
+            headers[RECACHE_PENDING] = str(RefreshLeaseResult(lease).token)
         outcome = headers[RECACHE] if another or RECACHE_TOKEN in headers else "unrecorded"
         server_of(request).counters.recaches[outcome] += 1
     if result.status is not Status.OK:

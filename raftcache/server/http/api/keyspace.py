@@ -24,7 +24,8 @@ from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
 from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.keyspace.store import ENTRY_BYTES
-from raftcache.cache.ops import MAX_SCAN_BYTES, Clear, Get, Peek, Result, Scan, Status, decode_keys
+from raftcache.cache.ops import MAX_SCAN_BYTES, Clear, Get, Peek, Result, Scan, Status
+from raftcache.cache.result_views import KeyMetadata, ScanPage
 from raftcache.cache.types.collection import type_name
 from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.prefix_deletion import PrefixDeletion
@@ -292,8 +293,9 @@ class _MergedKeys:
         for result in results:
             if result.status is not Status.OK:
                 raise problem_for_result(result)
-        keys = sorted(key for result in results for key in decode_keys(result.value))
-        if unread := [part.value or b"" for result in results for part in result.parts]:
+        pages = [ScanPage(result) for result in results]
+        keys = sorted(key for page in pages for key in page.decode_keys())
+        if unread := [page.next_start for page in pages if not page.is_last]:
             self._start = min(unread)
             keys = [key for key in keys if key < self._start]
         else:
@@ -353,8 +355,9 @@ def _entry(key: bytes, result: Result, query: ListQuery) -> KeyEntry:
     except UnicodeDecodeError:
         entry.key_base64 = key
     if result.status is Status.OK and query.metadata:
-        entry.type, entry.ttl_ms = type_name(result.flags), result.ttl_ms
-        entry.memory_bytes = ENTRY_BYTES + len(key) + int(result.value or 0)
+        metadata = KeyMetadata(result)
+        entry.type, entry.ttl_ms = type_name(metadata.kind), result.ttl_ms
+        entry.memory_bytes = ENTRY_BYTES + len(key) + metadata.value_bytes
     elif result.status is Status.OK:
         binary = query.encoding == "base64"
         entry.value, entry.value_base64 = text_or_binary(result.value or b"", binary)

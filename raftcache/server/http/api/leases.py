@@ -17,6 +17,7 @@ from msgspec import Meta
 
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.ops import AcquireLease, Get, Result
+from raftcache.cache.result_views import LeaseGrant
 from raftcache.cluster.replica.near_holders import Holder, TooManyHoldersError
 from raftcache.server.acl import READ, RequiredPermissions
 from raftcache.server.http.endpoint import Content, Json, endpoint
@@ -183,8 +184,8 @@ def lease_requests(
 
 def format_grant(result: Result) -> str:
     """Return the value of ``Raftcache-Lease``."""
-    (grant,) = result.parts
-    return f"{grant.version} {grant.number} {grant.ttl_ms}"
+    grant = LeaseGrant(result)
+    return f"{grant.session_id} {grant.lease_ms} {grant.copy_ttl_ms}"
 
 
 async def read_with_lease(
@@ -195,6 +196,6 @@ async def read_with_lease(
     result = await execute(request, op, deadline)
     # After a revalidation, a caching proxy would repeat the lease header of the stored response.
     headers = {"Cache-Control": "no-store"}
-    if result.parts:
+    if LeaseGrant(result).is_granted:
         headers[LEASE] = format_grant(result)
     return result, headers

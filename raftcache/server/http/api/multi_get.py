@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from raftcache.cache.ops import Get, Result, Status
 from raftcache.cache.result_size import trim_results
+from raftcache.cache.result_views import LeaseGrant
 from raftcache.config.limits import Limits
 from raftcache.server.http.api.leases import HolderId, format_grant, lease_requests
 from raftcache.server.http.api.operations import Base64
@@ -127,7 +128,8 @@ def _render(results: Sequence[Result], *, leases: bool) -> bytes:
     head: dict[str, Any] = {"lengths": lengths}
     if leases:
         head["leases"] = [
-            (format_grant(x), x.version, x.ttl_ms) if x.parts else None for x in results
+            (format_grant(x), x.version, x.ttl_ms) if LeaseGrant(x).is_granted else None
+            for x in results
         ]
     return b"".join([msgspec.json.encode(head), b"\n", *[x.value for x in results if x.value]])
 

@@ -7,6 +7,7 @@ from functools import partial
 
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Get, Result, Status
+from raftcache.cache.result_views import KeyRead
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.spec import KEY_OF_SUBCOMMAND, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
@@ -62,7 +63,8 @@ def _usage(session: Session, args: list[bytes]) -> Plan:
         result = checked_any_type(results[0])
         if result.value is None:
             return NULL[resp3]
-        size = len(result.value) if result.status is Status.OK else int(result.value.split()[1])
+        read = KeyRead(result)
+        size = read.string_length if result.status is Status.OK else read.collection_bytes
         return integer(ENTRY_BYTES + len(key) + size)
 
     return OpsPlan((Get(key),), render)

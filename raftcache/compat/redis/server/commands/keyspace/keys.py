@@ -17,6 +17,7 @@ from raftcache.cache.ops import (
     RevokeRefreshLeases,
     Status,
 )
+from raftcache.cache.result_views import KeyMetadata, KeyRead
 from raftcache.cache.types.integers import parse_integer
 from raftcache.compat.redis.commands.arguments import check_flush
 from raftcache.compat.redis.commands.keys import render_found_count, sum_replies
@@ -151,7 +152,9 @@ def object_(session: Session, args: list[bytes]) -> Plan:
             return NULL[resp3]
         if name == b"ENCODING":
             is_string = results[0].status is Status.OK
-            return bulk(encoding_of(value) if is_string else value.split()[0])
+            return bulk(
+                encoding_of(value) if is_string else KeyRead(results[0]).collection_encoding
+            )
         return ONE if name == b"REFCOUNT" else ZERO
 
     return OpsPlan((Get(args[2]),), render)
@@ -162,13 +165,14 @@ def _render_frequency(backend: Backend, resp3: bool, results: Sequence[Result]) 
     result = checked(results[0])
     if result.status is Status.NOT_FOUND:
         return NULL[resp3]
-    if not (result.number or backend.service.status().policy.endswith("lfu")):
+    frequency = KeyMetadata(result).frequency
+    if not (frequency or backend.service.status().policy.endswith("lfu")):
         raise RedisError(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note"
             " that when switching between policies at runtime LRU and LFU data will take some time"
             " to adjust."
         )
-    return integer(result.number + 4)
+    return integer(frequency + 4)
 
 
 def encoding_of(value: bytes) -> bytes:

@@ -24,7 +24,8 @@ from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.ring import POINT_OF_SLOT, POINTS, Arc, owner_of
 from raftcache.cache.keyspace.scan import FullScan
-from raftcache.cache.ops import ARC_SPLIT, Delete, RandomKey, Result, Scan, Status, decode_keys
+from raftcache.cache.ops import ARC_SPLIT, Delete, RandomKey, Result, Scan, Status
+from raftcache.cache.result_views import ScanPage
 from raftcache.cluster.prefix_deletion import MAX_CHUNK_BYTES
 from raftcache.cluster.replica.scans import MAX_COUNT
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument, options
@@ -160,9 +161,9 @@ def _scan(session: Session, op: Scan, point: int, initial_groups: int, can_match
             found.add(visible.names if can_match else [])
             op, steps = replace(op, cursor=visible.position), steps + 1
         while keep_scanning:
-            result = yield from _read_at(session, op, point)
-            found.add(visible_names(session, decode_keys(result.value)) if can_match else [])
-            op, steps = replace(op, cursor=result.number), steps + 1
+            page = ScanPage((yield from _read_at(session, op, point)))
+            found.add(visible_names(session, page.decode_keys()) if can_match else [])
+            op, steps = replace(op, cursor=page.cursor), steps + 1
             # Without a filter, a short page means that the step examined expired or long keys.
             more = op.pattern is None and not op.kind and can_match and found.count < op.count
             more = more or op.count > steps * MAX_COUNT
