@@ -17,7 +17,7 @@ Commands = list[list[bytes]]
 """Redis commands, in which ``KEY`` stands for the name of the key."""
 
 KEY: Final = b"KEY"
-EPOCH_MS: Final = 1_800_000_000_000
+CLOCK_ORIGIN_MS: Final = 1_800_000_000_000
 _ARGUMENTS: Final = 200
 """Maximum number of elements per command, including scores and values."""
 
@@ -135,11 +135,11 @@ def fill(machine: Machine, commands: Commands, keys: int) -> None:
     """Create ``keys`` keys with ``commands``, in the way that a leader does."""
     operations = map(_operation, commands_for_keys(commands, keys))
     while batch := [*islice(operations, 16)]:
-        overlay = overlay_on(machine, 1000, EPOCH_MS, 0)
+        overlay = overlay_on(machine, 1000, CLOCK_ORIGIN_MS, 0)
         for op in batch:
             result = overlay.evaluate(op)
             assert result.status in (Status.OK, Status.CREATED), (op, result)
-        entry = LogCommand(1000, (), (overlay.effects(),), epoch_ms=EPOCH_MS)
+        entry = LogCommand(1000, (), (overlay.effects(),), clock_origin_ms=CLOCK_ORIGIN_MS)
         machine.apply_payload(encode_command(entry))
 
 

@@ -42,22 +42,22 @@ class Injector:
     async def run(self, clock: float) -> None:
         """Inject faults until none remain or the phase ends. ``clock`` is the run's time."""
         loop = asyncio.get_running_loop()
-        epoch = loop.time() - clock
+        origin = loop.time() - clock
         earliest_start = 0.0
         for episode in self._episodes:
-            if max(loop.time() - epoch, episode[0].start) >= self._restarts_until:
+            if max(loop.time() - origin, episode[0].start) >= self._restarts_until:
                 episode = [x for x in episode if not restarts_nodes(x.family)]
                 if not episode:
                     continue
             start = max(earliest_start, episode[0].start)
-            await self._context.sleep(start - (loop.time() - epoch))
+            await self._context.sleep(start - (loop.time() - origin))
             if self._context.finished:
                 return
             first = episode[0].start
             async with self.between_episodes, asyncio.TaskGroup() as group:
                 for fault in episode:
                     group.create_task(self._inject(fault, fault.start - first))
-            earliest_start = loop.time() - epoch + QUIET_S[0]
+            earliest_start = loop.time() - origin + QUIET_S[0]
 
     async def _inject(self, fault: Fault, after_s: float) -> None:
         await self._context.sleep(after_s)

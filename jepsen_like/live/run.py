@@ -87,7 +87,7 @@ class LiveRun:
         features = [name for name in plan.workloads if name in FEATURES]
         self.features = FeatureRounds(self.faults, self._now, plan.seed, features, plan.duty_cycle)
         self.usage = UsageLog(plan.seconds) if plan.soak else None
-        self._epoch_ns = time.monotonic_ns()
+        self._origin_ns = time.monotonic_ns()
         self._stop = asyncio.Event()
         self._program: ProgramExit | None = None
         self._workers: list[Worker] = []
@@ -100,7 +100,7 @@ class LiveRun:
 
     def _now(self) -> int:
         # Do not use the loop's clock: uvloop updates it only once per iteration.
-        return time.monotonic_ns() - self._epoch_ns
+        return time.monotonic_ns() - self._origin_ns
 
     def stop(self) -> None:
         """End the run early. The history recorded so far is still checked."""
@@ -171,7 +171,7 @@ class LiveRun:
         )
 
     async def _load(self) -> None:
-        self._epoch_ns = time.monotonic_ns()
+        self._origin_ns = time.monotonic_ns()
         self.phase = "load and faults" if self.plan.faults else "load"
         self.keys.fill(self.clock())
         self._workers = self._make_workers()

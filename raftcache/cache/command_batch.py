@@ -175,14 +175,14 @@ def encode_entry(
     now_ms: int,
     touched: tuple[bytes, ...],
     batches: list[CommandBatch],
-    epoch_ms: int,
+    clock_origin_ms: int,
     min_version: int = 0,
     receipts: bytes = b"",
     /,
 ) -> bytes:
     """Encode a log entry (``LogCommand``) that contains the operations of all ``batches``."""
     ops = tuple(chain.from_iterable(batches))
-    return encode_command(LogCommand(now_ms, touched, ops, epoch_ms, min_version, receipts))
+    return encode_command(LogCommand(now_ms, touched, ops, clock_origin_ms, min_version, receipts))
 
 
 def decode_entry(
@@ -194,8 +194,8 @@ def decode_entry(
         return entry
     with suppress(msgspec.MsgspecError, ValueError, RecursionError):
         fields = msgspec.structs.astuple(decode_command(payload))
-        now_ms, touched, ops, epoch_ms, min_version, receipts = fields
-        return now_ms, touched, CommandBatch(ops), epoch_ms, min_version, receipts
+        now_ms, touched, ops, clock_origin_ms, min_version, receipts = fields
+        return now_ms, touched, CommandBatch(ops), clock_origin_ms, min_version, receipts
     return None
 
 

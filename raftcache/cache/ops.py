@@ -566,10 +566,10 @@ class RaiseVersion(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8
     version: int
 
 
-class BoundEpoch(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=104):
-    """Set ``Cache.max_epoch_ms`` (see ``cluster.replica.downtime``)."""
+class BoundClockOrigin(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=104):
+    """Set ``Cache.max_clock_origin_ms`` (see ``cluster.replica.downtime``)."""
 
-    max_epoch_ms: int
+    max_clock_origin_ms: int
 
 
 class Evict(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=103):
@@ -967,7 +967,7 @@ Write = (
     Simple
     | Clear
     | RaiseVersion
-    | BoundEpoch
+    | BoundClockOrigin
     | ConfigOverride
     | TakeRefreshLease
     | ReleaseRefreshLease
@@ -1106,7 +1106,7 @@ class LogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     touched: tuple[bytes, ...]
     """Keys that clients have read since the previous log entry."""
     ops: tuple[Op, ...]
-    epoch_ms: int = 0
+    clock_origin_ms: int = 0
     """The Unix time at which the group clock was 0, or 0 if the cluster time is unknown."""
     min_version: int = 0
     """A value to which the version counter is first raised, or 0.

@@ -120,7 +120,7 @@ class Pool:
         Otherwise they include it, so that a node without a quorum reports in time that nothing was
         applied.
         """
-        self._epoch_s = self.background.time() - self.monotonic()
+        self._clock_offset_s = self.background.time() - self.monotonic()
         """The estimated cluster time at which the monotonic clock read 0."""
         self._synchronized_at = -math.inf
         self.max_command_time = 0.0
@@ -172,7 +172,7 @@ class Pool:
 
     def take_session(self, process: ProcessState) -> tuple[bytes, int]:
         """Return an idempotency key that no other write is using, and a date for a new write."""
-        now_us = max(0, int((self._epoch_s + self.monotonic()) * 1e6))
+        now_us = max(0, int((self._clock_offset_s + self.monotonic()) * 1e6))
         try:
             key, last_us = process.sessions.pop()
         except IndexError:
@@ -244,7 +244,7 @@ class Pool:
         self._synchronized_at = self.background.time()
 
     def set_time(self, time_us: int) -> None:
-        self._epoch_s = time_us / 1e6 - self.monotonic()
+        self._clock_offset_s = time_us / 1e6 - self.monotonic()
 
     async def connect(self, driver: Driver, node: Node, deadline: float) -> Connection:
         """Connect to ``node`` if it belongs to the cluster, or raise ``AttemptError``."""

@@ -28,7 +28,7 @@ from tests.support.cache.overlay import apply, call
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
 
-EPOCH_MS = 10**6
+CLOCK_ORIGIN_MS = 10**6
 ENTRIES = 40
 TTLS_MS = (0, 0, 5, 5, 30)
 
@@ -46,7 +46,7 @@ class Workload:
         rng = self._rng
         now_ms = self._machine.time_ms + rng.choice((0, 0, 1, 5))
         operations = operations or tuple(self._operation() for _ in range(rng.randint(1, 4)))
-        return ops.LogCommand(now_ms, (rng.choice(self.keys),), operations, EPOCH_MS)
+        return ops.LogCommand(now_ms, (rng.choice(self.keys),), operations, CLOCK_ORIGIN_MS)
 
     def fill(self) -> ops.LogCommand:
         return self.entry(*(ops.Set(key, b"0", self._rng.choice(TTLS_MS)) for key in self.keys))
@@ -66,7 +66,7 @@ class Workload:
                 return ops.TakeRefreshLease(key, machine.read(key).version, 50)
             case 1:
                 session = CLIENT_PREFIX + b"%d" % rng.randrange(4)
-                now_us = 1000 * (EPOCH_MS + machine.time_ms) + len(self._sent)
+                now_us = 1000 * (CLOCK_ORIGIN_MS + machine.time_ms) + len(self._sent)
                 self._sent.append(ops.Idempotent(session, now_us, self._write()))
                 return self._sent[-1]
             case 2 if retries := [op for op in self._sent if {*all_keys(op)} <= {*self.keys}]:
@@ -99,7 +99,7 @@ class Workload:
             ops.Incr(key, ttl_ms=ttl_ms),
             ops.Append(key, value, 100),
             ops.Expire(key, ttl_ms),
-            ops.Expire(key, 0, at_ms=EPOCH_MS + cache.time_ms + ttl_ms),
+            ops.Expire(key, 0, at_ms=CLOCK_ORIGIN_MS + cache.time_ms + ttl_ms),
             ops.Delete(key),
             ops.Move(key, other, copy=rng.random() < 0.5),
             call("hset", key, other, value),

@@ -77,7 +77,7 @@ def machine_matches_model(rng: Random) -> None:
             max_idempotency_keys=rng.choice((1, 4, 100)),
             events=rng.choice(("", "", "KEAn")),
         )
-        pair.apply(LogCommand(0, (), (first,), epoch_ms=10**6))
+        pair.apply(LogCommand(0, (), (first,), clock_origin_ms=10**6))
         apply_random_entries(rng, pair, ENTRIES)
         if rng.random() < 0.3:
             pair.apply(LogCommand(0, (), (Divide(),)))
@@ -122,7 +122,7 @@ def test_machine_results_and_state_match_the_model(
         no_evict_prefixes=prefixes,
     )
     for command in [LogCommand(0, (), (first,)), *log]:
-        pair.apply(LogCommand(command.now_ms, command.touched, command.ops, epoch_ms=1000))
+        pair.apply(LogCommand(command.now_ms, command.touched, command.ops, clock_origin_ms=1000))
 
 
 @settings(deadline=None)
@@ -206,7 +206,9 @@ def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None
         ops = [op for op in command.ops if isinstance(op, Simple | Atomic | Idempotent)]
         entry, _ = evaluate(machine, replace(command, ops=tuple(ops)))
         if prepare is not None and not machine.participant.locks:
-            overlay = overlay_on(machine, command.now_ms, command.epoch_ms, command.min_version)
+            overlay = overlay_on(
+                machine, command.now_ms, command.clock_origin_ms, command.min_version
+            )
             entry = replace(entry, ops=(evaluate_prepare(overlay, prepare),))
         if delay:
             pair.apply(drawing.command())

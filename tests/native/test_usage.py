@@ -50,7 +50,7 @@ SETTINGS = Settings.model_fields.keys() - AMBIGUOUS
 
 STATE = {
     # C applies these.
-    *("changes", "epoch_ms", "found", "key", "meter", "now_ms", "resp3", "size", "table"),
+    *("changes", "clock_origin_ms", "found", "key", "meter", "now_ms", "resp3", "size", "table"),
     *("protected", "scope"),
     # These affect only operations that fall back to Python.
     *("command_events", "events", "notifies", "seed", "stored_key"),

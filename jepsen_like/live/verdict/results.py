@@ -241,12 +241,12 @@ def write(directory: Path, run_summary: RunSummary, outcome: RunOutcome) -> None
 
 
 def describe_program_exit(
-    program: ProgramExit, faults: Sequence[InjectedFault], epoch: float
+    program: ProgramExit, faults: Sequence[InjectedFault], origin: float
 ) -> list[str]:
-    """Describe the exit and, for a failure, the faults. ``epoch`` is the run's Unix start time."""
+    """Describe the exit and, for a failure, the faults. ``origin`` is the run's Unix start time."""
 
     def format_time(at_s: float) -> str:
-        return time.strftime("%H:%M:%S", time.localtime(epoch + at_s)) + f" ({at_s:.1f} s)"
+        return time.strftime("%H:%M:%S", time.localtime(origin + at_s)) + f" ({at_s:.1f} s)"
 
     ending = f"exited with status {program.status}"
     if program.stopped_by is not None:

@@ -34,7 +34,7 @@ from jepsen_like.simulation.commands.memcached_generator import (
     may_be_silent,
 )
 from jepsen_like.simulation.commands.redis_generator import RedisGenerator
-from jepsen_like.simulation.env.process import EPOCH
+from jepsen_like.simulation.env.process import START_TIME
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.strict import PooledClient
 
@@ -55,7 +55,7 @@ class Tester(PooledClient, Generic[Request]):
         self._target = target
         self._prefixes = (f"{name}-{n}." if n % 2 else f"{{{name}-{n}}}" for n in count(1))
         rng = target.make_rng(f"{name} requests")
-        self.generator = self.generator_type(rng, lambda: EPOCH + target.time_s)
+        self.generator = self.generator_type(rng, lambda: START_TIME + target.time_s)
         self.switch_keys()
 
     def switch_keys(self) -> None:

@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol, cast
 
 from jepsen_like.simulation.env.scheduler import Handle, Scheduler
 
-EPOCH: Final = 1_700_000_000.0
+START_TIME: Final = 1_700_000_000.0
 """Unix time at simulated time 0."""
 
 
@@ -34,7 +34,7 @@ class Clock:
         self._base = offset
         self._since = scheduler.now
         self.rate = rate
-        self._wall_offset = EPOCH
+        self._wall_offset = START_TIME
         self._origin = offset - scheduler.now
         self.has_ntp = False
         """Whether the wall clock is exempt from ``rate``."""

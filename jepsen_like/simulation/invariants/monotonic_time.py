@@ -100,4 +100,4 @@ class MonotonicTimeChecker:
     def _logged_time(self) -> float:
         """Return group 0's last timestamp, from which cluster time resumes after a full restart."""
         caches = [replica.machine.cache for _, replica in self._cluster.replicas(0)]
-        return max((each.epoch_ms + each.time_ms for each in caches), default=0) / 1000
+        return max((each.clock_origin_ms + each.time_ms for each in caches), default=0) / 1000

@@ -90,7 +90,7 @@ class Timeline:
     def on_entry(self, applied: AppliedEntry) -> None:
         group, index, cache = applied.group, applied.log_index, applied.machine.cache
         self._times.append(self._scheduler.now)
-        self.unix_ms = max(self.unix_ms, cache.time_ms + cache.epoch_ms)
+        self.unix_ms = max(self.unix_ms, cache.time_ms + cache.clock_origin_ms)
         before, self._uninstalled = self._uninstalled, self._committed_writes()
         for key in (*applied.change, *(key for key, (x, _) in before.items() if x == group)):
             if key not in self._uninstalled:

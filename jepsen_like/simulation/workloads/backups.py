@@ -56,8 +56,8 @@ class SimBackupWorkload(BackupWorkload):
     ) -> None:
         super().__init__(target)
         self._cluster, self._timeline, self._marks = cluster, timeline, marks
-        self._epochs: dict[Arc, set[int]] = {}
-        """Each arc's ``epoch_ms`` values during the backup, which may not be in the log yet."""
+        self._origins: dict[Arc, set[int]] = {}
+        """Each arc's ``clock_origin_ms`` values during the backup, logged or not."""
         self._unrestored: dict[bytes, list[Record]] = {}
         self._names = (x for n in count() if not target.evicts(x := f"restored{n}"))
         self._sessions = count()
@@ -67,7 +67,9 @@ class SimBackupWorkload(BackupWorkload):
         for group in range(self._cluster.groups) if name == "group paused for backup" else ():
             for node, replica in self._cluster.replicas(group):
                 if node.process is self._cluster.scheduler.current:
-                    self._epochs.setdefault(replica.arc, set()).add(replica.proposer.epoch_ms)
+                    self._origins.setdefault(replica.arc, set()).add(
+                        replica.proposer.clock_origin_ms
+                    )
 
     def _extra_writes(self, rng: random.Random, account: str) -> list[dict[str, object]]:
         # Transfers are often prepared during a backup, so they also create and delete keys.
@@ -80,7 +82,7 @@ class SimBackupWorkload(BackupWorkload):
 
     async def _back_up(self, rng: random.Random) -> None:
         self._marks.boosted |= BOOSTED_POINTS
-        self._epochs = {}
+        self._origins = {}
         await super()._back_up(rng)
         values, self._unrestored = self._unrestored, {}
         if values and self._accounts and not self._stopped:
@@ -98,8 +100,10 @@ class SimBackupWorkload(BackupWorkload):
                 return state.voted and 0 < entry.deadline <= timeline.time_ms(key)
             times = {entry.deadline and entry.date}
             if entry.deadline and not entry.date:
-                epochs = (each for arc, each in self._epochs.items() if is_within(key, arc))
-                times = {entry.deadline + epoch_ms for each in epochs for epoch_ms in each}
+                origins = (each for arc, each in self._origins.items() if is_within(key, arc))
+                times = {
+                    entry.deadline + clock_origin_ms for each in origins for clock_origin_ms in each
+                }
             return all(x.expires_ms in times for x in records) and _is_equal(entry, records)
 
         self._host.counts["backed-up keys checked"] += len(values)

@@ -116,7 +116,7 @@ def read_entry(cache: Cache, entry: Entry, now_ms: int) -> Result:
         value = b"%b %d" % (value.encoding().encode(), value.size)
     if not deadline:
         return Result(status, version, value, -1, flags, 0, (), token)
-    expires_ms = date or deadline + cache.epoch_ms
+    expires_ms = date or deadline + cache.clock_origin_ms
     return Result(status, version, value, deadline - now_ms, flags, expires_ms, (), token)
 
 
@@ -313,7 +313,7 @@ def deadline_of(cache: Cache, ttl_ms: int, at_ms: int) -> int | None:
     if not 0 <= ttl_ms <= MAX_TTL_MS or not 0 <= at_ms <= INT64_MAX:
         return None
     if at_ms and not ttl_ms:
-        return min(at_ms - cache.epoch_ms, cache.time_ms + MAX_TTL_MS)
+        return min(at_ms - cache.clock_origin_ms, cache.time_ms + MAX_TTL_MS)
     return cache.time_ms + ttl_ms if ttl_ms else 0
 
 

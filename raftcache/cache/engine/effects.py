@@ -90,7 +90,7 @@ def _install_in_c(cache: Cache, sessions: Sessions, op: Effects) -> bool:
     table = cache.table
     if (
         not (ENABLED and isinstance(table, core.Table))
-        or (op.time_ms, op.unix_ms) != (table.time_ms, table.time_ms + cache.epoch_ms)
+        or (op.time_ms, op.unix_ms) != (table.time_ms, table.time_ms + cache.clock_origin_ms)
         or cache.changing_policy
         or not _has_valid_counters(op)
         or not is_current(cache, sessions, replace(op, changes=(), reads=()))
@@ -123,7 +123,7 @@ def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
     group = table.version, table.time_ms, len(table)
     if op.entries >= 0 and group != (op.version, op.time_ms, op.entries):
         return False
-    if op.entries >= 0 and table.time_ms + cache.epoch_ms > op.unix_ms:
+    if op.entries >= 0 and table.time_ms + cache.clock_origin_ms > op.unix_ms:
         return False
     for key, token in paced([(each.key, each.before) for each in paced(op.changes)] + [*op.reads]):
         entry = get(key)
@@ -217,7 +217,7 @@ def _expiration(cache: Cache, op: Effects, change: Change) -> tuple[int, int]:
         raise ValueError(change.key)
     if ttl_ms:
         return (now_ms if op.time_ms is None else op.time_ms) + ttl_ms, at_ms
-    return max(1, min(at_ms - cache.epoch_ms, now_ms + MAX_TTL_MS)), at_ms
+    return max(1, min(at_ms - cache.clock_origin_ms, now_ms + MAX_TTL_MS)), at_ms
 
 
 def reserve(cache: Cache, op: Effects) -> None:

@@ -410,7 +410,7 @@ def _entries(
     A record is skipped if a client has changed its collection since the preceding record.
     """
     cache, version = transaction.cache, transaction.next_version
-    time_ms, now_ms = cache.time_ms, cache.time_ms + cache.epoch_ms
+    time_ms, now_ms = cache.time_ms, cache.time_ms + cache.clock_origin_ms
     entries: dict[bytes, Entry | None] = {}
     skipped = 0
     for record in records:

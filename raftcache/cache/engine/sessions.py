@@ -133,7 +133,7 @@ def encode_result(result: Result) -> bytes:
 
 
 def _now_us(cache: Cache) -> int:
-    return 1000 * min(cache.time_ms + cache.epoch_ms, MAX_DATE_MS)
+    return 1000 * min(cache.time_ms + cache.clock_origin_ms, MAX_DATE_MS)
 
 
 def _date_of(record: bytes) -> int:
@@ -185,7 +185,7 @@ class SessionTable:
             return Result(Status.SESSIONS_FULL) if not has_record and self.is_full else None
         now_us, started_us = _now_us(cache), self.records.version
         if started_us > now_us + MIN_GAP_US:  # the clocks were ahead at the time
-            started_us = 1000 * cache.epoch_ms
+            started_us = 1000 * cache.clock_origin_ms
 
         def next_open(date: int, offset: int) -> int:
             return self.horizons.next_open(use.session, max(date, started_us + offset + 1))
@@ -302,10 +302,10 @@ class Sessions:
     def copy_horizons(self) -> tuple[Horizons, Horizons]:
         return self.clients.horizons.copy(), self.restores.horizons.copy()
 
-    def start_at(self, epoch_ms: int) -> None:
+    def start_at(self, clock_origin_ms: int) -> None:
         """Reject writes that predate the group, since a lost predecessor may have applied them."""
         records = self.clients.records
-        records.version = max(records.version, 1000 * min(epoch_ms, MAX_DATE_MS))
+        records.version = max(records.version, 1000 * min(clock_origin_ms, MAX_DATE_MS))
 
     @property
     def count(self) -> int:

@@ -13,8 +13,8 @@ with big-endian integers:
 
 Frame kinds and their payloads:
 
-1. Header, always first: [settings, time_ms, version, entries, split, ghosts, sessions, epoch_ms,
-   pinned, before, rule, condemned, seed, max_epoch_ms].
+1. Header, always first: [settings, time_ms, version, entries, split, ghosts, sessions,
+   clock_origin_ms, pinned, before, rule, condemned, seed, max_clock_origin_ms].
 
    - settings: the ``ops.Configure`` settings.
    - time_ms: the group clock (replicated, monotonic milliseconds since the group was created) at
@@ -24,14 +24,14 @@ Frame kinds and their payloads:
    - split: the length of S3-FIFO's small queue, or LFU's aging offset.
    - ghosts: the number of S3-FIFO ghost hashes.
    - sessions: [number of entries, start date] for each of ``Sessions.tables``.
-   - epoch_ms: the Unix time at which the group clock was 0.
+   - clock_origin_ms: the Unix time at which the group clock was 0.
    - before: three counts of entries that predate the last eviction policy change (see
      ``table.Frozen``).
    - rule: the eviction policy and protected prefixes in effect, if they differ from ``settings``
      (see ``store.EvictionRule``).
    - condemned: the number of condemned entries among ``entries``.
    - seed: the hash seed.
-   - max_epoch_ms: an upper bound for the true ``epoch_ms``, or 0.
+   - max_clock_origin_ms: an upper bound for the true ``clock_origin_ms``, or 0.
 
 2. Evictable entries in eviction order, as columns: [keys, values, versions, deadlines, marks,
    flags, dates, tokens]. Marks are the access counts of LFU and S3-FIFO, and empty for other
@@ -122,7 +122,7 @@ _encoder = msgspec.msgpack.Encoder()
 Row = TypeVar("Row")
 # C adds times in 64 bits, so they must have the ranges that the state machine ensures.
 _Time = Annotated[int, msgspec.Meta(ge=0, le=MAX_TIME_MS)]
-_Epoch = Annotated[int, msgspec.Meta(ge=0, le=MAX_TTL_MS)]
+_ClockOrigin = Annotated[int, msgspec.Meta(ge=0, le=MAX_TTL_MS)]
 _Deadline = Annotated[int, msgspec.Meta(ge=0, le=MAX_TIME_MS + MAX_TTL_MS)]
 _SessionColumns = tuple[int, list[bytes], list[bytes], list[int]]
 _TransactionRows = tuple[list[tuple[bytes, PreparedTransaction]], list[tuple[bytes, int, bool]]]
@@ -164,13 +164,13 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     split: int
     ghosts: int
     sessions: list[tuple[int, int]]
-    epoch_ms: _Epoch
+    clock_origin_ms: _ClockOrigin
     pinned: int
     before: tuple[int, int, int]
     rule: EvictionRule | None
     condemned: int = 0
     seed: HashSeed = 0
-    max_epoch_ms: _Epoch = 0
+    max_clock_origin_ms: _ClockOrigin = 0
 
 
 def write(state: MachineState) -> Iterator[bytes]:
@@ -188,13 +188,13 @@ def write(state: MachineState) -> Iterator[bytes]:
         frozen.split,
         len(ghosts),
         [(len(each), each.version) for each in state.sessions.tables],
-        cache.epoch_ms,
+        cache.clock_origin_ms,
         frozen.pinned,
         (frozen.unclassified, frozen.unclassified_pinned, frozen.older),
         None if cache.rule == configured_rule else cache.rule,
         frozen.condemned,
         table.seed,
-        cache.max_epoch_ms,
+        cache.max_clock_origin_ms,
     )
     horizons = state.sessions.copy_horizons()
     prepared = DictCopy(state.participant.prepared)
@@ -494,7 +494,10 @@ class SnapshotReader:
         cache.configure(effective)
         if effective != head.settings:
             cache.next_rule = head.settings.policy, head.settings.no_evict_prefixes
-        cache.epoch_ms, cache.max_epoch_ms = head.epoch_ms, head.max_epoch_ms
+        cache.clock_origin_ms, cache.max_clock_origin_ms = (
+            head.clock_origin_ms,
+            head.max_clock_origin_ms,
+        )
         for each, (_, started_us) in zip(self._sessions.tables, head.sessions, strict=True):
             each.version = started_us
         table = cache.table

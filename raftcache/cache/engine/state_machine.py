@@ -58,7 +58,7 @@ from raftcache.cache.ops import (
     AcquireLease,
     Adopt,
     Atomic,
-    BoundEpoch,
+    BoundClockOrigin,
     Clear,
     ConfigOverride,
     Configure,
@@ -100,8 +100,8 @@ from raftcache.native import ENABLED, core
 
 MAX_CHEAP_BYTES: Final = 32 * 1024
 """Light operations of this total size evict at most a few thousand keys."""
-EPOCH_SLACK_MS: Final = 10
-"""Smaller changes of ``Cache.epoch_ms`` are ignored, so that expiration times do not jitter."""
+CLOCK_ORIGIN_SLACK_MS: Final = 10
+"""Smaller changes of the clock origin are ignored, so that expiration times do not jitter."""
 EXPIRY_PENDING: Final = Result(Status.UNAVAILABLE)
 """Result of a read that finds a key whose expiration has not been committed yet.
 
@@ -270,7 +270,7 @@ class Machine:
         entry = decode_entry(payload, proposed)
         if entry is None:
             raise ValueError("cannot decode the log entry")
-        now_ms, touched, commands, epoch_ms, min_version, encoded = entry
+        now_ms, touched, commands, clock_origin_ms, min_version, encoded = entry
         batches: EntryReceipts
         if encoded:
             batches = _decode_receipts(encoded, len(commands))
@@ -281,7 +281,7 @@ class Machine:
         first = commands[0] if commands.heavy else None
         staged = self.cache.staged
         size = len(payload) if commands else 0
-        early = self._begin(now_ms, epoch_ms, touched, min_version, first, size)
+        early = self._begin(now_ms, clock_origin_ms, touched, min_version, first, size)
         batch_results: list[Results] = []
         index, self.receipts = 0, []
         for length, receipts in batches:
@@ -316,20 +316,27 @@ class Machine:
         """Like ``apply``, but pause after each operation. ``size`` is as in ``expiry_limit``."""
         ops, first = command.ops, command.ops[0] if command.ops else None
         early = self._begin(
-            command.now_ms, command.epoch_ms, command.touched, command.min_version, first, size
+            command.now_ms,
+            command.clock_origin_ms,
+            command.touched,
+            command.min_version,
+            first,
+            size,
         )
         yield from early
         for op in ops[len(early) :]:
             yield self._execute_or_postpone(op, needed=True)
         self._end(first)
 
-    def entry_start(self, now_ms: int, epoch_ms: int, min_version: int) -> tuple[int, int, int]:
-        """Return the time, ``Cache.epoch_ms`` and version counter with which the next log entry
+    def entry_start(
+        self, now_ms: int, clock_origin_ms: int, min_version: int
+    ) -> tuple[int, int, int]:
+        """Return the time, clock origin and version counter with which the next log entry
         starts, if it has these ``LogCommand`` fields.
         """
         return (
             max(self.cache.time_ms, min(now_ms, MAX_TIME_MS)),
-            self._next_epoch(epoch_ms),
+            self._next_clock_origin(clock_origin_ms),
             max(self.cache.table.version, min(min_version, MAX_RAISED_VERSION)),
         )
 
@@ -366,7 +373,7 @@ class Machine:
     def _begin(
         self,
         now_ms: int,
-        epoch_ms: int,
+        clock_origin_ms: int,
         touched: tuple[bytes, ...],
         min_version: int,
         first: Any,
@@ -392,9 +399,9 @@ class Machine:
         if min_version:
             cache.raise_version(min_version)
         cache.reply_bytes = 0
-        if not cache.epoch_ms:
-            self.sessions.start_at(self._next_epoch(epoch_ms))
-        cache.epoch_ms = self._next_epoch(epoch_ms)
+        if not cache.clock_origin_ms:
+            self.sessions.start_at(self._next_clock_origin(clock_origin_ms))
+        cache.clock_origin_ms = self._next_clock_origin(clock_origin_ms)
         early: list[Result] = []
         max_expired = cache.expiry_limit(size)
         effects = first.part if type(first) is Prepare else first
@@ -424,11 +431,14 @@ class Machine:
         if now_ms > table.time_ms:
             table.time_ms = min(now_ms, MAX_TIME_MS)
 
-    def _next_epoch(self, epoch_ms: int) -> int:
-        """Return ``Cache.epoch_ms`` after a log entry with ``epoch_ms``."""
-        current = self.cache.epoch_ms
-        changed = abs(epoch_ms - current) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS
-        return epoch_ms if changed else current
+    def _next_clock_origin(self, clock_origin_ms: int) -> int:
+        """Return ``Cache.clock_origin_ms`` after a log entry with ``clock_origin_ms``."""
+        current = self.cache.clock_origin_ms
+        changed = (
+            abs(clock_origin_ms - current) > CLOCK_ORIGIN_SLACK_MS
+            and 0 < clock_origin_ms <= MAX_TTL_MS
+        )
+        return clock_origin_ms if changed else current
 
     def _expire_some(self, max_expired: int) -> None:
         """Remove a bounded number of expired cache entries and idempotency sessions."""
@@ -583,8 +593,8 @@ class Machine:
             case RaiseVersion():
                 self.cache.raise_version(op.version)
                 return Result(Status.OK)
-            case BoundEpoch():
-                self.cache.max_epoch_ms = min(max(0, op.max_epoch_ms), MAX_TTL_MS)
+            case BoundClockOrigin():
+                self.cache.max_clock_origin_ms = min(max(0, op.max_clock_origin_ms), MAX_TTL_MS)
                 return Result(Status.OK)
             case WriteUsers():
                 if op.known != self.cache.users[:DIGEST_BYTES]:
@@ -741,7 +751,7 @@ class Machine:
                     index,
                     results,
                     now_ms,
-                    cache.epoch_ms,
+                    cache.clock_origin_ms,
                     cache.changes,
                     cache.changes_known_from,
                     generation,

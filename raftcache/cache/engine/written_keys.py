@@ -10,7 +10,7 @@ from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.ops import (
     Adopt,
     Atomic,
-    BoundEpoch,
+    BoundClockOrigin,
     ConfigOverride,
     Configure,
     Decide,
@@ -42,7 +42,16 @@ SINGLE_KEY: Final = LIGHT | {Execute, Query}
 _CHANGE_NO_KEY: Final = frozenset(
     (
         *Read.__args__,
-        *(Configure, ConfigOverride, RaiseVersion, BoundEpoch, WriteUsers, Divide, Detach, Adopt),
+        *(
+            Configure,
+            ConfigOverride,
+            RaiseVersion,
+            BoundClockOrigin,
+            WriteUsers,
+            Divide,
+            Detach,
+            Adopt,
+        ),
         *(TakeRefreshLease, ReleaseRefreshLease, RevokeRefreshLeases),
         *(Stage, QueryVote, Forget, Fence),
         Decide,  # the changes count as those of the ``Prepare``, which locks their keys

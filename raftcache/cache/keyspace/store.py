@@ -92,7 +92,7 @@ def _is_queue(entry: Entry) -> bool:
 class Cache:
     """The cache entries of one group, with their memory budget, eviction policy and indexes.
 
-    The state machine keeps ``epoch_ms``, ``table.time_ms`` and ``table.version`` up to date.
+    The state machine keeps ``clock_origin_ms``, ``table.time_ms`` and ``table.version`` up to date.
     """
 
     def __init__(self, table_type: type[AnyTable] = DEFAULT_TABLE) -> None:
@@ -101,9 +101,9 @@ class Cache:
         self._set_rule((DEFAULT_POLICY, ()))
         self.next_rule: EvictionRule | None = None
         """A change that waits until ``classify`` has completed the previous one."""
-        self.epoch_ms = 0
+        self.clock_origin_ms = 0
         """The Unix time at which the group clock was 0."""
-        self.max_epoch_ms = 0
+        self.max_clock_origin_ms = 0
         """The latest that this time can be by the wall clocks, or 0 if they agree with it."""
         self.discarded: deque[IncrementallyFreed] = deque()
         """Discarded objects whose memory ``reclaim`` has not freed yet."""
@@ -269,7 +269,7 @@ class Cache:
             return None
         return (
             self.table,
-            self.epoch_ms,
+            self.clock_origin_ms,
             self.changes,
             self.scope,
             self.protected.prefixes,
@@ -396,8 +396,8 @@ class Cache:
         """Halve the arc after a complete sweep, and return the child's cache."""
         child = self._end_sweep()
         assert child is not None
-        self.arc, child.epoch_ms = (self.arc[0], child.arc[0]), self.epoch_ms
-        child.max_epoch_ms = self.max_epoch_ms
+        self.arc, child.clock_origin_ms = (self.arc[0], child.arc[0]), self.clock_origin_ms
+        child.max_clock_origin_ms = self.max_clock_origin_ms
         child.table.version, child.table.cleared = self.table.version, self.table.cleared
         removals = child.table.removals
         for bucket, version in self.table.removals.items():

@@ -40,7 +40,7 @@ class FrozenGroup:
         machine, log = replica.machine, replica.raft.log
         self.position = log.term, log.last_index
         self._rows = rows_in(machine.cache.table.freeze())
-        self._time_ms, self._epoch_ms = machine.time_ms, replica.proposer.epoch_ms
+        self._time_ms, self._clock_origin_ms = machine.time_ms, replica.proposer.clock_origin_ms
         self._prepared = dict(machine.participant.prepared)
         self._pages: Iterator[bytes] = iter(())
         self._number = -1
@@ -56,7 +56,7 @@ class FrozenGroup:
         """Include the writes of the prepared transactions in ``votes``, and omit the others."""
         committed = (each for vote, each in self._prepared.items() if vote in votes)
         changes = {key: entry for each in committed for key, entry in each.changes}
-        self._pages = pages(_iter_keys(self._rows, changes, self._time_ms, self._epoch_ms))
+        self._pages = pages(_iter_keys(self._rows, changes, self._time_ms, self._clock_origin_ms))
         self._prepared = {}
 
     def page(self, number: int) -> bytes | None:
@@ -72,7 +72,7 @@ def _iter_keys(
     rows: Iterable[tuple[bytes, Entry]],
     changes: Mapping[bytes, Entry | None],
     time_ms: int,
-    epoch_ms: int,
+    clock_origin_ms: int,
 ) -> Iterator[StoredKey | None]:
     """Yield ``rows`` overlaid with ``changes``, with None for each entry that is skipped.
 
@@ -84,7 +84,7 @@ def _iter_keys(
             yield None
         else:
             value, _, deadline, flags, date, _ = entry
-            yield key, value, deadline and (date or deadline + epoch_ms), flags
+            yield key, value, deadline and (date or deadline + clock_origin_ms), flags
 
 
 class BackupState:

@@ -19,7 +19,7 @@ the round trip is attributed to the reply.
 
 Keys expire by a different clock: each group's replicated monotonic clock, which counts milliseconds
 since the group was created. To convert between the two, the group's log records the cluster time at
-which that clock read 0 (see ``Cache.epoch_ms``).
+which that clock read 0 (see ``Cache.clock_origin_ms``).
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class ClusterClock:
         return max(0, int(self.now() * 1_000_000))
 
     def stamp_us(self) -> int:
-        """See ``EpochSource.stamp_us``."""
+        """See ``TimeSource.stamp_us``."""
         return max(self.now_us(), self._min_stamp_us())
 
     def raise_stamp(self, stamp_us: int) -> None:
@@ -130,7 +130,7 @@ class ClusterClock:
         return walls[-count], walls[count - 1], len(walls), count == majority
 
     def bounds(self) -> TimeBounds:
-        """See ``EpochSource.bounds``. The cluster time narrows the range of the wall clocks."""
+        """See ``TimeSource.bounds``. The cluster time narrows the range of the wall clocks."""
         earliest, latest, clocks, has_majority = self._wall_bounds()
         wall = self._runtime.wall()
         is_exact = has_majority and max(wall, latest) - min(wall, earliest) <= MAX_SPREAD_S
@@ -145,17 +145,19 @@ class ClusterClock:
     def _estimate(self) -> float:
         return self._base + self._now() - self._at
 
-    def epoch_ms(self, now_ms: int, logged_ms: int) -> int:
-        """See ``EpochSource.epoch_ms``.
+    def clock_origin_ms(self, now_ms: int, logged_ms: int) -> int:
+        """See ``TimeSource.clock_origin_ms``.
 
         After a slow reply, the estimate may be far off, so a plausible ``logged_ms`` is preferred.
         """
         if not self.known:
             return 0
-        epoch_ms = int(self.now() * 1000) - now_ms
-        agrees = logged_ms and abs(epoch_ms - logged_ms) <= 1000 * self._uncertainty_s
+        clock_origin_ms = int(self.now() * 1000) - now_ms
+        agrees = logged_ms and abs(clock_origin_ms - logged_ms) <= 1000 * self._uncertainty_s
         return (
-            logged_ms if agrees and self._uncertainty_s > TARGET_UNCERTAINTY_S else max(0, epoch_ms)
+            logged_ms
+            if agrees and self._uncertainty_s > TARGET_UNCERTAINTY_S
+            else max(0, clock_origin_ms)
         )
 
     def error_s(self) -> float:
@@ -242,8 +244,8 @@ class ClusterClock:
     def _logged_time(self) -> float:
         """Return the cluster time according to the log of group 0, or 0 if it has none."""
         replica = self._replicas[0]
-        epoch_ms = replica.machine.cache.epoch_ms
-        return (epoch_ms + replica.clock.now_ms()) / 1000 if epoch_ms else 0.0
+        clock_origin_ms = replica.machine.cache.clock_origin_ms
+        return (clock_origin_ms + replica.clock.now_ms()) / 1000 if clock_origin_ms else 0.0
 
     def _request(self, now: float) -> TimeRequest:
         time = self.now() if self.known else 0.0

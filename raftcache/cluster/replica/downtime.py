@@ -1,13 +1,13 @@
 """Adds to the group clock the time that it has lost in a restart or an outage.
 
 A restarted replica resumes its group clock at the last log entry, so it omits the downtime and the
-idle time before it. The log also has the *epoch*, the Unix time at which that clock read 0.
+idle time before it. The log also has the *clock origin*, the Unix time at which the clock read 0.
 
-1. A leader keeps the logged epoch accurate, even in an idle group, so that a step of the wall
+1. A leader keeps the logged origin accurate, even in an idle group, so that a step of the wall
    clocks is not mistaken for downtime later. If they disagree with each other or with the cluster
-   time, it also logs the latest epoch that is possible by the wall clocks (``BoundEpoch``).
+   time, it also logs the latest origin that is possible by the wall clocks (``BoundClockOrigin``).
 2. A new leader whose group clock has run without interruption keeps it. Any other advances it to
-   the earliest possible time, less the latest possible epoch and ``MARGIN_MS``. A wrong clock on a
+   the earliest possible time, less the latest possible origin and ``MARGIN_MS``. A wrong clock on a
    minority of the nodes therefore shortens no TTL.
 3. Until an entry with the result is applied, the clock is ``unverified``. The leader proposes no
    write and confirms no read, not even for a follower.
@@ -19,7 +19,7 @@ from math import inf
 from typing import Final
 
 from raftcache.cache.command_batch import CommandBatch, Results
-from raftcache.cache.ops import BoundEpoch
+from raftcache.cache.ops import BoundClockOrigin
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState, TimeBounds
@@ -27,8 +27,8 @@ from raftcache.cluster.replica.proposer import Proposer
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import mark
 
-MAX_EPOCH_ERROR_MS: Final = 100
-"""A larger error of the logged epoch is corrected by an entry of its own."""
+MAX_ORIGIN_ERROR_MS: Final = 100
+"""A larger error of the logged origin is corrected by an entry of its own."""
 MARGIN_MS: Final = 250
 """Downtime that is not counted, to allow for that error and for the spread of correct clocks."""
 
@@ -44,32 +44,37 @@ class Downtime:
         self._in_flight = False
 
     def check(self) -> None:
-        """Take the next step. ``Proposer.update_epoch`` must have seen the current cluster time."""
+        """Take the next step. The proposer's clock origin must reflect the current cluster time."""
         replica = self._replica
         clock, cache, raft = replica.clock, replica.machine.cache, replica.raft
         if not raft.leader_ready:
             clock.unverified, self._skipped_to_ms = True, 0
         if clock.stopped or self._in_flight:
             return
-        if not cache.epoch_ms:  # nothing has been written yet
+        if not cache.clock_origin_ms:  # nothing has been written yet
             self._resume()
             return
-        logged_ms = cache.max_epoch_ms or cache.epoch_ms
+        logged_ms = cache.max_clock_origin_ms or cache.clock_origin_ms
         time_ms = logged_ms + clock.now_ms()
         bounds = self._host.clock.bounds()
         if self._host.clock.known and abs(bounds.latest_ms - time_ms) <= MARGIN_MS:
             self._offset_ms = self._current_offset_ms()
         if not raft.leader_ready or (clock.unverified and not self._catch_up(bounds, time_ms)):
             return
-        epoch_ms, latest_ms = self._proposer.epoch_ms, bounds.latest_ms - clock.now_ms()
+        clock_origin_ms, latest_ms = (
+            self._proposer.clock_origin_ms,
+            bounds.latest_ms - clock.now_ms(),
+        )
         if not bounds.is_exact or latest_ms <= 0:
-            latest_ms = max(latest_ms, epoch_ms)
-        error_ms = max(abs(latest_ms - logged_ms), abs(epoch_ms - cache.epoch_ms))
-        is_accurate = error_ms <= MAX_EPOCH_ERROR_MS
+            latest_ms = max(latest_ms, clock_origin_ms)
+        error_ms = max(abs(latest_ms - logged_ms), abs(clock_origin_ms - cache.clock_origin_ms))
+        is_accurate = error_ms <= MAX_ORIGIN_ERROR_MS
         if (is_accurate and cache.time_ms >= self._skipped_to_ms) or raft.followers.disks_full:
             self._resume()
         elif self._proposer.may_lead and not replica.evaluator.started:
-            self._log(latest_ms if abs(latest_ms - epoch_ms) > MAX_EPOCH_ERROR_MS // 2 else 0)
+            self._log(
+                latest_ms if abs(latest_ms - clock_origin_ms) > MAX_ORIGIN_ERROR_MS // 2 else 0
+            )
 
     def _current_offset_ms(self) -> float:
         return self._replica.clock.now_ms() - 1000 * self._host.runtime.now()
@@ -88,11 +93,11 @@ class Downtime:
             mark("group clock advanced by the downtime")
             self._replica.clock.skip(lost_ms)
             self._skipped_to_ms = self._replica.clock.now_ms()
-            self._proposer.update_epoch()
+            self._proposer.update_clock_origin()
         self._offset_ms = self._current_offset_ms()
         return True
 
-    def _log(self, max_epoch_ms: int) -> None:
+    def _log(self, max_clock_origin_ms: int) -> None:
         term = self._replica.raft.log.term
 
         def ended(_batch: Batch, outcome: ProposalOutcome, _results: Results) -> None:
@@ -101,7 +106,7 @@ class Downtime:
                 self._resume()
 
         batch = Batch(self._replica.id, BatchKind.WRITE, ended)
-        batch.ops, self._in_flight = CommandBatch([BoundEpoch(max_epoch_ms)]), True
+        batch.ops, self._in_flight = CommandBatch([BoundClockOrigin(max_clock_origin_ms)]), True
         self._proposer.propose_now(batch)
 
     def _resume(self) -> None:

@@ -82,7 +82,7 @@ class Evaluator:
         """End a read batch once ``long_replies`` have replaced the placeholders in ``results``."""
         _reject(batch)
 
-    def start(self, epoch_ms: int) -> None:
+    def start(self, clock_origin_ms: int) -> None:
         """Evaluate the operations for one log entry, or until the evaluation is suspended."""
 
     def finish(self) -> tuple[list[Batch], int]:

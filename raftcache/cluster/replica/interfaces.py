@@ -65,7 +65,7 @@ class TimeBounds(NamedTuple):
     """Whether the local clock agrees with a majority, which rules out delayed samples."""
 
 
-class EpochSource(Protocol):
+class TimeSource(Protocol):
     """A replica's source of cluster time."""
 
     known: bool
@@ -82,7 +82,7 @@ class EpochSource(Protocol):
         """Return the time by which downtime is measured."""
         ...
 
-    def epoch_ms(self, now_ms: int, logged_ms: int) -> int:
+    def clock_origin_ms(self, now_ms: int, logged_ms: int) -> int:
         """Return the cluster time at which the group clock read 0, or 0 if it is unknown.
 
         Args:
@@ -104,7 +104,7 @@ class ReplicaHost(Protocol):
     holders: NearHolders
 
     @property
-    def clock(self) -> EpochSource: ...
+    def clock(self) -> TimeSource: ...
 
     @property
     def budgets(self) -> BudgetSource: ...

@@ -19,12 +19,12 @@ from typing import Final
 
 from raftcache.cache.command_batch import CommandBatch, Results, encode_entry
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
-from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS
+from raftcache.cache.engine.state_machine import CLOCK_ORIGIN_SLACK_MS
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import (
     POSTPONED,
     Adopt,
-    BoundEpoch,
+    BoundClockOrigin,
     Effects,
     Idempotent,
     Op,
@@ -73,7 +73,7 @@ class Wait(Enum):
     DOWNTIME = auto()
     """The group clock may not include an outage yet. ``Downtime`` ends the wait."""
     CLUSTER_TIME = auto()
-    """Expiration times need the cluster time. ``Proposer.update_epoch`` ends the wait.
+    """Expiration times need the cluster time. ``Proposer.update_clock_origin`` ends the wait.
 
     If the log has an earlier value, ``Replica.on_timer`` ends it after ``CLUSTER_TIME_TIMEOUT_S``.
     """
@@ -118,10 +118,10 @@ class Proposer:
         self._wait: Wait | None = None
         self.pauses = 0
         """Number of backups and split steps that have paused proposals."""
-        self._epoch_ms = 0
+        self._clock_origin_ms = 0
         """Cluster time at which the group clock read 0, or 0 if unknown."""
-        self._evaluation_epoch_ms = 0
-        """``_epoch_ms`` when the latest evaluation started.
+        self._evaluation_origin_ms = 0
+        """``_clock_origin_ms`` when the latest evaluation started.
 
         Its entry carries this, so the state machine's time is never earlier than the commands saw.
         """
@@ -173,7 +173,10 @@ class Proposer:
             return Wait.EARLIER_TERMS
         if self._awaits_clock:
             return Wait.DOWNTIME
-        if not (self._epoch_ms or (replica.machine.cache.epoch_ms and self.has_awaited_time)):
+        if not (
+            self._clock_origin_ms
+            or (replica.machine.cache.clock_origin_ms and self.has_awaited_time)
+        ):
             return Wait.CLUSTER_TIME
         if self.pauses:
             return Wait.PAUSE
@@ -223,31 +226,36 @@ class Proposer:
             batches = batches[:evaluated]
         return self._admit(batches)
 
-    def _propose(self, batches: Sequence[Batch], extra: int = 0, epoch_ms: int = 0) -> None:
+    def _propose(self, batches: Sequence[Batch], extra: int = 0, clock_origin_ms: int = 0) -> None:
         """Propose one log entry with ``batches``, a timestamp and the pending touches.
 
         Args:
             extra: Additional client operations to count, because one ``Effects`` replaces many.
-            epoch_ms: The entry's ``LogCommand.epoch_ms``, or 0 for the current value.
+            clock_origin_ms: The entry's ``LogCommand.clock_origin_ms``, or 0 for the current value.
         """
         replica = self._replica
         now = self._runtime.now()
         now_ms = replica.clock.at_ms(now)
-        epoch_ms = epoch_ms or self._epoch_ms or self.update_epoch()
+        clock_origin_ms = clock_origin_ms or self._clock_origin_ms or self.update_clock_origin()
         touched = self._recency.take() if self._recency.waiting else ()
         ops = [batch.ops for batch in batches]
         term = replica.raft.log.term
         # A leader cannot know which versions were issued by log entries that the group has lost.
         # They are below the current stamp, unless the group made over 900,000 changes per second.
         # Until the cluster time is known, only writes use the wall clock, which may be wrong.
-        raise_version = term != self._raised_term and (epoch_ms or any(map(_is_write, ops)))
+        raise_version = term != self._raised_term and (clock_origin_ms or any(map(_is_write, ops)))
         min_version = self._host.clock.stamp_us() if raise_version else 0
-        entry = encode_entry(now_ms, touched, ops, epoch_ms, min_version, _receipts_of(batches))
+        entry = encode_entry(
+            now_ms, touched, ops, clock_origin_ms, min_version, _receipts_of(batches)
+        )
         if len(entry) > self._options.max_frame and self._reject_oversized(batches):
             return
         for batch in batches:
             batch.hand_over()
-        count, raised_term = sum(map(len, ops)) + extra, term if epoch_ms else self._raised_term
+        count, raised_term = (
+            sum(map(len, ops)) + extra,
+            term if clock_origin_ms else self._raised_term,
+        )
         applied = partial(replica.isolated, self._entry_ended, batches, count, now, raised_term)
         if replica.machine.settings.near_cache_prefixes:
             replica.leases.on_propose(ops)
@@ -506,9 +514,9 @@ class Proposer:
             operations = evaluator.operations if alone else LARGE_OPERATIONS
             if not self._may_propose(operations, alone):
                 return Wait.FLOW_CONTROL
-            self._evaluation_epoch_ms = self._epoch_ms
+            self._evaluation_origin_ms = self._clock_origin_ms
             self._plain_next = True  # even if the evaluation is canceled
-            evaluator.start(self._epoch_ms)
+            evaluator.start(self._clock_origin_ms)
         if evaluator.suspended:
             return Wait.EVALUATION
         batches, evaluated = evaluator.finish()
@@ -516,7 +524,7 @@ class Proposer:
         if batches:
             self._small[:0], self._large_next = batches, False
         if (self._small or self._large) and (batches := self._admit_next(len(batches))):
-            self._propose(batches, extra, self._evaluation_epoch_ms)
+            self._propose(batches, extra, self._evaluation_origin_ms)
         self._plain_next = bool(self._small or self._large)
         self.schedule()
         return Wait.RESCHEDULED
@@ -596,20 +604,26 @@ class Proposer:
         """Start the wait for the cluster time (see ``CLUSTER_TIME_TIMEOUT_S``)."""
         self._leader_since = self._runtime.now()
 
-    def update_epoch(self) -> int:
-        """Recompute and return ``_epoch_ms``, which is too slow to do for every entry."""
-        known = self._epoch_ms > 0
-        logged_ms = self._replica.machine.cache.epoch_ms
-        self._epoch_ms = self._host.clock.epoch_ms(self._replica.clock.now_ms(), logged_ms)
-        if not known and self._epoch_ms:
+    def update_clock_origin(self) -> int:
+        """Recompute and return ``_clock_origin_ms``, which is too slow to do for every entry."""
+        known = self._clock_origin_ms > 0
+        logged_ms = self._replica.machine.cache.clock_origin_ms
+        self._clock_origin_ms = self._host.clock.clock_origin_ms(
+            self._replica.clock.now_ms(), logged_ms
+        )
+        if not known and self._clock_origin_ms:
             self.schedule()
-        return self._epoch_ms
+        return self._clock_origin_ms
 
     @property
-    def epoch_ms(self) -> int:
-        """The value that ``Cache.epoch_ms`` will have after this leader's next entry."""
-        logged_ms, known_ms = self._replica.machine.cache.epoch_ms, self._epoch_ms
-        return known_ms if known_ms and abs(known_ms - logged_ms) > EPOCH_SLACK_MS else logged_ms
+    def clock_origin_ms(self) -> int:
+        """The value that ``Cache.clock_origin_ms`` will have after this leader's next entry."""
+        logged_ms, known_ms = self._replica.machine.cache.clock_origin_ms, self._clock_origin_ms
+        return (
+            known_ms
+            if known_ms and abs(known_ms - logged_ms) > CLOCK_ORIGIN_SLACK_MS
+            else logged_ms
+        )
 
     @property
     def has_awaited_time(self) -> bool:
@@ -619,7 +633,7 @@ class Proposer:
 
     @property
     def _awaits_clock(self) -> bool:
-        """Whether the epoch of an entry could hide downtime that has not been counted yet."""
+        """Whether an entry's clock origin could hide downtime that has not been counted yet."""
         clock = self._replica.clock
         return clock.unverified and not clock.stopped
 
@@ -645,7 +659,7 @@ def _receipts_of(batches: Sequence[Batch]) -> bytes:
 
 
 def _is_write(ops: CommandBatch) -> bool:
-    return bool(ops) and type(ops[0]) is not BoundEpoch
+    return bool(ops) and type(ops[0]) is not BoundClockOrigin
 
 
 def _is_evaluated(op: object) -> bool:

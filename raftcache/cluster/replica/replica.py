@@ -469,7 +469,7 @@ class Replica:
 
     def update_time(self) -> None:
         """Compare the group clock with the cluster time."""
-        self.proposer.update_epoch()
+        self.proposer.update_clock_origin()
         self._downtime.check()
 
     def _is_idle(self) -> bool:

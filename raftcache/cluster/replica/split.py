@@ -193,7 +193,7 @@ class Split(StateGate):
             replica.clock.start(machine.time_ms)
         self.on_state()
         replica.isolated(replica.leases.reset)
-        replica.proposer.update_epoch()
+        replica.proposer.update_clock_origin()
         self._host.runtime.call_soon(self._announce)
 
     def on_state(self) -> None:

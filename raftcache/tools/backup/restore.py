@@ -208,19 +208,21 @@ class Restorer:
     def __init__(self, nodes: FailoverClient, evict: bool = False) -> None:
         self._nodes, self._evict = nodes, evict
         self._session, self._seq = secrets.token_hex(16), 0
-        self._epoch_us: int | None = None
+        self._clock_offset_us: int | None = None
         """The cluster time at which the monotonic clock read 0."""
 
     def store(self, page: bytes) -> None:
         """Store the next page, or raise ``BackupError``."""
-        if self._epoch_us is not None:
-            self._seq = max(self._seq + 1, self._epoch_us + time.monotonic_ns() // 1000)
+        if self._clock_offset_us is not None:
+            self._seq = max(self._seq + 1, self._clock_offset_us + time.monotonic_ns() // 1000)
         query = f"session={self._session}&seq={self._seq}&dated=true&evict={self._evict}".lower()
         if len(page) > MIN_BYTES_PER_S:
             query += f"&timeout={min(60, 5 + len(page) // MIN_BYTES_PER_S)}"
         response = self._nodes.request("POST", f"/v1/restore?{query}", page, _PAGE_TYPE)
-        if response.status == 409 and self._epoch_us is None:  # every group rejects the date 0
-            self._epoch_us = response.json["time_us"] - time.monotonic_ns() // 1000
+        if (
+            response.status == 409 and self._clock_offset_us is None
+        ):  # every group rejects the date 0
+            self._clock_offset_us = response.json["time_us"] - time.monotonic_ns() // 1000
             self.store(page)
             return
         if response.status == 507:

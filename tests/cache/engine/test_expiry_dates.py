@@ -23,20 +23,20 @@ from raftcache.cache.ops import (
 from tests.support.cache.long_values import set_range
 from tests.support.cache.snapshots import restore_machine
 
-EPOCH = 1_700_000_000_000
-"""The group's epoch as a Unix time."""
-DATE = EPOCH + 60_000
+ORIGIN = 1_700_000_000_000
+"""The group's clock origin as a Unix time."""
+DATE = ORIGIN + 60_000
 HOUR = 3_600_000
 
 
 def apply_ops(
-    machine: Machine, *ops: Op, now_ms: int = 1000, epoch_ms: int = EPOCH
+    machine: Machine, *ops: Op, now_ms: int = 1000, clock_origin_ms: int = ORIGIN
 ) -> list[Result]:
-    return machine.apply(LogCommand(now_ms, (), ops, epoch_ms=epoch_ms))
+    return machine.apply(LogCommand(now_ms, (), ops, clock_origin_ms=clock_origin_ms))
 
 
 def machine_with_expiry(value: bytes = b"1") -> Machine:
-    """Return a machine whose key ``k`` expires at ``DATE``, 1 minute after the epoch."""
+    """Return a machine whose key ``k`` expires at ``DATE``, 1 minute after the clock origin."""
     machine = Machine()
     apply_ops(machine, Set(b"k", value, at_ms=DATE))
     return machine
@@ -56,16 +56,16 @@ def test_absolute_expiry_is_reported_exactly_despite_clock_changes(size: int, fl
     )
     assert expires(machine) == expires(machine, b"relative") == DATE
     for offset in (HOUR, -HOUR):
-        apply_ops(machine, now_ms=2000, epoch_ms=EPOCH + offset)
+        apply_ops(machine, now_ms=2000, clock_origin_ms=ORIGIN + offset)
         assert expires(machine) == DATE
         assert expires(machine, b"relative") == DATE + offset
         assert machine.read(b"k").ttl_ms == 58_000
     restored = restore_machine(b"".join(machine.snapshot()))
     assert restored.read(b"k") == machine.read(b"k")
     assert restored.read(b"relative") == machine.read(b"relative")
-    apply_ops(restored, now_ms=59_999, epoch_ms=0)
+    apply_ops(restored, now_ms=59_999, clock_origin_ms=0)
     assert restored.read(b"k").value == bytes(size)
-    apply_ops(restored, now_ms=60_000, epoch_ms=0)
+    apply_ops(restored, now_ms=60_000, clock_origin_ms=0)
     assert restored.read(b"k").value is None
 
 
@@ -84,7 +84,7 @@ def test_absolute_expiries_are_compared_directly(
     for date, succeeds in ((DATE - 1, sooner), (DATE, same), (DATE + 1, later)):
         machine = machine_with_expiry()
         (result,) = apply_ops(
-            machine, Expire(b"k", 0, Condition(match), at_ms=date), epoch_ms=EPOCH + shift
+            machine, Expire(b"k", 0, Condition(match), at_ms=date), clock_origin_ms=ORIGIN + shift
         )
         assert (result.status is Status.OK) is succeeds
 
@@ -115,7 +115,7 @@ def test_ttl_is_compared_with_absolute_expiry_by_group_clock() -> None:
 )
 def test_ttl_preserving_operations_keep_absolute_expiry(op: Op) -> None:
     machine = machine_with_expiry()
-    apply_ops(machine, op, epoch_ms=EPOCH + HOUR)
+    apply_ops(machine, op, clock_origin_ms=ORIGIN + HOUR)
     keys = [key for key in (b"k", b"k2") if machine.read(key).value is not None]
     assert [expires(machine, key) for key in keys] == [DATE] * len(keys)
 
@@ -125,11 +125,11 @@ def test_new_expiry_replaces_absolute_expiry() -> None:
         machine = machine_with_expiry()
         apply_ops(machine, op)
         ttl_ms = op.ttl_ms
-        assert expires(machine) == (EPOCH + 1000 + ttl_ms if ttl_ms else 0)
+        assert expires(machine) == (ORIGIN + 1000 + ttl_ms if ttl_ms else 0)
 
 
 def test_absolute_expiry_in_the_past_deletes_the_key() -> None:
-    for date in (1, EPOCH, EPOCH + 1000):
+    for date in (1, ORIGIN, ORIGIN + 1000):
         machine = machine_with_expiry()
         assert apply_ops(machine, Expire(b"k", 0, at_ms=date, get=True))[0].value == b"1"
         assert machine.read(b"k").status is Status.NOT_FOUND
@@ -176,5 +176,5 @@ def test_reported_expiry_ignores_clock_rounding() -> None:
     apply_ops(machine, Set(b"k", b"v", 60_000))
     reported = expires(machine)
     for offset in (-1, 1, 2, 0):
-        apply_ops(machine, epoch_ms=EPOCH + offset)
+        apply_ops(machine, clock_origin_ms=ORIGIN + offset)
         assert expires(machine) == reported

@@ -22,7 +22,7 @@ from raftcache.cache.ops import Configure, Detach, Divide, Idempotent, Incr, Op,
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
 
-EPOCH_MS, DAY_MS = 1_800_000_000_000, 86_400_000
+CLOCK_ORIGIN_MS, DAY_MS = 1_800_000_000_000, 86_400_000
 
 
 class Group:
@@ -35,11 +35,11 @@ class Group:
 
     @property
     def now_us(self) -> int:
-        return 1000 * (EPOCH_MS + self.error_ms + self.time_ms)
+        return 1000 * (CLOCK_ORIGIN_MS + self.error_ms + self.time_ms)
 
     def apply(self, op: Op) -> Result:
         batches = [CommandBatch([op])]
-        payload = encode_entry(self.time_ms, (), batches, EPOCH_MS + self.error_ms)
+        payload = encode_entry(self.time_ms, (), batches, CLOCK_ORIGIN_MS + self.error_ms)
         first, second = (each.apply_payload(payload, batches)[0][0] for each in self.machines)
         assert first == second
         return first
@@ -105,11 +105,11 @@ def test_group_that_started_with_fast_clocks_accepts_punctual_writes() -> None:
     group.run(5)
     group.error_ms = 0
     group.run(5)
-    assert not group.accepts(group.dated(1000 * EPOCH_MS))
+    assert not group.accepts(group.dated(1000 * CLOCK_ORIGIN_MS))
 
 
 def test_spare_date_must_follow_the_start_of_the_group() -> None:
-    group, start = Group(), 1000 * EPOCH_MS + SPARE_OFFSET_US
+    group, start = Group(), 1000 * CLOCK_ORIGIN_MS + SPARE_OFFSET_US
     assert [group.accepts(group.dated(date)) for date in (start, start + 1)] == [False, True]
 
 

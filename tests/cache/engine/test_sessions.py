@@ -226,7 +226,7 @@ def test_dated_write_is_rejected_after_its_record_was_dropped(expires: bool) -> 
 def test_date_must_lie_between_group_creation_and_now() -> None:
     dates = 7_000_000, 8_000_001 + CLIENT_AHEAD_US, 7_000_001, 8_000_000 + CLIENT_AHEAD_US
     ops = tuple(incr(CLIENT_PREFIX, date) for date in dates)
-    results = Machine().apply(LogCommand(1000, (), ops, epoch_ms=7000))
+    results = Machine().apply(LogCommand(1000, (), ops, clock_origin_ms=7000))
     assert results[:2] == [Result(Status.DATE_REJECTED, number=8_000_000)] * 2
     assert [each.number for each in results[2:]] == [1, 2]
 

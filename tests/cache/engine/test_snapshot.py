@@ -197,13 +197,13 @@ def test_any_flipped_bit_is_detected(policy: str) -> None:
 
 
 @pytest.mark.parametrize("value", [-1, 2**63 - 1])
-@pytest.mark.parametrize("field", ["time_ms", "epoch_ms", "deadline"])
+@pytest.mark.parametrize("field", ["time_ms", "clock_origin_ms", "deadline"])
 def test_time_out_of_range_is_rejected(field: str, value: int) -> None:
     machine = Machine(table_type=Table)
     if field == "deadline":
         machine.cache.store(b"key", Entry(b"value", 1, value))
     else:
-        setattr(machine.cache if field == "epoch_ms" else machine.cache.table, field, value)
+        setattr(machine.cache if field == "clock_origin_ms" else machine.cache.table, field, value)
     with pytest.raises(SnapshotError, match="Expected `int`"):
         restore_machine(snapshot_of(machine))
 

@@ -148,7 +148,7 @@ def test_child_inherits_state() -> None:
         replace(parent.settings, policy="allkeys-lfu"),
     )
     child = detach(parent)
-    assert (child.time_ms, child.cache.epoch_ms) == (500, 1_000_000)
+    assert (child.time_ms, child.cache.clock_origin_ms) == (500, 1_000_000)
     assert parent.cache.table.policy == child.cache.table.policy == "lfu"
     assert apply_ops(child, increment) == [first]
     assert child.sessions.clients.records.version == parent.sessions.clients.records.version > 0

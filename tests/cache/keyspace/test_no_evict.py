@@ -190,8 +190,8 @@ def test_session_results_survive_eviction() -> None:
 
 
 def test_pinned_entry_keeps_absolute_expiry_across_rename_and_snapshot() -> None:
-    epoch_ms = 1_700_000_000_000
-    date = epoch_ms + 60_000
+    clock_origin_ms = 1_700_000_000_000
+    date = clock_origin_ms + 60_000
     machine = configured("allkeys-lru", prefixes=(b"lock:",))
     ops = (
         Set(b"lock:a", b"ann", at_ms=date),
@@ -199,7 +199,7 @@ def test_pinned_entry_keeps_absolute_expiry_across_rename_and_snapshot() -> None
         Move(b"lock:b", b"page", copy=True),
         Move(b"page", b"lock:c", copy=True),
     )
-    machine.apply(LogCommand(1000, (), ops, epoch_ms=epoch_ms))
+    machine.apply(LogCommand(1000, (), ops, clock_origin_ms=clock_origin_ms))
     assert pinned_keys(machine) == {b"lock:b", b"lock:c"}
     restored = restore_machine(snapshot_of(machine))
     for key in (b"lock:b", b"lock:c", b"page"):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from jepsen_like.simulation.env.process import EPOCH
-from raftcache.cache.engine.state_machine import EPOCH_SLACK_MS
+from jepsen_like.simulation.env.process import START_TIME
+from raftcache.cache.engine.state_machine import CLOCK_ORIGIN_SLACK_MS
 from raftcache.cache.ops import Set
 from raftcache.cluster.metadata.clock import SLEW_RATE
 from tests.support.cluster.busy import also_busy, also_busy_nightly
@@ -16,7 +16,7 @@ TOLERANCE_S = 0.1
 
 def time_offsets(stage: Stage) -> list[float]:
     """Return each node's offset from the true time, in seconds."""
-    return [node.wall() - EPOCH - stage.scheduler.now for node in stage.cluster.nodes.values()]
+    return [node.wall() - START_TIME - stage.scheduler.now for node in stage.cluster.nodes.values()]
 
 
 def jump(stage: Stage, name: str, seconds: float) -> None:
@@ -44,7 +44,7 @@ def test_cluster_time_ignores_single_wrong_clock(name: str, seconds: float) -> N
 def test_cluster_time_ignores_clock_wrong_since_bootstrap(name: str) -> None:
     stage = Stage(groups=3, wall_errors={name: 7200.0})
     assert time_offsets(stage) == pytest.approx([0.0] * 3, abs=TOLERANCE_S)
-    at_ms = int((EPOCH + stage.scheduler.now + 60) * 1000)
+    at_ms = int((START_TIME + stage.scheduler.now + 60) * 1000)
     for group in range(3):
         key = stage.key_of(group)
         stage.write(Set(key, b"v", at_ms=at_ms))
@@ -64,8 +64,10 @@ class UnreadyStage(Stage):
 def test_expiration_time_is_accurate_from_first_write(size: int) -> None:
     for group in range(size):
         stage = UnreadyStage(size=size, groups=size, replication=min(size, 3))
-        key, at_ms = stage.key_of(group), int((EPOCH + stage.scheduler.now + 5) * 1000)
-        assert 4000 < stage.write(Set(key, b"v", at_ms=at_ms)).ttl_ms <= 5000 + EPOCH_SLACK_MS
+        key, at_ms = stage.key_of(group), int((START_TIME + stage.scheduler.now + 5) * 1000)
+        assert (
+            4000 < stage.write(Set(key, b"v", at_ms=at_ms)).ttl_ms <= 5000 + CLOCK_ORIGIN_SLACK_MS
+        )
 
 
 @also_busy_nightly
@@ -140,9 +142,9 @@ def test_expiration_time_is_accurate_after_full_outage() -> None:
     stage.cluster.start_all()
     stage.until(lambda: len(stage.cluster.nodes) == len(stage.cluster.names))
     for group in range(3):
-        at_s = EPOCH + stage.scheduler.now + 60
+        at_s = START_TIME + stage.scheduler.now + 60
         written = stage.write(Set(stage.key_of(group), b"v", at_ms=int(1000 * at_s)))
-        remaining_s = at_s - EPOCH - stage.scheduler.now
+        remaining_s = at_s - START_TIME - stage.scheduler.now
         assert written.ttl_ms / 1000 == pytest.approx(remaining_s, abs=TOLERANCE_S)
 
 

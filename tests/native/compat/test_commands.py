@@ -39,7 +39,7 @@ from tests.support.native.memory import live_blocks
 from tests.support.native.shortcuts import comparing
 from tests.support.repetitions import seeds
 
-EPOCH_MS = 1_800_000_000_000
+CLOCK_ORIGIN_MS = 1_800_000_000_000
 NATIVE_COMMANDS = {
     "hset": "f v",
     "hget": "f",
@@ -83,7 +83,7 @@ SMALL_COLLECTIONS = {
     "x": "xadd * f v",
 }
 SCORES = b"0 -0 1 -1 2.5 .5 5. 007 1700000000.123456789 -99999999999999999999999 1e3 inf . - 1.2.3"
-IDS = [b"*"] * 20 + [b"5-*", b"%d-%d" % (EPOCH_MS + 9_000, 2**64 - 3)]
+IDS = [b"*"] * 20 + [b"5-*", b"%d-%d" % (CLOCK_ORIGIN_MS + 9_000, 2**64 - 3)]
 RANKS = b"0 0 1 5 127 128 300 -1 -1 -2 -130 01 x -9223372036854775808 9223372036854775807".split()
 ZADD_OPTIONS = [b"", b"", b"NX", b"xx", b"GT", b"lt", b"XX GT", b"CH", b"GT LT"]
 TRIMS = [b""] * 6 + [b"MAXLEN 3", b"maxlen ~ 2", b"MAXLEN ~ 0", b"MAXLEN = 90", b"MAXLEN -1"]
@@ -174,7 +174,7 @@ def resolved(machine: Machine, results: Iterable[Result]) -> list[Result]:
 def apply(
     machine: Machine, now_ms: int, *ops: Op, followers: Sequence[Machine] = ()
 ) -> list[Result]:
-    command = LogCommand(now_ms, (), ops, EPOCH_MS)
+    command = LogCommand(now_ms, (), ops, CLOCK_ORIGIN_MS)
     return overlay.apply(machine, command, encoded=True, followers=followers)
 
 

@@ -50,7 +50,7 @@ from raftcache.native import core
 from tests.support.native.shortcuts import comparing
 from tests.support.repetitions import seeds
 
-EPOCH_MS = 1_800_000_000_000
+CLOCK_ORIGIN_MS = 1_800_000_000_000
 KEYS = [b"a", b"b", b"c", b"d", b"e", b"f"] * 20 + [b"locked", b"foreign", bytes(70_000)]
 VALUES = [b"1", b"-5", b"%d" % (2**63 - 1), b"", b"text", bytes(127), bytes(128), bytes(900)]
 
@@ -63,7 +63,7 @@ def simple(random: Random) -> Any:
 
     key, value, field = random.choice(KEYS), random.choice(VALUES), b"%d" % random.randrange(3)
     ttl_ms = rarely(random.choice((0, 5, 1000)), -1, 2**53, 2**53 + 1)
-    at_ms, get = rarely(0, 1, EPOCH_MS + 10**6), rarely(False, True)
+    at_ms, get = rarely(0, 1, CLOCK_ORIGIN_MS + 10**6), rarely(False, True)
     condition = rarely(None, *map(Condition, (Match.EXISTS, Match.ABSENT, Match.PERSISTENT)))
     lease = Condition(Match.REFRESH_LEASE, tuple(range(500)))
     flags, keep_ttl = rarely(0, 7, 2**32), rarely(False, True)
@@ -142,7 +142,7 @@ def test_shortcut_overlay_results_and_effects_match_python(seed: int) -> None:
         if random.random() < 0.1:
             entry = machine.cache.table.get(key := random.choice(KEYS))
             first.append(TakeRefreshLease(key, 0 if entry is None else entry.version, 20))
-        machine.apply(LogCommand(now_ms, (), tuple(first), EPOCH_MS))
+        machine.apply(LogCommand(now_ms, (), tuple(first), CLOCK_ORIGIN_MS))
         native, python = (overlay_on(machine, now_ms + 2, owns=b"foreign".__ne__) for _ in range(2))
         assert native._native
         python._native = None
@@ -186,16 +186,16 @@ def test_cluster_overlay_reads_match_python(seed: int) -> None:
         machine = Machine()
         strings = [Set(key, random.randbytes(4), random.choice((0, 500))) for key in keys[::3]]
         hashes = [Execute("hset", key, (b"f", random.randbytes(4))) for key in keys[1::3]]
-        overlay = overlay_on(machine, 1, EPOCH_MS)
+        overlay = overlay_on(machine, 1, CLOCK_ORIGIN_MS)
         overlay.evaluate(Atomic((*strings, *hashes)))
-        machine.apply(LogCommand(1, (), (overlay.effects(),), EPOCH_MS))
+        machine.apply(LogCommand(1, (), (overlay.effects(),), CLOCK_ORIGIN_MS))
         machine.participant.locks.update(dict.fromkeys(random.sample(keys, 20), b"txn"))
         return machine
 
     def new_overlay() -> ClusterOverlay:
         reader = KeyReader(transactions, replicas, float)
         reader.prefetch(keys[:40])
-        return ClusterOverlay(reader, Machine().cache, EPOCH_MS, Claim(Allowance()))
+        return ClusterOverlay(reader, Machine().cache, CLOCK_ORIGIN_MS, Claim(Allowance()))
 
     def compare() -> None:
         native, python = new_overlay(), new_overlay()

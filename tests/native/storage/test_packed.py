@@ -152,6 +152,8 @@ def test_expire_on_fast_path_keeps_packed_collection() -> None:
     server.call("ZADD", "k", *(each for number in range(200) for each in (number, number)))
     table = server.machine.cache.table
     before = table.get(b"k")
-    command = LogCommand(server.time_ms, (), (Expire(b"k", 5000),), epoch_ms=server.epoch_ms)
+    command = LogCommand(
+        server.time_ms, (), (Expire(b"k", 5000),), clock_origin_ms=server.clock_origin_ms
+    )
     overlay.apply(server.machine, command, encoded=True)
     assert table.get(b"k").value == before.value and table.get(b"k").deadline

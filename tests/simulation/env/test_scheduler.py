@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from jepsen_like.simulation.env.process import EPOCH, Process
+from jepsen_like.simulation.env.process import START_TIME, Process
 from jepsen_like.simulation.env.scheduler import LivelockError, Scheduler
 from tests.support.jepsen.world import World
 
@@ -200,7 +200,7 @@ def test_clock_drifts_and_only_wall_clock_jumps() -> None:
     scheduler = Scheduler(1)
     process = Process(scheduler, "a", rate=1.01)
     start, wall = process.clock.now(), process.clock.wall()
-    assert wall == pytest.approx(EPOCH)
+    assert wall == pytest.approx(START_TIME)
     fired: list[float] = []
     process.call_later(101.0, lambda: fired.append(scheduler.now))
     scheduler.run(200.0)

@@ -14,20 +14,22 @@ from raftcache.compat.redis.commands.plans import OpsPlan
 from raftcache.compat.redis.commands.rendering import checked
 from tests.support.cache.overlay import apply
 
-EPOCH_MS = 1_800_000_000_000
+CLOCK_ORIGIN_MS = 1_800_000_000_000
 
 
 class Server:
-    """A state machine with a manual clock. Its Unix time is ``epoch_ms + time_ms``."""
+    """A state machine with a manual clock. Its Unix time is ``clock_origin_ms + time_ms``."""
 
     def __init__(self, machine: Machine | None = None, resp3: bool = False) -> None:
         self.machine, self.resp3 = machine or Machine(), resp3
-        self.time_ms, self.epoch_ms = max(1000, self.machine.time_ms), EPOCH_MS
+        self.time_ms, self.clock_origin_ms = max(1000, self.machine.time_ms), CLOCK_ORIGIN_MS
         self._seeds = count(1)
 
     def apply(self, op: Op) -> Result:
         """Apply an operation in its own log entry and return the result."""
-        return apply(self.machine, LogCommand(self.time_ms, (), (op,), epoch_ms=self.epoch_ms))[0]
+        return apply(
+            self.machine, LogCommand(self.time_ms, (), (op,), clock_origin_ms=self.clock_origin_ms)
+        )[0]
 
     def call(self, *argv: bytes | str | float) -> bytes:
         """Execute a declared command and return the encoded reply."""

@@ -29,7 +29,7 @@ def evaluate(machine: Machine, command: LogCommand) -> tuple[LogCommand, list[Re
     Returns:
         The log entry with their effects, and their results.
     """
-    overlay = overlay_on(machine, command.now_ms, command.epoch_ms, command.min_version)
+    overlay = overlay_on(machine, command.now_ms, command.clock_origin_ms, command.min_version)
     results = []
     for op in command.ops:
         try:
@@ -81,7 +81,7 @@ def apply(
         if not evaluated:
             results += log(entry)
         elif isinstance(first, Prepare):
-            overlay = overlay_on(machine, entry.now_ms, entry.epoch_ms, entry.min_version)
+            overlay = overlay_on(machine, entry.now_ms, entry.clock_origin_ms, entry.min_version)
             try:
                 results += log(replace(entry, ops=(evaluate_prepare(overlay, first),)))
             except KeyLockedError:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftcache.cache.engine.records import pages
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Set
-from tests.support.cache.commands import EPOCH_MS, Server
+from tests.support.cache.commands import CLOCK_ORIGIN_MS, Server
 
 
 def pages_of(server: Server) -> list[bytes]:
@@ -20,7 +20,7 @@ def contents(server: Server) -> dict[bytes, tuple[object, int, int]]:
 def filled(count: int) -> Server:
     """Return a server with a value of every type. Each collection has about ``count`` rows."""
     server, numbers = Server(), range(1, count + 1)
-    server.apply(Set(b"string", b"\xff\0", flags=7, at_ms=EPOCH_MS + 50_000))
+    server.apply(Set(b"string", b"\xff\0", flags=7, at_ms=CLOCK_ORIGIN_MS + 50_000))
     server.apply(Set(b"\0db3:empty", b""))
     server.call("RPUSH", "list", *numbers, 1, 1)
     server.call("SADD", "numbers", *numbers)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from jepsen_like.simulation.env.process import EPOCH
+from jepsen_like.simulation.env.process import START_TIME
 from tests.support.cluster.stage import Stage
 
 DAY_S = 86_400.0
@@ -17,7 +17,9 @@ def step_all(stage: Stage, seconds: float) -> None:
 
 def time_error_s(stage: Stage) -> float:
     """Return the largest error of any node's cluster time."""
-    return max(abs(x.wall() - EPOCH - stage.scheduler.now) for x in stage.cluster.nodes.values())
+    return max(
+        abs(x.wall() - START_TIME - stage.scheduler.now) for x in stage.cluster.nodes.values()
+    )
 
 
 def restart(stage: Stage, down_s: float = 0.1, names: Sequence[str] = ()) -> None:

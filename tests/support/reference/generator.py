@@ -137,12 +137,14 @@ class EntryGenerator:
                 ops.insert(0, Forget((txn,)) if transaction.committed else end)
         touched = (rng.choice(BYTES),)
         now_ms = model.time_ms + rng.choice(STEPS_MS)
-        epoch_ms = model.epoch_ms + rng.choice((0, 0, 0, 50))  # simulate wall-clock jumps
+        clock_origin_ms = model.clock_origin_ms + rng.choice(
+            (0, 0, 0, 50)
+        )  # simulate wall-clock jumps
         min_version = rng.choice((0, 0, 0, 1, model.version + 1000))
         if rng.random() < 0.2:
             ops[:0] = self._recipe(max(model.version, min_version) + 1)
         if rng.random() < SERIES_PROBABILITY:
-            ops[:0] = self._series(now_ms + epoch_ms)
+            ops[:0] = self._series(now_ms + clock_origin_ms)
         if rng.random() < RETRIES_PROBABILITY:
             ops += self._retries()
         if (step := next(self._scenario, None)) is not None:
@@ -151,7 +153,7 @@ class EntryGenerator:
             self._scenario = rng.choice(
                 (self._race, self._race, self._memory_pressure, self._edits)
             )()
-        return LogCommand(now_ms, touched, tuple(ops), epoch_ms, min_version)
+        return LogCommand(now_ms, touched, tuple(ops), clock_origin_ms, min_version)
 
     def _series(self, unix_ms: int) -> Sequence[Op]:
         """Generate valid commands on dedicated collections, which thus reach complex states."""
@@ -190,7 +192,7 @@ class EntryGenerator:
         pushes = Execute("rpush", name, (b"a",)), Execute("lpush", name, (b"b",))
         writes = rng.choice((pushes, (Incr(name), Delete(name))))
         prefix, model = rng.choice(SESSION_KINDS), self._model
-        now_us = 1000 * (model.time_ms + model.epoch_ms)
+        now_us = 1000 * (model.time_ms + model.clock_origin_ms)
         edges = [date for own in model.horizons[prefix].spans.values() for date in own[-1]]
         unusual = 2 * now_us, now_us + SPARE_OFFSET_US, rng.randint(0, now_us), model.started_us
         base = rng.choice((now_us, rng.choice((*unusual, *edges)))) if prefix else 1
@@ -337,7 +339,7 @@ class EntryGenerator:
             return self._call(kind)
         if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
             return kind(*map(self._field, _fields(kind)))
-        now = model.epoch_ms + model.time_ms
+        now = model.clock_origin_ms + model.time_ms
         values: dict[Any, Any] = {
             bytes: self._bytes,
             str: RULES,

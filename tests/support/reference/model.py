@@ -46,7 +46,7 @@ from raftcache.cache.ops import (
     Adopt,
     Append,
     Atomic,
-    BoundEpoch,
+    BoundClockOrigin,
     Call,
     Check,
     Clear,
@@ -114,8 +114,8 @@ from tests.support.reference.sizes import (
 )
 
 MAX_TIME_MS: Final = 2**62
-EPOCH_SLACK_MS: Final = 10
-"""Changes of ``epoch_ms`` up to this size are ignored, so jitter does not shift expiration."""
+CLOCK_ORIGIN_SLACK_MS: Final = 10
+"""Changes of the clock origin up to this size are ignored, so expiration does not jitter."""
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _SESSION_LOCK: Final = b"\xffsession:"
 """Prefix that distinguishes the lock of an idempotency session from the locks of keys."""
@@ -143,7 +143,14 @@ _MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire, Rewrite)
 """Operation types that do not abort an ``Atomic`` transaction when their key is missing."""
 _INHERITED: Final = (
     *("entries", "used", "protected_bytes", "condemned", "_protected", "_order", "_order_known"),
-    *("time_ms", "epoch_ms", "_next_deadline", "removed_versions", "cleared", "refresh_leases"),
+    *(
+        "time_ms",
+        "clock_origin_ms",
+        "_next_deadline",
+        "removed_versions",
+        "cleared",
+        "refresh_leases",
+    ),
     *("sessions", "large_results", "horizons", "started_us", "seed", "_unplaced"),
 )
 """The attributes of ``ReferenceModel`` that a child takes unchanged from the handoff."""
@@ -201,7 +208,7 @@ class ReferenceModel(SessionModel):
         )
         self.time_ms = 0
         """State machine time: the highest timestamp of any applied log entry, in milliseconds."""
-        self.epoch_ms = 0
+        self.clock_origin_ms = 0
         """Unix time at which the group clock was 0."""
         self.version = 0
         """The highest key version that the group has assigned. Each write increments it."""
@@ -286,11 +293,14 @@ class ReferenceModel(SessionModel):
             return [self._stage(stage)]
         command, self.staged = self.assembled(command), []
         self.version = max(self.version, min(command.min_version, MAX_RAISED_VERSION))
-        epoch_ms, now_ms = command.epoch_ms, min(command.now_ms, MAX_TIME_MS)
-        if abs(epoch_ms - self.epoch_ms) > EPOCH_SLACK_MS and 0 < epoch_ms <= MAX_TTL_MS:
-            if not self.epoch_ms:
-                self._start_sessions(epoch_ms)
-            self.epoch_ms = epoch_ms
+        clock_origin_ms, now_ms = command.clock_origin_ms, min(command.now_ms, MAX_TIME_MS)
+        if (
+            abs(clock_origin_ms - self.clock_origin_ms) > CLOCK_ORIGIN_SLACK_MS
+            and 0 < clock_origin_ms <= MAX_TTL_MS
+        ):
+            if not self.clock_origin_ms:
+                self._start_sessions(clock_origin_ms)
+            self.clock_origin_ms = clock_origin_ms
         ops = [*zip(command.ops, chain(actual_results, repeat(None)), strict=False)]
         results: list[Result] = []
 
@@ -376,7 +386,7 @@ class ReferenceModel(SessionModel):
 
     def read(self, key: bytes) -> Result:
         """Return the result of a ``Get`` on the current state."""
-        return read_result(self.entries.get(key), self.time_ms, self.epoch_ms)
+        return read_result(self.entries.get(key), self.time_ms, self.clock_origin_ms)
 
     def next_deadline_ms(self) -> int | None:
         """Return the earliest expiration time of any stored item, or None."""
@@ -727,7 +737,7 @@ class ReferenceModel(SessionModel):
                 return Result(Status.OK)
             case Evict():
                 return self._evict_named(op)
-            case BoundEpoch():
+            case BoundClockOrigin():
                 return Result(Status.OK)
             case RaiseVersion():
                 self.version = max(self.version, min(op.version, MAX_RAISED_VERSION))
@@ -839,7 +849,7 @@ class ReferenceModel(SessionModel):
         """Return whether the state from which ``op`` was computed is unchanged."""
         if op.staged is not None:
             return False
-        unix_ms = self.time_ms + self.epoch_ms
+        unix_ms = self.time_ms + self.clock_origin_ms
         entries = len(self.entries) if self._entries_before is None else self._entries_before
         if op.entries >= 0 and (
             (self.version, self.time_ms, entries) != (op.version, op.time_ms, op.entries)
@@ -875,7 +885,7 @@ class ReferenceModel(SessionModel):
             if change.ttl_ms == KEEP_TTL and before is not None:
                 deadline, unix_ms = before.deadline, before.unix_ms
             elif unix_ms and not deadline:
-                deadline = max(1, min(unix_ms - self.epoch_ms, self.time_ms + MAX_TTL_MS))
+                deadline = max(1, min(unix_ms - self.clock_origin_ms, self.time_ms + MAX_TTL_MS))
             value = new_value(change, sources.get(change.source))
             token = change.token + (version - op.version) * (change.token > op.version)
             size = entry_bytes(key, value)
@@ -1194,7 +1204,9 @@ class ReferenceModel(SessionModel):
             case Get() | Export():
                 if old is not None:
                     self._reads[op.key] = None
-                return read_result(old, self.time_ms, self.epoch_ms, export=type(op) is Export)
+                return read_result(
+                    old, self.time_ms, self.clock_origin_ms, export=type(op) is Export
+                )
             case Inspect():
                 read = self._apply_single(Get(op.key))
                 string = read.status is Status.OK
@@ -1246,7 +1258,7 @@ class ReferenceModel(SessionModel):
             self._reads.update(dict.fromkeys(keys_of(op)))
         if spec is None:
             return Result(Status.INVALID)
-        unix_ms = self.time_ms + self.epoch_ms
+        unix_ms = self.time_ms + self.clock_origin_ms
         try:
             outcome, changes, expiries, events = called = call(op, self._value, unix_ms)
             reply = encode_reply(
@@ -1293,7 +1305,7 @@ class ReferenceModel(SessionModel):
                 self._remove(key)
             elif key in expiries:
                 ttl_ms, at_ms, _ = expiries[key]
-                at_deadline = at_ms and min(at_ms - self.epoch_ms, self.time_ms + MAX_TTL_MS)
+                at_deadline = at_ms and min(at_ms - self.clock_origin_ms, self.time_ms + MAX_TTL_MS)
                 self._store(key, value, self.time_ms + ttl_ms if ttl_ms else at_deadline, 0, at_ms)
             elif old is not None and keeps_expiry:
                 self._store(key, value, old.deadline, old.flags, old.unix_ms)
@@ -1302,7 +1314,7 @@ class ReferenceModel(SessionModel):
 
     def _restore(self, op: Restore) -> Result:
         """Store backup records with the server's own methods, which ``check_backup`` verifies."""
-        now_ms, skipped = self.time_ms + self.epoch_ms, 0
+        now_ms, skipped = self.time_ms + self.clock_origin_ms, 0
         restored: dict[bytes, tuple[Any, Record]] = {}
         try:
             for record in decode_page(op.value):
@@ -1349,7 +1361,7 @@ class ReferenceModel(SessionModel):
             return Result(Status.WRONG_TYPE)
         deadline = self.time_ms + op.ttl_ms if op.ttl_ms else 0
         if op.at_ms and not op.ttl_ms:
-            deadline = min(op.at_ms - self.epoch_ms, self.time_ms + MAX_TTL_MS)
+            deadline = min(op.at_ms - self.clock_origin_ms, self.time_ms + MAX_TTL_MS)
         if not self._holds(op, deadline, op.at_ms):
             return condition_failed(old, op.get)
         if op.at_ms and deadline <= self.time_ms:
@@ -1507,7 +1519,7 @@ def locks_of(op: Any) -> set[bytes]:
         case (
             Clear()
             | RaiseVersion()
-            | BoundEpoch()
+            | BoundClockOrigin()
             | ConfigOverride()
             | Configure()
             | Count()
@@ -1518,14 +1530,17 @@ def locks_of(op: Any) -> set[bytes]:
 
 
 def read_result(
-    entry: ReferenceEntry | None, now_ms: int, epoch_ms: int, export: bool = False
+    entry: ReferenceEntry | None, now_ms: int, clock_origin_ms: int, export: bool = False
 ) -> Result:
     """Return the result of a ``Get`` at ``now_ms``, or of an ``Export`` if ``export`` is set."""
     if entry is None:
         return Result(Status.NOT_FOUND)
     ttl_ms = expires_ms = 0
     if entry.deadline:
-        ttl_ms, expires_ms = entry.deadline - now_ms, entry.unix_ms or entry.deadline + epoch_ms
+        ttl_ms, expires_ms = (
+            entry.deadline - now_ms,
+            entry.unix_ms or entry.deadline + clock_origin_ms,
+        )
     status, value, flags = Status.OK, entry.value, entry.flags
     if isinstance(value, Collection):
         status, flags = Status.WRONG_TYPE, value.number

@@ -35,7 +35,7 @@ def as_logged(
     The effects come first, or with ``late`` last, so that other operations can invalidate them.
     """
     new_overlay = partial(
-        overlay_on, machine, command.now_ms, command.epoch_ms, command.min_version
+        overlay_on, machine, command.now_ms, command.clock_origin_ms, command.min_version
     )
     overlay, ops, executed, evaluations = new_overlay(), list[Any](), [], []
     overlay.deferred = None

@@ -62,7 +62,7 @@ class SessionModel:
 
     settings: Configure
     time_ms: int
-    epoch_ms: int
+    clock_origin_ms: int
 
     def __init__(self) -> None:
         self.sessions: dict[bytes, ReferenceSession] = {}
@@ -71,8 +71,8 @@ class SessionModel:
         self.horizons = {kind: Horizons() for kind in KINDS}
         self.started_us = 0
 
-    def _start_sessions(self, epoch_ms: int) -> None:
-        self.started_us = 1000 * min(epoch_ms, real.MAX_DATE_MS)
+    def _start_sessions(self, clock_origin_ms: int) -> None:
+        self.started_us = 1000 * min(clock_origin_ms, real.MAX_DATE_MS)
 
     def _own_horizons(self, kind: bytes) -> Horizons:
         """Return horizons that no copy of the model shares."""
@@ -81,7 +81,7 @@ class SessionModel:
 
     @property
     def _now_us(self) -> int:
-        return 1000 * min(self.time_ms + self.epoch_ms, real.MAX_DATE_MS)
+        return 1000 * min(self.time_ms + self.clock_origin_ms, real.MAX_DATE_MS)
 
     def _is_full(self) -> bool:
         plain, limits = of_kind(self.sessions, PLAIN), limits_of(PLAIN, self.settings)
@@ -95,7 +95,7 @@ class SessionModel:
         limits, now_us = limits_of(kind, self.settings), self._now_us
         first = 1 + self.started_us * (kind == real.CLIENT_PREFIX)
         if first - 1 > now_us + MIN_GAP_US:
-            first = 1 + 1000 * self.epoch_ms
+            first = 1 + 1000 * self.clock_origin_ms
         next_open, last = self.horizons[kind].next_open, now_us + limits.ahead_us
         offered = next_open(name, max(first, now_us))
         if offered > last + MARGIN_US:

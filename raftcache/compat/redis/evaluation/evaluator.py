@@ -287,7 +287,7 @@ class CommandEvaluator(Evaluator):
         super().__init__()
         self._host, self._leader = host, leader
         self._runtime, self._schedule = leader.runtime, leader.proposer.schedule
-        self._epoch_ms = 0
+        self._clock_origin_ms = 0
         self._submissions: dict[_Submission, None] = {}
         self._runnable: deque[_Pipeline] = deque()
         self._slow: deque[_Pipeline] = deque()
@@ -368,8 +368,8 @@ class CommandEvaluator(Evaluator):
 
     # -- evaluation
 
-    def start(self, epoch_ms: int) -> None:
-        self._epoch_ms, now, arc = epoch_ms, self._runtime.now(), self._leader.arc
+    def start(self, clock_origin_ms: int) -> None:
+        self._clock_origin_ms, now, arc = clock_origin_ms, self._runtime.now(), self._leader.arc
         for submission in [x for x in self._submissions if x.batch.arc not in (None, arc)]:
             mark("queued commands rejected after a split")
             submission.due, is_older = True, submission.batch.is_older_than(arc)
@@ -411,10 +411,10 @@ class CommandEvaluator(Evaluator):
 
     def _overlay(self, evaluation: _Evaluation) -> Overlay:
         """Return a new overlay of the applied state, at the current time."""
-        now_ms, epoch_ms = self._leader.clock.now_ms(), self._epoch_ms
+        now_ms, clock_origin_ms = self._leader.clock.now_ms(), self._clock_origin_ms
         owns = self._leader.topology.slots.membership_test(self._leader.id)
         overlay = overlay_on(
-            self._leader.machine, now_ms, epoch_ms, owns=owns, claim=evaluation.claim
+            self._leader.machine, now_ms, clock_origin_ms, owns=owns, claim=evaluation.claim
         )
         overlay.run_script = self._host.run_script
         return overlay

@@ -175,7 +175,7 @@ def _fits(cache: Cache, key: bytes, value: Value) -> bool:
 
 @operation(Execute, needs_memory=_needs_memory, copies=_copies, native="step_command")
 def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Evaluated:
-    old, unix_ms = None if entry is None else entry[0], cache.time_ms + cache.epoch_ms
+    old, unix_ms = None if entry is None else entry[0], cache.time_ms + cache.clock_origin_ms
     try:
         declaration, args = _arguments(op, entry is not None, unix_ms)
         args.max_value_bytes = cache.limits.value_bytes
@@ -242,7 +242,9 @@ def _change_string(
 def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
     cache, live = transaction.cache, transaction.live
     try:
-        declaration, args = _arguments(op, live(op.key) is not None, cache.time_ms + cache.epoch_ms)
+        declaration, args = _arguments(
+            op, live(op.key) is not None, cache.time_ms + cache.clock_origin_ms
+        )
         args.max_value_bytes = cache.limits.value_bytes
         reply, keys = _call(declaration, args, _keys_of(declaration, op, live))
         text = _encode_now(reply, args)
@@ -277,7 +279,7 @@ def query(
 ) -> Result:
     """Evaluate a read at the group clock time ``time_ms``. A ``sink`` may defer its encoding."""
     try:
-        reply, args, version = _read(op, live, time_ms + cache.epoch_ms)
+        reply, args, version = _read(op, live, time_ms + cache.clock_origin_ms)
         if sink is not None:
             return sink.result(encode_lazily(reply, args.resp3), version)
         return Result(Status.OK, version, _encode_now(reply, args))
@@ -303,7 +305,7 @@ def serve_query(
     limits = cache.limits
     meter.allow(min(IMMEDIATE_STEPS, limits.steps), min(IMMEDIATE_BYTES, limits.size))
     try:
-        reply, args, version = meter.run(_read, op, live, time_ms + cache.epoch_ms)
+        reply, args, version = meter.run(_read, op, live, time_ms + cache.clock_origin_ms)
         result = meter.run(sink.result, encode_lazily(reply, args.resp3), version)
     except LimitError:
         return deferred_query(cache, op, live, time_ms, sink)
@@ -322,7 +324,7 @@ def deferred_query(
     Captured values are never modified in place, so the reply reflects the state at this call.
     """
     entries = {key: live(key) for key in (op.key, *_keys(op))}
-    unix_ms = time_ms + cache.epoch_ms
+    unix_ms = time_ms + cache.clock_origin_ms
     claim = Claim(cache.allowance)
 
     def evaluate(meter: Meter) -> tuple[Reply, Args, int]:

@@ -126,10 +126,10 @@ class _CacheView(Cache):
     min_budget = 0
 
     def __init__(
-        self, cache: Cache, time_ms: int, epoch_ms: int, leases: Any, claim: Claim
+        self, cache: Cache, time_ms: int, clock_origin_ms: int, leases: Any, claim: Claim
     ) -> None:
         self.__dict__.update(cache.__dict__)
-        self.time_ms, self.epoch_ms, self.refresh_leases = time_ms, epoch_ms, leases
+        self.time_ms, self.clock_origin_ms, self.refresh_leases = time_ms, clock_origin_ms, leases
         self.meter, self.reply_bytes = Meter(partial(_pause, claim)), 0
 
     def fits(self, key: bytes, cost: int) -> bool:
@@ -160,7 +160,7 @@ class Overlay(Transaction):
     Args:
         locks: The keys and sessions that cross-group transactions have locked.
         time_ms: The time of the evaluation on the group clock.
-        epoch_ms: The Unix time at which that clock read 0.
+        clock_origin_ms: The Unix time at which that clock read 0.
         version: The group's version counter, above which new versions start.
         owns: Returns whether a key belongs to the group.
     """
@@ -181,14 +181,14 @@ class Overlay(Transaction):
         sessions: Sessions,
         locks: Container[Lockable],
         time_ms: int,
-        epoch_ms: int,
+        clock_origin_ms: int,
         version: int,
         owns: Callable[[bytes], bool],
         claim: Claim,
     ) -> None:
         self._leases = _Leases(cache)
         self.claim = claim
-        self.cache = _CacheView(cache, time_ms, epoch_ms, self._leases, claim)
+        self.cache = _CacheView(cache, time_ms, clock_origin_ms, self._leases, claim)
         self._sessions, self._locks, self._owns = sessions, locks, owns
         self._base = self._version = self._operation_base = version
         self._stored_entries = len(cache.table)
@@ -231,7 +231,17 @@ class Overlay(Transaction):
         if in_c and not cache.notifies:  # C records no notifications
             leases, steps, size = cache.refresh_leases.table, cache.limits.steps, cache.limits.size
             keys = self._native_keys()
-            self._native = cache.table, leases, locks, keys, version, time_ms, epoch_ms, steps, size
+            self._native = (
+                cache.table,
+                leases,
+                locks,
+                keys,
+                version,
+                time_ms,
+                clock_origin_ms,
+                steps,
+                size,
+            )
 
     def _native_keys(self) -> object:
         """Return what the C version of ``_fetch`` needs to locate a key."""
@@ -799,7 +809,7 @@ class Overlay(Transaction):
             self._base,
             self._version - self._base,
             cache.time_ms,
-            cache.time_ms + cache.epoch_ms,
+            cache.time_ms + cache.clock_origin_ms,
             tuple(changes),
             (*listed, *self._watched),
             self._hits,
@@ -865,17 +875,17 @@ def evaluate_prepare(overlay: Overlay, op: Prepare) -> Prepare:
 def overlay_on(
     machine: Machine,
     now_ms: int,
-    epoch_ms: int = 0,
+    clock_origin_ms: int = 0,
     min_version: int = 0,
     owns: Callable[[bytes], bool] = lambda key: True,
     claim: Claim | None = None,
 ) -> Overlay:
     """Return an overlay on which to evaluate operations for the next log entry.
 
-    ``now_ms``, ``epoch_ms`` and ``min_version`` are the fields of that entry (``LogCommand``).
+    ``now_ms``, ``clock_origin_ms`` and ``min_version`` are that entry's ``LogCommand`` fields.
     ``owns`` returns whether a key belongs to this group.
     """
-    start = machine.entry_start(now_ms, epoch_ms, min_version)
+    start = machine.entry_start(now_ms, clock_origin_ms, min_version)
     claim = claim or Claim(machine.cache.allowance)
     return Overlay(machine.cache, machine.sessions, machine.participant.locks, *start, owns, claim)
 

@@ -107,7 +107,7 @@ class _ScriptSession(Session):
         super().__init__(backend)
         self.database = op.database
         self.effective_user = unpack(op.user) if op.user else DEFAULT_USER
-        self.now_ms = overlay.cache.time_ms + overlay.cache.epoch_ms
+        self.now_ms = overlay.cache.time_ms + overlay.cache.clock_origin_ms
         """The Unix time at which the script runs, in milliseconds."""
 
     def wall(self) -> float:

@@ -15,7 +15,7 @@ from raftcache.compat.redis.commands.streams.reading import (
     MAX_DELIVERED_BYTES,
     MAX_DELIVERED_FIELDS,
 )
-from tests.support.cache.commands import EPOCH_MS, Server
+from tests.support.cache.commands import CLOCK_ORIGIN_MS, Server
 
 
 def server_with_stream(count: int, *fields: bytes) -> Server:
@@ -38,9 +38,9 @@ def read(server: Server) -> list[int]:
 
 def test_xadd_ids_use_log_time_and_increase_if_clock_goes_back() -> None:
     server = Server()
-    now_ms = EPOCH_MS + server.time_ms
+    now_ms = CLOCK_ORIGIN_MS + server.time_ms
     assert b"\n%d-0\r" % now_ms in server.call("XADD", "k", "*", "f", "v")
-    server.epoch_ms -= 60_000
+    server.clock_origin_ms -= 60_000
     assert b"\n%d-1\r" % now_ms in server.call("XADD", "k", "*", "f", "v")
 
 

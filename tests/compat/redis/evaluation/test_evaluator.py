@@ -187,14 +187,16 @@ def test_log_entry_has_the_unix_time_of_its_evaluation(
 ) -> None:
     script = SuspendedScript(stage)
     results, cache = script.start(), leader_of(stage).machine.cache
-    epoch_ms = cache.epoch_ms
-    monkeypatch.setattr(stage.node(script.leader).clock, "epoch_ms", lambda *_: epoch_ms - 500)
+    clock_origin_ms = cache.clock_origin_ms
+    monkeypatch.setattr(
+        stage.node(script.leader).clock, "clock_origin_ms", lambda *_: clock_origin_ms - 500
+    )
     stage.wait(0.5)
     script.resume()
     stage.until(lambda: bool(results))
-    assert cache.epoch_ms == epoch_ms
+    assert cache.clock_origin_ms == clock_origin_ms
     run(stage, script.leader, call("sadd", stage.key_of(0, 1), b"a"))
-    assert cache.epoch_ms == epoch_ms - 500
+    assert cache.clock_origin_ms == clock_origin_ms - 500
 
 
 @pytest.mark.parametrize("idle", [False, True])

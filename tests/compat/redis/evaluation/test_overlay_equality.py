@@ -50,10 +50,10 @@ def test_overlay_effects_equal_direct_application(table: Any, seed: int, budget:
     direct, leader, follower = Machine(), Machine(table_type=table), Machine(table_type=Table)
     configure = Configure(budget, "noeviction", 2000, 100, events="KEA")
     for machine in (direct, leader, follower):
-        machine.apply(LogCommand(1, (), (configure,), epoch_ms=10**12))
+        machine.apply(LogCommand(1, (), (configure,), clock_origin_ms=10**12))
         machine.cache.table.events = []
     model = ReferenceModel()
-    model.apply(LogCommand(1, (), (), epoch_ms=10**12))
+    model.apply(LogCommand(1, (), (), clock_origin_ms=10**12))
     generator = EntryGenerator(rng, model)
     for _ in range(25):
         commands = [generator.command() for _ in range(rng.randint(1, 8))]

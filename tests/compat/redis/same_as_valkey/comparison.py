@@ -45,13 +45,13 @@ class ServerPair:
     def __init__(self, valkey: Valkey, resp3: bool) -> None:
         self.valkey, self.resp3 = valkey, resp3
         self.server = Server(resp3=resp3)
-        self.server.epoch_ms = int(time.time() * 1000) - self.server.time_ms
+        self.server.clock_origin_ms = int(time.time() * 1000) - self.server.time_ms
         self.last = valkey.send("FLUSHALL")
         """The state machine's last reply."""
         valkey.send("HELLO", 3 if resp3 else 2)
 
     def call_ours(self, *args: Arg) -> Reply:
-        self.server.time_ms = int(time.time() * 1000) - self.server.epoch_ms
+        self.server.time_ms = int(time.time() * 1000) - self.server.clock_origin_ms
         if args[0] == b"set":
             self.server.apply(Set(*map(_bytes, args[1:])))
             return Reply(b"+", b"OK")
