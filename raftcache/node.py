@@ -453,7 +453,7 @@ class Node:
         manager.heartbeat_due = not manager.heartbeat_due
         if topology.control_due:
             self._control_at = next_multiple(now, CONTROL_INTERVAL_S)
-            self.replica_manager.enforce_epochs()
+            self.replica_manager.enforce_recovery_terms()
             self.dispatcher.emit(NodeEvent.CONTROL)
         elif not (manager.heartbeat_due or self.router.outstanding) and manager.idle:
             return
@@ -494,7 +494,7 @@ class Node:
     @handles(NodeReport)
     def _on_report(self, node: str, report: NodeReport) -> None:
         self.reports.on_report(node, report)
-        self.replica_manager.enforce_epochs()
+        self.replica_manager.enforce_recovery_terms()
         for group_report in report.led_groups:
             self.replica_manager.on_leader_report(node, group_report)
             self.router.leaders.on_leader_report(node, group_report)

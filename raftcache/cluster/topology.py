@@ -55,8 +55,8 @@ class Topology:
         """The leader of each group, or None if unknown. Updated through ``set_leader``."""
         self._terms = [0]
         """For each group, the highest term in which a node has reported itself as leader."""
-        self.peer_epochs: dict[str, list[int]] = {}
-        """For each connected peer, the epoch of each group in its latest report."""
+        self.peer_recovery_terms: dict[str, list[int]] = {}
+        """For each connected peer, the recovery term of each group in its latest report."""
         self._listeners: list[Callable[[int], object]] = []
         self.on_join: Callable[[str, str], None] = lambda node, host: None
         """Called with the id and the IP address of a node that connects and is not a member."""

@@ -539,13 +539,13 @@ class RaftGroup:
     def _apply_configuration(self) -> None:
         """Mark the oldest pending configuration as committed.
 
-        A new epoch is persisted before any later write is acknowledged. The commit index is not
-        persisted, so a restarted replica could not otherwise know that the epoch was committed.
+        A new recovery term is persisted before any later write is acknowledged. The commit index is
+        not persisted, so a restarted replica could not otherwise know that it was committed.
         """
         configurations = self.log.configurations
-        epoch = configurations.committed.epoch
+        recovery_term = configurations.committed.recovery_term
         configurations.on_applied()
-        if configurations.committed.epoch > epoch and not self.recovery.active:
+        if configurations.committed.recovery_term > recovery_term and not self.recovery.active:
             self.log.store_configuration()
 
     def on_installed(self, index: int) -> None:

@@ -129,7 +129,7 @@ class Reconfiguration:
     def _change(self, voters: tuple[str, ...]) -> None:
         group = self._group
         latest = self._log.configurations.latest
-        configuration = Configuration(latest.version + 1, voters, latest.epoch)
+        configuration = Configuration(latest.version + 1, voters, latest.recovery_term)
         if sum(map(self._caught_up, voters)) < configuration.majority:
             mark("configuration change waits for voters to catch up")
             return

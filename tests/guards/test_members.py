@@ -470,10 +470,10 @@ def test_learner_cannot_replace_voters_that_lost_data() -> None:
         c.start(name)
     assert leaders_among(c, "abcd") == []
     assert c["a"].group.recovery.force_recovery(Configuration(0, tuple("abc")))
-    epoch = c["a"].raft_log.configurations.latest.epoch
+    recovery_term = c["a"].raft_log.configurations.latest.recovery_term
     c.write(c.change_voters("abcd").name, b"x")
     c.converge()
-    assert c["d"].raft_log.configurations.latest.epoch == epoch > 0
+    assert c["d"].raft_log.configurations.latest.recovery_term == recovery_term > 0
 
 
 def test_survivor_continues_after_permanent_quorum_loss() -> None:

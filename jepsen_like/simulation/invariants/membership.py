@@ -6,7 +6,7 @@ An unsafe change affects clients only after two or three more faults, so the rul
 - A leader appends a configuration only after committing the previous one and an entry of its own
   term. The new configuration differs by at most one voter, includes the leader, and has a majority
   that holds the group's data.
-- A configuration has a higher version than the previous one, and the same epoch.
+- A configuration has a higher version than the previous one, and the same recovery term.
 - A group never has fewer replicas than an operator has allowed, even briefly, unless a diskless
   voter is shutting down. Such a node does not exit while a group needs it for a majority.
 - Every replica uses the latest configuration in its log or snapshot.
@@ -178,7 +178,7 @@ class MembershipChecker:
         """Check that the group no longer relies on the replica that ``node`` is deleting."""
         cluster = self._cluster
         needed = [cluster.committed(group)]
-        if node.journals[group].configurations.latest.epoch < needed[0].epoch:
+        if node.journals[group].configurations.latest.recovery_term < needed[0].recovery_term:
             return  # a forced recovery has superseded this replica
         if (leader := cluster.leader(group)) is not None:
             needed.append(cluster.nodes[leader].hosted[group].raft.log.configurations.latest)
@@ -383,11 +383,11 @@ def unfinished_splits(cluster: Cluster) -> list[str]:
 
 
 def succession_problems(before: Configuration, after: Configuration) -> Iterator[str]:
-    """Describe why the version or the epoch of a leader's new configuration is wrong, if it is."""
+    """Describe any error in the version or the recovery term of a leader's new configuration."""
     if after.version <= before.version:
         yield f"the version changed from {before.version} to {after.version}"
-    if after.epoch != before.epoch:
-        yield f"the epoch changed from {before.epoch} to {after.epoch}"
+    if after.recovery_term != before.recovery_term:
+        yield f"the recovery term changed from {before.recovery_term} to {after.recovery_term}"
 
 
 def _early_join_problems(controller: SimNode, name: str) -> Iterator[str]:

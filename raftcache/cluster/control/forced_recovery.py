@@ -58,7 +58,7 @@ class ForcedRecovery:
             return
         while group >= known:
             group = parent_of(group)
-        if members.founders.epoch < self._topology.configurations[group].epoch:
+        if members.founders.recovery_term < self._topology.configurations[group].recovery_term:
             raise WireError(
                 f"peer has a split of group {group} that a forced recovery has discarded. Stop all"
                 " peers with this error, empty their data directories, and then restart them"

@@ -85,7 +85,7 @@ class Reports:
         """The latest status report of this node and of each connected peer."""
         self.received_at: dict[str, float] = {}
         self._announced = [0] * topology.groups
-        """The epoch of each group, as last broadcast by this node."""
+        """The recovery term of each group, as last broadcast by this node."""
         self._groups: dict[int, tuple[str, GroupReport, float]] = {}
         """The latest status report from each group's leader, with its sender and arrival time."""
         self._reported_state: list[tuple[object, ...]] = []
@@ -185,7 +185,7 @@ class Reports:
         This must precede the replicas' timers. If a removed voter is added back as a learner, the
         report that makes it delete its old replica must be sent first.
         """
-        self._announce_epochs()
+        self._announce_recovery_terms()
         led_replicas = [replica for replica in self._replicas.values() if replica.raft.leader_ready]
         state = [(*_state(replica), self._live_voters(replica)) for replica in led_replicas]
         state += [(group, _excess(replica)) for group, replica in self._hosted.items()]
@@ -255,15 +255,15 @@ class Reports:
         report.placement = self._topology.configurations
         return report
 
-    def _announce_epochs(self) -> None:
-        """Broadcast the configurations of all groups if any epoch has changed."""
-        epochs = [each.epoch for each in self._topology.configurations]
-        if epochs != self._announced:
-            self._announced = epochs
+    def _announce_recovery_terms(self) -> None:
+        """Broadcast the configurations of all groups if any recovery term has changed."""
+        recovery_terms = [each.recovery_term for each in self._topology.configurations]
+        if recovery_terms != self._announced:
+            self._announced = recovery_terms
             broadcast(self._peers, self._full_report())
 
     def on_report(self, node: str, report: NodeReport) -> None:
-        """Record a report, removing leaders of older epochs from ``report.led_groups``."""
+        """Record a report, removing leaders of older recovery terms from its ``led_groups``."""
         mark("node report received")
         topology, now = self._topology, self._now()
         groups = (*(x.id for x in report.led_groups), *(x.group for x in report.replicas))
@@ -279,24 +279,26 @@ class Reports:
         for group, configuration in enumerate(report.placement):
             topology.on_committed(group, configuration)
         if report.placement:
-            topology.peer_epochs[node] = [each.epoch for each in report.placement]
+            topology.peer_recovery_terms[node] = [each.recovery_term for each in report.placement]
         configurations = topology.configurations
         report.led_groups = [
-            x for x in report.led_groups if x.configuration.epoch >= configurations[x.id].epoch
+            x
+            for x in report.led_groups
+            if x.configuration.recovery_term >= configurations[x.id].recovery_term
         ]
         for group_report in report.led_groups:
             topology.on_committed(group_report.id, group_report.configuration)
             before = self.leader_report(group_report.id)
             if before is None or before.report.term <= group_report.term:
                 self._groups[group_report.id] = node, group_report, now
-        self._announce_epochs()
+        self._announce_recovery_terms()
         self.listener(node, report)
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         self.nodes.pop(node, None)
         self.received_at.pop(node, None)
-        self._topology.peer_epochs.pop(node, None)
+        self._topology.peer_recovery_terms.pop(node, None)
 
 
 def _summary(report: NodeReport) -> tuple[object, ...]:

@@ -134,10 +134,10 @@ class ReplicaManager:
         configurations = replica.raft.log.configurations
         topology.on_committed(group, configurations.committed)
         known = topology.configurations[group]
-        if known.epoch:
-            reported = topology.peer_epochs.items()
+        if known.recovery_term:
+            reported = topology.peer_recovery_terms.items()
             replica.raft.fenced = {
-                node for node, x in reported if group >= len(x) or x[group] < known.epoch
+                node for node, x in reported if group >= len(x) or x[group] < known.recovery_term
             }
         replica.raft.election.awaits_all_voters = group != topology.member_list.child
         if replica.raft.recovery.active:
@@ -195,13 +195,13 @@ class ReplicaManager:
             raise ValueError(f"{self._topology.node} has no replica of group {group}")
         replica.raft.fail_stop.propose_skip(index, keep_partial=keep_partial, force=force)
 
-    def enforce_epochs(self) -> None:
-        """Delete the replicas from older epochs, and fence peers that have an older epoch."""
+    def enforce_recovery_terms(self) -> None:
+        """Delete the replicas with an older recovery term, and ignore the peers that have one."""
         for group, known in enumerate(self._topology.configurations):
-            if not known.epoch or (replica := self.replicas.get(group)) is None:
+            if not known.recovery_term or (replica := self.replicas.get(group)) is None:
                 continue
             log = replica.raft.log
-            if log.term and log.configurations.latest.epoch < known.epoch:
+            if log.term and log.configurations.latest.recovery_term < known.recovery_term:
                 mark("replica superseded by forced recovery")
                 _log.warning("deleting replica superseded by forced recovery", group=group)
                 self._delete(replica)

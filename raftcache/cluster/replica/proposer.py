@@ -646,7 +646,7 @@ class Proposer:
 
         The peer may have been excluded, and have assigned higher versions under a separate leader.
         """
-        if self._replica.raft.log.configurations.latest.epoch:
+        if self._replica.raft.log.configurations.latest.recovery_term:
             self._raised_term = -1
 
 

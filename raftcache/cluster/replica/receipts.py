@@ -118,7 +118,7 @@ class WriteReceipts:
         raft = self._raft
         if not attempt.term:
             return True  # nothing is logged in term 0
-        if raft.log.configurations.latest.epoch > attempt.term:
+        if raft.log.configurations.latest.recovery_term > attempt.term:
             return False  # a forced recovery may have dropped log entries
         return max(raft.installed_index, self._discarded_index) <= attempt.commit_index
 

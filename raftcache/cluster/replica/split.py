@@ -136,7 +136,7 @@ class Split(StateGate):
             return self._siblings[child].split.stored
         # A forced recovery may have removed this node from the child.
         known = self._topology.configurations[child:generation]
-        return any(each.epoch and self._topology.node not in each.voters for each in known)
+        return any(each.recovery_term and self._topology.node not in each.voters for each in known)
 
     def may_receive(self, generation: int) -> bool:
         self.deferring = not self.may_compact(generation)
@@ -298,17 +298,18 @@ class Split(StateGate):
     def _was_forced(self) -> bool:
         """Whether a forced recovery may have destroyed the handoff or the adopted state."""
         members, raft = self._topology.member_list, self._replica.raft
-        epoch = raft.log.configurations.latest.epoch
+        recovery_term = raft.log.configurations.latest.recovery_term
         if not raft.id:
-            return epoch > 0
+            return recovery_term > 0
         parent = self._topology.configurations[parent_of(raft.id)]
         if raft.id != members.groups - 1:
-            return epoch not in (0, parent.epoch)  # epochs are random, so an equal one is inherited
+            # Recovery terms are random, so an equal one is inherited.
+            return recovery_term not in (0, parent.recovery_term)
         # Before the first ``Adopt``, a forced parent offers its handoff through any common voter.
         had_adopt = raft.fail_stop.waiting or raft.log.skips
         if raft.id == members.child and (had_adopt or not {*parent.voters} & {*raft.voters}):
-            epoch = max(epoch, parent.epoch)
-        return epoch > members.founders.epoch
+            recovery_term = max(recovery_term, parent.recovery_term)
+        return recovery_term > members.founders.recovery_term
 
     @property
     def _is_handoff_lost(self) -> bool:
@@ -344,8 +345,11 @@ class Split(StateGate):
         if all(skip.index != index for skip in raft.log.skips.values()):
             mark("split: Adopt skipped after forced recovery")
             # If only the parent was forced, an absent voter may have acknowledged writes.
-            members, epoch = self._topology.member_list, raft.log.configurations.latest.epoch
-            force = raft.id != members.child or epoch > members.founders.epoch
+            members, recovery_term = (
+                self._topology.member_list,
+                raft.log.configurations.latest.recovery_term,
+            )
+            force = raft.id != members.child or recovery_term > members.founders.recovery_term
             with suppress(ValueError):  # too few replicas have stopped yet
                 raft.fail_stop.propose_skip(index, keep_partial=False, force=force)
 

@@ -21,12 +21,12 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         version: Increases with every change. 0 means assumed from the initial placement.
         voters: Node IDs, with the preferred leader first.
-        epoch: Term of the last forced recovery, or 0 (see ``recovery``).
+        recovery_term: Term of the last forced recovery, or 0 (see ``recovery``).
     """
 
     version: int = 0
     voters: tuple[str, ...] = ()
-    epoch: int = 0
+    recovery_term: int = 0
 
     @property
     def majority(self) -> int:

@@ -25,14 +25,15 @@ blocks indefinitely, because the rest may lack acknowledged entries. An operator
 one replica as the authoritative *survivor* (``force_recovery``). Replicas without state vote for
 the survivor until a quorum has state again.
 
-A forced recovery starts a new *epoch*, which every later configuration carries. Terms alone cannot
-protect the new history: the excluded replicas may still be a majority of the old voters, so they
-could learn the survivor's term and win the next one. Therefore, once an epoch is committed:
+Every later configuration carries the term of a forced recovery, its *recovery term*. Raft's terms
+alone cannot protect the new history: the excluded replicas may still be a majority of the old
+voters, so they could learn the survivor's term and win the next one. Therefore, once a recovery
+term is committed:
 
 - Each node reports it to all peers (``cluster.control.reports``).
-- A node deletes a replica from an older epoch before it reports the new one
+- A node deletes a replica with an older recovery term before it reports the new one
   (``cluster.replica.manager``).
-- A replica ignores peers that have not reported its epoch (``RaftGroup.fenced``).
+- A replica ignores peers that have not reported its recovery term (``RaftGroup.fenced``).
 """
 
 from __future__ import annotations
@@ -333,13 +334,15 @@ class Recovery:
             self._forcing = True
             self._finish(bootstrap=False)
         skipped = self._runtime.random.randrange(SKIPPED_TERMS, 2 * SKIPPED_TERMS)
-        # ``first_term`` is a timestamp, so it exceeds the terms, versions and epochs of replicas
-        # that are down.
+        # ``first_term`` is a timestamp, so it exceeds the terms, versions and recovery terms of
+        # replicas that are down.
         version = max(configuration.version, self._log.configurations.latest.version)
         term = max(self._log.term, version, self._group.network.first_term) + skipped
         self._engine.step_down(term)
         # The engine appends only as leader, but the election already needs the new voters.
-        self._log.append(Configuration(term, configuration.voters, epoch=term).encode(), term)
+        self._log.append(
+            Configuration(term, configuration.voters, recovery_term=term).encode(), term
+        )
         self._campaign_if_due()
         self._group.schedule()
         return True
@@ -396,11 +399,11 @@ class Recovery:
             return
         if self._skipped and self._bootstrapping:
             return  # a restart would discard acknowledged entries, and skip recovery again
-        epoch = self._log.configurations.latest.epoch
-        if message.committed.epoch > epoch and self._log.term:
+        recovery_term = self._log.configurations.latest.recovery_term
+        if message.committed.recovery_term > recovery_term and self._log.term:
             return  # this replica is obsolete, and its node is about to delete it
-        if message.latest.epoch < epoch and message.phase not in _EMPTY_PHASES:
-            # The sender has state, but not that of this epoch.
+        if message.latest.recovery_term < recovery_term and message.phase not in _EMPTY_PHASES:
+            # The sender has state, but not that of this forced recovery.
             message = replace(message, phase=int(RecoveryPhase.CATCHING_UP), leader=False)
         self._replies[node] = message
         if not self._querying:

@@ -247,7 +247,7 @@ def split_after_forced_recovery(stage: Stage, monkeypatch: pytest.MonkeyPatch) -
     stage.wait(1)
 
 
-def test_inherited_epoch_does_not_make_outcome_unknown(
+def test_inherited_recovery_term_does_not_make_outcome_unknown(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     split_after_forced_recovery(stage, monkeypatch)
@@ -257,7 +257,7 @@ def test_inherited_epoch_does_not_make_outcome_unknown(
     assert count_in(stage.write(Incr(key), via)) == 1
 
 
-def test_recreated_group_does_not_reuse_a_term_of_its_inherited_epoch(
+def test_recreated_group_does_not_reuse_a_term_of_its_inherited_recovery_term(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     split_after_forced_recovery(stage, monkeypatch)

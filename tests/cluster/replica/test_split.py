@@ -331,7 +331,7 @@ def test_split_that_forced_recovery_discarded_is_rejected(
     assert stage.read(MOVED[0]).value == b"new"
 
 
-def test_inherited_epoch_does_not_admit_a_stale_handoff() -> None:
+def test_inherited_recovery_term_does_not_admit_a_stale_handoff() -> None:
     stage = Stage(groups=1, real_retention=True)
     crash(stage, "n1", "n2")
     stage.wait(2)

@@ -256,14 +256,14 @@ def test_forced_recovery_prevails_over_running_majority(durable: bool) -> None:
 
 def test_forced_recovery_ignores_terms_of_uninformed_peers() -> None:
     stage = Stage()
-    stage.node("n2").reports._announce_epochs = lambda: None  # type: ignore[method-assign]
+    stage.node("n2").reports._announce_recovery_terms = lambda: None  # type: ignore[method-assign]
     raft = stage.node("n1").replicas[0].raft
     stage.isolate("n1")
     stage.wait(3.0)
     assert stage.node("n1").forced_recovery.force(["n2", "n3"], [0]) == [0]
     stage.until(lambda: raft.leader_ready)
     stage.cluster.network.heal()
-    stage.until(lambda: stage.node("n2").topology.configurations[0].epoch > 0, 10)
+    stage.until(lambda: stage.node("n2").topology.configurations[0].recovery_term > 0, 10)
     stage.node("n2").peers.send("n1", wire.TermNotice(0, raft.log.term + 100))
     term = raft.log.term
     stage.wait(0.1)
