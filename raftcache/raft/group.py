@@ -98,7 +98,7 @@ class RaftGroup:
         self.closed = False
         self.throttled = False
         """Set while memory is low. A follower drops entries, and proposals should wait."""
-        self.fenced: Collection[str] = ()
+        self.ignored_peers: Collection[str] = ()
         """Peers that are ignored until they learn of a forced recovery (see ``recovery``)."""
         self.proposals = Proposals()
         self._decoded: Any = None
@@ -326,7 +326,7 @@ class RaftGroup:
 
     def on_message(self, node: str, message: wire.GroupMessage) -> None:
         """Handle a message. Raises ``WireError`` if it violates the protocol."""
-        if node in self.fenced:
+        if node in self.ignored_peers:
             return
         if self.recovery.active and isinstance(message, (wire.Append, wire.SnapshotChunk)):
             self.recovery.on_leader_data(message.term)

@@ -157,7 +157,7 @@ class ApplicationWorkload:
             await self._writers.think(0.15)
 
     async def _lock(self, name: str, client: AsyncClient) -> None:
-        """Check that the log has the holder's token while ``held``, and that tokens fence."""
+        """Check that the log has the holder's token while ``held``, and rejects older tokens."""
         process, key, earlier = self._run.scheduler.current, f"lock:{name}", self._tokens[name]
         exclusive = name == self._mutex and self._run.options.clients
         self._senders |= {key.encode(): process} if exclusive else {}

@@ -136,7 +136,7 @@ class ReplicaManager:
         known = topology.configurations[group]
         if known.recovery_term:
             reported = topology.peer_recovery_terms.items()
-            replica.raft.fenced = {
+            replica.raft.ignored_peers = {
                 node for node, x in reported if group >= len(x) or x[group] < known.recovery_term
             }
         replica.raft.election.awaits_all_voters = group != topology.member_list.child
@@ -185,7 +185,11 @@ class ReplicaManager:
     @handles(HandoffOffer)
     def on_handoff_offer(self, node: str, message: HandoffOffer) -> None:
         replica = self.replicas.get(message.group)
-        if replica is not None and node in replica.raft.voters and node not in replica.raft.fenced:
+        if (
+            replica is not None
+            and node in replica.raft.voters
+            and node not in replica.raft.ignored_peers
+        ):
             replica.split.on_offer(message)
 
     def skip_entry(self, group: int, index: int, *, keep_partial: bool, force: bool) -> None:

@@ -416,7 +416,7 @@ class Proposer:
 
     def _admit(self, batches: list[Batch]) -> list[Batch]:
         replica = self._replica
-        batches = [*filter(replica.passes_fence, self._drop_abandoned(batches))]
+        batches = [*filter(replica.matches_arc, self._drop_abandoned(batches))]
         if replica.machine.settings.near_cache_prefixes:
             batches = replica.leases.admit(batches)
         # ``admit`` must see every two-phase commit ``Prepare`` to record the keys that it will

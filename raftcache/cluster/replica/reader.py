@@ -113,7 +113,7 @@ class Reader:
         if replica.raft.closed or replica.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             return
-        if not replica.passes_fence(batch):
+        if not replica.matches_arc(batch):
             return
         if replica.applying:
             self._hold(partial(self._resume_reads, batch, now_ms))
@@ -166,7 +166,7 @@ class Reader:
         if outcome is ProposalOutcome.APPLIED:
             self.serve(batch, now_ms)
         elif outcome is ProposalOutcome.FULL and not replica.applying:
-            if not replica.passes_fence(batch):
+            if not replica.matches_arc(batch):
                 return
             results = []
             for op in batch.ops:

@@ -156,7 +156,7 @@ class Replica:
         self.idle = False
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
-        elif batch.kind in MUTATING_KINDS and not self.passes_fence(batch):
+        elif batch.kind in MUTATING_KINDS and not self.matches_arc(batch):
             return
         elif batch.kind is BatchKind.WRITE:
             if not self.evaluator.claim(batch):
@@ -168,7 +168,7 @@ class Replica:
         else:
             self.reader.submit(batch)
 
-    def passes_fence(self, batch: Batch) -> bool:
+    def matches_arc(self, batch: Batch) -> bool:
         """Return whether ``batch`` was planned for this replica's arc. If not, end or hold it.
 
         The result is valid only until the next log entry is applied.

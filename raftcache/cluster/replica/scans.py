@@ -72,7 +72,7 @@ class Scans:
         if stopped or batch.is_abandoned(self._runtime.now()):
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             return True
-        if not self._replica.passes_fence(batch):
+        if not self._replica.matches_arc(batch):
             return True
         while (result := next(steps)) is None:
             if self._runtime.tick.exhausted:

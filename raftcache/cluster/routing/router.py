@@ -28,7 +28,7 @@ it to the sequencer, and resubmits the rest of its pipeline afterward. That pres
 because such a pipeline is sent to one group at a time (see ``OpsPlan.confined``).
 
 A batch carries the arc for which it was planned, and a replica executes it only while it has that
-arc (the *arc fence*). After a split, operations that were submitted by key are rerouted (see
+arc (``matches_arc``). After a split, operations that were submitted by key are rerouted (see
 ``txn.rerouting``), and those that were submitted to an arc end as ``ARC_SPLIT``. An unknown outcome
 is first resolved at the parent, which keeps the receipts and votes.
 """

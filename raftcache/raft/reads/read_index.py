@@ -351,7 +351,7 @@ class GroupReads:
 
     def _ignores(self, node: str) -> bool:
         recovery = self._group.recovery
-        return node in self._group.fenced or (recovery.active and recovery.ignores_messages)
+        return node in self._group.ignored_peers or (recovery.active and recovery.ignores_messages)
 
     def on_check(self, node: str, term: int, lease_ms: int) -> bool:
         """Return whether this replica confirms ``node`` as leader, and grants any lease."""

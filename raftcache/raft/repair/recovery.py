@@ -33,7 +33,7 @@ term is committed:
 - Each node reports it to all peers (``cluster.control.reports``).
 - A node deletes a replica with an older recovery term before it reports the new one
   (``cluster.replica.manager``).
-- A replica ignores peers that have not reported its recovery term (``RaftGroup.fenced``).
+- A replica ignores peers that have not reported its recovery term (``RaftGroup.ignored_peers``).
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ def test_round_names_only_the_groups_being_read_and_waits_for_no_lost_one(size: 
     stage = Stage(size=size, replication=size, groups=4, durable=False)
     for group in range(3):
         stage.lead(group, "n1")
-    stage.node("n1").replicas[0].raft.fenced = {*stage.cluster.names}
+    stage.node("n1").replicas[0].raft.ignored_peers = {*stage.cluster.names}
     rounds = stage.node("n2").peers.read_rounds
     with patch.object(rounds, "_send", wraps=rounds._send) as send:
         lost = [Read(stage, via, stage.key_of(0)) for via in ("n1", "n2")]

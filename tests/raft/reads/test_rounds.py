@@ -35,7 +35,7 @@ def test_leader_counts_each_voter_once_for_the_same_round_group_and_term() -> No
     confirm(c, "c", round_id, term - 1)
     confirm(c, "c", round_id, term, GROUP + 1)
     c["a"].receive("c", wire.ReadRoundReply(round_id, [], [(GROUP, 1)]))
-    c["a"].group.fenced = {"d"}
+    c["a"].group.ignored_peers = {"d"}
     confirm(c, "d", round_id, term)
     assert read.confirmed is None
     confirm(c, "c", round_id, term)

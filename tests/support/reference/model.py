@@ -1164,8 +1164,8 @@ class ReferenceModel(SessionModel):
     ) -> Result:
         """Store an entry with the next version. ``op`` may preserve the fencing token."""
         token = 0
-        fenced = op is not None and op.condition and op.condition.match is Match.FENCING_TOKEN
-        if fenced or type(op) is Expire:
+        by_token = op is not None and op.condition and op.condition.match is Match.FENCING_TOKEN
+        if by_token or type(op) is Expire:
             token = self.entries[key].token or self.entries[key].version
         if type(op) is not Expire:
             self._invalidated.add(key)
