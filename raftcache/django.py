@@ -40,7 +40,7 @@ from raftcache.client.errors import log_warning
 _SESSIONS: Final = "@session:"
 _LOCKS: Final = "@lock:"
 _OUTAGE: Final = (Unavailable, OutcomeUnknown)
-_NO_ROOM: Final = (OutOfMemory, TooLarge)
+_NO_SPACE: Final = (OutOfMemory, TooLarge)
 _clients: Final[dict[str, Client]] = {}
 """The clients of this process by their configuration. Django creates a backend per thread."""
 _creating: Final[dict[int, threading.RLock]] = {}
@@ -176,10 +176,10 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     def _check_fill(self, error: Error, *names: str) -> None:
         """Raise the error of a write, unless ``ignore_failed_fills`` covers it."""
-        is_covered = isinstance(error, _OUTAGE + _NO_ROOM) and not _has_session(*names)
+        is_covered = isinstance(error, _OUTAGE + _NO_SPACE) and not _has_session(*names)
         if not (self._ignores_failed_fills and is_covered):
             raise error
-        if isinstance(error, _NO_ROOM):  # the client logs outages
+        if isinstance(error, _NO_SPACE):  # the client logs outages
             log_warning("value not stored: key=%.200r error=%s", names[0], error)
 
     def _discard(self, names: Iterable[str]) -> None:
@@ -235,7 +235,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         except Error as error:
             # ``cached_db`` has already changed the session in the database.
             is_only_copy = _has_session(name) and "cached_db" not in str(key)
-            if isinstance(error, _NO_ROOM) and not is_only_copy:
+            if isinstance(error, _NO_SPACE) and not is_only_copy:
                 self._discard([name])
             self._check_fill(error, name)
 
@@ -317,7 +317,7 @@ class Cache(BaseCache):  # type: ignore[misc]
             return [names[name] for name in error.errors]
         except Error as error:
             self._check_fill(error, *names)
-            if isinstance(error, _NO_ROOM):
+            if isinstance(error, _NO_SPACE):
                 self._discard(names)
             return [*data]
         return []

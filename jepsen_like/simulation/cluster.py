@@ -341,7 +341,7 @@ class SimNode(Node):
         retention_bytes: int | None,
         cluster: Cluster,
     ) -> None:
-        self.journals: dict[int, Log] = {}
+        self.raft_logs: dict[int, Log] = {}
         self._rafts: dict[int, RaftGroup] = {}
         self.process: Process = runtime.process
         self._retention_bytes = retention_bytes
@@ -398,7 +398,7 @@ class SimNode(Node):
     def delete_replica(self, group: int) -> None:
         self._sim.counts["replicas deleted"] += 1
         self._sim.observer.on_deleting(self, group, not self._rafts.pop(group).recovery.active)
-        del self.journals[group]
+        del self.raft_logs[group]
         super().delete_replica(group)
 
     def _handle_forwarding(
@@ -452,9 +452,9 @@ class SimNode(Node):
 
     def _instrument_raft(self, group: int, raft: RaftGroup) -> None:
         """Wrap the methods of ``raft`` to record proposal times and notify the ``Observer``."""
-        propose, commit, journal = raft.propose, raft.commit, self.journals[group]
-        reconfigure, applied = raft.replication.reconfigure, journal.configurations.on_applied
-        append, transfer = journal.append, raft.transfers.begin
+        propose, commit, raft_log = raft.propose, raft.commit, self.raft_logs[group]
+        reconfigure, applied = raft.replication.reconfigure, raft_log.configurations.on_applied
+        append, transfer = raft_log.append, raft.transfers.begin
 
         clock, skip = raft.machine.clock, raft.machine.clock.skip
 
@@ -496,7 +496,7 @@ class SimNode(Node):
             reconfigure(learner)
 
         def traced_propose(payload: bytes, decoded: Any, done: ProposalCallback) -> None:
-            before, position = journal.last_index, (0, 0)
+            before, position = raft_log.last_index, (0, 0)
 
             def on_done(outcome: ProposalOutcome, result: Any) -> None:
                 if outcome is ProposalOutcome.NOT_APPLIED and position[0]:
@@ -504,11 +504,11 @@ class SimNode(Node):
                 done(outcome, result)
 
             propose(payload, decoded, on_done)
-            if journal.last_index > before:
-                position = journal.last_index, raft.log.term
+            if raft_log.last_index > before:
+                position = raft_log.last_index, raft.log.term
 
-        journal.append = traced_append  # type: ignore[method-assign]
-        journal.configurations.on_applied = traced_on_applied  # type: ignore[method-assign]
+        raft_log.append = traced_append  # type: ignore[method-assign]
+        raft_log.configurations.on_applied = traced_on_applied  # type: ignore[method-assign]
         raft.transfers.begin = traced_transfer  # type: ignore[method-assign]
         raft.commit = traced_commit  # type: ignore[method-assign]
         raft.propose = traced_propose  # type: ignore[method-assign]
@@ -516,8 +516,8 @@ class SimNode(Node):
 
     def _open_log(self, group: int) -> Log:
         """Open a log that reports every truncation to the observer."""
-        journal = self.journals[group] = super()._open_log(group)
-        truncate = journal.truncate
+        raft_log = self.raft_logs[group] = super()._open_log(group)
+        truncate = raft_log.truncate
 
         def traced_truncate(index: int) -> None:
             if group in self.hosted:
@@ -526,8 +526,8 @@ class SimNode(Node):
             if group in self.hosted:
                 self._sim.observer.on_truncated(self, group)
 
-        journal.truncate = traced_truncate  # type: ignore[method-assign]
-        return journal
+        raft_log.truncate = traced_truncate  # type: ignore[method-assign]
+        return raft_log
 
     def _replica_options(self) -> ReplicaOptions:
         options = super()._replica_options()._replace(large_bytes=self._sim.large_bytes)

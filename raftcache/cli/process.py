@@ -109,11 +109,11 @@ async def _run(settings: Settings, install: Callable[[Node, FrontEnds], object])
     stop = asyncio.Event()
     fatal_errors: list[Exception] = []
 
-    def on_unfit(error: Exception) -> None:
+    def on_incompatible(error: Exception) -> None:
         fatal_errors.append(error)
         stop.set()
 
-    node.on_incompatible = on_unfit
+    node.on_incompatible = on_incompatible
     loop = asyncio.get_running_loop()
     for name in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(name, stop.set)

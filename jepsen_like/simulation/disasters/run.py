@@ -44,14 +44,14 @@ class SafetyObserver(Observer):
     def on_configuration(
         self, node: SimNode, group: int, index: int, configuration: Configuration
     ) -> None:
-        before = node.journals[group].configurations.committed
+        before = node.raft_logs[group].configurations.committed
         if node.hosted[group].raft.is_leader:
             for problem in succession_problems(before, configuration):
                 details = f"group {group} on {node.name}, index {index}: {problem}"
                 self._scheduler.violation("unsafe configuration change", details)
 
     def on_applied(self, node: SimNode, group: int, index: int, data: bytes | memoryview) -> None:
-        cluster_id, term = node.peers.membership.cluster_id, node.journals[group].term_at(index)
+        cluster_id, term = node.peers.membership.cluster_id, node.raft_logs[group].term_at(index)
         where = f"{node.name} applied entry {index} of group {group}"
         if not cluster_id:
             self._scheduler.violation("entry applied before node had cluster ID", where)

@@ -225,12 +225,12 @@ def _checksum_seed(identity: bytes) -> int:
         return 0
 
 
-def _block_ends(path: str, journal: bytes, seed: int) -> list[int]:
+def _block_ends(path: str, segment: bytes, seed: int) -> list[int]:
     """Return two zeros, followed by the end offset of each complete block in a WAL segment."""
     digits = path.rpartition("-")[2]
     if not digits.isdigit():
         return [0, 0]
-    return [0, 0, *(end for _, end in read_blocks(journal, int(digits), seed))]
+    return [0, 0, *(end for _, end in read_blocks(segment, int(digits), seed))]
 
 
 ACTIONS: Final[dict[str, FaultAction]] = {

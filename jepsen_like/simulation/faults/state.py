@@ -64,9 +64,9 @@ class PoisonEntry:
         self._group = group
         self._index = 0
         logs = [
-            node.journals[group]
+            node.raft_logs[group]
             for node in self._cluster.last_incarnation.values()
-            if group in node.journals
+            if group in node.raft_logs
         ]
         self._after = max((log.last_index for log in logs), default=0)
         """Highest log index when the fault started. No replica has applied a later entry."""

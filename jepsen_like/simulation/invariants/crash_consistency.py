@@ -96,7 +96,7 @@ def _find_lost_state(node: SimNode, disk: SimDisk) -> str:
     for group, replica in node.hosted.items():
         found = logs.get(group, Log())
         if not replica.raft.recovery.active and (
-            problem := _find_lost_log_state(found, node.journals[group])
+            problem := _find_lost_log_state(found, node.raft_logs[group])
         ):
             return f"group {group}: {problem}"
     return ""

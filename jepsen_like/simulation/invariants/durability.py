@@ -109,7 +109,7 @@ class DurabilityChecker:
 
     def _reports_durable(self, name: str, group: int, index: int) -> bool:
         node = self._cluster.nodes.get(name)
-        log = None if node is None else node.journals.get(group)
+        log = None if node is None else node.raft_logs.get(group)
         return log is not None and log.durable_index >= index
 
     def _has_entry(self, name: str, node: SimNode, group: int, index: int) -> bool:
@@ -118,7 +118,7 @@ class DurabilityChecker:
         Also return True if it cannot be expected to, for example because a fault destroyed its
         data.
         """
-        disk, journal = self._cluster.disks[name], node.journals[group]
+        disk, journal = self._cluster.disks[name], node.raft_logs[group]
         entry = journal.entry_at(index)
         if entry is None or index == journal.first_index or disk.is_durable(_encode(entry)):
             return True

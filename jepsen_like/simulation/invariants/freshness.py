@@ -93,7 +93,7 @@ class FreshnessChecker:
 
     def on_elected(self, node: SimNode, group: int) -> None:
         """Check that no other replica holds a lease now that ``node`` has become the leader."""
-        log = node.journals[group]
+        log = node.raft_logs[group]
         start = log.last_index + 1
         while log.term_at(start - 1) == log.term:
             start -= 1
@@ -105,7 +105,7 @@ class FreshnessChecker:
 
     def on_following(self, node: SimNode, group: int) -> None:
         """Send test reads to a follower that has just learned of a new leader."""
-        if (key := (node.name, group, node.journals[group].term)) not in self._following:
+        if (key := (node.name, group, node.raft_logs[group].term)) not in self._following:
             self._following.add(key)
             self.probe(node, group)
 
@@ -154,8 +154,8 @@ class FreshnessChecker:
                     until = self._scheduler.now + lease_ms / 1000 * (1 - DRIFT)
                     self._grants[node.name, group] = term, until
         for group, term in message.requests:
-            if group in node.journals:
-                known = min(term, node.journals[group].term)
+            if group in node.raft_logs:
+                known = min(term, node.raft_logs[group].term)
                 self._requested_in.setdefault((sender, node.name, group, message.id), known)
 
     def _is_forced(self, group: int, term: int, new_term: int) -> bool:

@@ -27,7 +27,7 @@ class LogAckChecker:
 
     def on_replica(self, node: SimNode, group: int) -> None:
         """Instrument a new replica to check its log at the end of any recovery."""
-        journal = node.journals[group]
+        journal = node.raft_logs[group]
         self._recovery_replies[node.name, group] = {}
         end_recovery = partial(self._end_recovery, node, group, journal.end_recovery)
         journal.end_recovery = end_recovery  # type: ignore[method-assign]
@@ -36,7 +36,7 @@ class LogAckChecker:
         """End a recovery, and check that every acknowledged entry is durable again."""
         ended = end()
         if ended and not node.hosted[group].raft.recovery.survivor:
-            self._check_log(node, group, node.journals[group].durable_index)
+            self._check_log(node, group, node.raft_logs[group].durable_index)
         return ended
 
     def _on_recovery_reply(self, node: SimNode, sender: str, message: wire.RecoveryReply) -> None:
@@ -71,7 +71,7 @@ class LogAckChecker:
         group, index = message.group, message.next_index - 1
         raft = node.hosted[group].raft
         if raft.is_leader and raft.log.term == message.term and index <= raft.log.last_index:
-            key, term = (sender, group), node.journals[group].term_at(index) or 0
+            key, term = (sender, group), node.raft_logs[group].term_at(index) or 0
             ack = (message.term, term, index)
             self._acknowledged[key] = max(ack, self._acknowledged.get(key, ack))
 
@@ -88,7 +88,7 @@ class LogAckChecker:
         """Check that the log up to ``last`` includes the replica's latest acknowledged entry."""
         name, raft = node.name, node.hosted[group].raft
         term, *entry = self._acknowledged.get((name, group), (0, 0, 0))
-        if raft.log.term <= term and [node.journals[group].term_at(last) or 0, last] < entry:
+        if raft.log.term <= term and [node.raft_logs[group].term_at(last) or 0, last] < entry:
             self._cluster.scheduler.violation(
                 "acknowledged entry lost",
                 f"group {group}: {name} lost entry {entry[1]} of term {entry[0]}, which it had"

@@ -83,7 +83,7 @@ class MembershipChecker:
 
     def _last_in_log(self, node: SimNode, group: int, end: int) -> tuple[int, Configuration] | None:
         """Return the latest (index, configuration) up to ``end`` in a replica's log or snapshot."""
-        log = node.journals[group]
+        log = node.raft_logs[group]
         found = [x for x in self._committed.get(group, {}).items() if x[0] <= log.first_index]
         for (index, term), configuration in self._appended.get(group, {}).items():
             if log.first_index < index <= end and log.term_at(index) == term:
@@ -94,7 +94,7 @@ class MembershipChecker:
         self, node: SimNode, group: int, index: int, configuration: Configuration
     ) -> None:
         """Record a configuration that a replica appended, and validate it if it is new."""
-        raft, log = node.hosted[group].raft, node.journals[group]
+        raft, log = node.hosted[group].raft, node.raft_logs[group]
         position = index, log.last_term
         if position in self._appended.setdefault(group, {}):
             return
@@ -147,7 +147,7 @@ class MembershipChecker:
         entry is beyond the end of its log. This is safe because a majority of that configuration's
         voters has the entry, and will not elect a candidate that lacks the entry.
         """
-        raft, log = node.hosted[group].raft, node.journals[group]
+        raft, log = node.hosted[group].raft, node.raft_logs[group]
         last = self._last_in_log(node, group, log.last_index)
         if last is not None and not raft.recovery.active and raft.voters != last[1].voters:
             ahead = (
@@ -178,7 +178,7 @@ class MembershipChecker:
         """Check that the group no longer relies on the replica that ``node`` is deleting."""
         cluster = self._cluster
         needed = [cluster.committed(group)]
-        if node.journals[group].configurations.latest.recovery_term < needed[0].recovery_term:
+        if node.raft_logs[group].configurations.latest.recovery_term < needed[0].recovery_term:
             return  # a forced recovery has superseded this replica
         if (leader := cluster.leader(group)) is not None:
             needed.append(cluster.nodes[leader].hosted[group].raft.log.configurations.latest)

@@ -142,7 +142,7 @@ class InvariantChecker(Observer):
     def on_replica(self, node: SimNode, group: int) -> None:
         self.state_checker.grow(group + 1)
         self._log_acks.on_replica(node, group)
-        self._loaded_index[group, node.name] = node.journals[group].last_index
+        self._loaded_index[group, node.name] = node.raft_logs[group].last_index
         self._compared_up_to.pop((node.name, node.process.incarnation, group), None)
 
     def on_deleting(self, node: SimNode, group: int, had_data: bool) -> None:
@@ -157,7 +157,7 @@ class InvariantChecker(Observer):
     def on_commit(self, node: SimNode, group: int, index: int) -> None:
         self.members.on_commit(node, group, index)
         self._highest_commit[group] = max(self._highest_commit[group], index)
-        log = node.journals[group]
+        log = node.raft_logs[group]
         if log.term_at(index) != log.term:
             self._scheduler.violation(
                 "entry from an earlier term committed by counting",
@@ -247,7 +247,7 @@ class InvariantChecker(Observer):
 
     def _check_leader_completeness(self, node: SimNode, group: int) -> None:
         """Check that a new leader's log contains the latest entry that any replica has applied."""
-        (index, term), journal = self._applied[group], node.journals[group]
+        (index, term), journal = self._applied[group], node.raft_logs[group]
         if index > journal.first_index and journal.term_at(index) != term:
             self._scheduler.violation(
                 "leader lacks an applied entry",
@@ -256,7 +256,7 @@ class InvariantChecker(Observer):
 
     def on_applied(self, node: SimNode, group: int, index: int, data: bytes | memoryview) -> None:
         if index > self._applied[group][0]:
-            self._applied[group] = index, node.journals[group].term_at(index) or 0
+            self._applied[group] = index, node.raft_logs[group].term_at(index) or 0
             self.freshness.on_applied(node, group, index)
             self._check_cannot_be_overwritten(group, *self._applied[group])
             if self._durability is not None:
@@ -299,7 +299,7 @@ class InvariantChecker(Observer):
             if replica is None or replica.raft.recovery.active or name in cluster.damaged():
                 continue
             if has_state:
-                yield name, node.journals[group]
+                yield name, node.raft_logs[group]
 
     def on_truncate(self, node: SimNode, group: int, index: int) -> None:
         key = (group, node.settings.node)
@@ -319,7 +319,7 @@ class InvariantChecker(Observer):
         term is committed before it.
         """
         commit = node.hosted[group].raft.commit_index
-        found = node.journals[group].term_at(min(index, commit))
+        found = node.raft_logs[group].term_at(min(index, commit))
         if found is not None and (found == term if commit >= index else found <= term):
             self._scheduler.violation(
                 "rejected write may still commit",
@@ -360,7 +360,7 @@ class InvariantChecker(Observer):
                 )
 
     def _compare_log(self, group: int, node: SimNode, commit: int) -> None:
-        journal = node.journals[group]
+        journal = node.raft_logs[group]
         key = (node.settings.node, node.process.incarnation, group)
         start = self._compared_up_to.get(key, 0) + 1
         for index in range(start, commit + 1):
@@ -435,7 +435,7 @@ class GroupClockChecker:
         running = list(replicas)
         entries: dict[int, tuple[bytes, int]] = {}
         for node, replica in running:
-            journal, raft = node.journals[self._group], replica.raft
+            journal, raft = node.raft_logs[self._group], replica.raft
             commit = min(raft.commit_index, journal.last_index)
             for index in range(max(self._index, journal.first_index) + 1, commit + 1):
                 if index not in entries and (entry := journal.entry_at(index)) is not None:

@@ -106,13 +106,13 @@ class _LeaseSession:
 class _DelayedWrite:
     """The waiting writes to a set of keys. Grants stop, so that readers cannot starve them."""
 
-    __slots__ = ("expires_at", "keys", "name", "needs_room", "sessions", "since", "unwritten")
+    __slots__ = ("expires_at", "keys", "name", "needs_space", "sessions", "since", "unwritten")
 
     def __init__(self, name: str, keys: Keys, now: float) -> None:
         self.name, self.keys, self.since = name, keys, now
         self.sessions: Sequence[_LeaseSession] = ()
         """The near cache clients whose acknowledgments the writes are waiting for."""
-        self.needs_room = False
+        self.needs_space = False
         """Whether the writes also wait while eviction lags."""
         self.unwritten: set[bytes | None] = set()
         """The keys whose delayed writes have not been proposed yet."""
@@ -360,7 +360,7 @@ class NearLeases:
         return write is not None and self._blocks(write, self._runtime.now())
 
     def _blocks(self, write: _DelayedWrite, now: float) -> bool:
-        if write.needs_room and self._eviction_lags:
+        if write.needs_space and self._eviction_lags:
             return True
         return self._is_new_leader(now) or any(x.blocks(write.keys, now) for x in write.sessions)
 
@@ -396,7 +396,7 @@ class NearLeases:
             self._runtime.tick.schedule(DISPATCH, self._resume)
         self._eviction_lags = lags
 
-    def _needs_room(self, keys: Keys) -> bool:
+    def _needs_space(self, keys: Keys) -> bool:
         protected = self._replica.machine.cache.protected
         return any(key is not None and key not in protected for key in keys)
 
@@ -405,13 +405,13 @@ class NearLeases:
     def _revoke(self, keys: Keys, now: float, *, may_grow: bool = True) -> _DelayedWrite | None:
         """Revoke ``keys`` and return the delayed write, or None if it need not wait."""
         blocking = self.revoke_copies(keys, now)
-        needs_room = self._eviction_lags and may_grow and self._needs_room(keys)
-        if not blocking and not self._is_new_leader(now) and not needs_room:
+        needs_space = self._eviction_lags and may_grow and self._needs_space(keys)
+        if not blocking and not self._is_new_leader(now) and not needs_space:
             return None
         for session in blocking:
             session.delays_write = True
         write = self._delay(keys, now)
-        write.sessions, write.needs_room = blocking, needs_room
+        write.sessions, write.needs_space = blocking, needs_space
         return write
 
     def revoke_copies(self, keys: Keys, now: float) -> list[_LeaseSession]:

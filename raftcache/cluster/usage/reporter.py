@@ -132,7 +132,7 @@ class UsageReporter:
     def on_query(self, node: str, query: UsageQuery) -> None:
         if len(self._jobs) < MAX_JOBS:
             deadline = self._runtime.now() + TIMEOUT_S + self._peers.slack_s
-            self._jobs.append((deadline, self._answer(node, query)))
+            self._jobs.append((deadline, self._reply_to(node, query)))
             self._runtime.background.run(self._step)
 
     def _step(self) -> bool:
@@ -141,7 +141,7 @@ class UsageReporter:
             self._jobs.popleft()
         return bool(self._jobs)
 
-    def _answer(self, node: str, query: UsageQuery) -> Iterator[bool]:
+    def _reply_to(self, node: str, query: UsageQuery) -> Iterator[bool]:
         summary = Summary(query.id, query.prefix)
         for samples in self.traffic.samples(self._runtime.now()):
             for scope in query.scopes:

@@ -220,7 +220,7 @@ class Recovery:
         self._replies.clear()
         self._send_requests()
 
-    def _unanswered(self) -> list[str]:
+    def _awaited_peers(self) -> list[str]:
         return [node for node in self._group.network.connected_nodes if node not in self._replies]
 
     def _send_requests(self) -> None:
@@ -232,7 +232,7 @@ class Recovery:
             # A request makes the leader stop reporting the lost entries (``LastAcknowledged``).
             # After a restart, this replica would then have no evidence of the loss.
             return
-        for node in self._unanswered():
+        for node in self._awaited_peers():
             self._send(node, wire.RecoveryRequest(self._group.id, self._round))
         if self._querying and self._nothing_to_recover():
             self._finish(bootstrap=True)
@@ -269,7 +269,7 @@ class Recovery:
         if self.active and not self._querying and (lost or buggify("recovery restarted")):
             self._querying, self._round_ends_at = True, now
         if (self._querying or self.survivor) and now - self._queried_at >= QUERY_INTERVAL_S:
-            if now < self._round_ends_at and self._unanswered():
+            if now < self._round_ends_at and self._awaited_peers():
                 self._send_requests()
             else:
                 self._query()

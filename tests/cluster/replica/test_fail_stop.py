@@ -135,7 +135,7 @@ def test_snapshot_install_failure_keeps_the_replica_stopped() -> None:
 def test_log_append_failure_terminates_the_process(role: str) -> None:
     stage = Stage()
     node = stage.node(stage.leader(1) if role == "leader" else stage.followers(1)[0])
-    node.journals[1].append = fail  # type: ignore[method-assign,assignment]
+    node.raft_logs[1].append = fail  # type: ignore[method-assign,assignment]
     submit(stage, b"new")
     stage.until(lambda: not node.process.alive)
 

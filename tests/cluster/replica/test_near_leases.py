@@ -173,7 +173,7 @@ def test_lease_is_denied_while_a_write_is_in_flight() -> None:
     stage = start(leader_placement="follow")
     key, leader = new_key(stage), stage.node()
     assert acquire(stage, new_key(stage))
-    results, log = list[Result](), leader.journals[0]
+    results, log = list[Result](), leader.raft_logs[0]
     before, deadline = log.last_index, leader.now() + 5.0
     leader.submit(
         [AcquireLease(key.encode(), next(_holders), "n1", "ann")], deadline, results.extend

@@ -70,7 +70,7 @@ def test_reply_to_wrong_incarnation_is_detected(
     leader = cluster.nodes[cluster.leader(0) or ""]
     requester, third = (node for node in cluster.nodes.values() if node is not leader)
     third.process.pause()  # delays the write until the requester has restarted
-    log, before = leader.journals[0], leader.journals[0].last_index
+    log, before = leader.raft_logs[0], leader.raft_logs[0].last_index
     requester.process.call_soon(requester.write, Set(b"k", b"v"), requester.now() + 5.0)
     scheduler.run_until(lambda: log.last_index > before, 3.0)
     cluster.crash(requester.name, power=False)

@@ -446,12 +446,12 @@ class Overlay(Transaction):
                 pending = self._shared_state(key, new, key, before is None or before.keeps_lease)
             else:
                 pending = _Pending(new, cache.cost(key, size_of(new)))
-            if refusal := self._refusal(op, key, pending):
-                return refusal
+            if rejection := self._rejection(op, key, pending):
+                return rejection
             self._version += 1
             self._put(key, pending, new)
         elif effect is Effect.REMOVE:
-            self._refusal(op, key, _DELETED)  # a deletion is never refused
+            self._rejection(op, key, _DELETED)  # a deletion is never rejected
             self._version += 1
             self._put(key, _DELETED, None)
         elif effect is Effect.MISS:
@@ -630,7 +630,7 @@ class Overlay(Transaction):
 
     # -- memory
 
-    def _refusal(self, op: Any, key: bytes, pending: _Pending) -> Result | None:
+    def _rejection(self, op: Any, key: bytes, pending: _Pending) -> Result | None:
         """Account for the memory of a single-key write, or return an error result."""
         if self._running:
             cost = self.cost + pending.cost - self._own_cost(key)
