@@ -299,7 +299,7 @@ class Machine:
         return batch_results if proposed else []
 
     def is_cheap(self, payload: bytes | memoryview, proposed: list[CommandBatch] | None) -> bool:
-        """Return whether ``apply_payload`` needs no steps, which cost small writes 10% more CPU."""
+        """Return whether ``apply_payload`` needs no steps, which cost small writes 5% more CPU."""
         cache, table = self.cache, self.cache.table
         if len(payload) > MAX_CHEAP_BYTES or cache.staged or table.used > table.budget:
             return False

@@ -2,7 +2,8 @@
 
 Normally each group has one slice, with the operations on its keys. A transaction with thousands of
 keys is split into several slices per group, each with its own vote. This keeps replicas from
-blocking for long while preserving atomicity.
+blocking for long while preserving atomicity. Evaluating such a transaction as a whole instead takes
+1.2 to 1.6 times the server CPU (5,000 or 50,000 strings, 1 client).
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ followers receive the entries immediately. Only the timing of messages changes, 
 are unaffected.
 
 To find the fastest followers, the leader periodically sends to all of them at once (a *race*).
+
+Without thrifty replication, peer rankings and hedged read rounds, a request takes 1.3 to 1.5 times
+the server CPU with 1 client, and up to 1.16 times with 48.
 """
 
 from __future__ import annotations
