@@ -3,9 +3,10 @@
 A ``Reply`` resumes its waiter at once, whereas an asyncio future waits for the next tick. A
 coroutine therefore produces the same order of events as a chain of callbacks.
 
-Such a coroutine may await only a ``Reply`` or another coroutine of its kind. It must not await
-inside ``with`` or ``try``/``finally``: if the reply never arrives, as on a closed node, the garbage
-collector would run the cleanup at an arbitrary time.
+Such a coroutine may await only a ``Reply`` or another coroutine of its kind. It may await
+inside ``with`` or ``try``/``finally`` only if the reply arrives as long as the node runs, even
+after a disconnect. Otherwise the garbage collector would run the cleanup at an arbitrary time. To
+end a wait early, the coroutine's owner calls the ``Reply`` itself.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ T = TypeVar("T")
 
 
 class Reply(Generic[T]):
-    """A callback that one coroutine can await, before or after its only call."""
+    """A callback that one coroutine can await, before or after its first call."""
 
     _called = False
     waiter: Coroutine[Any, None, None] | None = None

@@ -22,6 +22,7 @@ from raftcache.compat.redis.commands import Args
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.compat.redis.server import dispatch
+from raftcache.compat.redis.server.commands.transactions import _Planner
 from raftcache.compat.redis.server.fastpath import RedisFastPath
 from raftcache.compat.redis.server.session import Session
 from raftcache.config.limits import Limits, WorkLimits
@@ -132,7 +133,7 @@ def test_redis_fast_path_knows_the_settings_and_counters() -> None:
     ]
     holders = server.backend, server.context, server.counters
     names = attributes(*holders) | node_attributes(stage.node())
-    classes = [*map(type, holders), Session, CommandSpec]
+    classes = [*map(type, holders), Session, CommandSpec, _Planner]
     copied = find_uses([(dispatch.plan, Session)], set())
     assert_known_to(RedisFastPath, copied | find_uses(rules, names, classes))
 

@@ -2,7 +2,7 @@
 
 A command is a generator (``Steps``) that yields cache operations, receives their results, and
 returns the reply. Each yield is one step. The first steps of all commands in a pipeline are
-submitted together.
+submitted together. That is why commands are not coroutines, which would each submit their own.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from raftcache.cluster.txn import coordinator
 from raftcache.compat.redis.evaluation.cross_group_overlay import KeyReader
 from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
 from raftcache.compat.redis.server.plans import CHUNK_KEYS
-from raftcache.runtime.coroutines import sleep
+from raftcache.runtime.coroutines import Reply, sleep
 from tests.support.cache.overlay import call
 from tests.support.cluster.busy import also_busy_nightly
 from tests.support.cluster.stage import Stage
@@ -155,8 +155,7 @@ def test_validation_of_many_keys_does_not_use_up_the_timeout(
     defer = type(runtime.tick).defer
 
     def defer_slowly(self: Any, callback: Any, **options: Any) -> None:
-        is_step = getattr(callback, "func", None) == client._connection._step
-        if is_step:
+        if isinstance(callback, Reply) and not options:
             runtime.call_later(1.0, callback)
         else:
             defer(self, callback, **options)

@@ -8,14 +8,16 @@ those of the operations before it. C parses and renders the commands that the fa
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from raftcache.cache.engine.fiber import checkpoint, wait
 from raftcache.cache.errors import CrossGroupError, LimitError, RedisError, TooLargeError
-from raftcache.cache.ops import Cause, Eval, Read, Result, Status
+from raftcache.cache.keyspace.ring import Arc
+from raftcache.cache.ops import Cause, Eval, Read, Result, Status, Write
 from raftcache.cache.types.meter import PAUSE_WORK, charge
+from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Publication
 from raftcache.compat.redis.commands.rendering import LIMIT_ERRORS, join_chunks
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
@@ -28,7 +30,7 @@ from raftcache.compat.redis.scripting.scripts import script_of
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.unsupported import unsupported_hint
-from raftcache.compat.redis.server.plans import DeferredPlan, InArcs, OpsPlan
+from raftcache.compat.redis.server.plans import OpsPlan
 from raftcache.compat.redis.server.replies import OK, array, bulk, error, integer
 from raftcache.compat.redis.server.session import Session
 from raftcache.native import ENABLED, core
@@ -99,9 +101,15 @@ class ScriptExecutor:
 
 
 class _ScriptSession(Session):
-    """The session of a running script. Its clock does not advance."""
+    """The session of a running script. Its clock does not advance.
 
-    __slots__ = ("now_ms",)
+    A step suspends the script's fiber instead of the command's coroutine, and may only read.
+    """
+
+    __slots__ = ("keyspace", "now_ms")
+
+    keyspace: Callable[[], KeyspaceView]
+    """Set only during a multi-step command, because it forms a reference cycle."""
 
     def __init__(self, backend: Backend, op: Eval, overlay: Overlay) -> None:
         super().__init__(backend)
@@ -112,6 +120,30 @@ class _ScriptSession(Session):
 
     def wall(self) -> float:
         return self.now_ms / 1000
+
+    @property
+    def _client(self) -> NoReturn:
+        raise RedisError(_NOT_ALLOWED)
+
+    async def submit_to_arcs(
+        self, op: Read | Write, arcs: Sequence[Arc], halve: bool = True
+    ) -> Sequence[Result]:
+        if not isinstance(op, Read):
+            raise RedisError(_NOT_ALLOWED)
+        return self.keyspace().read(op, arcs, halve)
+
+    async def wait(self, begin: Callable[[float, FinishCallback], object]) -> Sequence[Result]:
+        results: Sequence[Result] = wait(partial(begin, self.backend.deadline()), idle=True)
+        return results
+
+    async def sleep(self, seconds: float) -> None:
+        def start_timer(finish: Callable[[None], None]) -> None:
+            self.backend.call_later(seconds, finish, None)
+
+        wait(start_timer, idle=True)
+
+    async def next_tick(self) -> None:
+        checkpoint()
 
 
 class ScriptCommands:
@@ -254,12 +286,9 @@ class ScriptCommands:
 
     def _require_cluster_version(self, spec: CommandSpec) -> None:
         """Wait until the cluster version is known, and raise ``RedisError`` if it is too old."""
-        for seconds in self._backend.wait_for_cluster_version():
-            wait(partial(self._sleep, seconds), idle=True)
+        if not self._backend.cluster_version:
+            self._run_coroutine(self._session.wait_for_cluster_version())
         self._backend.require_cluster_version(spec.cluster_version, spec.name)
-
-    def _sleep(self, seconds: float, finish: Any) -> None:
-        self._backend.call_later(seconds, finish, None)
 
     def _acl_check(self, args: list[bytes]) -> bytes:
         """Return the reply to ``redis.acl_check_cmd``."""
@@ -289,8 +318,8 @@ class ScriptCommands:
     def _run_plan(self, plan: Any) -> bytes:
         """Return the reply to a script's command that has no operations on keys."""
         self._session.cluster_aware = False  # topology commands set this flag
-        if isinstance(plan, Generator):
-            plan = self._run_steps(plan)
+        if callable(plan):
+            plan = self._run_coroutine(plan())
         if isinstance(plan, Publication):
             self._record().messages.append(plan)
             self._published += MESSAGE_BYTES + len(plan.channel) + len(plan.data)
@@ -300,23 +329,17 @@ class ScriptCommands:
             raise RedisError(_NOT_ALLOWED)
         return plan
 
-    def _run_steps(self, steps: Generator[Any, Any, Any]) -> Any:
-        """Run a multi-step command that only reads, such as ``PUBSUB``, and return its plan."""
-        results: Sequence[Result] | None = None
-        while True:
-            try:
-                step = steps.send(results)
-            except StopIteration as end:
-                return end.value
-            if isinstance(step, DeferredPlan):
-                results = wait(partial(step.begin, self._backend.deadline()), idle=True)
-            elif isinstance(step, InArcs) and isinstance(step.op, Read):
-                results = self._keyspace().read(step.op, step.arcs, step.halve)
-            elif step is None:
-                checkpoint()
-                results = ()
-            else:
-                raise RedisError(_NOT_ALLOWED)
+    def _run_coroutine(self, coroutine: Coroutine[Any, None, object]) -> object:
+        """Run a multi-step command, such as ``PUBSUB``, to its end, and return its value."""
+        session = self._session
+        session.keyspace = self._keyspace
+        try:
+            coroutine.send(None)
+        except StopIteration as end:
+            return end.value
+        finally:
+            del session.keyspace
+        raise AssertionError("the steps of a script suspend only its fiber")
 
     def _run_on_keyspace(self, spec: CommandSpec, args: list[bytes]) -> bytes:
         reply = KEYSPACE_COMMANDS[spec.name](self._keyspace(), args)

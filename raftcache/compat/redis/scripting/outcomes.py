@@ -18,7 +18,6 @@ from raftcache.cache.ops import Atomic, Cause, Eval, Result, RevokeRefreshLeases
 from raftcache.cluster.messages import Publication
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.commands.pubsub import publish_messages
-from raftcache.compat.redis.server.plans import DeferredPlan, Waiting
 from raftcache.compat.redis.server.session import Session
 from raftcache.server.acl import Denial
 
@@ -72,15 +71,15 @@ def _record(session: Session, op: Eval, result: Result) -> None:
         session.script_outcomes.append((op, outcome))
 
 
-def complete_outcomes(session: Session, count: int | None = None) -> Waiting[None]:
+async def complete_outcomes(session: Session, count: int | None = None) -> None:
     """Publish the messages and finish the flushes of the first ``count`` outcomes, or all."""
     backend, outcomes = session.backend, [each for _, each in session.script_outcomes[:count]]
     del session.script_outcomes[:count]
     # Only the keys of database 0 can have a refresh lease.
     if any(database <= 0 for outcome in outcomes for database in outcome.flushed):
         arcs = backend.topology.slots.arcs
-        yield DeferredPlan(partial(backend.submit_to_arcs, RevokeRefreshLeases(b""), arcs))
+        await session.wait(partial(backend.submit_to_arcs, RevokeRefreshLeases(b""), arcs))
     messages = [x for outcome in outcomes for x in outcome.messages]
-    replies = iter((yield from publish_messages(session, messages, committed=True)))
+    replies = iter(await publish_messages(session, messages, committed=True))
     for outcome in outcomes:
         outcome.replies += islice(replies, len(outcome.messages))

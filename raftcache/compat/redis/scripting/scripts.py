@@ -22,12 +22,9 @@ from raftcache.compat.redis.scripting.runner import LuaRunner, Script
 from raftcache.compat.redis.scripting.script_cache import Source, sha_of
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.plans import (
-    DeferredPlan,
     OpsPlan,
     PendingPlan,
     Plan,
-    Steps,
-    Waiting,
 )
 from raftcache.compat.redis.server.replies import (
     OK,
@@ -88,7 +85,7 @@ def check_size(backend: Backend, source: bytes) -> None:
         raise LimitError(f"ERR script of {len(source)} bytes exceeds max_script_bytes ({limit})")
 
 
-def _compile(session: Session, script: Script) -> Waiting[None]:
+async def _compile(session: Session, script: Script) -> None:
     """Compile a script on this node, or raise ``RedisError``."""
     backend, isolated = session.backend, not session.user.unrestricted
 
@@ -104,14 +101,14 @@ def _compile(session: Session, script: Script) -> Waiting[None]:
             raise
         finish((result,))
 
-    (result,) = yield DeferredPlan(
+    (result,) = await session.wait(
         lambda _, finish: Fiber(backend.tick, partial(run, finish)).start()
     )
     if checked(result).status is not _OK:
         raise RedisError((result.value or b"").decode())
 
 
-def _load(session: Session, code: bytes) -> Waiting[Source]:
+async def _load(session: Session, code: bytes) -> Source:
     """Compile a script and add it to the caches of all nodes, unless it is cached already."""
     check_size(session.backend, code)
     store = session.backend.redis.scripts
@@ -119,7 +116,7 @@ def _load(session: Session, code: bytes) -> Waiting[Source]:
     if source.code != code:
         raise RedisError("ERR another script has the same SHA-1 digest; change the script's text")
     if store.find(source.sha) is None:
-        yield from _compile(session, parse_script(code, source.sha))
+        await _compile(session, parse_script(code, source.sha))
         store.add(source)
     return source
 
@@ -226,16 +223,16 @@ def _eval(by_sha: bool, read_only: bool, session: Session, args: list[bytes]) ->
     source = session.backend.redis.scripts.find(text.lower() if by_sha else sha_of(text))
     if source is not None and (by_sha or source.code == text):
         return plan_eval(session, source, args, count, read_only)
-    return PendingPlan(_eval_uncached(by_sha, read_only, session, args, count))
+    return PendingPlan(partial(_eval_uncached, by_sha, read_only, session, args, count))
 
 
-def _eval_uncached(
+async def _eval_uncached(
     by_sha: bool, read_only: bool, session: Session, args: list[bytes], count: int
-) -> Waiting[OpsPlan]:
+) -> OpsPlan:
     if not by_sha:
-        source = yield from _load(session, args[1])
+        source = await _load(session, args[1])
         return plan_eval(session, source, args, count, read_only)
-    yield None  # the script may arrive from another node in this iteration
+    await session.next_tick()  # the script may arrive from another node in this iteration
     if (found := session.backend.redis.scripts.find(args[1].lower())) is None:
         raise RedisError(_NO_SCRIPT)
     return plan_eval(session, found, args, count, read_only)
@@ -270,30 +267,30 @@ for _name, _summary in (
 def script(session: Session, args: list[bytes]) -> Plan:
     name = args[1].upper()
     if name == b"LOAD":
-        return PendingPlan(_script_load(session, args[2]))
+        return PendingPlan(partial(_script_load, session, args[2]))
     if name == b"EXISTS":
-        return PendingPlan(_script_exists(session, args[2:]))
+        return PendingPlan(partial(_script_exists, session, args[2:]))
     if name == b"KILL":
         raise RedisError("NOTBUSY No scripts in execution right now.")
     check_flush(args[2:], "ERR SCRIPT FLUSH only support SYNC|ASYNC option")
-    return _script_flush(session)
+    return partial(_script_flush, session)
 
 
-def _script_load(session: Session, code: bytes) -> Waiting[bytes]:
-    source = yield from _load(session, code)
+async def _script_load(session: Session, code: bytes) -> bytes:
+    source = await _load(session, code)
     # Send the script to the other nodes before the reply, because the client may call it there.
-    yield None
-    yield None
+    await session.next_tick()
+    await session.next_tick()
     return bulk(source.sha)
 
 
-def _script_exists(session: Session, shas: Sequence[bytes]) -> Waiting[bytes]:
-    yield None  # a script may arrive from another node in this iteration
+async def _script_exists(session: Session, shas: Sequence[bytes]) -> bytes:
+    await session.next_tick()  # a script may arrive from another node in this iteration
     return array(integer(sha.lower() in session.backend.redis.scripts) for sha in shas)
 
 
-def _script_flush(session: Session) -> Steps:
+async def _script_flush(session: Session) -> bytes:
     """Flush the script cache. Inside ``MULTI``, this runs after the commit, like any ``Steps``."""
     session.backend.redis.scripts.flush()
-    yield None
+    await session.next_tick()
     return OK

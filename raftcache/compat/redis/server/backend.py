@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftcache.cache.keyspace.hash_slots import slot_of
@@ -83,12 +83,6 @@ class Backend:
         """The cluster version, or 0 if it is not known yet."""
         members = self.topology.member_list
         return members.cluster_version if members.revision else 0
-
-    def wait_for_cluster_version(self) -> Generator[float, Any, None]:
-        """Yield seconds to sleep until the cluster version is known or the command times out."""
-        deadline = self.deadline()
-        while not self.cluster_version and self.now() < deadline:
-            yield 0.02
 
     def require_cluster_version(self, cluster_version: int, command: str) -> None:
         """Raise ``RedisError`` unless the cluster has reached ``cluster_version``."""

@@ -7,24 +7,28 @@ and the replies are written together.
 A connection therefore reads its own writes, and its commands for one group take effect in order.
 Commands of one batch for different groups run concurrently. Long-running work is spread over
 several event-loop iterations (see ``runtime.tick``), so that other clients are not starved.
+
+A command with several steps runs alone, as a coroutine (see ``_run_exclusive``).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar
 
 import structlog
 
 from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import needs_evaluation, spec_of
+from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import (
     NOT_APPLIED,
     PIPELINE_FULL,
+    Atomic,
     Delete,
     Packed,
     Read,
@@ -34,7 +38,7 @@ from raftcache.cache.ops import (
     Write,
     mark_indeterminate,
 )
-from raftcache.cluster.batches import RenewedResults, final_deadline
+from raftcache.cluster.batches import FinishCallback, RenewedResults, final_deadline
 from raftcache.cluster.messages import Publication
 from raftcache.cluster.txn.epochs import Member
 from raftcache.cluster.txn.sequencer import TIMEOUTS, near_deadline, reached_deadline
@@ -52,21 +56,15 @@ from raftcache.compat.redis.server.commands.admin.pause import Pause
 from raftcache.compat.redis.server.commands.admin.slowlog import SlowLog
 from raftcache.compat.redis.server.commands.after_commit import PublishingPlan
 from raftcache.compat.redis.server.commands.pubsub import publish_messages, subscriptions_allowed
-from raftcache.compat.redis.server.commands.transactions import atomic_steps
+from raftcache.compat.redis.server.commands.transactions import run_atomically
 from raftcache.compat.redis.server.dispatch import plan as plan_of
 from raftcache.compat.redis.server.parser import Parser
 from raftcache.compat.redis.server.plans import (
-    AcrossGroups,
-    ChainedPlan,
-    DeferredPlan,
-    InArcs,
     OpsPlan,
     PendingPlan,
     Plan,
-    RestartTimeout,
     SequencedPlan,
     Steps,
-    Waiting,
 )
 from raftcache.compat.redis.server.replies import (
     INTERNAL_ERROR,
@@ -81,6 +79,7 @@ from raftcache.compat.redis.server.replies import (
 )
 from raftcache.compat.redis.server.session import Session
 from raftcache.native import core
+from raftcache.runtime.coroutines import Reply, start
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import Selector
 from raftcache.server.net.connection import ClientConnection, DisconnectReason
@@ -110,6 +109,7 @@ _HTTP_MARKERS: Final = (b"POST", b"HOST:")
 PlannedCommand = tuple[list[str], OpsPlan, "Connection"]
 """The names of a command or a transaction's commands, its plan and its connection."""
 
+_T = TypeVar("_T")
 _log: Any = structlog.get_logger("raftcache.compat.redis.server")
 
 
@@ -118,9 +118,9 @@ def _render_nothing(results: Sequence[Result]) -> bytes:
     return b""
 
 
-def _publish_steps(session: Session, messages: Sequence[tuple[Publication, bool]]) -> Steps:
+async def _publish(session: Session, messages: Sequence[tuple[Publication, bool]]) -> bytes:
     """Publish (message, muted) pairs, and return the replies that are not muted."""
-    replies = yield from publish_messages(session, [message for message, _ in messages])
+    replies = await publish_messages(session, [message for message, _ in messages])
     return b"".join(x for x, (_, muted) in zip(replies, messages, strict=True) if not muted)
 
 
@@ -129,8 +129,18 @@ def _publishes(args: list[bytes]) -> bool:
     return command is not None and command.publishes
 
 
-def _reply_steps(ops_plan: OpsPlan) -> Steps:
-    return ops_plan.reply((yield ops_plan.ops) if ops_plan.ops else ())
+class _Disconnected(BaseException):
+    """Unwinds a multi-step command whose client is gone, like ``asyncio.CancelledError``."""
+
+
+async def _or_error_reply(work: Awaitable[_T]) -> _T | bytes:
+    try:
+        return await work
+    except RedisError as exc:
+        return error(str(exc))
+    except Exception:
+        _log.exception("command failed")
+        return INTERNAL_ERROR
 
 
 @lru_cache(maxsize=256)
@@ -288,8 +298,6 @@ class Connection(ClientConnection):
         self._backend = backend
         self._parser = Parser(backend.max_value_bytes, backend.max_command_bytes)
         self.session = Session(backend, self)
-        self._continuation: Callable[[bytes], Plan] | None = None
-        """The second stage of the running ``ChainedPlan``, if any."""
         self._commands: list[list[bytes]] = []
         """Parsed commands that are queued behind the current batch."""
         self._first_plan: tuple[CommandSpec | None, Plan] | None = None
@@ -310,8 +318,8 @@ class Connection(ClientConnection):
         """Whether an earlier step may have written, which makes a failure's outcome unknown."""
         self._replies: list[bytes | OpsPlan] = []
         """The reply or the plan of each command of the current batch."""
-        self._scanning: Steps | None = None
-        """The command that waits for a ``Scan``. Its keys are freed if the connection is lost."""
+        self._scan_reply: Reply[Sequence[Result]] | None = None
+        """Resumes the command that waits for a ``Scan``, if any."""
         self.allowance: ReplyAllowance | None = None
         self._muted = False
         """Whether ``CLIENT REPLY`` suppresses the reply to the most recently dispatched command."""
@@ -335,9 +343,8 @@ class Connection(ClientConnection):
             self._backend.pause.cancel_wait(self._resume_after_pause)
         for callback in self._backend.on_disconnect:
             callback(self.session)
-        if self._scanning is not None:
-            self._scanning.close()
         super().connection_lost(exc)
+        self._abandon_scan()
 
     def on_client_eof(self) -> None:
         super().on_client_eof()
@@ -548,16 +555,19 @@ class Connection(ClientConnection):
         session.last_command = batch.last_command
         if batch.messages:
             self._muted = False
-            self._run_exclusive(session, _publish_steps(session, batch.messages))
+            start(self._run_exclusive(partial(_publish, session, batch.messages)))
         elif batch.exclusive is not None:
-            self._run_exclusive(session, batch.exclusive)
+            start(self._run_exclusive(batch.exclusive))
         elif batch.sequenced:
             backend.service.sequence(ops, self._deadline, self._finish, self)
         elif ops:
-            self.pending_finish = self._finish
-            backend.submit(ops, self._deadline, self._finish, batch.read_only, self, self._slots)
+            self._submit_batch(ops, batch.read_only)
         else:
             self._finish(())
+
+    def _submit_batch(self, ops: Sequence[Read | Write], read_only: bool) -> None:
+        self.pending_finish = self._finish
+        self._backend.submit(ops, self._deadline, self._finish, read_only, self, self._slots)
 
     def _fill(self, batch: _Batch, commands: list[list[bytes]]) -> None:
         """Plan commands until the batch ends. If the first one must wait, arrange to resume."""
@@ -584,7 +594,7 @@ class Connection(ClientConnection):
                 return
             if type(plan) is PendingPlan:
                 self._commands = commands
-                self._wait_for(plan.steps, partial(self._on_planned, command))
+                start(self._complete_plan(command, plan))
                 return
             self._add(batch, command, args, plan)
             if (
@@ -626,35 +636,9 @@ class Connection(ClientConnection):
             session.closing = True
             self.abort()
 
-    def _wait_for(
-        self,
-        steps: Waiting[Any],
-        then: Callable[[Any], None],
-        results: Sequence[Result] | None = None,
-    ) -> None:
-        """Run ``steps``, and call ``then`` with its return value or with an error reply."""
-        backend = self._backend
-        try:
-            step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
-        except StopIteration as end:
-            value = end.value
-        except RedisError as exc:
-            value = error(str(exc))
-        except Exception:
-            _log.exception("command failed")
-            value = INTERNAL_ERROR
-        else:
-            resume = partial(self._wait_for, steps, then)
-            if step is None:
-                self._tick.defer(partial(resume, ()))
-            else:
-                step.begin(self.session.deadline(), cast(Any, partial(backend.call_soon, resume)))
-            return
-        then(value)
-
-    def _on_planned(self, command: CommandSpec | None, plan: Plan) -> None:
-        """Start a new batch with a command whose ``PendingPlan`` has completed."""
-        self._save_plan(command, plan)
+    async def _complete_plan(self, command: CommandSpec | None, pending: PendingPlan) -> None:
+        """Wait for the plan of ``command``, and then start a new batch with it."""
+        self._save_plan(command, await _or_error_reply(pending.steps()))
         self._backend.call_soon(self._resume_after_pause)
 
     def _wait_for_unpause(self, pause: Pause, commands: list[list[bytes]]) -> None:
@@ -689,109 +673,31 @@ class Connection(ClientConnection):
 
     # -- commands that run exclusively
 
-    def _run_exclusive(self, session: Session, plan: Plan) -> None:
+    async def _run_exclusive(self, plan: Plan) -> None:
+        """Run ``plan``, and each plan that it returns, until one is a reply or an ``OpsPlan``."""
+        try:
+            while not isinstance(plan, (bytes, OpsPlan)):
+                plan = await _or_error_reply(self._next_plan(plan))
+        except _Disconnected:
+            return
         if isinstance(plan, bytes):
             self._finish_exclusive(plan)
-        elif isinstance(plan, SequencedPlan):
-            self._step(session, atomic_steps(plan.plan), None)
-        elif isinstance(plan, PendingPlan):
-            self._step(session, cast(Steps, plan.steps), None)
-        elif isinstance(plan, ChainedPlan):
-            self._continuation = plan.then
-            self._run_exclusive(session, plan.plan)
-        elif isinstance(plan, OpsPlan) and self._continuation is not None:
-            self._step(session, _reply_steps(plan), None)
-        elif isinstance(plan, OpsPlan):
+        else:
             self._replies = [OpsPlan(plan.ops, _render_nothing) if self._muted else plan]
-            self.pending_finish = self._finish
-            self._backend.submit(
-                plan.ops, self._deadline, self._finish, session.read_only, self, self._slots
-            )
-        elif isinstance(plan, Publication):
-            self._step(session, _publish_steps(session, [(plan, False)]), None)
-        else:
-            self._step(session, plan, None)
+            self._submit_batch(plan.ops, self.session.read_only)
 
-    def _step(self, session: Session, steps: Steps, results: Sequence[Result] | None) -> None:
-        """Send ``results`` to a multi-step command, and start the work that it yields next.
-
-        The timeout restarts after each step, unless that step or an earlier command has timed out.
-        """
-        backend = self._backend
-        if results and not self._expired:
-            now = self.now()
-            if not any(each.status in TIMEOUTS for each in results):
-                self._deadline = self.session.deadline()
-            elif reached_deadline(results, self._deadline - now, self.session.timeout_s):
-                self._deadline = now
-        try:
-            step = steps.send(results)  # type: ignore[arg-type]  # ``None`` begins it
-        except StopIteration as end:
-            self._run_exclusive(session, end.value)
-            return
-        except RedisError as exc:
-            self._finish_exclusive(error(str(exc)))
-            return
-        except Exception:
-            _log.exception("command failed")
-            self._finish_exclusive(INTERNAL_ERROR)
-            return
-
-        def finish(results: Sequence[Result]) -> None:
-            self.pending_finish = self._scanning = None
-            if isinstance(step, AcrossGroups):
-                record_outcomes(session, (step.op,), results)
-            elif not (reads or isinstance(step, InArcs)):
-                record_outcomes(session, cast(Sequence[Write], step), results)
-            if self._maybe_applied or not reads:
-                results = mark_indeterminate(results, self._maybe_applied)
-                self._maybe_applied = self._maybe_applied or any(
-                    each.status not in _WITHOUT_EFFECT for each in results
-                )
-            # A write continues to its next step even if the client has disconnected.
-            if self.transport is not None or not reads:
-                self._tick.defer(partial(self._step, session, steps, results))
-
-        if isinstance(step, RestartTimeout):
-            limit = self._started_at + backend.limits.max_extension_s
-            if not self._expired and self.now() < limit:
-                self._deadline = self.session.deadline()
-            step = None
-        if isinstance(step, DeferredPlan):
-            resume: Any = partial(backend.call_soon, partial(self._step, session, steps))
-            step.begin(self._deadline if self._expired else self.session.deadline(), resume)
-            return
-        if not (self._maybe_applied or step is None or isinstance(step, float)):
-            self.pending_finish = finish
-        if step is None:
-            self._tick.defer(partial(self._step, session, steps, ()))
-        elif isinstance(step, float):
-            self._started_at += step  # exclude the delay from the slow log
-            backend.call_later(step, self._step, session, steps, ())
-        elif isinstance(step, AcrossGroups):
-            reads = False
-            if isinstance(step.op, Packed):
-                backend.service.sequence((step.op,), self._deadline, finish, self)
-            else:
-                backend.service.atomically(step.op, self._deadline, finish, self, step.fall_back)
-        elif isinstance(step, InArcs):
-            reads = isinstance(step.op, Read)
-            if type(step.op) is Scan:
-                self._scanning = steps
-                if self.transport is None:
-                    steps.close()
-            backend.submit_to_arcs(
-                step.op, step.arcs, self._deadline, finish, session.read_only, self, step.halve
-            )
-        else:
-            reads = isinstance(step[0], Read)
-            backend.submit(step, self._deadline, finish, session.read_only, self, self._slots)
+    def _next_plan(
+        self, plan: Steps | PendingPlan | SequencedPlan | Publication
+    ) -> Awaitable[Plan]:
+        if callable(plan):
+            return plan()
+        if isinstance(plan, PendingPlan):
+            return plan.steps()
+        if isinstance(plan, SequencedPlan):
+            return run_atomically(self.session, plan.plan)
+        return _publish(self.session, [(plan, False)])
 
     def _finish_exclusive(self, reply: bytes) -> None:
-        if self._continuation is not None:
-            continuation, self._continuation = self._continuation, None
-            self._run_exclusive(self.session, continuation(reply))
-            return
         if reply.startswith(TIMEOUT_ERRORS):
             # The successful steps of a failed command do not restart its pipeline's timeout.
             now = self.now()
@@ -803,6 +709,96 @@ class Connection(ClientConnection):
         muted = self._muted and type(reply) is not Confirmations
         self._replies = [b"" if muted else bytes(reply)]
         self._finish(())
+
+    # -- the steps of a multi-step command, which ``Session`` documents
+
+    def submit(self, ops: Sequence[Read | Write]) -> Awaitable[Sequence[Result]]:
+        stale = self.session.read_only
+        submit = partial(self._backend.submit, ops, stale=stale, slots=self._slots)
+        return self._run_step(submit, ops, reads=isinstance(ops[0], Read))
+
+    def submit_to_arcs(
+        self, op: Read | Write, arcs: Sequence[Arc], halve: bool
+    ) -> Awaitable[Sequence[Result]]:
+        stale = self.session.read_only
+        submit = partial(self._backend.submit_to_arcs, op, arcs, stale=stale, halve=halve)
+        return self._run_step(submit, (op,), reads=isinstance(op, Read))
+
+    def submit_across_groups(
+        self, op: Atomic | Packed, fall_back: bool
+    ) -> Awaitable[Sequence[Result]]:
+        if isinstance(op, Packed):
+            submit = partial(self._backend.service.sequence, (op,))
+        else:
+            submit = partial(self._backend.service.atomically, op, fall_back=fall_back)
+        return self._run_step(submit, (op,), reads=False)
+
+    async def _run_step(
+        self, submit: Callable[..., None], ops: Sequence[Read | Write], *, reads: bool
+    ) -> Sequence[Result]:
+        """Call ``submit``, which submits ``ops``, and return the results in a later tick.
+
+        A disconnect cancels waiting operations only if no earlier step may have written. The
+        command then continues after a write, but ends with ``_Disconnected`` after a read.
+        """
+        reply: Reply[Sequence[Result]] = Reply()
+        if not self._maybe_applied:
+            self.pending_finish = reply
+        submit(self._deadline, reply, caller=self)
+        if type(ops[0]) is Scan:
+            self._scan_reply = reply
+            if self.transport is None:
+                self._abandon_scan()
+        results = await reply
+        self.pending_finish = self._scan_reply = None
+
+        if not reads:
+            record_outcomes(self.session, ops, results)
+        elif self.transport is None:
+            raise _Disconnected
+        if self._maybe_applied or not reads:
+            results = mark_indeterminate(results, self._maybe_applied)
+            self._maybe_applied = self._maybe_applied or any(
+                each.status not in _WITHOUT_EFFECT for each in results
+            )
+        await self.session.next_tick()
+        self._set_next_deadline(results)
+        return results
+
+    def _abandon_scan(self) -> None:
+        """End a lost client's wait for a ``Scan`` at once, to free the keys collected so far."""
+        if self._scan_reply is not None:
+            self._scan_reply(())
+
+    async def wait(self, begin: Callable[[float, FinishCallback], object]) -> Sequence[Result]:
+        reply: Reply[Sequence[Result]] = Reply()
+        # The command must not continue inside the component that calls ``finish``.
+        finish: Any = partial(self._backend.call_soon, reply)
+        begin(self._deadline if self._expired else self.session.deadline(), finish)
+        results = await reply
+        self._set_next_deadline(results)
+        return results
+
+    async def sleep(self, seconds: float) -> None:
+        self._started_at += seconds  # exclude the delay from the slow log
+        elapsed: Reply[None] = Reply()
+        self._backend.call_later(seconds, elapsed)
+        await elapsed
+
+    def extend_deadline(self) -> None:
+        """Restart the command's timeout, within ``max_extension_s`` of its start."""
+        limit = self._started_at + self._backend.limits.max_extension_s
+        if not self._expired and self.now() < limit:
+            self._deadline = self.session.deadline()
+
+    def _set_next_deadline(self, results: Sequence[Result]) -> None:
+        """Restart the timeout after a step, unless it or an earlier command has timed out."""
+        if self._expired or not results:
+            return
+        if not any(each.status in TIMEOUTS for each in results):
+            self._deadline = self.session.deadline()
+        elif reached_deadline(results, self._deadline - self.now(), self.session.timeout_s):
+            self._deadline = self.now()
 
     # -- from results to replies
 
@@ -857,10 +853,10 @@ class Connection(ClientConnection):
             if isinstance(reply, bytes):
                 replies.append(backend.record_error(reply) if reply[:1] == b"-" else reply)
             else:
-                start, offset = offset, offset + len(reply.ops)
-                pending = PendingReply(reply, results[start:offset], backend, self.allowance)
+                first, offset = offset, offset + len(reply.ops)
+                pending = PendingReply(reply, results[first:offset], backend, self.allowance)
                 if reply.ops and type(reply.ops[0]) in MAY_HOLD_SCRIPTS:
-                    record_outcomes(self.session, reply.ops, results[start:offset])
+                    record_outcomes(self.session, reply.ops, results[first:offset])
                     pending.record_messages(self.session)
                 if resubmits:
                     pending.wait_for_returned()
@@ -896,9 +892,16 @@ class Connection(ClientConnection):
         """Publish the messages of the client's committed scripts, then send ``replies``."""
         if self.session.script_outcomes:
             self.busy, self.pending_finish = True, None
-            self._wait_for(complete_outcomes(self.session), lambda _: send(replies))
+            start(self._complete_outcomes(replies, send))
         else:
             send(replies)
+
+    async def _complete_outcomes(
+        self, replies: list[bytes | PendingReply], send: _SendReplies
+    ) -> None:
+        self._expired = False  # the messages of an applied write get a timeout of their own
+        await _or_error_reply(complete_outcomes(self.session))
+        send(replies)
 
     def hold_replies(self) -> None:
         """Delay the fast path's replies until the scripts' messages have been published."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 import structlog
@@ -28,7 +29,7 @@ from raftcache.compat.redis.server.commands.keyspace import keys, scan
 from raftcache.compat.redis.server.commands.keyspace.blocking import plan_standalone
 from raftcache.compat.redis.server.commands.transactions import across_groups, describe_size_limit
 from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
-from raftcache.compat.redis.server.plans import CHUNK_KEYS, OpsPlan, Plan, RestartTimeout, Steps
+from raftcache.compat.redis.server.plans import CHUNK_KEYS, OpsPlan, Plan, Steps
 from raftcache.compat.redis.server.replies import (
     INTERNAL_ERROR,
     QUEUED,
@@ -93,7 +94,7 @@ def plan(
                 _check_login(client, session, command, args)
                 if not (allowed or command.no_auth or session.user.unrestricted):
                     if len(args) > 2 * MAX_ATOMIC_KEYS + 1 and session.queue is None:
-                        return command, _plan_after_acl_check(session, command, args)
+                        return command, partial(_plan_after_acl_check, session, command, args)
                     command.check_lengths(session, args)
                     permissions.check(session, command, args)
             if client.reserved:
@@ -108,7 +109,7 @@ def plan(
         if (
             command.cluster_version or command.group == "scripting"
         ) and not session.backend.cluster_version:
-            return command, _plan_after_cluster_version(session, args)
+            return command, partial(_plan_after_cluster_version, session, args)
         if session.backend.monitors is not None:
             session.backend.monitors.record(session, args)
         is_long = len(args) > CHUNK_KEYS + 1 or session.argv_bytes > transactions.LARGE_BYTES
@@ -151,20 +152,20 @@ def _plan_large(session: Session, command: CommandSpec, args: list[bytes]) -> St
         return None
     if not has_keys:
         command.check(session, args)
-        return transactions.run_large_command(session, command, args)
+        return partial(transactions.run_large_command, session, command, args)
     command.check_size(args)
-    return _check_in_chunks(session, command, args)
+    return partial(_check_in_chunks, session, command, args)
 
 
-def _check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
+async def _check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Plan:
     """Validate a command whose arguments are keys or key-value pairs, and then run it."""
     for start in range(1, len(args), CHUNK_KEYS):
         # Include the first key, because a cluster-aware client must keep all keys in one slot.
         command.check(session, [*args[: 1 + command.keys_at[2]], *args[start : start + CHUNK_KEYS]])
-        yield None
-    yield RestartTimeout()
+        await session.next_tick()
+    await session.restart_timeout()
     run = transactions.run_large_command if command.writes else _run_in_chunks
-    return run(session, command, args)
+    return await run(session, command, args)
 
 
 def _check_login(
@@ -184,9 +185,9 @@ def _check_login(
         raise RedisError("NOAUTH Authentication required.")
 
 
-def _plan_after_acl_check(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
+async def _plan_after_acl_check(session: Session, command: CommandSpec, args: list[bytes]) -> Plan:
     user = session.user
-    yield from permissions.check_in_chunks(session, command, args)
+    await permissions.check_in_chunks(session, command, args)
     return plan(session, args, allowed=session.user is user)[1]
 
 
@@ -203,9 +204,9 @@ def _check_connection_slot(
         raise RedisError(TOO_MANY_CLIENTS)
 
 
-def _plan_after_cluster_version(session: Session, args: list[bytes]) -> Steps:
+async def _plan_after_cluster_version(session: Session, args: list[bytes]) -> Plan:
     queue = session.queue
-    yield from session.backend.wait_for_cluster_version()
+    await session.wait_for_cluster_version()
     # A disconnect during the wait discards the transaction. The command must then not run outside
     # of it.
     if not session.backend.cluster_version or session.queue is not queue:
@@ -247,7 +248,7 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
     return QUEUED
 
 
-def _run_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
+async def _run_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> bytes:
     """Run a read such as ``MGET`` in chunks, not atomically. The first error is its reply."""
     assert command.join is not None
     name = args[0]
@@ -257,7 +258,7 @@ def _run_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) ->
     for start in starts:
         ops_plan = command.plan(session, [name, *args[start : start + CHUNK_KEYS]])
         assert isinstance(ops_plan, OpsPlan)
-        replies.append(ops_plan.reply((yield ops_plan.ops)))
+        replies.append(ops_plan.reply(await session.submit(ops_plan.ops)))
         size += len(replies[-1])
         session.charge(len(replies[-1]))
         if size > session.backend.limits.max_response_bytes + len(args) * 32:

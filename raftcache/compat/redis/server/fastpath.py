@@ -59,11 +59,12 @@ class RedisFastPath(FastPath):
         "routed": "Session.admit",
     }
     IRRELEVANT: ClassVar = {
+        "_max_staleness_s": "Backend.submit",  # ``READONLY`` disables the fast path
         "addresses": "Backend.addresses Backend.check_route",  # only for redirections
         "monitors": "plan",  # disables the fast path
         "rejected": "_check_connection_slot",  # only beyond max_clients
         # Only for input above ``MAX_REDIS_INPUT_BYTES``, and commands that run in chunks:
-        "max_command_bytes": "_enqueue _plan_queue _LargeTransaction.add describe_size_limit",
+        "max_command_bytes": "_enqueue _Planner.__init__ _LargeTransaction.add describe_size_limit",
         "max_memory_clients": "Limits.max_command_bytes",
         "max_response_bytes": "_LargeTransaction.execute _run_in_chunks",
         "sliced": "_LargeTransaction.execute",

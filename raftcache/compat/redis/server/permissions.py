@@ -7,7 +7,7 @@ checks.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import pairwise
@@ -128,10 +128,10 @@ def check(session: Session, command: CommandSpec, args: list[bytes]) -> None:
         _deny(session, command, args, denial)
 
 
-def check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> Iterator[None]:
-    """Like ``check``, but yield between chunks of keys. It cannot be used in a transaction."""
+async def check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -> None:
+    """Like ``check``, but pause between chunks of keys. It cannot be used in a transaction."""
     command.check_lengths(session, args)
-    yield None
+    await session.next_tick()
     required, denials = required_permissions(command, args, session.database), []
     chunks = [
         required._replace(keys=((mode, keys[start : start + CHUNK_KEYS]),))
@@ -143,7 +143,7 @@ def check_in_chunks(session: Session, command: CommandSpec, args: list[bytes]) -
             if denial := selector.denial(chunk):
                 denials.append(denial)
                 break
-            yield None
+            await session.next_tick()
         else:
             return
     _deny(session, command, args, closest_denial(denials))

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
-from typing import Final, NamedTuple, TypeVar
+from collections.abc import Callable, Coroutine
+from functools import partial, wraps
+from typing import Any, Final, NamedTuple, ParamSpec
 
-from raftcache.cache.keyspace.ring import Arc
-from raftcache.cache.ops import Atomic, Packed, Read, Result, Write
-from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Publication
 from raftcache.compat.redis.commands.plans import OpsPlan as OpsPlan
 from raftcache.compat.redis.commands.plans import Render as Render
@@ -20,74 +18,44 @@ CHUNK_KEYS: Final = 512
 """Number of keys that a large command processes before it yields to other clients."""
 
 
-class InArcs(NamedTuple):
-    """A step that submits the keyless ``op`` to each arc (see ``submit_to_arcs``)."""
-
-    op: Read | Write
-    arcs: Sequence[Arc]
-    halve: bool = True
-
-
-class AcrossGroups(NamedTuple):
-    """A step that applies ``op`` atomically, although its keys may be in several groups."""
-
-    op: Atomic | Packed
-    fall_back: bool = True
-    """See ``Service.atomically``."""
-
-
 class SequencedPlan(NamedTuple):
     """A single cross-group write for the sequencer, which later commands may accompany."""
 
     plan: OpsPlan
 
 
-class DeferredPlan(NamedTuple):
-    """A step that waits for ``begin``, which takes a deadline and a callback for the results."""
+Steps = Callable[[], Coroutine[Any, None, "Plan"]]
+"""A multi-step command: a coroutine function that awaits the steps that ``Session`` provides.
 
-    begin: Callable[[float, FinishCallback], object]
-
-
-class RestartTimeout:
-    """A step that restarts the timeout after slow planning, within ``max_extension_s``."""
-
-
-Steps = Generator[
-    Sequence[Read | Write] | InArcs | AcrossGroups | DeferredPlan | RestartTimeout | float | None,
-    Sequence[Result],
-    "Plan",
-]
-"""A multi-step command, which yields steps, receives their results and returns a ``Plan``.
-
-A float is a delay in seconds, and None lets other clients run.
+It is a function and not yet a coroutine, because a plan may be discarded, for example when its
+transaction fails. It runs without a task (see ``runtime.coroutines``).
 """
-
-
-_T = TypeVar("_T")
-Waiting = Generator[DeferredPlan | None, Sequence[Result], _T]
-"""Steps that only wait, for use with ``yield from``."""
 
 
 class PendingPlan(NamedTuple):
     """A plan that first needs asynchronous work, such as compiling a script.
 
-    The work must not change any key. Unlike ``Steps``, the result can join a batch or a
+    The work must not submit operations. Unlike ``Steps``, the result can join a batch or a
     transaction.
     """
 
-    steps: Waiting[Plan]
+    steps: Steps
 
 
-class ChainedPlan(NamedTuple):
-    """A two-stage command, in which ``then`` plans the second stage from the first reply."""
-
-    plan: Plan
-    then: Callable[[bytes], Plan]
-
-
-Plan = bytes | OpsPlan | SequencedPlan | Steps | PendingPlan | ChainedPlan | Publication
+Plan = bytes | OpsPlan | SequencedPlan | Steps | PendingPlan | Publication
 """The result of a command handler.
 
-``Steps`` and ``ChainedPlan`` run alone on their connection. A ``Publication`` is batched only with
-other messages.
+``Steps`` run alone on their connection. A ``Publication`` is batched only with other messages.
 """
+
+_P = ParamSpec("_P")
+
+
+def multi_step(function: Callable[_P, Coroutine[Any, None, Plan]]) -> Callable[_P, Steps]:
+    """Turn a coroutine function into a command handler, which returns it as ``Steps``."""
+
+    @wraps(function)
+    def handler(*args: _P.args, **kwargs: _P.kwargs) -> Steps:
+        return partial(function, *args, **kwargs)
+
+    return handler

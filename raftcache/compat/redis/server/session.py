@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from msgspec.msgpack import decode
 
 from raftcache.cache.keyspace.ring import Arc
+from raftcache.cache.ops import Atomic, Packed, Read, Result, Write
+from raftcache.cluster.batches import FinishCallback
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
 from raftcache.compat.redis.server.plans import ANONYMOUS_USER, Plan
+from raftcache.runtime.coroutines import Reply
 from raftcache.server.acl import User
 from raftcache.server.acl.user import DEFAULT_USER
-from raftcache.server.net.connection import ClientConnection
 from raftcache.server.net.limits import ACCOUNTING_BYTES
 
 if TYPE_CHECKING:
@@ -23,9 +25,11 @@ if TYPE_CHECKING:
     from raftcache.compat.redis.server.commands.keyspace.blocking import BlockedCommand
     from raftcache.compat.redis.server.commands.pubsub import Subscriber
     from raftcache.compat.redis.server.commands.tracking import Tracker
+    from raftcache.compat.redis.server.connection import Connection
 
 QUEUED_COMMAND_BYTES: Final = 128
 """Memory overhead of a queued command, excluding its arguments."""
+VERSION_POLL_S: Final = 0.02
 
 QueuedCommand: TypeAlias = "tuple[CommandSpec, list[bytes]] | bytes"
 """A command with its arguments or, to save memory, only the arguments as MessagePack."""
@@ -84,7 +88,7 @@ class Session:
         "working_bytes",
     )
 
-    def __init__(self, backend: Backend, connection: ClientConnection | None = None) -> None:
+    def __init__(self, backend: Backend, connection: Connection | None = None) -> None:
         self.backend, self.limits = backend, backend.limits
         self._connection = None if connection is None else weakref.ref(connection)
         self.effective_user = DEFAULT_USER if connection is None else ANONYMOUS_USER
@@ -158,7 +162,7 @@ class Session:
             self.tracker.close()
 
     @property
-    def connection(self) -> ClientConnection | None:
+    def connection(self) -> Connection | None:
         """The client's connection, or None for a script or if the connection has been freed.
 
         The reference is weak to avoid a cycle. A command in progress keeps its own connection
@@ -290,6 +294,54 @@ class Session:
     def unwatch_all(self) -> None:
         """Clear the watched keys after ``UNWATCH`` or at the end of a transaction."""
         self.watched, self.transaction_bytes = {}, 0
+
+    # -- the steps of a multi-step command (see ``plans.Steps``)
+
+    @property
+    def _client(self) -> Connection:
+        connection = self.connection
+        assert connection is not None, "a command in progress keeps its connection alive"
+        return connection
+
+    def submit(self, ops: Sequence[Read | Write]) -> Awaitable[Sequence[Result]]:
+        """Submit either reads or writes. ``Connection._run_step`` describes a disconnect."""
+        return self._client.submit(ops)
+
+    def submit_to_arcs(
+        self, op: Read | Write, arcs: Sequence[Arc], halve: bool = True
+    ) -> Awaitable[Sequence[Result]]:
+        """Submit the keyless ``op`` to each arc (see ``service.submit_to_arcs``)."""
+        return self._client.submit_to_arcs(op, arcs, halve)
+
+    def submit_across_groups(
+        self, op: Atomic | Packed, fall_back: bool = True
+    ) -> Awaitable[Sequence[Result]]:
+        """Apply ``op`` atomically to keys of any groups (see ``Service.atomically``)."""
+        return self._client.submit_across_groups(op, fall_back)
+
+    def wait(self, begin: Callable[[float, FinishCallback], object]) -> Awaitable[Sequence[Result]]:
+        """Call ``begin(deadline, finish)`` and wait for ``finish``, even after a disconnect."""
+        return self._client.wait(begin)
+
+    def sleep(self, seconds: float) -> Awaitable[None]:
+        return self._client.sleep(seconds)
+
+    def next_tick(self) -> Awaitable[None]:
+        """Let other clients run."""
+        resume: Reply[None] = Reply()
+        self.backend.tick.defer(resume)
+        return resume
+
+    async def restart_timeout(self) -> None:
+        """Restart the timeout after slow planning, and let other clients run."""
+        self._client.extend_deadline()
+        await self.next_tick()
+
+    async def wait_for_cluster_version(self) -> None:
+        """Wait until the cluster version is known or the command times out."""
+        backend, deadline = self.backend, self.backend.deadline()
+        while not backend.cluster_version and backend.now() < deadline:
+            await self.sleep(VERSION_POLL_S)
 
 
 _SETTINGS: Final = (

@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
-
 import pytest
 
 from raftcache.compat.redis.server.backend import Backend
@@ -70,11 +68,13 @@ async def test_disconnect_before_cluster_version_discards_transaction(
     session = Session(served.server.backend)
     plan(session, [b"MULTI"])
     with monkeypatch.context() as starting:
+
+        async def disconnect_while_waiting(session: Session, seconds: float) -> None:
+            session.end_transaction()
+            starting.undo()
+
         starting.setattr(Backend, "cluster_version", 0)
+        starting.setattr(Session, "sleep", disconnect_while_waiting)
         _, steps = plan(session, [b"PUBLISH", b"channel", b"half"])
-        assert isinstance(steps, Generator)
-        next(steps)
-    session.end_transaction()  # simulate a disconnect
-    with pytest.raises(StopIteration) as stop:
-        next(steps)
-    assert stop.value.value == error(UNAVAILABLE)
+        assert callable(steps)
+        assert await steps() == error(UNAVAILABLE)

@@ -7,7 +7,8 @@ in order once the transaction has been applied, and not at all otherwise.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
+from functools import partial
 from itertools import groupby
 from operator import add
 from typing import Any, Final
@@ -17,7 +18,7 @@ from raftcache.cluster.messages import Publication
 from raftcache.compat.redis.commands.rendering import REVOKED_ERROR
 from raftcache.compat.redis.scripting.outcomes import Outcome, complete_outcomes
 from raftcache.compat.redis.server.commands.pubsub import publish_messages
-from raftcache.compat.redis.server.plans import ChainedPlan, OpsPlan, Plan, Steps
+from raftcache.compat.redis.server.plans import OpsPlan, Plan, Steps
 from raftcache.compat.redis.server.replies import RedisError, Rendered, error, integer
 from raftcache.compat.redis.server.session import Session
 
@@ -87,16 +88,17 @@ class AfterCommit:
 
     def combine(self, plan: Plan) -> Plan:
         """Return the plan of ``EXEC``: ``plan``, followed by the postponed commands."""
-        if not self.placeholder:
-            return plan
         session = self._session
         messages = [each for each in self._items if type(each) is Publication]
         muted = session.reply_off or session.skip_next  # the reply is then never rendered
         if type(plan) is OpsPlan and len(messages) == len(self._items) and not muted:
             return PublishingPlan(plan, messages, self.placeholder)
-        return ChainedPlan(plan, self.run)
+        return partial(self._run_after, plan)
 
-    def run(self, reply: bytes) -> Steps:
+    async def _run_after(self, plan: Plan) -> bytes:
+        return await self.run(await _reply_of(self._session, plan))
+
+    async def run(self, reply: bytes) -> bytes:
         """Run the commands and fill in their replies, unless the transaction was not applied."""
         *before, last = reply.split(self.placeholder)
         session, replies = self._session, list[bytes]()
@@ -105,23 +107,24 @@ class AfterCommit:
         for kind, group in groupby(self._items if before else (), type):
             items: list[Any] = [*group]
             if kind is Publication:
-                replies += yield from publish_messages(session, items, committed=committed)
+                replies += await publish_messages(session, items, committed=committed)
             elif kind is Eval:
                 scripts = {*map(id, items)}
                 count = sum(id(op) in scripts for op, _ in session.script_outcomes)
-                yield from complete_outcomes(session, count)
+                await complete_outcomes(session, count)
             else:
                 for steps in items:
-                    replies.append(_REVOKED if session.revoked else (yield from _reply_of(steps)))
+                    replies.append(_REVOKED if session.revoked else await _reply_of(session, steps))
         return b"".join(part + each for part, each in zip(before, replies, strict=True)) + last
 
 
-def _reply_of(steps: Steps) -> Generator[Any, Sequence[Result], bytes]:
+async def _reply_of(session: Session, plan: Plan) -> bytes:
     try:
-        reply: Any = yield from steps
-        while not isinstance(reply, bytes):
-            reply = yield from reply
+        while callable(plan):
+            plan = await plan()
+        if isinstance(plan, OpsPlan):
+            return plan.reply(await session.submit(plan.ops) if plan.ops else ())
     except RedisError as exc:
-        reply = error(str(exc))
-    assert isinstance(reply, bytes)
-    return reply
+        return error(str(exc))
+    assert isinstance(plan, bytes)
+    return plan

@@ -32,7 +32,7 @@ from raftcache.compat.redis.server.commands.tracking import (
     tracking,
     tracking_info,
 )
-from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps
+from raftcache.compat.redis.server.plans import Plan
 from raftcache.compat.redis.server.replies import (
     NULL,
     OK,
@@ -171,7 +171,7 @@ def _log_in(
         connection.record_auth_failure(name, describe(session))
         raise RedisError(_WRONG_PASSWORD)
 
-    def verify_password() -> Steps:
+    async def verify_password() -> bytes:
         outcomes: list[User | LoginFailure] = []
         started_at = connection.now()
 
@@ -182,7 +182,7 @@ def _log_in(
 
             access.log_in(name, password, connection, done)
 
-        yield DeferredPlan(begin)
+        await session.wait(begin)
         session.blocked_s += connection.now() - started_at
         # Check again, because the password may have changed while it was being hashed.
         failure = (
@@ -193,7 +193,7 @@ def _log_in(
         return reply(access.check_credentials(name, password) or failure)
 
     outcome = access.check_credentials(name, password)
-    return verify_password() if outcome is None else reply(outcome)
+    return verify_password if outcome is None else reply(outcome)
 
 
 @_command(
@@ -448,11 +448,11 @@ def reply_when_drained(session: Session, reply: Plan) -> Plan:
     """Return ``reply`` once the node's revoked requests have ended."""
     revocations = session.backend.service.revocations
 
-    def wait() -> Steps:
-        yield DeferredPlan(lambda _, finish: revocations.when_drained(partial(finish, ())))
+    async def wait() -> Plan:
+        await session.wait(lambda _, finish: revocations.when_drained(partial(finish, ())))
         return reply
 
-    return wait() if revocations.draining else reply
+    return wait if revocations.draining else reply
 
 
 def _by_address(address: bytes) -> ClientFilter:
@@ -509,16 +509,16 @@ def _list_clients(session: Session, matches: ClientFilter) -> Plan:
     clients = [each for each in session.backend.sessions() if matches(each)]
     if len(clients) <= CLIENTS_PER_TICK:
         return _list_reply(session, [describe(each) + "\n" for each in clients])
-    return _list_in_chunks(session, clients)
+    return partial(_list_in_chunks, session, clients)
 
 
-def _list_in_chunks(session: Session, clients: list[Session]) -> Steps:
+async def _list_in_chunks(session: Session, clients: list[Session]) -> bytes:
     lines: list[str] = []
     for start in range(0, len(clients), CLIENTS_PER_TICK):
         chunk = clients[start : start + CLIENTS_PER_TICK]
         lines.append("".join([describe(x) + "\n" for x in chunk if x.connection is not None]))
         session.charge(len(lines[-1]))
-        yield None
+        await session.next_tick()
         if session.connection is None or session.connection.transport is None:
             return b""
     return _list_reply(session, lines)

@@ -8,7 +8,7 @@ subscriber can therefore read everything that was written before the message.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -37,7 +37,7 @@ from raftcache.compat.redis.server.commands.admin.sentinel import (
     SWITCH_MASTER,
     FailoverAnnouncer,
 )
-from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps
+from raftcache.compat.redis.server.plans import Plan, multi_step
 from raftcache.compat.redis.server.replies import (
     EMPTY,
     FAILURES,
@@ -219,13 +219,14 @@ def _checked_name(backend: Backend, topic: Topic, name: bytes) -> bytes:
 # These commands run exclusively, so that messages and confirmations arrive in the correct order.
 
 
-def _subscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
+@multi_step
+async def _subscribe(topic: Topic, session: Session, args: list[bytes]) -> bytes:
     backend = session.backend
     names = [_checked_name(backend, topic, name) for name in args[1:]]
     if any(matches_keyspace_events(topic, name) for name in names):
         feeds = backend.redis.feeds
         with feeds.reserve(Interest.EVENTS) as until_ready:
-            (result,) = yield DeferredPlan(until_ready)
+            (result,) = await session.wait(until_ready)
         if any(notifications_enabled(feeds.flags(group)) for group in range(backend.groups)):
             checked(result, UNAVAILABLE=FEEDS_UNAVAILABLE)
     if session.connection is None or session.connection.transport is None:
@@ -252,8 +253,8 @@ def _subscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
     return Confirmations(b"".join(replies))
 
 
-def _unsubscribe(topic: Topic, session: Session, args: list[bytes]) -> Steps:
-    yield from ()
+@multi_step
+async def _unsubscribe(topic: Topic, session: Session, args: list[bytes]) -> bytes:
     subscriber = session.subscriber or Subscriber(session)
     replies = []
     for name in args[1:] or [*subscriber.names[topic]]:
@@ -332,9 +333,9 @@ def publish(session: Session, args: list[bytes]) -> Plan:
     return Publication(args[1], check_value(session, args[2]), args[0].upper() == b"SPUBLISH")
 
 
-def publish_messages(
+async def publish_messages(
     session: Session, messages: Sequence[Publication], *, committed: bool = False
-) -> Generator[DeferredPlan, Sequence[Result], list[bytes]]:
+) -> list[bytes]:
     """Publish ``messages`` in order, in batches, and return the reply for each.
 
     A revocation does not cancel ``committed`` messages, which belong to an applied write.
@@ -363,7 +364,7 @@ def publish_messages(
             if batch and size > BATCH_BYTES:
                 break
             batch.append(messages[index])
-        results += yield DeferredPlan(partial(send, batch))
+        results += await session.wait(partial(send, batch))
         if results[-1].status is not Status.OK:  # later messages must not overtake failed ones
             results += [Result(Status.UNAVAILABLE)] * (len(messages) - len(results))
     failures = _FAILURES | {Status.UNAVAILABLE: error(REVOKED_ERROR)} if is_revoked() else _FAILURES
@@ -390,7 +391,8 @@ def publish_messages(
     subcommand_acl={"help": "-pubsub"},
     summary="Describes channels and their subscribers.",
 )
-def pubsub(session: Session, args: list[bytes]) -> Steps:
+@multi_step
+async def pubsub(session: Session, args: list[bytes]) -> bytes:
     """Handle the ``PUBSUB`` subcommands, which cover the clients of all nodes."""
     backend, subcommand = session.backend, args[1].upper()
     topic = Topic.SHARD_CHANNEL if subcommand.startswith(b"SHARD") else Topic.CHANNEL
@@ -402,7 +404,7 @@ def pubsub(session: Session, args: list[bytes]) -> Steps:
             raise LimitError(
                 f"ERR the channel names exceed the limit of {MAX_LISTED_BYTES} bytes; request fewer"
             )
-        counts = yield from _query_nodes(partial(backend.redis.channels.count, topic, names))
+        counts = await _query_nodes(session, partial(backend.redis.channels.count, topic, names))
         return array(
             part
             for name, each in zip(names, counts, strict=True)
@@ -418,8 +420,8 @@ def pubsub(session: Session, args: list[bytes]) -> Steps:
         )
     pattern = _checked_name(backend, Topic.PATTERN, args[2]) if len(args) == 3 else b"*"
     topic = Topic.PATTERN if subcommand == b"NUMPAT" else topic
-    (found,) = yield from _query_nodes(
-        partial(backend.redis.channels.find, topic, pattern, session.user)
+    (found,) = await _query_nodes(
+        session, partial(backend.redis.channels.find, topic, pattern, session.user)
     )
     names = decode_keys(found.value)
     if topic is Topic.PATTERN:
@@ -427,10 +429,8 @@ def pubsub(session: Session, args: list[bytes]) -> Steps:
     return array(map(bulk, names))
 
 
-def _query_nodes(
-    query: Callable[..., Any],
-) -> Generator[DeferredPlan, Sequence[Result], Sequence[Result]]:
-    results = yield DeferredPlan(query)
+async def _query_nodes(session: Session, query: Callable[..., Any]) -> Sequence[Result]:
+    results = await session.wait(query)
     too_many = (
         f"ERR the matching channel names on one node exceed {MAX_LISTED_BYTES} bytes; use a more"
         " specific pattern"

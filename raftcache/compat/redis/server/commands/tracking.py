@@ -25,6 +25,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from typing import Any, Final
 
@@ -49,7 +50,7 @@ from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.spec import MAX_ATOMIC_KEYS, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.pubsub import FEEDS_UNAVAILABLE, INVALIDATIONS
-from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps
+from raftcache.compat.redis.server.plans import Plan
 from raftcache.compat.redis.server.replies import (
     NULL,
     OK,
@@ -468,7 +469,7 @@ def tracking(session: Session, args: list[bytes]) -> Plan:
             session.tracker.close()
         return OK
     _check_options(session.tracker, options, prefixes)
-    return _enable(session, frozenset(options), prefixes, redirect)
+    return partial(_enable, session, frozenset(options), prefixes, redirect)
 
 
 def _redirect_target(source: Session, client_id: int) -> Session:
@@ -518,11 +519,11 @@ def _check_options(tracker: Tracker | None, options: set[bytes], prefixes: list[
                     )
 
 
-def _enable(
+async def _enable(
     session: Session, options: frozenset[bytes], prefixes: list[bytes], redirect: Session | None
-) -> Steps:
+) -> bytes:
     with session.backend.redis.feeds.reserve(Interest.KEYS) as until_ready:
-        (result,) = yield DeferredPlan(until_ready)
+        (result,) = await session.wait(until_ready)
     checked(result, UNAVAILABLE=FEEDS_UNAVAILABLE)
     if session.connection is not None and session.connection.transport is not None:
         tracker = session.tracker = session.tracker or Tracker(session)

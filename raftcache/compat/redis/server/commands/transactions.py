@@ -7,7 +7,7 @@ changed. A key that was created and then deleted again also counts as changed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -57,15 +57,11 @@ from raftcache.compat.redis.server.commands.after_commit import AfterCommit
 from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
 from raftcache.compat.redis.server.plans import (
     CHUNK_KEYS,
-    AcrossGroups,
     OpsPlan,
     PendingPlan,
     Plan,
     Render,
-    RestartTimeout,
     SequencedPlan,
-    Steps,
-    Waiting,
 )
 from raftcache.compat.redis.server.replies import (
     EMPTY,
@@ -170,13 +166,13 @@ def watch(session: Session, args: list[bytes]) -> Plan:
     if new:
         session.retain(new, WATCHED_KEY_BYTES)
 
-    return _watch(session, keys)
+    return partial(_watch, session, keys)
 
 
-def _watch(session: Session, keys: Sequence[bytes]) -> Steps:
+async def _watch(session: Session, keys: Sequence[bytes]) -> bytes:
     for start in range(0, len(keys), WATCH_CHUNK_KEYS):
         chunk = keys[start : start + WATCH_CHUNK_KEYS]
-        results = yield [ReadUnchanged((key,), 0) for key in chunk]
+        results = await session.submit([ReadUnchanged((key,), 0) for key in chunk])
         for key, result in zip(chunk, results, strict=True):
             session.watched.setdefault(key, watch_token(checked(result)))
     return OK
@@ -212,7 +208,10 @@ def exec_(session: Session, args: list[bytes]) -> Plan:
     commands: Any = commands_in(queue) if in_chunks else queue
     if session.queued_user is not session.user and not session.user.unrestricted:
         commands = _recheck_permissions(session, commands, session.user, session.database)
-    return (_exec_in_chunks if in_chunks else _plan_exec)(session, commands, watched)
+    if in_chunks:
+        return partial(_exec_in_chunks, session, commands, watched)
+    planner = _Planner(session, commands, watched)
+    return planner.exec_plan() if planner.advance() else PendingPlan(planner.complete)
 
 
 def _recheck_permissions(
@@ -231,75 +230,100 @@ def _recheck_permissions(
             )
 
 
-def _plan_exec(session: Session, queue: Commands, watched: tuple[tuple[bytes, int], ...]) -> Plan:
-    steps = _plan_queue(session, queue, watched)
-    try:
-        next(steps)
-    except StopIteration as end:  # the common case: planned in one tick
-        plan: Plan = end.value
-        return plan
-    return PendingPlan(steps)
+class _Planner:
+    """Combines the queued commands of a transaction into one plan, usually within one tick."""
 
+    def __init__(
+        self, session: Session, queue: Commands, watched: tuple[tuple[bytes, int], ...]
+    ) -> None:
+        self._session, self._queue, self._watched = session, iter(queue), watched
+        self._resp3, self._settings = session.resp3, session.settings
+        self._remaining_bytes = session.backend.max_command_bytes
+        self._after = AfterCommit(session)
+        self._plans: list[bytes | OpsPlan] = []
+        self._pending: PendingPlan | None = None
+        """The plan at which ``advance`` has stopped."""
 
-def _plan_queue(
-    session: Session,
-    queue: Commands,
-    watched: tuple[tuple[bytes, int], ...],
-    applied: bool = False,
-) -> Waiting[Plan]:
-    """Plan the queued commands. If they are already ``applied``, plan only the reply."""
-    resp3, settings = session.resp3, session.settings
-    tick, remaining = session.backend.tick, session.backend.max_command_bytes
-    plans: list[bytes | OpsPlan] = []
-    after = AfterCommit(session)
+    def advance(self) -> bool:
+        """Plan commands until one must wait or the tick is exhausted. Return True at the end."""
+        session, tick = self._session, self._session.backend.tick
+        try:
+            for command, arguments in self._queue:
+                plan = _plan_queued_command(session, command, arguments, self._after)
+                if isinstance(plan, PendingPlan):
+                    self._pending = plan
+                    return False
+                self._add(plan)
+                if tick.exhausted:
+                    return False
+        except RedisError as exc:
+            raise self._abort(exc) from None
+        return True
 
-    def restore_settings() -> None:
-        """Undo changes such as those of ``HELLO`` if the transaction is not applied."""
-        session.settings = settings
+    async def complete(self) -> Plan:
+        """Continue where ``advance`` has stopped, and return the plan of ``EXEC``."""
+        session = self._session
+        while True:
+            pending, self._pending = self._pending, None
+            if pending is not None:
+                try:
+                    self._add(await _await_plan(pending))
+                except RedisError as exc:
+                    raise self._abort(exc) from None
+                if session.backend.tick.exhausted:
+                    await session.next_tick()
+            if self.advance():
+                return self.exec_plan()
+            await session.next_tick()
 
-    try:
-        for command, arguments in queue:
-            plan = _plan_queued_command(session, command, arguments, after)
-            if isinstance(plan, PendingPlan):
-                yield None  # ``_plan_exec`` discards the first step
-                plan = yield from _await_plan(plan)
-            if isinstance(plan, OpsPlan) and plan.ops and type(plan.ops[0]) is Eval:
-                after.add_script(plan.ops[0])
-            plans.append(plan)
-            if isinstance(plan, OpsPlan):
-                remaining -= keys_and_size(plan.ops)[1]
-            elif isinstance(plan, bytes):
-                remaining -= len(plan)
-            if remaining < 0:
-                raise _too_large_error(session.backend)
-            if tick.exhausted:
-                yield None
-        changed = session.settings != settings
-        combined = _combine_plans(
-            session, plans, watched, resp3, restore_settings if changed else lambda: None
+    def _add(self, plan: bytes | OpsPlan) -> None:
+        self._plans.append(plan)
+        if isinstance(plan, bytes):
+            self._remaining_bytes -= len(plan)
+        else:
+            self._remaining_bytes -= keys_and_size(plan.ops)[1]
+            if plan.ops and type(plan.ops[0]) is Eval:
+                self._after.add_script(plan.ops[0])
+        if self._remaining_bytes < 0:
+            raise _too_large_error(self._session.backend)
+
+    def _abort(self, exc: RedisError) -> RedisError:
+        self._session.settings = self._settings
+        return _exec_error(exc)
+
+    def atomic_plan(self, restore_settings: Callable[[], None] = lambda: None) -> Plan:
+        return _combine_plans(
+            self._session, self._plans, self._watched, self._resp3, restore_settings
         )
-    except RedisError as exc:
-        restore_settings()
-        raise _exec_error(exc) from None
-    if applied:
-        return combined
-    # Later commands may change the same settings, so they must wait for the outcome.
-    if changed and isinstance(combined, OpsPlan):
-        combined = _as_steps(session, combined)
-    else:
-        combined = across_groups(session, combined)
-    return after.combine(combined)
+
+    def exec_plan(self) -> Plan:
+        """Return the atomic plan, routed to its groups and followed by the postponed commands."""
+        session, settings = self._session, self._settings
+
+        def restore_settings() -> None:
+            """Undo changes such as those of ``HELLO`` if the transaction is not applied."""
+            session.settings = settings
+
+        if session.settings == settings:
+            plan = across_groups(session, self.atomic_plan())
+        else:
+            plan = self.atomic_plan(restore_settings)
+            # Later commands may change the same settings, so they must wait for the outcome.
+            if isinstance(plan, OpsPlan):
+                plan = partial(_run_alone, session, plan)
+        if not self._after.placeholder:
+            return plan
+        if isinstance(plan, SequencedPlan):  # later commands must not accompany it
+            plan = partial(run_atomically, session, plan.plan)
+        return self._after.combine(plan)
 
 
 def plan_for_reply(session: Session, calls: Sequence[tuple[CommandSpec, list[bytes]]]) -> Plan:
     """Plan the reply to the ``calls`` from ``MULTI`` to ``EXEC`` that the fast path applied."""
-    steps = _plan_queue(session, calls[1:-1], (), applied=True)
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            plan: Plan = end.value
-            return plan
+    planner = _Planner(session, calls[1:-1], ())
+    while not planner.advance():
+        pass  # rendering cannot pause, and no command of the fast path has a ``PendingPlan``
+    return planner.atomic_plan()
 
 
 def describe_size_limit(backend: Backend) -> str:
@@ -349,29 +373,29 @@ def is_large(args: list[bytes]) -> bool:
     return len(args) > LARGE_ARGS or overhead + sum(map(len, args)) > LARGE_BYTES
 
 
-def run_large_command(session: Session, command: CommandSpec, args: list[bytes]) -> Steps:
+async def run_large_command(session: Session, command: CommandSpec, args: list[bytes]) -> bytes:
     """Execute a write command or a script with very many arguments, as a transaction of its own."""
     # The parts of an ``MSET`` in different groups must fail together.
     transaction = _LargeTransaction(session, independent=command.keys_at != PAIRS)
-    yield from transaction.add(command, args)
-    result = yield from transaction.execute(())
+    await transaction.add(command, args)
+    result = await transaction.execute(())
     if result.status is not Status.OK:
         transaction.results = [failed_part(result)] * transaction.count
-    return (yield from transaction.replies())[0]
+    return (await transaction.replies())[0]
 
 
-def _exec_in_chunks(
+async def _exec_in_chunks(
     session: Session, queue: Commands, watched: tuple[tuple[bytes, int], ...]
-) -> Steps:
+) -> bytes:
     """Execute a large transaction, and let other clients run in the meantime."""
     resp3, settings = session.resp3, session.settings
     transaction = _LargeTransaction(session, independent=True)
     try:
         for command, arguments in queue:
-            yield from transaction.add(command, arguments)
-        result = yield from transaction.execute(watched)
+            await transaction.add(command, arguments)
+        result = await transaction.execute(watched)
         if result.status in LIMITS:
-            yield from transaction.raise_limit_error()
+            await transaction.raise_limit_error()
         checked(replace(result, parts=()), OUT_OF_MEMORY=_NO_MEMORY)
     except RedisError as exc:
         session.settings = settings
@@ -379,9 +403,9 @@ def _exec_in_chunks(
     if result.status is Status.PRECONDITION_FAILED:
         session.settings = settings
         return NULL_ARRAY[resp3]
-    replies, after = (yield from transaction.replies()), transaction.after
+    replies, after = await transaction.replies(), transaction.after
     session.backend.tick.release(replies)
-    return (yield from after.run(array(replies))) if after.placeholder else array(replies)
+    return await after.run(array(replies)) if after.placeholder else array(replies)
 
 
 class _LargeTransaction:
@@ -423,21 +447,21 @@ class _LargeTransaction:
         """Number of operations in the transaction so far."""
         return self._packer.count
 
-    def _paced(self, steps: Iterator[None]) -> Iterator[None]:
-        """Run ``steps``, and yield whenever the tick is exhausted."""
+    async def _paced(self, steps: Iterator[None]) -> None:
+        """Run ``steps``, and pause whenever the tick is exhausted."""
         for _ in steps:
             if self._tick.exhausted:
-                yield None
+                await self._session.next_tick()
 
-    def add(self, command: CommandSpec, args: list[bytes]) -> Waiting[None]:
+    async def add(self, command: CommandSpec, args: list[bytes]) -> None:
         """Add the next command. Errors are handled as in ``_plan_queued_command``."""
         plans: list[OpsPlan] = []
         for chunk in _split_command(command, args):
             if self._tick.exhausted:
-                yield None
+                await self._session.next_tick()
             plan = _plan_queued_command(self._session, command, chunk, self.after)
             if isinstance(plan, PendingPlan):
-                plan = yield from _await_plan(plan)
+                plan = await _await_plan(plan)
             if isinstance(plan, bytes):  # an error in any chunk is the reply to the whole command
                 self._renders.append(plan)
                 self._counts.append(0)
@@ -451,7 +475,7 @@ class _LargeTransaction:
             plan = plans.pop()  # free the chunks one at a time
             ops = [op for op in plan.ops if isinstance(op, Simple)]
             if number and command.join is None:
-                yield from self._paced(self._packer.extend(ops[0]))
+                await self._paced(self._packer.extend(ops[0]))
             else:
                 self._renders.append(plan.render)
                 self._counts.append(len(ops))
@@ -459,7 +483,7 @@ class _LargeTransaction:
                     if type(op) is Eval:
                         self._scripts[self.count] = script = replace(op, keys=(), args=())
                         self.after.add_script(script)
-                    yield from self._paced(self._packer.add(op))
+                    await self._paced(self._packer.add(op))
             if number and command.kind is not None:  # further elements for the same key
                 self._costly += CHUNK_ARGS // 4
             else:
@@ -489,9 +513,7 @@ class _LargeTransaction:
             or needs_all_groups(others, self._slots)
         )
 
-    def execute(
-        self, watched: tuple[tuple[bytes, int], ...]
-    ) -> Generator[Any, Sequence[Result], Result]:
+    async def execute(self, watched: tuple[tuple[bytes, int], ...]) -> Result:
         """Execute and set ``results``. The returned ``parts`` hold at most a failure's cause."""
         self._route()
         if not (self.count or watched):
@@ -510,34 +532,35 @@ class _LargeTransaction:
             is_small or (in_slices and self._costly <= MAX_COSTLY_OPERATIONS)
         ):
             queue = self._session.backend.sliced if in_slices else {}
-            result = yield from self._execute_unpacked(packed, queue)
+            result = await self._execute_unpacked(packed, queue)
         # The sequencer examines an unpacked transaction without yielding, so it gets ``packed``.
         if result is None or result.status is Status.CROSS_GROUP:
             self.results.clear()
-            yield RestartTimeout()
-            crosses = len(groups) > 1 or self._crosses_groups or result is not None
-            (result,) = yield AcrossGroups(packed) if crosses else (packed,)
-            yield from self._paced(packing.read_results(result, self.results))
+            await self._session.restart_timeout()
+            if len(groups) > 1 or self._crosses_groups or result is not None:
+                (result,) = await self._session.submit_across_groups(packed)
+            else:
+                (result,) = await self._session.submit((packed,))
+            await self._paced(packing.read_results(result, self.results))
         if result.status is not Status.OK:
             failed = (part for part in self.results if part.status is result.status)
             return replace(result, parts=tuple(islice(failed, 1)))
         for index, script in self._scripts.items():
             record_outcomes(self._session, (script,), self.results[index : index + 1])
             if self._tick.exhausted:
-                yield None
+                await self._session.next_tick()
         return replace(result, parts=())
 
-    def _execute_unpacked(
-        self, packed: Packed, queue: dict[object, None]
-    ) -> Generator[Any, Sequence[Result], Result]:
+    async def _execute_unpacked(self, packed: Packed, queue: dict[object, None]) -> Result:
         ops: list[Simple] = []
         queue[self] = None
         try:
-            if not (yield from self._wait_for_turn(queue)):
+            if not await self._wait_for_turn(queue):
                 return Result(Status.UNAVAILABLE)
-            yield from self._paced(packing.read_operations(packed.chunks, ops))
-            yield RestartTimeout()
-            (result,) = yield AcrossGroups(replace(packed.empty, ops=tuple(ops)), fall_back=False)
+            await self._paced(packing.read_operations(packed.chunks, ops))
+            await self._session.restart_timeout()
+            atomic = replace(packed.empty, ops=tuple(ops))
+            (result,) = await self._session.submit_across_groups(atomic, fall_back=False)
         finally:
             queue.pop(self, None)
         if result.status in TIMEOUTS:
@@ -546,19 +569,19 @@ class _LargeTransaction:
         self._tick.release(ops)
         return result
 
-    def _wait_for_turn(self, queue: dict[object, None]) -> Generator[float, Any, bool]:
+    async def _wait_for_turn(self, queue: dict[object, None]) -> bool:
         """Return False if the wait is too long, or if the client may have retried elsewhere."""
         session, client = self._session, self._session.connection
         deadline = session.deadline()
         if session.timeout_s == session.limits.default_timeout:
             deadline += session.limits.max_extension_s
         while self in queue and self not in islice(queue, MAX_SLICED):
-            yield TURN_POLL_S
+            await session.sleep(TURN_POLL_S)
             if session.backend.now() > deadline or (client is not None and client.disconnected):
                 return False
         return True
 
-    def raise_limit_error(self) -> Waiting[None]:
+    async def raise_limit_error(self) -> None:
         """Raise the error of the command that has exceeded a limit, if ``results`` identify it."""
         start = 0
         for render, count in zip(self._renders, self._counts, strict=True):
@@ -567,9 +590,9 @@ class _LargeTransaction:
                     render([each] * count)
             start += count
             if self._tick.exhausted:
-                yield None
+                await self._session.next_tick()
 
-    def replies(self) -> Waiting[list[bytes]]:
+    async def replies(self) -> list[bytes]:
         """Return the reply to each command, given the ``results``."""
         replies, start = list[bytes](), 0
         for index, (render, count) in enumerate(zip(self._renders, self._counts, strict=True)):
@@ -586,7 +609,7 @@ class _LargeTransaction:
                 failure = next((each for each in replies[-chunks:] if each[:1] == b"-"), None)
                 replies[-chunks:] = [failure or command.join(replies[-chunks:])]
             if self._tick.exhausted:
-                yield None
+                await self._session.next_tick()
         self._tick.release(self.results)
         return replies
 
@@ -602,10 +625,10 @@ def _split_command(command: CommandSpec, args: list[bytes]) -> Iterator[list[byt
         yield [*head, *args[start : start + CHUNK_ARGS]]
 
 
-def _as_steps(session: Session, ops_plan: OpsPlan) -> Steps:
+async def _run_alone(session: Session, ops_plan: OpsPlan) -> Plan:
     if _spans_groups(session, ops_plan):
-        return (yield from atomic_steps(ops_plan))
-    return ops_plan.with_results((yield ops_plan.ops))
+        return await run_atomically(session, ops_plan)
+    return ops_plan.with_results(await session.submit(ops_plan.ops))
 
 
 def _combine_plans(
@@ -667,10 +690,10 @@ def _plan_queued_command(
     return plan if isinstance(plan, bytes | OpsPlan | PendingPlan) else after.postpone(plan)
 
 
-def _await_plan(pending: PendingPlan) -> Waiting[bytes | OpsPlan]:
+async def _await_plan(pending: PendingPlan) -> bytes | OpsPlan:
     """Finish planning a queued command. Only ``LimitError`` aborts the transaction."""
     try:
-        plan = yield from pending.steps
+        plan = await pending.steps()
     except LimitError:
         raise
     except RedisError as exc:
@@ -684,7 +707,7 @@ def across_groups(session: Session, plan: Plan) -> Plan:
     if type(plan) is OpsPlan and len(plan.ops) == 1 and type(plan.ops[0]) in SINGLE_KEY:
         return plan
     if isinstance(plan, PendingPlan):
-        return PendingPlan(_pending_across_groups(session, plan))
+        return PendingPlan(partial(_pending_across_groups, session, plan))
     if not isinstance(plan, OpsPlan) or not _spans_groups(session, plan := standalone(plan)):
         return plan
     op = plan.ops[0]
@@ -693,11 +716,11 @@ def across_groups(session: Session, plan: Plan) -> Plan:
     atomic = Atomic((op,)) if isinstance(op, SetMany) else op
     if isinstance(atomic, Atomic) and suits_sequencer(atomic):
         return SequencedPlan(plan)
-    return atomic_steps(plan)
+    return partial(run_atomically, session, plan)
 
 
-def _pending_across_groups(session: Session, pending: PendingPlan) -> Waiting[Plan]:
-    return across_groups(session, (yield from pending.steps))
+async def _pending_across_groups(session: Session, pending: PendingPlan) -> Plan:
+    return across_groups(session, await pending.steps())
 
 
 def standalone(plan: OpsPlan) -> OpsPlan:
@@ -734,16 +757,16 @@ def _reads(ops_plan: OpsPlan) -> list[Get]:
     return [op for op in ops_plan.ops if isinstance(op, Get)]
 
 
-def atomic_steps(ops_plan: OpsPlan) -> Steps:
+async def run_atomically(session: Session, ops_plan: OpsPlan) -> Plan:
     """Execute a command with keys in several groups as one transaction."""
     op = ops_plan.ops[0]
     if isinstance(op, Get):
-        (result,) = yield AcrossGroups(Atomic(tuple(_reads(ops_plan))))
+        (result,) = await session.submit_across_groups(Atomic(tuple(_reads(ops_plan))))
         return ops_plan.with_results(split_result(result, len(ops_plan.ops)))
     if isinstance(op, Atomic):
-        return ops_plan.with_results((yield AcrossGroups(op)))
+        return ops_plan.with_results(await session.submit_across_groups(op))
     assert isinstance(op, Simple)
-    (result,) = yield AcrossGroups(Atomic((op,)))
+    (result,) = await session.submit_across_groups(Atomic((op,)))
     return ops_plan.with_results(split_result(result, 1))
 
 

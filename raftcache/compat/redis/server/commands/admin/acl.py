@@ -24,7 +24,7 @@ from raftcache.compat.redis.commands.spec import MAX_NAMES, SERVER, TABLE, Comma
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.commands.admin.command import names_in_category, set_of
 from raftcache.compat.redis.server.commands.connection import reply_when_drained
-from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps
+from raftcache.compat.redis.server.plans import Plan, Steps
 from raftcache.compat.redis.server.replies import (
     INTERNAL_ERROR,
     NULL,
@@ -96,7 +96,7 @@ def acl(session: Session, args: list[bytes]) -> Plan:
         case [b"USERS"]:
             return array(map(bulk, sorted(users)))
         case [b"LIST"]:
-            return _list_users([users[name] for name in sorted(users)])
+            return _list_users(session, [users[name] for name in sorted(users)])
         case [b"GETUSER", name]:
             return (
                 _describe_user(users[name], session.resp3) if name in users else NULL[session.resp3]
@@ -116,7 +116,7 @@ def acl(session: Session, args: list[bytes]) -> Plan:
         case [b"LOG", *count] if len(count) <= 1:
             return _acl_log(session, count[0] if count else b"10")
         case [b"LOAD"]:
-            return _load(session)
+            return partial(_load, session)
         case [b"SAVE"]:
             return OK  # every change is persisted before it is acknowledged
     raise RedisError(
@@ -128,16 +128,16 @@ def acl(session: Session, args: list[bytes]) -> Plan:
 # -- queries
 
 
-def _list_users(users: list[User]) -> Plan:
-    def in_chunks() -> Steps:
+def _list_users(session: Session, users: list[User]) -> Plan:
+    async def in_chunks() -> bytes:
         lines: list[bytes] = []
         for start in range(0, len(users), USERS_PER_TICK):
             lines += map(rules.describe, users[start : start + USERS_PER_TICK])
-            yield None
+            await session.next_tick()
         return array(map(bulk, lines))
 
     is_small = len(users) <= USERS_PER_TICK
-    return array(bulk(rules.describe(each)) for each in users) if is_small else in_chunks()
+    return array(bulk(rules.describe(each)) for each in users) if is_small else in_chunks
 
 
 def _describe_user(user: User, resp3: bool) -> bytes:
@@ -246,7 +246,7 @@ def _set_user(session: Session, name: bytes, arguments: list[bytes]) -> Steps:
         users[name] = rules.with_rules(users.get(name, new_user), arguments, hashing)
         return OK
 
-    return _change(session, "acl|setuser", [name], edit)
+    return partial(_change, session, "acl|setuser", [name], edit)
 
 
 def _delete_users(session: Session, names: list[bytes]) -> Steps:
@@ -256,12 +256,12 @@ def _delete_users(session: Session, names: list[bytes]) -> Steps:
     def edit(users: dict[bytes, User]) -> bytes:
         return integer(sum(users.pop(name, None) is not None for name in names))
 
-    return _change(session, "acl|deluser", names, edit)
+    return partial(_change, session, "acl|deluser", names, edit)
 
 
-def _change(
+async def _change(
     session: Session, action: str, names: list[bytes], edit: Callable[[dict[bytes, User]], bytes]
-) -> Steps:
+) -> bytes:
     """Modify the replicated user table with ``edit``, and return the reply that ``edit`` returns.
 
     ``edit`` runs in a thread, because password hashing is slow. It is called again if the table
@@ -294,10 +294,10 @@ def _change(
         )
         return reply
 
-    return (yield from _run_async(session, change))
+    return await _run_async(session, change)
 
 
-def _load(session: Session) -> Steps:
+async def _load(session: Session) -> Plan:
     context, actor = session.backend.context, session.user.name
     if (reload := context.access.reload) is None:
         raise RedisError(_NO_FILE)
@@ -314,10 +314,10 @@ def _load(session: Session) -> Steps:
             context.audit.change(session.connection, actor, "acl|load")
         return OK
 
-    return reply_when_drained(session, (yield from _run_async(session, load)))
+    return reply_when_drained(session, await _run_async(session, load))
 
 
-def _run_async(session: Session, work: Callable[[float], Awaitable[bytes]]) -> Steps:
+async def _run_async(session: Session, work: Callable[[float], Awaitable[bytes]]) -> bytes:
     """Run ``work(deadline)`` as a task, and return its reply or an error reply."""
 
     async def run(deadline: float, finish: FinishCallback) -> None:
@@ -333,5 +333,5 @@ def _run_async(session: Session, work: Callable[[float], Awaitable[bytes]]) -> S
         finish((Result(Status.OK, value=reply),))
 
     spawn = session.backend.service.runtime.spawn
-    (result,) = yield DeferredPlan(lambda deadline, finish: spawn(run(deadline, finish), "ACL"))
+    (result,) = await session.wait(lambda deadline, finish: spawn(run(deadline, finish), "ACL"))
     return result.value or b""

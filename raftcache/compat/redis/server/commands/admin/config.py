@@ -25,7 +25,7 @@ from raftcache.compat.redis.commands.spec import SERVER, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.slowlog import MAX_ENTRIES, SlowLog
 from raftcache.compat.redis.server.permissions import log_change
-from raftcache.compat.redis.server.plans import InArcs, Plan, Steps
+from raftcache.compat.redis.server.plans import Plan
 from raftcache.compat.redis.server.replies import OK, RedisError, Reply, encode
 from raftcache.compat.redis.server.session import Session
 from raftcache.config.types import event_flags
@@ -188,21 +188,24 @@ def _set(session: Session, args: Sequence[bytes]) -> Plan:
             replicated |= change
     record_change = partial(log_change, session, "config|set", target=" ".join(changes).encode())
     if replicated:
-        return _apply_override(backend, ConfigOverride(**replicated), record_change)
+        return partial(_apply_override, session, ConfigOverride(**replicated), record_change)
     record_change()
     return OK
 
 
-def _apply_override(
-    backend: Backend, requested: ConfigOverride, record_change: Callable[[], None]
-) -> Steps:
+async def _apply_override(
+    session: Session, requested: ConfigOverride, record_change: Callable[[], None]
+) -> bytes:
     """Submit an override, and wait until ``CONFIG GET`` on this node reflects it."""
+    backend = session.backend
     record_change()
     for override, arcs in (
         (ConfigOverride(None, requested.policy, requested.events), backend.topology.slots.arcs),
         (ConfigOverride(requested.memory_limit), backend.topology.slots.arcs[:1]),
     ):
-        results = () if override == ConfigOverride() else (yield InArcs(override, arcs))
+        results = (
+            () if override == ConfigOverride() else await session.submit_to_arcs(override, arcs)
+        )
         if any(result.status is not Status.OK for result in results):
             raise RedisError(
                 "CLUSTERDOWN Some groups have no leader and may not have applied the change;"
@@ -215,7 +218,7 @@ def _apply_override(
         and requested.events in (None, backend.redis.feeds.flags(group.group))
         for group in backend.service.status().placement[: backend.groups]
     ):
-        yield POLL_INTERVAL_S
+        await session.sleep(POLL_INTERVAL_S)
     return OK
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import chain
 from math import inf
 from typing import Final, NamedTuple
@@ -37,7 +38,7 @@ from raftcache.compat.redis.commands.streams.ids import parse_id
 from raftcache.compat.redis.commands.streams.reading import MAX_DELIVERED, parse_read
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.commands.keyspace.cross_group import NULL_REPLIES, CommandAttempt
-from raftcache.compat.redis.server.plans import DeferredPlan, Plan, Steps, Waiting
+from raftcache.compat.redis.server.plans import Plan
 from raftcache.compat.redis.server.replies import (
     NULL_ARRAY,
     UNAVAILABLE,
@@ -71,8 +72,10 @@ def plan_standalone(session: Session, args: list[bytes], planned: Plan) -> Plan:
             raise RedisError(
                 f"ERR too many keys for a blocking command; the limit is {MAX_BLOCKING_KEYS}"
             )
-        return attempt.start(BlockedCommand(session, spec, arguments, condition).steps())
-    return planned if session.backend.in_one_group(attempt.keys) else attempt.start(attempt.reply())
+        return partial(attempt.start, BlockedCommand(session, spec, arguments, condition).run)
+    if session.backend.in_one_group(attempt.keys):
+        return planned
+    return partial(attempt.start, attempt.reply)
 
 
 class _BlockCondition(NamedTuple):
@@ -166,34 +169,36 @@ class BlockedCommand:
 
     # -- steps
 
-    def steps(self) -> Steps:
+    async def run(self) -> bytes:
         """Wait for elements, the timeout or ``CLIENT UNBLOCK``, and return the reply."""
         backend, since = self._backend, self._backend.service.wall()
         if self._condition.timeout_ms:
             self._expires_at = backend.now() + self._condition.timeout_ms / 1000
         if self._condition.kind == Stream.number:
-            reply = yield from self._read_first()
+            reply = await self._read_first()
             if reply not in NULL_REPLIES:
                 return reply
         awaited = self._awaited()
         self._session.charge(BLOCKED_BYTES + memory_of(awaited) + sum(map(len, self._arguments)))
         outcome = None
         while outcome is None:
-            outcome = yield from self._block(awaited, since)
+            outcome = await self._block(awaited, since)
         return outcome
 
-    def _block(self, awaited: Sequence[WaitCondition], since: float) -> Waiting[bytes | None]:
+    async def _block(self, awaited: Sequence[WaitCondition], since: float) -> bytes | None:
         """Join the wait queues and return the reply, or None if a split requires a new wait."""
         waits, ops = self._backend.redis.waits, self._leader_ops()
         self._waiter = waiter = waits.begin(awaited, self._condition.takes, since, ops, self._wake)
         self._session.blocked = self
         try:
             while True:
-                yield from self._sleep()
+                blocked_at = self._backend.now()
+                await self._session.wait(self._suspend)
+                self._session.blocked_s += self._backend.now() - blocked_at
                 if self._backend.tick.exhausted:
-                    yield None
+                    await self._session.next_tick()
                 retries = not (waiter.result or waiter.outdated)
-                outcome = (yield from self._on_wakeup()) if retries else None
+                outcome = await self._on_wakeup() if retries else None
                 if outcome is None:
                     outcome = self._served_reply(waiter, [*ops.values()])
                 if outcome is not None or waiter.outdated:
@@ -241,7 +246,7 @@ class BlockedCommand:
         }
         return {group: op for group, op in ops.items() if isinstance(op, Query)}
 
-    def _on_wakeup(self) -> Waiting[bytes | None]:
+    async def _on_wakeup(self) -> bytes | None:
         """Retry the command unless it has ended. Return its reply, or None to keep waiting."""
         session, attempt = self._session, self._attempt()
         if self._closing:
@@ -255,12 +260,12 @@ class BlockedCommand:
         if timed_out and self._condition.kind == Stream.number:
             return null
         if timed_out:  # the keys have not yet been confirmed to be empty
-            found = yield from attempt.probe([each.key for each in self._awaited()])
+            found = await attempt.probe([each.key for each in self._awaited()])
             if all(each.status is Status.NOT_FOUND for each in found):
                 return null
             if self._closing:
                 return self._abandon()
-        reply = yield from attempt.reply()
+        reply = await attempt.reply()
         return reply if reply not in NULL_REPLIES else null if timed_out else None
 
     def _abandon(self) -> bytes:
@@ -279,7 +284,7 @@ class BlockedCommand:
 
     # -- wait conditions
 
-    def _read_first(self) -> Waiting[bytes]:
+    async def _read_first(self) -> bytes:
         """Make the first attempt of a stream read, and return its reply.
 
         The IDs ``$`` and ``+`` move while the client waits, so they are resolved just before this
@@ -289,10 +294,10 @@ class BlockedCommand:
         indexes = [i for i, text in enumerate(read.ids) if text in (b"$", b"+")]
         resolved = [*self._arguments]
         if indexes and not self._spec.writes:
-            ids = yield from self._attempt().last_ids([read.keys[i] for i in indexes])
+            ids = await self._attempt().last_ids([read.keys[i] for i in indexes])
             for index, last in zip(indexes, ids, strict=True):
                 resolved[index - len(read.ids)] = last
-        reply = yield from self._attempt().reply()
+        reply = await self._attempt().reply()
         self._arguments = resolved
         return reply
 
@@ -308,11 +313,6 @@ class BlockedCommand:
         return [WaitCondition(key, kind, pack_id(x)) for key, x in zip(keys, ids, strict=True)]
 
     # -- suspension
-
-    def _sleep(self) -> Waiting[None]:
-        started_at = self._backend.now()
-        yield DeferredPlan(self._suspend)
-        self._session.blocked_s += self._backend.now() - started_at
 
     def _suspend(self, _deadline: float, resume: FinishCallback) -> None:
         self._resume = resume

@@ -7,7 +7,7 @@ has replicas of those collections and need not fetch them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -20,7 +20,6 @@ from raftcache.cluster.txn.coordinator import failed_part, split_result
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
 from raftcache.compat.redis.commands.plans import render_call, stored_key
 from raftcache.compat.redis.commands.streams.reading import parse_read
-from raftcache.compat.redis.server.plans import DeferredPlan, Steps, Waiting
 from raftcache.compat.redis.server.replies import (
     NULL,
     NULL_ARRAY,
@@ -51,19 +50,19 @@ class CommandAttempt:
         self.keys = [stored_key(session.database, name) for name in self._names]
         self._deadline = self._session.deadline()
 
-    def reply(self) -> Waiting[bytes]:
+    def reply(self) -> Awaitable[bytes]:
         """Run the command and return its reply, or raise ``RedisError``."""
         if self._spec.cross_group == "move" or self._backend.in_one_group(self.keys):
             return self._execute(self._arguments, self.keys)
         return self._pop() if self._spec.cross_group == "pop" else self._read_streams()
 
-    def start(self, steps: Steps) -> Steps:
-        """Run ``steps`` with the timeout measured from the command's arrival."""
+    async def start(self, run: Callable[[], Awaitable[bytes]]) -> bytes:
+        """Call ``run`` with the timeout measured from the command's arrival."""
         if (connection := self._session.connection) is not None:
             self._deadline = self._session.deadline(connection.arrival.since or None)
         if self._backend.now() >= self._deadline:
             checked(Result(Status.UNAVAILABLE))
-        return (yield from steps)
+        return await run()
 
     # -- operations
 
@@ -72,18 +71,18 @@ class CommandAttempt:
         spec = COMMANDS_BY_NAME[name] if name else self._spec
         return operation_for(spec, arguments, self._session.database, self._session.resp3)
 
-    def read(self, ops: Sequence[Get | Query]) -> Waiting[Sequence[Result]]:
+    def read(self, ops: Sequence[Get | Query]) -> Awaitable[Sequence[Result]]:
         """Submit reads and return their results. The reads are not atomic across groups."""
         return self._wait(partial(self._backend.submit, ops))
 
-    def _wait(self, submit: Callable[..., None]) -> Waiting[Sequence[Result]]:
+    async def _wait(self, submit: Callable[..., None]) -> Sequence[Result]:
         """Return the results of ``submit``, and keep any deadline extension for later steps."""
         submit = partial(submit, caller=self._session.connection)
-        results = yield DeferredPlan(lambda _, finish: submit(self._deadline, finish))
+        results = await self._session.wait(lambda _, finish: submit(self._deadline, finish))
         self._deadline = extended(self._deadline, final_deadline(results, self._deadline))
         return results
 
-    def _send(self, submit: Callable[..., None]) -> Waiting[Sequence[Result]]:
+    async def _send(self, submit: Callable[..., None]) -> Sequence[Result]:
         """Like ``_wait``, but a disconnect cancels the operation if it has not been applied."""
         connection = self._session.connection
 
@@ -95,12 +94,12 @@ class CommandAttempt:
         if self._waiter is not None and connection is not None and connection.disconnected:
             return (Result(Status.UNAVAILABLE),)
         try:
-            return (yield from self._wait(begin))
+            return await self._wait(begin)
         finally:
             if connection is not None:
                 connection.pending_finish = None
 
-    def _execute(self, arguments: Sequence[bytes], large: Sequence[bytes]) -> Waiting[bytes]:
+    async def _execute(self, arguments: Sequence[bytes], large: Sequence[bytes]) -> bytes:
         """Run the command with ``arguments``. The keys in ``large`` may hold many elements."""
         op, service = self.make_op(*arguments), self._backend.service
         if self._backend.in_one_group(keys_used(op)):
@@ -109,7 +108,7 @@ class CommandAttempt:
             submit = partial(service.submit, (op,))
         else:
             submit = partial(service.sequence, (op,), group=self._sequencer_group(large))
-        return join_chunks(render_call((yield from self._send(submit))))
+        return join_chunks(render_call(await self._send(submit)))
 
     def _sequencer_group(self, keys: Sequence[bytes]) -> int:
         """Return the first group whose leader has replicas of ``keys``, or of the leading ones."""
@@ -120,22 +119,22 @@ class CommandAttempt:
             key=lambda x: [topology.leaders[x] in nodes for nodes in hosts],
         )
 
-    def _run_transaction(self, *ops: Simple) -> Waiting[list[bytes]]:
-        (result,) = yield from self._send(partial(self._backend.service.atomically, Atomic(ops)))
+    async def _run_transaction(self, *ops: Simple) -> list[bytes]:
+        (result,) = await self._send(partial(self._backend.service.atomically, Atomic(ops)))
         parts = result.parts if result.status is Status.OK else (failed_part(result),)
         return [join_chunks(render_call((part,))) for part in parts]
 
-    def probe(self, keys: Sequence[bytes]) -> Waiting[list[Result]]:
+    async def probe(self, keys: Sequence[bytes]) -> list[Result]:
         """Read ``keys`` atomically to learn which exist and what types they have."""
         reads = tuple(map(Get, keys))
         if self._backend.in_one_group(keys):
-            return [*map(checked_any_type, (yield from self.read(reads)))]
-        (result,) = yield from self._wait(partial(self._backend.service.atomically, Atomic(reads)))
+            return [*map(checked_any_type, await self.read(reads))]
+        (result,) = await self._wait(partial(self._backend.service.atomically, Atomic(reads)))
         return [*map(checked_any_type, split_result(result, len(reads)))]
 
     # -- cross-group commands
 
-    def _pop(self) -> Waiting[bytes]:
+    async def _pop(self) -> bytes:
         """Run a multi-key pop, such as ``BLPOP``, without the keys after the first nonempty one.
 
         Those cannot affect the reply, so they need not be fetched or locked. If that key has been
@@ -144,43 +143,43 @@ class CommandAttempt:
         arguments, count = self._arguments, len(self._names)
         # Number of arguments before the keys: the timeout, if any, and ``numkeys``.
         leading = 0 if self._spec.keys_at[0] else 1 + ("blocking" in self._spec.flags)
-        found = map(checked_any_type, (yield from self.read([*map(Get, self.keys)])))
+        found = map(checked_any_type, await self.read([*map(Get, self.keys)]))
         stops = [stop for stop, x in enumerate(found, 1) if x.status is not Status.NOT_FOUND]
         for stop in dict.fromkeys((*stops, count)):
             head = [*arguments[: leading - 1], b"%d" % stop] if leading else []
             shortened = [*head, *self._names[:stop], *arguments[leading + count :]]
-            reply = yield from self._execute(shortened, [self.keys[stop - 1]])
+            reply = await self._execute(shortened, [self.keys[stop - 1]])
             if reply not in NULL_REPLIES:
                 break
         return reply
 
-    def _read_streams(self) -> Waiting[bytes]:
+    async def _read_streams(self) -> bytes:
         """Run ``XREAD`` or ``XREADGROUP``. An ``XREAD`` of idle streams is not logged."""
         read = parse_read(self._spec.name, self._arguments)
         head = self._arguments[: -2 * len(read.keys)]
         ops = [self.make_op(*head, *pair) for pair in zip(read.keys, read.ids, strict=True)]
         queries = [op for op in ops if isinstance(op, Query)]
-        idle = queries and (yield from self._find_nothing(queries))
-        replies = [] if idle else (yield from self._run_transaction(*ops))
+        idle = queries and await self._find_nothing(queries)
+        replies = [] if idle else await self._run_transaction(*ops)
         found = [reply for reply in replies if reply not in NULL_REPLIES]
         if not found:
             return NULL_ARRAY[self._session.resp3]
         # Each reply is an array or a map with a single stream.
         return b"%b%d\r\n" % (found[0][:1], len(found)) + b"".join(x[4:] for x in found)
 
-    def _find_nothing(self, queries: list[Query]) -> Waiting[bool]:
+    async def _find_nothing(self, queries: list[Query]) -> bool:
         """Return whether all replies are null, and an atomic read finds the keys unchanged."""
-        results = yield from self.read([*map(Get, self.keys), *queries])
+        results = await self.read([*map(Get, self.keys), *queries])
         replies = [join_chunks(render_call((x,))) for x in results[len(self.keys) :]]
         if not NULL_REPLIES.issuperset(replies):
             return False
         before = [checked_any_type(x).version for x in results[: len(self.keys)]]
-        return before == [x.version for x in (yield from self.probe(self.keys))]
+        return before == [x.version for x in await self.probe(self.keys)]
 
-    def last_ids(self, names: Sequence[bytes]) -> Waiting[list[bytes]]:
+    async def last_ids(self, names: Sequence[bytes]) -> list[bytes]:
         """Return the ID of the last entry of each stream, or ``0-0`` if it has no entries."""
         ops = [self.make_op(name, b"+", b"-", b"COUNT", b"1", name="xrevrange") for name in names]
-        results = yield from self.read([op for op in ops if isinstance(op, Query)])
+        results = await self.read([op for op in ops if isinstance(op, Query)])
         return [_first_string(join_chunks(render_call((each,)))) or b"0-0" for each in results]
 
 

@@ -31,7 +31,7 @@ from raftcache.compat.redis.commands.spec import (
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.keyspace.scan import delete_all
 from raftcache.compat.redis.server.permissions import log_change
-from raftcache.compat.redis.server.plans import InArcs, OpsPlan, Plan, Steps
+from raftcache.compat.redis.server.plans import OpsPlan, Plan, multi_step
 from raftcache.compat.redis.server.replies import (
     NULL,
     OK,
@@ -79,9 +79,10 @@ def delete(session: Session, args: list[bytes]) -> Plan:
 
 
 @_command("dbsize", 1, READ, summary="Returns the number of keys in the database.")
-def dbsize(session: Session, args: list[bytes]) -> Steps:
+@multi_step
+async def dbsize(session: Session, args: list[bytes]) -> bytes:
     """Handle ``DBSIZE``. The count of each group is linearizable, but their sum is not atomic."""
-    results = yield InArcs(Count(session.database), session.arcs())
+    results = await session.submit_to_arcs(Count(session.database), session.arcs())
     return integer(sum(checked(each).number for each in results))
 
 
@@ -96,7 +97,7 @@ def dbsize(session: Session, args: list[bytes]) -> Steps:
 def flushall(session: Session, args: list[bytes]) -> Plan:
     """Handle ``FLUSHALL``. Each group is flushed independently."""
     check_flush(args[1:])
-    return _flush(session, -1)
+    return partial(_flush, session, -1)
 
 
 @_command(
@@ -110,23 +111,23 @@ def flushall(session: Session, args: list[bytes]) -> Plan:
 def flushdb(session: Session, args: list[bytes]) -> Plan:
     """Flush each group independently, key by key if it also holds other databases."""
     check_flush(args[1:])
-    return _flush(session, session.database)
+    return partial(_flush, session, session.database)
 
 
-def _flush(session: Session, database: int) -> Steps:
+async def _flush(session: Session, database: int) -> bytes:
     log_change(session, "flushall" if database < 0 else "flushdb")
     arcs = session.arcs(recently=True)
     while arcs:
         submitted, arcs = arcs, []
-        results = yield InArcs(Clear(database), submitted, halve=False)
+        results = await session.submit_to_arcs(Clear(database), submitted, halve=False)
         for arc, result in zip(submitted, results, strict=True):
             if result == ARC_SPLIT:
                 arcs += halves(arc)
             elif checked(result).status is Status.PRECONDITION_FAILED:
                 if database == 0:  # only keys of this database can have a refresh lease
-                    for each in (yield InArcs(RevokeRefreshLeases(b""), (arc,))):
+                    for each in await session.submit_to_arcs(RevokeRefreshLeases(b""), (arc,)):
                         checked(each)
-                yield from delete_all(arc, database)
+                await delete_all(session, arc, database)
     return OK
 
 

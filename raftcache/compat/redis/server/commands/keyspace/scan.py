@@ -14,7 +14,7 @@ the number of groups when the iteration began, instead of 0.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -31,10 +31,9 @@ from raftcache.cluster.replica.scans import MAX_COUNT
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument, options
 from raftcache.compat.redis.commands.sampling import cursor_argument, pattern_argument
 from raftcache.compat.redis.commands.spec import CommandSpec
-from raftcache.compat.redis.server.plans import CHUNK_KEYS, InArcs, Plan, Steps
+from raftcache.compat.redis.server.plans import CHUNK_KEYS, Plan, multi_step
 from raftcache.compat.redis.server.replies import (
     NULL,
-    OK,
     RedisError,
     bulk,
     checked,
@@ -96,7 +95,7 @@ def scan(session: Session, args: list[bytes]) -> Plan:
     if initial_groups > POINTS:
         point = POINTS
     op = Scan(position, count, pattern, database=session.database, kind=kind or b"")
-    return _scan(session, op, point, initial_groups, can_match=kind != b"")
+    return partial(_scan, session, op, point, initial_groups, can_match=kind != b"")
 
 
 def _next_local_point(session: Session, point: int) -> int:
@@ -110,10 +109,10 @@ def _arc_at(session: Session, point: int) -> Arc:
     return max(arc for arc in session.backend.topology.slots.arcs if arc[0] <= point)
 
 
-def _read_at(session: Session, op: Scan, point: int) -> Generator[InArcs, Sequence[Result], Result]:
+async def _read_at(session: Session, op: Scan, point: int) -> Result:
     """Run ``op`` in the group that owns ``point``."""
     while True:
-        (result,) = yield InArcs(op, (_arc_at(session, point),), halve=False)
+        (result,) = await session.submit_to_arcs(op, (_arc_at(session, point),), halve=False)
         if result != ARC_SPLIT:
             return checked(result)
 
@@ -139,7 +138,9 @@ def scan_options(args: list[bytes]) -> tuple[bytes | None, int, bytes | None]:
     return pattern, count, kind
 
 
-def _scan(session: Session, op: Scan, point: int, initial_groups: int, can_match: bool) -> Steps:
+async def _scan(
+    session: Session, op: Scan, point: int, initial_groups: int, can_match: bool
+) -> bytes:
     """Scan from ``op.cursor`` in the arc at ``point`` until ``op.count`` keys are found.
 
     Each read restarts the timeout, so none starts once 25% of it has elapsed since the command
@@ -157,11 +158,11 @@ def _scan(session: Session, op: Scan, point: int, initial_groups: int, can_match
     while point < POINTS and found.count < op.count and not must_end():
         keep_scanning = session.user.unrestricted
         if not keep_scanning:
-            visible = yield from _visible_page(session, op, point, op.count - found.count)
+            visible = await _visible_page(session, op, point, op.count - found.count)
             found.add(visible.names if can_match else [])
             op, steps = replace(op, cursor=visible.position), steps + 1
         while keep_scanning:
-            page = ScanPage((yield from _read_at(session, op, point)))
+            page = ScanPage(await _read_at(session, op, point))
             found.add(visible_names(session, page.decode_keys()) if can_match else [])
             op, steps = replace(op, cursor=page.cursor), steps + 1
             # Without a filter, a short page means that the step examined expired or long keys.
@@ -178,15 +179,13 @@ def _scan(session: Session, op: Scan, point: int, initial_groups: int, can_match
     return b"".join((b"*2\r\n", bulk(b"%d" % cursor), *found.as_array()))
 
 
-def _visible_page(
-    session: Session, op: Scan, point: int, limit: int
-) -> Generator[InArcs, Sequence[Result], VisibleScan]:
+async def _visible_page(session: Session, op: Scan, point: int, limit: int) -> VisibleScan:
     """Scan one group for up to ``limit`` keys, skipping the keys that the user's ACL rules hide."""
     examined = MAX_STEPS * min(op.count, MAX_COUNT)
     page = VisibleScan(session.user, op.database, op.cursor, min(limit, MAX_COUNT), examined)
     while True:
         charged = page.size
-        if page.add((yield from _read_at(session, op, point))):
+        if page.add(await _read_at(session, op, point)):
             return page
         session.charge(page.size - charged)
         op = replace(op, cursor=page.position, count=min(2 * op.count, MAX_COUNT))
@@ -197,65 +196,64 @@ def visible_names(session: Session, keys: list[bytes]) -> list[bytes]:
     return session.user.visible_keys([*map(name_of, keys)], session.database)
 
 
-def _collect_keys(
+async def _collect_keys(
     session: Session,
     arcs: Sequence[Arc],
     pattern: bytes | None = None,
     slot: int = -1,
     limit: int = 2**63,
-) -> Generator[InArcs, Sequence[Result], KeyList]:
+) -> KeyList:
     """Return up to ``limit`` matching keys in ``arcs``."""
     found = KeyList(session)
     scan = FullScan(Scan(0, PAGE_SIZE, pattern, slot, session.database), arcs)
     for op, arc in scan:
-        found.add((yield from _next_names(session, scan, op, arc))[: limit - found.count])
+        found.add((await _next_names(session, scan, op, arc))[: limit - found.count])
         found.check_size()
         if found.count >= limit:
             break
     return found
 
 
-def _next_names(
-    session: Session, scan: FullScan, op: Scan, arc: Arc
-) -> Generator[InArcs, Sequence[Result], list[bytes]]:
+async def _next_names(session: Session, scan: FullScan, op: Scan, arc: Arc) -> list[bytes]:
     """Run a step of ``scan``. No variable may retain its uncharged result during the next step."""
-    (result,) = yield InArcs(op, (arc,), halve=False)
+    (result,) = await session.submit_to_arcs(op, (arc,), halve=False)
     return visible_names(session, scan.advance(checked_or_split(result)))
 
 
 @_command("keys", 2, "readonly", acl="+dangerous", summary="Returns the keys that match a pattern.")
 def keys(session: Session, args: list[bytes]) -> Plan:
-    return _keys(session, session.arcs(), pattern_argument(args[1]))
+    return partial(_keys, session, session.arcs(), pattern_argument(args[1]))
 
 
-def _keys(
+async def _keys(
     session: Session,
     arcs: Sequence[Arc],
     pattern: bytes | None,
     slot: int = -1,
     limit: int = 2**63,
-) -> Steps:
-    return b"".join((yield from _collect_keys(session, arcs, pattern, slot, limit)).as_array())
+) -> bytes:
+    return b"".join((await _collect_keys(session, arcs, pattern, slot, limit)).as_array())
 
 
-def delete_all(arc: Arc, database: int) -> Steps:
+async def delete_all(session: Session, arc: Arc, database: int) -> None:
     """Delete all keys of ``database`` in one arc, key by key."""
     scan = FullScan(Scan(0, PAGE_SIZE, database=database, max_bytes=MAX_CHUNK_BYTES), (arc,))
     for op, part in scan:
-        (page,) = yield InArcs(op, (part,), halve=False)
+        (page,) = await session.submit_to_arcs(op, (part,), halve=False)
         keys = scan.advance(checked_or_split(page))
         for start in range(0, len(keys), CHUNK_KEYS):
-            for result in (yield [Delete(key) for key in keys[start : start + CHUNK_KEYS]]):
+            deletions = [Delete(key) for key in keys[start : start + CHUNK_KEYS]]
+            for result in await session.submit(deletions):
                 checked(result)
-    return OK
 
 
-def count_in_slot(session: Session, slot: int) -> Steps:
+@multi_step
+async def count_in_slot(session: Session, slot: int) -> bytes:
     """Handle ``CLUSTER COUNTKEYSINSLOT``."""
     first = Scan(0, PAGE_SIZE, None, slot, session.database)
     total, scan = 0, FullScan(first, [_arc_at(session, POINT_OF_SLOT[slot])])
     for op, arc in scan:
-        total += len((yield from _next_names(session, scan, op, arc)))
+        total += len(await _next_names(session, scan, op, arc))
     return integer(total)
 
 
@@ -264,18 +262,19 @@ def keys_in_slot(session: Session, slot: int, count: bytes) -> Plan:
     limit = integer_argument(count)
     if limit < 0:
         raise RedisError("ERR Invalid number of keys")
-    return _keys(session, [_arc_at(session, POINT_OF_SLOT[slot])], None, slot, limit)
+    return partial(_keys, session, [_arc_at(session, POINT_OF_SLOT[slot])], None, slot, limit)
 
 
 @_command("randomkey", 1, "readonly", any_key={"": "any"}, summary="Returns a random key.")
-def random_key(session: Session, args: list[bytes]) -> Steps:
+@multi_step
+async def random_key(session: Session, args: list[bytes]) -> bytes:
     """Sample the arcs in turn, starting at a random one, and fall back to a scan."""
     arcs, resp3, database = session.arcs(), session.resp3, session.database
     draw = session.backend.service.random_int()
     for attempt in range(len(arcs)):
         arc = arcs[(draw + attempt) % len(arcs)]
-        result, *_ = yield InArcs(RandomKey(draw), (arc,))
+        result, *_ = await session.submit_to_arcs(RandomKey(draw), (arc,))
         if checked(result).status is Status.OK and database_of(result.value or b"") == database:
             return bulk(name_of(result.value or b""))
-    found = yield from _collect_keys(session, arcs, limit=1)
+    found = await _collect_keys(session, arcs, limit=1)
     return b"".join(found.chunks) or NULL[resp3]

@@ -15,7 +15,6 @@ from raftcache.cache.keyspace.scan import matcher
 from raftcache.cache.ops import Result, Scan, Status, encode_keys
 from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.server.commands.keyspace.scan import POSITION_BITS, _scan
-from raftcache.compat.redis.server.plans import InArcs
 from raftcache.config.limits import Limits
 from raftcache.server.acl.user import DEFAULT_USER
 from tests.support.resp.server import Served
@@ -166,7 +165,7 @@ def test_any_glob_pattern_compiles(pattern: bytes, key: bytes) -> None:
 
 
 @pytest.mark.parametrize(("queued", "reading"), [(0.0, 0.5), (0.5, 0.0)])
-def test_scan_returns_early_after_delay(queued: float, reading: float) -> None:
+async def test_scan_returns_early_after_delay(queued: float, reading: float) -> None:
     """The delays are fractions of the timeout. The returned cursor points to the next group."""
     clock = [1.0 + queued * Limits().default_timeout]
     backend: Any = SimpleNamespace(now=lambda: clock[0], limits=Limits())
@@ -174,10 +173,13 @@ def test_scan_returns_early_after_delay(queued: float, reading: float) -> None:
     session: Any = SimpleNamespace(backend=backend, user=DEFAULT_USER, database=0, limits=Limits())
     session.charge, session.timeout_s = lambda size: None, Limits().default_timeout
     session.connection = SimpleNamespace(arrival=SimpleNamespace(since=1.0))
-    steps = _scan(session, Scan(0, 10), 0, 0, can_match=True)
-    assert next(steps) == InArcs(Scan(0, 10), ((0, 128),), halve=False)
-    clock[0] += reading * Limits().default_timeout
-    with pytest.raises(StopIteration) as end:
-        steps.send([Result(Status.OK, value=encode_keys([b"k"]))])
+
+    async def read(op: Scan, arcs: object, halve: bool) -> list[Result]:
+        assert (op, arcs, halve) == (Scan(0, 10), ((0, 128),), False)
+        clock[0] += reading * Limits().default_timeout
+        return [Result(Status.OK, value=encode_keys([b"k"]))]
+
+    session.submit_to_arcs = read
+    reply = await _scan(session, Scan(0, 10), 0, 0, can_match=True)
     cursor = b"%d" % (128 << POSITION_BITS)
-    assert end.value.value == b"*2\r\n$%d\r\n%b\r\n*1\r\n$1\r\nk\r\n" % (len(cursor), cursor)
+    assert reply == b"*2\r\n$%d\r\n%b\r\n*1\r\n$1\r\nk\r\n" % (len(cursor), cursor)
