@@ -40,6 +40,7 @@ import uvloop
 
 from raftcache.cache.ops import Get, Result, Set
 from raftcache.cli.serve import GC_THRESHOLDS
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.install import install
 from raftcache.config import Member, Settings
 from raftcache.node import Node
@@ -216,7 +217,7 @@ class DirectClients:
 
     def _submit(self) -> None:
         ops = [self._make_op(self._choose(KEYS)) for _ in range(self._pipeline)]
-        self._node.submit(ops, self._node.now() + 5.0, self._on_results)
+        self._node.submit(RequestContext(self._node.now() + 5.0), ops, self._on_results)
 
     def _on_results(self, results: Sequence[Result]) -> None:
         self.completed += len(results)
@@ -264,7 +265,7 @@ async def run(args: argparse.Namespace) -> None:
         atexit.register(shutil.rmtree, data)
     nodes = await start(args.groups, args.spread, VALGRIND_SLOWDOWN if under_valgrind else 1, data)
     node = nodes[0]
-    await node.batch([Set(key, VALUE) for key in KEYS], node.now() + 30.0)
+    await node.batch(RequestContext(node.now() + 30.0), [Set(key, VALUE) for key in KEYS])
     while apply_lag(nodes):  # noqa: ASYNC110  (no event to wait on)
         await asyncio.sleep(0.02)
     gc.collect()

@@ -13,7 +13,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
@@ -32,7 +32,7 @@ from raftcache.cache.ops import (
     Write,
 )
 from raftcache.cluster.backup.coordinator import BackupCoordinator
-from raftcache.cluster.batches import Caller, Callers, FinishCallback
+from raftcache.cluster.batches import Callers, FinishCallback
 from raftcache.cluster.control.agreement import SettingsAgreement
 from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.controller import Controller
@@ -68,6 +68,7 @@ from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.replica.reserve import MemoryReserve
 from raftcache.cluster.replica.touches import TokenBucket
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
@@ -211,7 +212,6 @@ class Node:
         self.revocations = self.router.revocations
         self.transactions = Transactions(runtime, topology, self.replicas, self.router)
         self.sequencer = Sequencer(self.transactions, self.holders.prefixes)
-        self.note_disconnect = self.router.note_disconnect
         self._resolver = Resolver(self.transactions, self.clock)
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
         manager = self.replica_manager
@@ -584,8 +584,8 @@ class Node:
 
     def submit(
         self,
+        context: RequestContext,
         ops: Sequence[Read | Write],
-        deadline: float,
         finish: FinishCallback,
         *,
         arc: Arc | None = None,
@@ -593,47 +593,42 @@ class Node:
         slots: SlotMap | None = None,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
-        caller: Caller | None = None,
     ) -> None:
         kind, finish = _READ_KINDS[consistency], sample(self.usage.traffic, ops, finish)
-        self.router.submit(
-            ops, deadline, finish, group, max_staleness, kind, caller=caller, arc=arc, slots=slots
-        )
+        self.router.submit(context, ops, finish, group, max_staleness, kind, arc=arc, slots=slots)
 
     def submit_batch(
         self,
+        context: RequestContext,
         arc: Arc,
         ops: CommandBatch,
         callers: Callers,
-        deadline: float,
         finish: FinishCallback,
         kind: BatchKind,
     ) -> None:
         if owner_of(arc) not in self.replicas and type(ops[len(ops) - 1]) is ReadUnchanged:
             finish = partial(self._note_version, arc, finish)
         finish = sample_batch(self.usage.traffic, ops, callers, finish)
-        self.router.submit_batch(arc, ops, callers, deadline, finish, kind)
+        self.router.submit_batch(context, arc, ops, callers, finish, kind)
 
     def atomically(
         self,
+        context: RequestContext,
         op: Atomic | Idempotent,
-        deadline: float,
         finish: FinishCallback,
-        caller: Caller | None = None,
         fall_back: bool = True,
     ) -> None:
         finish = sample(self.usage.traffic, (op,), finish)
-        self.sequencer.atomically(op, deadline, finish, caller, fall_back)
+        self.sequencer.atomically(context, op, finish, fall_back)
 
     def sequence(
         self,
+        context: RequestContext,
         ops: Sequence[Read | Write],
-        deadline: float,
         finish: FinishCallback,
-        caller: Caller | None = None,
         group: int = 0,
     ) -> None:
-        self.router.sequence(ops, deadline, sample(self.usage.traffic, ops, finish), caller, group)
+        self.router.sequence(context, ops, sample(self.usage.traffic, ops, finish), group)
 
     def _note_version(self, arc: Arc, finish: FinishCallback, results: Sequence[Result]) -> None:
         """Record a remote group's version counter for ``known_versions``, then ``finish``."""
@@ -649,33 +644,26 @@ class Node:
         future: asyncio.Future[Result] = self.runtime.future()
         return future, lambda results: set_result_if_pending(future, results[0])
 
-    def write(
-        self, op: Write, deadline: float, caller: Caller | None = None
-    ) -> asyncio.Future[Result]:
+    def write(self, context: RequestContext, op: Write) -> asyncio.Future[Result]:
         future, finish = self._future()
-        self.submit((op,), deadline, finish, caller=caller)
+        self.submit(context, (op,), finish)
         return future
 
     def read(
         self,
+        context: RequestContext,
         key: bytes,
-        deadline: float,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
-        caller: Caller | None = None,
     ) -> asyncio.Future[Result]:
         future, finish = self._future()
-        options: Any = {"consistency": consistency, "max_staleness": max_staleness}
-        self.submit((Get(key),), deadline, finish, caller=caller, **options)
+        self.submit(
+            context, (Get(key),), finish, consistency=consistency, max_staleness=max_staleness
+        )
         return future
 
     def batch(
-        self,
-        ops: Sequence[Read | Write],
-        deadline: float,
-        *,
-        atomic: bool = False,
-        caller: Caller | None = None,
+        self, context: RequestContext, ops: Sequence[Read | Write], *, atomic: bool = False
     ) -> asyncio.Future[list[Result]]:
         future: asyncio.Future[list[Result]] = self.runtime.future()
 
@@ -685,10 +673,10 @@ class Node:
         if atomic and len(ops) > 1:
             combined, count = combine_atomic(ops, self.router.limits.max_response_bytes), len(ops)
             self.atomically(
-                combined, deadline, lambda results: finish(split_result(results[0], count)), caller
+                context, combined, lambda results: finish(split_result(results[0], count))
             )
         else:
-            self.submit(ops, deadline, finish, caller=caller)
+            self.submit(context, ops, finish)
         return future
 
     def is_isolated(self) -> bool:

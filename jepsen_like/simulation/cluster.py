@@ -40,6 +40,7 @@ from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaOptions
 from raftcache.cluster.replica.reader import Reader
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from raftcache.compat.install import install
 from raftcache.config import Member, Settings
@@ -589,19 +590,24 @@ class SimNode(Node):
         self.runtime.call_later(seconds, proposer.resume)
 
     def _submit_with_faults(
-        self, submit: Callable[..., None], ops: Any, *args: Any, **options: Any
+        self,
+        submit: Callable[..., None],
+        context: RequestContext,
+        ops: Any,
+        *args: Any,
+        **options: Any,
     ) -> None:
         """Submit ``ops``, but sometimes let a two-phase commit step time out and arrive late."""
         kind = type(ops[0]) if type(ops) is tuple and ops else None
         # A query for a result has the deadline of a client, so it cannot time out early.
         is_step = kind in LATE_STEPS and not getattr(ops[0], "with_result", False)
         if is_step and self._sim.delays_commit_step(LATE_STEPS[kind]):
-            deadline, finish = args
-            late = partial(submit, ops, deadline, lambda results: None, **options)
+            (finish,) = args
+            late = partial(submit, context, ops, lambda results: None, **options)
             self.runtime.call_later(COMMIT_STEP_DELAY_S, late)
             self.runtime.call_soon(finish, (Result(Status.UNKNOWN),))
         else:
-            submit(ops, *args, **options)
+            submit(context, ops, *args, **options)
 
     def _with_faults(self, raft: RaftGroup) -> MessageHandler:
         """Wrap a message handler so that faults can duplicate messages and interrupt snapshots."""

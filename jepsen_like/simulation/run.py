@@ -71,6 +71,7 @@ from jepsen_like.workloads.registry import FeatureWorkload
 from jepsen_like.workloads.self_checking import Filler
 from jepsen_like.workloads.strict import StrictClient
 from raftcache.cache.ops import NOT_APPLIED, Result, Set, Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.runtime.buggify import simulated
@@ -447,7 +448,11 @@ class SimRun:
         def send(node: SimNode, group: int, kind: str, deadline: float) -> None:
             key, probe = keys[group], (node.settings.node, group, kind)
             write = kind == "write"
-            future = node.write(Set(key, b"x"), deadline) if write else node.read(key, deadline)
+            future = (
+                node.write(RequestContext(deadline), Set(key, b"x"))
+                if write
+                else node.read(RequestContext(deadline), key)
+            )
 
             def on_done(done: Any) -> None:
                 results[probe] = result = done.result()

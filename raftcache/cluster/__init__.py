@@ -15,4 +15,5 @@ Layers, each of which may import only those listed after it:
   ``dispatch``: delivers messages and events to components. ``status_schema``: response bodies.
 - ``messages``: messages between nodes, other than Raft's. ``slots``: the group of a key.
   ``placement``: replica placement at bootstrap. ``hint_file``: local copies of cluster metadata.
+  ``request_context``: the deadline, caller and cancellation of a request.
 """

@@ -43,6 +43,7 @@ from raftcache.cache.ops import (
     WriteReceipt,
 )
 from raftcache.cluster.messages import BatchKind, Ticket
+from raftcache.cluster.request_context import DEADLINE_TOLERANCE_S, Caller, RequestContext
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.callbacks import for_each
 
@@ -51,12 +52,6 @@ MAX_SHARED_BATCH_BYTES: Final = 64 * 1024
 """A larger request gets its own batch so that it does not delay small requests."""
 MAX_BATCH_REPLY_FACTOR: Final = 4
 """Limits the replies of one batch or log entry, as a multiple of ``max_response_bytes``."""
-DEADLINE_TOLERANCE_S: Final = 0.005
-"""Maximum difference between the deadlines in a batch. The first request's applies to all."""
-
-
-EXPIRY_MARGIN_S: Final = 0.1
-"""A waiting write fails this early, so that it is reported as not applied instead of unknown."""
 
 _UNSHARED_KINDS: Final = (BatchKind.SCAN,)
 """Kinds of batches that hold exactly one request."""
@@ -82,55 +77,16 @@ FinishCallback = Callable[[Sequence[Result]], None]
 """Callback that receives the results of a request's operations, in order."""
 
 
-class ExtensibleDeadline(float):
-    """A default deadline, which unlike a client's is extended during a large command."""
-
-    __slots__ = ()
-
-
-def extended(deadline: float, until: float) -> float:
-    """Return the later of two deadlines, as an ``ExtensibleDeadline`` if ``deadline`` is one."""
-    if until <= deadline:
-        return deadline
-    return ExtensibleDeadline(until) if type(deadline) is ExtensibleDeadline else float(until)
-
-
-def expiry_margin_s(timeout_s: float) -> float:
-    """Return ``EXPIRY_MARGIN_S``, or less for a short timeout."""
-    return min(EXPIRY_MARGIN_S, timeout_s / 4)
-
-
-class RenewedResults(list[Result]):
-    """Results with a ``deadline`` that was extended for a postponed or large command."""
-
-    def __init__(self, results: Sequence[Result], deadline: float) -> None:
-        super().__init__(results)
-        self.deadline = deadline
-
-
-class PartialResults(RenewedResults):
+class PartialResults(list[Result]):
     """The results of the operations at ``indexes`` in a ``SharedRequest``."""
 
-    def __init__(self, results: Sequence[Result], deadline: float, indexes: Sequence[int]) -> None:
-        super().__init__(results, deadline)
+    def __init__(self, results: Sequence[Result], indexes: Sequence[int]) -> None:
+        super().__init__(results)
         self.indexes = indexes
-
-
-class Caller(Protocol):
-    """The client on whose behalf an operation is submitted."""
-
-    disconnected: bool
-    revoked: bool
-    """Whether its requests in progress have lost their authorization (``routing.revocation``)."""
 
 
 class Callers(Protocol):
     """The clients whose operations the fast path has put into one batch."""
-
-    @property
-    def timeout_ms(self) -> int:
-        """The timeout that the clients have specified, or 0 for the extensible default."""
-        ...
 
     def clients(self) -> Sequence[Caller]:
         """Return the client of each operation."""
@@ -141,77 +97,62 @@ class Callers(Protocol):
         ...
 
 
-def final_deadline(results: Sequence[Result], deadline: float) -> float:
-    """Return the extended deadline of ``results``, or else the original ``deadline``."""
-    return results.deadline if isinstance(results, RenewedResults) else deadline
+class ClientRequest(msgspec.Struct, eq=False):
+    """The ``count`` operations that one step of a request has submitted to the router.
 
-
-class ClientRequest:
-    """A request of ``count`` operations. ``finish`` is called once, with the ordered results.
-
-    A request must not reference its batches. Collecting those cycles took 50% of the CPU time.
+    It must not reference its batches. Collecting those cycles took 50% of the CPU time.
     """
 
-    def __init__(
-        self, count: int, deadline: float, finish: FinishCallback, caller: Caller | None = None
-    ) -> None:
-        self.deadline = deadline
-        self._count = count
-        self.finish = finish
-        self.caller = caller
-        self.disconnected = False
-        self.is_keyed = True
-        """Whether the operations are routed by their keys, and so can be rerouted."""
-        self.held_bytes = 0
-        """Bytes of replies buffered while the remaining operations are postponed."""
-        self._renewed = False
-        self._results: dict[int, Result] = {}
-        """Results received so far, by operation index. Used if the request spans several groups."""
+    context: RequestContext
+    count: int
+    finish: FinishCallback
+    """Called once, with the ordered results."""
+    is_keyed: bool = True
+    """Whether the operations are routed by their keys, and so can be rerouted."""
+    held_bytes: int = 0
+    """Bytes of replies buffered while the remaining operations are postponed."""
+    _results: dict[int, Result] = {}
+    """Results received so far, by operation index. Used if the request spans several groups."""
 
     @property
     def has_partial_results(self) -> bool:
-        return 0 < len(self._results) < self._count
+        return 0 < len(self._results) < self.count
 
-    def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
-        """Return, for each operation at ``indexes``, whether its client has disconnected."""
-        return [self.disconnected] * len(indexes)
+    def abandoned_flags(self, indexes: Sequence[int]) -> list[bool]:
+        """Return, for each operation at ``indexes``, whether its client has abandoned it."""
+        return [self.context.abandoned] * len(indexes)
 
     def callers_at(self, indexes: Sequence[int]) -> Sequence[Caller | None]:
-        return [self.caller] * len(indexes)
-
-    def renew(self, deadline: float) -> None:
-        """Extend the deadline."""
-        self.deadline, self._renewed = max(self.deadline, deadline), True
+        return [self.context.caller] * len(indexes)
 
     def add_results(self, indexes: Sequence[int], results: Sequence[Result]) -> None:
         """Record the results at ``indexes``, and call ``finish`` once all have arrived."""
-        if len(indexes) == self._count and not self._renewed:
+        if len(indexes) == self.count:
             self.finish(results)
             return
         self._results.update(zip(indexes, results, strict=True))
-        if len(self._results) == self._count:
-            ordered = [self._results[index] for index in range(self._count)]
-            self.finish(RenewedResults(ordered, self.deadline) if self._renewed else ordered)
+        if len(self._results) == self.count:
+            self.finish([self._results[index] for index in range(self.count)])
 
 
-class SharedRequest(ClientRequest):
+class SharedRequest(ClientRequest, kw_only=True):
     """The operations that several clients have sent to one group through the fast path.
+
+    The context holds their common deadline. Each operation has its own caller, and is abandoned if
+    that caller has disconnected.
 
     Results are passed on as they arrive, so that no client waits for the postponed operations of
     another. ``finish`` may therefore be called several times, each time with ``PartialResults``.
     """
 
-    def __init__(
-        self, count: int, deadline: float, finish: FinishCallback, callers: Callers
-    ) -> None:
-        ClientRequest.__init__(self, count, deadline, finish)
-        self.callers, self._delivered = callers, 0
+    callers: Callers
+    _delivered: int = 0
 
     @property
     def has_partial_results(self) -> bool:
-        return 0 < self._delivered < self._count
+        return 0 < self._delivered < self.count
 
-    def disconnected_flags(self, indexes: Sequence[int]) -> list[bool]:
+    def abandoned_flags(self, indexes: Sequence[int]) -> list[bool]:
         return [caller.disconnected for caller in self.callers_at(indexes)]
 
     def callers_at(self, indexes: Sequence[int]) -> Sequence[Caller]:
@@ -219,9 +160,9 @@ class SharedRequest(ClientRequest):
         return [clients[index] for index in indexes]
 
     def add_results(self, indexes: Sequence[int], results: Sequence[Result]) -> None:
-        self._delivered += len(indexes)
-        if len(indexes) < self._count or self._renewed:
-            results = PartialResults(results, self.deadline, indexes)
+        if len(indexes) < self.count:
+            self._delivered += len(indexes)
+            results = PartialResults(results, indexes)
         self.finish(results)
 
 
@@ -302,11 +243,11 @@ class Batch(msgspec.Struct, eq=False):
 
     # -- transitions
 
-    def hand_over(self) -> None:
+    def mark_in_flight(self) -> None:
         """Record that the batch is proposed or forwarded, so that its writes may be applied."""
         self.in_flight_write = self.kind in MUTATING_KINDS
 
-    def take_back(self) -> None:
+    def mark_waiting(self) -> None:
         """Record that the current attempt has applied nothing, and is waiting again."""
         self.in_flight_write = False
 
@@ -353,17 +294,17 @@ class Batch(msgspec.Struct, eq=False):
         if deadline > self.deadline:
             self.deadline = deadline
             for request, _, _ in self.parts:
-                request.renew(deadline)
+                request.context.extend(deadline)
 
-    def can_accept(self, size: int, deadline: float) -> bool:
-        """Return whether a request of ``size`` bytes with this ``deadline`` can join the batch."""
+    def can_accept(self, context: RequestContext, size: int) -> bool:
+        """Return whether a request of ``size`` bytes can join the batch."""
         return (
             not self.finished
             and self.kind not in _UNSHARED_KINDS
             and len(self.ops) < MAX_BATCH_OPERATIONS
             and self.size + size <= MAX_SHARED_BATCH_BYTES
-            and type(deadline) is type(self.deadline)
-            and -DEADLINE_TOLERANCE_S < deadline - self.deadline < DEADLINE_TOLERANCE_S
+            and context.extensible == (self.extensible_until > 0)
+            and -DEADLINE_TOLERANCE_S < context.deadline - self.deadline < DEADLINE_TOLERANCE_S
         )
 
     def add(
@@ -388,12 +329,10 @@ class Batch(msgspec.Struct, eq=False):
             lengths = [len(indexes) for _, indexes, _ in self.parts]
         return lengths if len(lengths) < len(self.ops) else ()
 
-    def disconnected_flags(self) -> Sequence[bool]:
-        """Return, for each operation, whether its client has disconnected."""
+    def abandoned_flags(self) -> Sequence[bool]:
+        """Return, for each operation, whether its client has abandoned it."""
         return [
-            each
-            for request, indexes, _ in self.parts
-            for each in request.disconnected_flags(indexes)
+            each for request, indexes, _ in self.parts for each in request.abandoned_flags(indexes)
         ]
 
     def revoked_flags(self) -> Sequence[bool]:
@@ -424,7 +363,7 @@ class DirectRead(msgspec.Struct, eq=False):
     arc: Arc
     ops: CommandBatch
     callers: Callers
-    deadline: float
+    context: RequestContext
     finish: FinishCallback
     deliver: Callable[[DirectRead, Results], None]
     to_batch: Callable[[DirectRead], Batch]
@@ -438,7 +377,7 @@ def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LO
     """
     on_end = partial(_on_sub_batch_ended, batch, indexes, skipped_result)
     part = Batch(batch.group, batch.kind, on_end, batch.deadline)
-    batch.hand_over()
+    batch.mark_in_flight()
     part.ops = CommandBatch([batch.ops[index] for index in indexes])
     part.size, part.needs_leader = sum(map(size_of, part.ops)), batch.needs_leader
     part.parent, part.max_staleness_s, part.arc = batch, batch.max_staleness_s, batch.arc

@@ -29,8 +29,8 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.result_views import ScanPage
-from raftcache.cluster.batches import Caller
 from raftcache.cluster.packing import in_chunks
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import Service, results_from_arcs
 from raftcache.runtime.buggify import mark
 
@@ -48,21 +48,20 @@ class PrefixDeletion:
     """One deletion of the keys of database 0 that start with ``prefix``.
 
     Args:
+        context: Its default timeout restarts with each step. A disconnect does not cancel a step.
         prefix: At most ``glob.MAX_PREFIX_BYTES`` bytes.
-        next_deadline: Called before each step. Returns the step's deadline in seconds on the
-            monotonic clock. An exception that it raises ends the deletion and propagates from
-            ``run``.
+        before_step: An exception that it raises ends the deletion and propagates from ``run``.
     """
 
     def __init__(
         self,
         service: Service,
+        context: RequestContext,
         prefix: bytes,
-        next_deadline: Callable[[], float],
-        caller: Caller | None = None,
+        before_step: Callable[[], None],
     ) -> None:
-        self._service, self._prefix, self._next_deadline = service, prefix, next_deadline
-        self._caller = caller
+        self._service, self._prefix, self._before_step = service, prefix, before_step
+        self._context = context.shielded()
         self.deleted = 0
         """Number of keys known to be deleted. After a failure, the actual number may be higher."""
         self.maybe_applied = False
@@ -79,14 +78,15 @@ class PrefixDeletion:
         status = await self._revoke_leases(arcs)
         if status is Status.OK:
             status = await self._delete_keys(arcs)
-        if self._caller is not None and self._caller.revoked:
+        if self._context.caller is not None and self._context.caller.revoked:
             mark("prefix deletion revoked")
         return Status.UNKNOWN if status is not Status.OK and self.maybe_applied else status
 
     async def _revoke_leases(self, arcs: Sequence[Arc]) -> Status:
-        deadline, op = self._next_deadline(), RevokeRefreshLeases(self._prefix)
+        self._before_step()
+        op = RevokeRefreshLeases(self._prefix)
         self.maybe_applied = True
-        results = await results_from_arcs(self._service, op, arcs, deadline, self._caller)
+        results = await results_from_arcs(self._service, self._context, op, arcs)
         self.maybe_applied = any(each.status not in NOT_APPLIED for each in results)
         return next((each.status for each in results if each.status is not Status.OK), Status.OK)
 
@@ -113,8 +113,10 @@ class PrefixDeletion:
 
     async def _step(self, op: Scan | DeleteMany, arc: Arc) -> Result:
         for _ in range(BLOCKED_ATTEMPTS):
+            self._before_step()
+            self._context.restart(self._service.now())
             (result,) = await results_from_arcs(
-                self._service, op, (arc,), self._next_deadline(), self._caller, halve=False
+                self._service, self._context, op, (arc,), halve=False
             )
             if result != BLOCKED:
                 break

@@ -18,7 +18,7 @@ from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.keyspace.ring import Arc, halves
 from raftcache.cache.ops import ARC_SPLIT, Atomic, Idempotent, Read, Result, Write
 from raftcache.cluster.backup.coordinator import BackupCoordinator
-from raftcache.cluster.batches import Caller, Callers, FinishCallback
+from raftcache.cluster.batches import Callers, FinishCallback
 from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.budgets import Budgets
 from raftcache.cluster.control.decommission import RemovalClient
@@ -29,6 +29,7 @@ from raftcache.cluster.metadata.users import UserStore
 from raftcache.cluster.overview import OverviewCollector
 from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.replica.near_holders import NearHolders
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.revocation import Revocations
 from raftcache.cluster.slots import SlotMap
@@ -59,8 +60,8 @@ class Consistency(enum.Enum):
 class Service(Protocol):
     """The operations that a node offers to its front ends.
 
-    Every ``deadline`` is a value of the monotonic clock (``now``), in seconds. A request on behalf
-    of a client must name it as ``caller``, so that a revocation cancels the request.
+    A request on behalf of a client must pass the ``context`` from that client's connection, so that
+    a disconnect or revocation cancels it.
     """
 
     name: str
@@ -100,30 +101,22 @@ class Service(Protocol):
         """Return a random 63-bit integer."""
         ...
 
-    def write(
-        self, op: Write, deadline: float, caller: Caller | None = None
-    ) -> asyncio.Future[Result]:
+    def write(self, context: RequestContext, op: Write) -> asyncio.Future[Result]:
         """Submit a write. The future completes after the write is committed and applied."""
         ...
 
     def read(
         self,
+        context: RequestContext,
         key: bytes,
-        deadline: float,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
-        caller: Caller | None = None,
     ) -> asyncio.Future[Result]:
         """Read ``key``. ``max_staleness`` bounds the age of a ``STALE`` read, in seconds."""
         ...
 
     def batch(
-        self,
-        ops: Sequence[Read | Write],
-        deadline: float,
-        *,
-        atomic: bool = False,
-        caller: Caller | None = None,
+        self, context: RequestContext, ops: Sequence[Read | Write], *, atomic: bool = False
     ) -> asyncio.Future[list[Result]]:
         """Submit several operations and return their results in the same order.
 
@@ -138,8 +131,8 @@ class Service(Protocol):
 
     def submit(
         self,
+        context: RequestContext,
         ops: Sequence[Read | Write],
-        deadline: float,
         finish: FinishCallback,
         *,
         arc: Arc | None = None,
@@ -147,7 +140,6 @@ class Service(Protocol):
         slots: SlotMap | None = None,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
-        caller: Caller | None = None,
     ) -> None:
         """Submit operations and call ``finish`` once with the results, possibly before returning.
 
@@ -165,10 +157,10 @@ class Service(Protocol):
 
     def submit_batch(
         self,
+        context: RequestContext,
         arc: Arc,
         ops: CommandBatch,
         callers: Callers,
-        deadline: float,
         finish: FinishCallback,
         kind: BatchKind,
     ) -> None:
@@ -179,19 +171,11 @@ class Service(Protocol):
         """
         ...
 
-    def note_disconnect(self, finish: FinishCallback) -> None:
-        """Record that the client of the request with the callback ``finish`` has disconnected.
-
-        Operations of that request that are waiting for a leader or a retry are not applied.
-        """
-        ...
-
     def atomically(
         self,
+        context: RequestContext,
         op: Atomic | Idempotent,
-        deadline: float,
         finish: FinishCallback,
-        caller: Caller | None = None,
         fall_back: bool = True,
     ) -> None:
         """Apply ``op`` atomically, even across groups. ``finish`` receives one result.
@@ -206,10 +190,9 @@ class Service(Protocol):
 
     def sequence(
         self,
+        context: RequestContext,
         ops: Sequence[Read | Write],
-        deadline: float,
         finish: FinishCallback,
-        caller: Caller | None = None,
         group: int = 0,
     ) -> None:
         """Apply each of ``ops`` atomically and in order, even if its keys span several groups.
@@ -238,12 +221,11 @@ class Service(Protocol):
 
 def submit_to_arcs(
     service: Service,
+    context: RequestContext,
     op: Read | Write,
     arcs: Sequence[Arc],
-    deadline: float,
     finish: FinishCallback,
     max_staleness: float | None = None,
-    caller: Caller | None = None,
     halve: bool = True,
 ) -> None:
     """Submit a keyless operation to ``arcs``, replacing each that has split with its halves.
@@ -251,10 +233,12 @@ def submit_to_arcs(
     ``finish`` receives the results in order, so there may be more results than ``arcs``. Without
     ``halve``, it receives ``ARC_SPLIT`` for such an arc.
     """
+    if not isinstance(op, Read):
+        context = context.shielded()  # a disconnect must not leave some arcs out
 
     def submit(arc: Arc) -> Reply[Sequence[Result]]:
         reply: Reply[Sequence[Result]] = Reply()
-        service.submit((op,), deadline, reply, arc=arc, max_staleness=max_staleness, caller=caller)
+        service.submit(context, (op,), reply, arc=arc, max_staleness=max_staleness)
         return reply
 
     start_with_callback(_gather_arcs(submit, arcs, halve), finish)
@@ -275,14 +259,13 @@ async def _gather_arcs(
 
 def results_from_arcs(
     service: Service,
+    context: RequestContext,
     op: Read | Write,
     arcs: Sequence[Arc],
-    deadline: float,
-    caller: Caller | None = None,
     halve: bool = True,
 ) -> asyncio.Future[Sequence[Result]]:
     """Return a future with the results of ``submit_to_arcs``."""
     future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
     finish = partial(set_result_if_pending, future)
-    submit_to_arcs(service, op, arcs, deadline, finish, caller=caller, halve=halve)
+    submit_to_arcs(service, context, op, arcs, finish, halve=halve)
     return future

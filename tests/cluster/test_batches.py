@@ -10,7 +10,6 @@ import pytest
 
 from raftcache.cache.ops import Append, Atomic, Get, Incr, Result, Scan, Set, Status, Write
 from raftcache.cluster.batches import (
-    DEADLINE_TOLERANCE_S,
     MAX_BATCH_OPERATIONS,
     MAX_SHARED_BATCH_BYTES,
     Batch,
@@ -18,6 +17,7 @@ from raftcache.cluster.batches import (
 )
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.proposer import MAX_ENTRY_BYTES, MIXED_ENTRY_FACTOR
+from raftcache.cluster.request_context import DEADLINE_TOLERANCE_S, RequestContext
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.writes import entries, fill
 
@@ -27,7 +27,7 @@ def batch(kind: BatchKind = BatchKind.WRITE, deadline: float = 1.0) -> Batch:
 
 
 def add(target: Batch, size: int = 1, finish: Callable[[Sequence[Result]], None] = list) -> None:
-    target.add(ClientRequest(1, 1.0, finish), (0,), (Get(b"k"),), size)
+    target.add(ClientRequest(RequestContext(1.0), 1, finish), (0,), (Get(b"k"),), size)
 
 
 @pytest.mark.parametrize("where", ["leader", "follower"])
@@ -35,14 +35,16 @@ def test_batch_writes_of_one_tick_share_a_log_entry(stage: Stage, where: str) ->
     via = stage.leader(0) if where == "leader" else stage.followers(0)[0]
     node, keys = stage.node(via), [stage.key_of(0, i) for i in range(20)]
     before = entries(stage, 0)
-    writes = [node.write(Set(key, b"v" + key), node.now() + 5.0) for key in keys]
-    writes.append(node.write(Incr(stage.key_of(0, 30), 7), node.now() + 5.0))
+    writes = [node.write(RequestContext(node.now() + 5.0), Set(key, b"v" + key)) for key in keys]
+    writes.append(node.write(RequestContext(node.now() + 5.0), Incr(stage.key_of(0, 30), 7)))
     results = [stage.result(future) for future in writes]
     assert [r.status for r in results] == [Status.CREATED] * 21
     assert results[-1].number == 7
     assert entries(stage, 0) - before == 1
-    reads = [node.read(key, node.now() + 5.0) for key in [*keys, stage.key_of(0, 40)]]
-    several = node.batch([Get(keys[3]), Get(keys[4])], node.now() + 5.0)
+    reads = [
+        node.read(RequestContext(node.now() + 5.0), key) for key in [*keys, stage.key_of(0, 40)]
+    ]
+    several = node.batch(RequestContext(node.now() + 5.0), [Get(keys[3]), Get(keys[4])])
     assert [stage.result(f).value for f in reads] == [*(b"v" + key for key in keys), None]
     assert [r.value for r in stage.result(several)] == [b"v" + keys[3], b"v" + keys[4]]
     assert (node.router.operations, node.router.bytes) == (0, 0)
@@ -63,39 +65,45 @@ def test_log_entry_work_is_bounded(stage: Stage, where: str) -> None:
         stage.set(key, bytes(2**21))
     before = entries(stage, 0)
     edits = [Append(key, b"%d" % n, MAX_LENGTH) for n in (1, 2) for key in keys]
-    written = [node.write(edit, node.now() + 5.0) for edit in edits]
+    written = [node.write(RequestContext(node.now() + 5.0), edit) for edit in edits]
     assert {stage.result(each).number for each in written} == {2**21 + 1, 2**21 + 2}
     assert entries(stage, 0) - before == 6
     assert all(stage.read(key).value == bytes(2**21) + b"12" for key in keys)
     transaction = Atomic((Incr(stage.key_of(0, 30)),) * 1000)
     before = entries(stage, 0)
-    counted = [node.write(transaction, node.now() + 5.0) for _ in range(10)]
+    counted = [node.write(RequestContext(node.now() + 5.0), transaction) for _ in range(10)]
     assert [stage.result(each).parts[-1].number for each in counted] == [*range(1000, 10_001, 1000)]
     assert entries(stage, 0) - before == 3
 
 
 def test_batch_accepts_only_compatible_requests() -> None:
     waiting = batch()
-    assert waiting.can_accept(1, 1.0 + DEADLINE_TOLERANCE_S / 2)
-    assert not waiting.can_accept(1, 1.0 + 2 * DEADLINE_TOLERANCE_S)
-    assert not waiting.can_accept(1, 1.0 - 2 * DEADLINE_TOLERANCE_S)
+    assert not waiting.can_accept(RequestContext(1.0, extensible=True), 1)
+    assert waiting.can_accept(RequestContext(1.0 + DEADLINE_TOLERANCE_S / 2), 1)
+    assert not waiting.can_accept(RequestContext(1.0 + 2 * DEADLINE_TOLERANCE_S), 1)
+    assert not waiting.can_accept(RequestContext(1.0 - 2 * DEADLINE_TOLERANCE_S), 1)
     add(waiting, MAX_SHARED_BATCH_BYTES - 1)
-    assert waiting.can_accept(1, 1.0) and not waiting.can_accept(2, 1.0)
+    assert waiting.can_accept(RequestContext(1.0), 1) and not waiting.can_accept(
+        RequestContext(1.0), 2
+    )
     many = batch()
     for _ in range(MAX_BATCH_OPERATIONS):
-        assert many.can_accept(1, 1.0)
+        assert many.can_accept(RequestContext(1.0), 1)
         add(many)
-    assert not many.can_accept(1, 1.0)
-    assert not batch(BatchKind.SCAN).can_accept(1, 1.0)
+    assert not many.can_accept(RequestContext(1.0), 1)
+    assert not batch(BatchKind.SCAN).can_accept(RequestContext(1.0), 1)
 
 
 def test_batch_past_its_deadline_accepts_no_requests(stage: Stage) -> None:
     """The batch has already completed, so a request that joined it would never get a result."""
     node, key = stage.node(), stage.key_of(0)
-    late = node.read(key, node.now())
+    late = node.read(RequestContext(node.now()), key)
     node.router.on_timer()
     assert late.result().status is Status.UNAVAILABLE
-    assert stage.result(node.read(key, node.now() + DEADLINE_TOLERANCE_S / 2)).status is not None
+    assert (
+        stage.result(node.read(RequestContext(node.now() + DEADLINE_TOLERANCE_S / 2), key)).status
+        is not None
+    )
     assert node.router.operations == 0
 
 
@@ -107,7 +115,9 @@ def test_batch_is_shared_by_multi_group_requests(
     node, first_key, second_key = stage.node(), stage.key_of(0), stage.key_of(1)
     before = entries(stage, 0), entries(stage, 1)
     batches = [
-        node.batch([op(key, 10 * n + i) for i, key in enumerate(keys)], node.now() + 5.0)
+        node.batch(
+            RequestContext(node.now() + 5.0), [op(key, 10 * n + i) for i, key in enumerate(keys)]
+        )
         for n, keys in enumerate(
             [
                 [first_key, second_key, first_key],
@@ -153,7 +163,9 @@ def test_multi_group_request_creates_no_reference_cycles(
 
 def test_router_close_fails_open_batches(stage: Stage) -> None:
     node = stage.node()
-    futures = [node.write(Set(b"k%d" % i, b"v"), node.now() + 5.0) for i in range(5)]
+    futures = [
+        node.write(RequestContext(node.now() + 5.0), Set(b"k%d" % i, b"v")) for i in range(5)
+    ]
     node.router.close()
     assert {future.result().status for future in futures} == {Status.UNAVAILABLE}
     stage.wait(0.1)
@@ -164,8 +176,8 @@ def test_isolated_leader_ends_writes_as_unknown_at_deadline(stage: Stage) -> Non
     leader, keys = stage.leader(0), [stage.key_of(0, i) for i in range(3)]
     node = stage.node(leader)
     stage.isolate(leader)
-    writes = [node.write(Set(key, b"v"), node.now() + 0.1) for key in keys]
-    reads = [node.read(key, node.now() + 0.1) for key in keys]
+    writes = [node.write(RequestContext(node.now() + 0.1), Set(key, b"v")) for key in keys]
+    reads = [node.read(RequestContext(node.now() + 0.1), key) for key in keys]
     assert {stage.result(f).status for f in writes} == {Status.UNKNOWN}
     assert {stage.result(f).status for f in reads} == {Status.UNAVAILABLE}
 
@@ -180,7 +192,10 @@ def test_full_disk_fails_only_reads_of_expired_keys(stage: Stage, where: str) ->
     fill(stage, *stage.cluster.names)
     stage.wait(11.0)
     node = stage.node(stage.leader(0) if where == "leader" else stage.followers(0)[0])
-    reads = [node.read(key, node.now() + 5.0) for key in [others[0], expiring, *others[1:]]]
+    reads = [
+        node.read(RequestContext(node.now() + 5.0), key)
+        for key in [others[0], expiring, *others[1:]]
+    ]
     results = [stage.result(future) for future in reads]
     assert results[1].status is Status.STORAGE_FULL
     assert [r.value for r in results if r is not results[1]] == [b"stays"] * 3
@@ -199,7 +214,7 @@ def test_read_of_expired_key_waits_for_log_entry(stage: Stage, where: str) -> No
     stage.set(expiring, b"x", leader, ttl_ms=50)
     stage.wait(0.1)
     before = entries(stage, 0)
-    reads = [node.read(key, node.now() + 5.0) for key in (other, expiring, other)]
+    reads = [node.read(RequestContext(node.now() + 5.0), key) for key in (other, expiring, other)]
     assert [stage.result(future).value for future in reads] == [b"stays", None, b"stays"]
     assert entries(stage, 0) - before == 1
 
@@ -225,7 +240,9 @@ def test_small_writes_interleave_with_large_ones(stage: Stage) -> None:
     ended: list[str] = []
 
     def write(name: str, number: int, size: int) -> asyncio.Future[Result]:
-        future = node.write(Set(stage.key_of(0, number), bytes(size)), node.now() + 5.0)
+        future = node.write(
+            RequestContext(node.now() + 5.0), Set(stage.key_of(0, number), bytes(size))
+        )
         future.add_done_callback(lambda _: ended.append(name))
         return future
 
@@ -244,7 +261,7 @@ def test_moderately_large_writes_share_entry_with_small_ones(stage: Stage) -> No
     stage.set(stage.key_of(0), b"small", leader)
     node, before = stage.node(leader), entries(stage, 0)
     writes = [
-        node.write(Set(stage.key_of(0, number), bytes(size)), node.now() + 5.0)
+        node.write(RequestContext(node.now() + 5.0), Set(stage.key_of(0, number), bytes(size)))
         for number, size in enumerate([100_000, 10, 100_000, 50_000, 100_000], 1)
     ]
     assert {stage.result(future).status for future in writes} == {Status.CREATED}
@@ -256,7 +273,7 @@ def test_log_entry_size_is_bounded(stage: Stage) -> None:
     size = MAX_SHARED_BATCH_BYTES // 2
     count = 2 * MAX_ENTRY_BYTES // size
     writes = [
-        node.write(Set(stage.key_of(0, i % 10), bytes(size)), node.now() + 5.0)
+        node.write(RequestContext(node.now() + 5.0), Set(stage.key_of(0, i % 10), bytes(size)))
         for i in range(count)
     ]
     for future in writes:
@@ -268,6 +285,6 @@ def test_scan_gets_its_own_batch(stage: Stage) -> None:
     stage.set(stage.key_of(0), b"v")
     node, results = stage.node(), list[Result]()
     for _ in range(3):
-        node.submit((Scan(0, 10),), node.now() + 5.0, results.extend, group=0)
+        node.submit(RequestContext(node.now() + 5.0), (Scan(0, 10),), results.extend, group=0)
     stage.until(lambda: len(results) == 3)
     assert {result.status for result in results} == {Status.OK}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftcache.cache.ops import Execute, Move, Result, Set, Status
 from raftcache.cluster.replica.evaluator import Evaluator
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn.evaluator import CrossGroupEvaluator
 from tests.support.cluster.stage import Stage
 
@@ -19,7 +20,9 @@ def test_default_cross_group_evaluator_rejects_and_releases_keys(stage: Stage) -
     node, results = stage.node(stage.leader(0)), list[Result]()
     node.sequencer.evaluator = CrossGroupEvaluator()
     stage.write(Set(stage.key_of(0), b"v"))
-    node.sequence([Move(stage.key_of(0), stage.key_of(1))] * 2, node.now() + 5, results.extend)
+    node.sequence(
+        RequestContext(node.now() + 5), [Move(stage.key_of(0), stage.key_of(1))] * 2, results.extend
+    )
     stage.until(lambda: bool(results) and not node.sequencer.busy)
     assert [result.status for result in results] == [Status.INVALID] * 2
     assert stage.read(stage.key_of(0)).value == b"v"

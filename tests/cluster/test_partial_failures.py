@@ -11,6 +11,7 @@ from jepsen_like.faults.partitions import CutMode, bidirectional_links
 from raftcache.cache.ops import Atomic, Condition, Get, Match, Prepare, Set, Status
 from raftcache.cluster.control.health import BROKEN_LINK
 from raftcache.cluster.control.leader_balancer import FLAPPING_INTERVALS, MAX_FAILED_TRANSFERS
+from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.stage import Stage
 from tests.support.logs import discard_logs, logs  # noqa: F401
 from tests.support.resp.simulated_client import Client
@@ -288,7 +289,7 @@ def test_transaction_outlasts_slow_failover() -> None:
     delay(stage, 0.6)
     node, writes = stage.node(stage.leader(0)), [Set(stage.key_of(x), b"v") for x in range(2)]
     stage.wait(1)
-    results = node.batch(writes, node.now() + 60, atomic=True)
+    results = node.batch(RequestContext(node.now() + 60), writes, atomic=True)
     stage.wait(0.72)
     stage.isolate(stage.leader(1))
     assert {each.status for each in stage.result(results, 60)} == {Status.CREATED}
@@ -302,7 +303,7 @@ def test_transaction_on_many_groups_survives_conflict_over_slow_links() -> None:
     assert stage.submit(lock, 1, holder).status is Status.OK
     writes = [Set(stage.key_of(x), b"v", condition=Condition(Match.ABSENT)) for x in range(8)]
     node = stage.node(stage.leader(0))
-    results = stage.result(node.batch(writes, node.now() + 22, atomic=True), 30)
+    results = stage.result(node.batch(RequestContext(node.now() + 22), writes, atomic=True), 30)
     assert {each.status for each in results} == {Status.CREATED}
 
 

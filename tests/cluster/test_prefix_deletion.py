@@ -10,6 +10,7 @@ import pytest
 from raftcache.cache.ops import BLOCKED, DeleteMany, Get, Result, Set, Status, TakeRefreshLease
 from raftcache.cluster import prefix_deletion
 from raftcache.cluster.prefix_deletion import PrefixDeletion
+from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 
@@ -32,11 +33,8 @@ def stage() -> Stage:
 
 def start(stage: Stage, via: str) -> tuple[PrefixDeletion, asyncio.Future[Status]]:
     node = stage.node(via)
-
-    def next_deadline() -> float:
-        return node.now() + TIMEOUT_S
-
-    deletion = PrefixDeletion(node, b"p*", next_deadline)
+    context = RequestContext(node.now() + TIMEOUT_S, extensible=True, timeout_s=TIMEOUT_S)
+    deletion = PrefixDeletion(node, context, b"p*", lambda: None)
     return deletion, node.process.loop.create_task(deletion.run())
 
 
@@ -100,10 +98,12 @@ def test_prefix_deletion_retries_blocked_step_once(
 ) -> None:
     submit, remaining = prefix_deletion.results_from_arcs, [*failures]
 
-    async def fail_first(service: object, op: object, *args: object, **options: bool) -> object:
+    async def fail_first(
+        service: object, context: object, op: object, *args: object, **options: bool
+    ) -> object:
         if remaining and type(op) is DeleteMany:
             return [remaining.pop()]
-        return await submit(service, op, *args, **options)
+        return await submit(service, context, op, *args, **options)
 
     monkeypatch.setattr(prefix_deletion, "results_from_arcs", fail_first)
     assert stage.result(start(stage, "n1")[1]) is status

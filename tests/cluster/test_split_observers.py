@@ -12,6 +12,7 @@ import pytest
 from raftcache.cache.engine.records import ListRecord, StringRecord, decode_page, encode_page
 from raftcache.cache.keyspace import store
 from raftcache.cache.ops import AcquireLease, Get, Result, Set, Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
@@ -181,7 +182,7 @@ def test_near_cache_lease_delays_writes_and_is_not_renewed(key: bytes) -> None:
     def acquire(key: bytes) -> Result:
         node, results = stage.node(LATE), list[Result]()
         op = AcquireLease(key, "0" * 32 + ".n1", "n1", "ann")
-        node.submit((op,), node.now() + 5, results.extend)
+        node.submit(RequestContext(node.now() + 5), (op,), results.extend)
         stage.until(lambda: bool(results))
         return results[0].parts[0]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache.ops import Get
+from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.stage import Stage
 from tests.support.raft.scenario import scenario
 from tests.support.raft.timestamps import TICK_MS, timestamp_cluster
@@ -73,7 +74,7 @@ def test_remaining_ttl_decreases_without_writes(guarded: bool) -> None:
         stage.set(each, b"v", ttl_ms=600_000)
     stage.wait(IDLE_S)
     node = stage.node()
-    both = stage.result(node.batch([Get(key), Get(other)], node.now() + 1.0))
+    both = stage.result(node.batch(RequestContext(node.now() + 1.0), [Get(key), Get(other)]))
     stage.wait(IDLE_S)
     passed = [600_000 - result.ttl_ms for result in (*both, stage.read(key))]
     expected = [IDLE_S * 1000, IDLE_S * 1000, 2 * IDLE_S * 1000]

@@ -14,6 +14,7 @@ import pytest
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.cache.ops import Set, Status
+from raftcache.cluster.request_context import RequestContext
 from tests.support.raft.scenario import lose_unsynced_data, scenario, without_restart_check
 
 T = TypeVar("T")
@@ -56,12 +57,12 @@ class ThreeNodes:
 
     def set(self, key: bytes) -> None:
         node = self.cluster.nodes["n1"]
-        written = self.result(node.write(Set(key, b"value"), node.now() + 5.0))
+        written = self.result(node.write(RequestContext(node.now() + 5.0), Set(key, b"value")))
         assert written.status is Status.CREATED
 
     def get(self, key: bytes, via: str) -> bytes | None:
         node = self.cluster.nodes[via]
-        return self.result(node.read(key, node.now() + 5.0)).value
+        return self.result(node.read(RequestContext(node.now() + 5.0), key)).value
 
     def run_rollback(self, *, slow: bool = False, n2_down: bool = False) -> bool:
         """Roll n3 back across a restart, and return whether an acknowledged write survives.

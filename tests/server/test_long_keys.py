@@ -29,6 +29,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.replica import idle_times, touches
 from raftcache.cluster.replica.near_eviction import NearEvictor
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.watch.watchers import Scope
 from raftcache.config.limits import Limits
 from raftcache.runtime.tick import Tick
@@ -171,7 +172,7 @@ def test_scan_waits_while_copies_fill_the_budget() -> None:
     node, ballast = stage.node(), bytes(MB)
     node.client_memory.limit, node.client_memory.has_unsent_replies = MB, lambda: True
     node.client_memory.track([ballast])
-    node.submit((Scan(0, 2),), node.now() + 5, results.extend, group=0)
+    node.submit(RequestContext(node.now() + 5), (Scan(0, 2),), results.extend, group=0)
     stage.wait(0.2)
     assert not results
     del ballast
@@ -184,7 +185,7 @@ def test_forwarded_page_counts_while_the_link_is_congested(monkeypatch: pytest.M
     leader, node = stage.node(stage.leader(0)), stage.node(stage.followers(0)[0])
     with monkeypatch.context() as patch:
         patch.setattr(leader.peers, "congested", lambda _: True)
-        node.submit((Scan(0, 2),), node.now() + 5, results.extend, group=0)
+        node.submit(RequestContext(node.now() + 5), (Scan(0, 2),), results.extend, group=0)
         stage.wait(0.1)
     assert not results and leader.client_memory.copied_bytes > LIMIT
     leader.router.forwarder.on_congested(node.name, False)
@@ -258,7 +259,7 @@ def test_unacknowledged_revocations_are_bounded_and_charged() -> None:
     for key in keys:
         assert stage.submit(AcquireLease(key, holder.id, "n1"), 0).parts
     for key in keys[:3]:
-        node.write(Set(key, b""), node.now() + 5)
+        node.write(RequestContext(node.now() + 5), Set(key, b""))
         stage.wait(0.01)
 
     async def take() -> None:

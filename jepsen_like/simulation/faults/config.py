@@ -23,6 +23,7 @@ from jepsen_like.simulation.faults.context import POLL_S, FaultAction, FaultCont
 from jepsen_like.simulation.options import SETTINGS
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.ops import Result, Set, Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.config import Settings
 from raftcache.config.limits import Limits
 from raftcache.config.tuning import Tuning
@@ -223,7 +224,9 @@ class _MisconfiguredNode(Node):
         await self.start()
         for number in count():
             await asyncio.sleep(0.1)
-            result: Result = await self.write(Set(b"wrong%d" % number, b"v"), self.now() + 0.1)
+            result: Result = await self.write(
+                RequestContext(self.now() + 0.1), Set(b"wrong%d" % number, b"v")
+            )
             if result.status <= Status.CREATED:
                 self._violation("acknowledged a write")
 

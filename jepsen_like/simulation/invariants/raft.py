@@ -39,9 +39,10 @@ from jepsen_like.simulation.invariants.rpc_replies import RpcReplyChecker
 from jepsen_like.simulation.invariants.settings import has_majority_settings
 from jepsen_like.simulation.invariants.state_checker import StateChecker
 from raftcache.cache.ops import Idempotent, TwoPhaseCommit, decode_command
-from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, MUTATING_KINDS, Batch
+from raftcache.cluster.batches import MUTATING_KINDS, Batch
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Resolve
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import DEADLINE_TOLERANCE_S
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft import messages as wire
 from raftcache.raft.log.configuration import Configuration
@@ -201,7 +202,7 @@ class InvariantChecker(Observer):
                 "non-idempotent write marked retryable", f"group {batch.group}: {batch.ops}"
             )
         if batch.parts:
-            earliest = min(request.deadline for request, _, _ in batch.parts)
+            earliest = min(request.context.deadline for request, _, _ in batch.parts)
             if batch.deadline > earliest + 2 * DEADLINE_TOLERANCE_S:
                 self._scheduler.violation(
                     "batch deadline exceeds request deadline",
@@ -351,7 +352,7 @@ class InvariantChecker(Observer):
         if now - self._degraded_at.get(name, 0.0) < DEADLINE_SLACK_S:
             return
         for batch in node.router.outstanding:
-            overdue_s = node.now() - min(request.deadline for request, _, _ in batch.parts)
+            overdue_s = node.now() - min(request.context.deadline for request, _, _ in batch.parts)
             if overdue_s > DEADLINE_SLACK_S:
                 self._scheduler.violation(
                     "request missed its deadline",

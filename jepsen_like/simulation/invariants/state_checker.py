@@ -23,6 +23,7 @@ from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import Get, Result, Status
 from raftcache.cluster.batches import PartialResults
 from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import Consistency
 
 Finish = Callable[[Sequence[Result]], None]
@@ -129,53 +130,53 @@ class StateChecker:
     def _sequence(
         self,
         sequence: Callable[..., None],
+        context: RequestContext,
         ops: Sequence[Any],
-        deadline: float,
         finish: Finish,
         *args: Any,
         **options: Any,
     ) -> None:
-        sequence(ops, deadline, self._counted(ops, finish), *args, **options)
+        sequence(context, ops, self._counted(ops, finish), *args, **options)
 
     def _atomically(
         self,
         atomically: Callable[..., None],
+        context: RequestContext,
         op: Any,
-        deadline: float,
         finish: Finish,
         *args: Any,
         **options: Any,
     ) -> None:
-        atomically(op, deadline, self._counted([op], finish), *args, **options)
+        atomically(context, op, self._counted([op], finish), *args, **options)
 
     def _submit(
         self,
         node: SimNode,
         submit: Callable[..., None],
+        context: RequestContext,
         ops: Sequence[Any],
-        deadline: float,
         finish: Finish,
         **options: Any,
     ) -> None:
         bounded = options.get("max_staleness") is not None
         if not bounded and options.get("consistency") is not Consistency.STALE:
             finish = self._linearizable(node, ops, finish)
-        submit(ops, deadline, self._counted(ops, finish), **options)
+        submit(context, ops, self._counted(ops, finish), **options)
 
     def _submit_batch(
         self,
         node: SimNode,
         submit: Callable[..., None],
+        context: RequestContext,
         arc: Arc,
         ops: CommandBatch,
         callers: Any,
-        deadline: float,
         finish: Finish,
         kind: BatchKind,
     ) -> None:
         if kind is not BatchKind.SEQUENCE:
             finish = self._linearizable(node, ops, finish)
-        submit(arc, ops, callers, deadline, self._counted(ops, finish), kind)
+        submit(context, arc, ops, callers, self._counted(ops, finish), kind)
 
     def _counted(self, ops: Sequence[Any], finish: Finish) -> Finish:
         """Count ``ops`` as submitted, and extend ``finish`` to count their results."""

@@ -33,7 +33,6 @@ from typing import Final, NamedTuple
 import structlog
 
 from raftcache.cache.ops import DIGEST_BYTES, Result, Status, WriteUsers
-from raftcache.cluster.batches import ExtensibleDeadline, extended, final_deadline
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.hint_file import HintFile
 from raftcache.cluster.messages import (
@@ -46,6 +45,7 @@ from raftcache.cluster.messages import (
 )
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.topology import Topology
 from raftcache.config import Settings
@@ -400,7 +400,7 @@ class UserStore:
 
         self._writing_back = True
         op = WriteUsers(logged.digest, table.encode())
-        self._router.submit((op,), self._now() + self._lease_s, on_written, GROUP)
+        self._router.submit(RequestContext(self._now() + self._lease_s), (op,), on_written, GROUP)
 
     # -- reading and changing
 
@@ -429,26 +429,28 @@ class UserStore:
             return False
 
     async def change(
-        self, transform: Callable[[UserTable], Awaitable[bytes]], deadline: float
+        self, context: RequestContext, transform: Callable[[UserTable], Awaitable[bytes]]
     ) -> Result:
         """Replace the ACL user table with the result of ``transform``, and wait until all connected
         nodes enforce the new table.
 
         ``transform`` is called again if another node changed the table concurrently.
         """
+        # The change may revoke its own caller, so ``transform`` checks for a revocation instead.
+        context = RequestContext(context.deadline, context.extensible)
         async with self._changing:
             result = Result(Status.PRECONDITION_FAILED)
             while result.status is Status.PRECONDITION_FAILED:
-                result = await self._attempt(transform, deadline)
+                result = await self._attempt(context, transform)
             if result.status is Status.OK:
                 await self._notify_peers()
             return result
 
     async def _attempt(
-        self, transform: Callable[[UserTable], Awaitable[bytes]], deadline: float
+        self, context: RequestContext, transform: Callable[[UserTable], Awaitable[bytes]]
     ) -> Result:
-        if type(deadline) is ExtensibleDeadline:
-            deadline = extended(deadline, self._extended_until)
+        context.extend(self._extended_until)
+        deadline = context.deadline
         if not await self._refresh(deadline):
             return Result(Status.UNAVAILABLE)
         before = self.table
@@ -460,9 +462,10 @@ class UserStore:
         version = max(before.version + 1, self._clock.stamp_us())
         op = WriteUsers(before.digest, UserTable.create(version, before.term, value).encode())
         future: asyncio.Future[Sequence[Result]] = self._runtime.future()
-        self._router.submit((op,), deadline, partial(set_result_if_pending, future), GROUP)
+        self._router.submit(context, (op,), partial(set_result_if_pending, future), GROUP)
         results = await future
-        self._extended_until = final_deadline(results, self._extended_until)
+        if context.deadline > deadline:
+            self._extended_until = context.deadline
         return results[0]
 
     async def _notify_peers(self) -> None:

@@ -21,7 +21,8 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import find_locked
 from raftcache.cache.engine.participant import Lockable, locks_of
 from raftcache.cache.ops import Count, Get, Prepare, RandomKey, Scan, TwoPhaseCommit
-from raftcache.cluster.batches import Batch, expiry_margin_s, sub_batch
+from raftcache.cluster.batches import Batch, sub_batch
+from raftcache.cluster.request_context import expiry_margin_s
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.effects import Runtime
 

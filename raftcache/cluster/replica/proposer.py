@@ -251,7 +251,7 @@ class Proposer:
         if len(entry) > self._options.max_frame and self._reject_oversized(batches):
             return
         for batch in batches:
-            batch.hand_over()
+            batch.mark_in_flight()
         count, raised_term = (
             sum(map(len, ops)) + extra,
             term if clock_origin_ms else self._raised_term,
@@ -370,7 +370,7 @@ class Proposer:
         self._plain_next |= bool(first) and _is_evaluated(first[0])
         while completed and completed[-1][1] and completed[-1][1][0] == POSTPONED:
             batch, _ = completed.pop()
-            batch.take_back()
+            batch.mark_waiting()
             self._requeue([batch])
         self.schedule()
 

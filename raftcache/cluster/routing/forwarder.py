@@ -195,7 +195,7 @@ class Forwarder:
         return True
 
     def _await_reply(self, node: str, message_id: int, batch: Batch) -> None:
-        batch.hand_over()
+        batch.mark_in_flight()
         batch.sent_to = node
         self._sent[message_id] = _Sent(batch, self._runtime.now())
 

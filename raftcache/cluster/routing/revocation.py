@@ -18,7 +18,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftcache.cache.ops import Result, Status
-from raftcache.cluster.batches import Caller, FinishCallback
+from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.request_context import Caller
 from raftcache.config.limits import Limits
 from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime

@@ -20,8 +20,8 @@ pipeline of expensive commands completes. If the request has buffered too many b
 then, the remaining operations end as ``PIPELINE_FULL``.
 
 A single large command can take longer than the timeout. While a replica works on one, the timeouts
-of the requests that it holds restart, for up to ``max_extension_s``. This does not apply to a
-timeout that the client has specified.
+of the requests that it holds restart, for up to ``max_extension_s``. Neither rule moves a fixed
+deadline (see ``RequestContext.extensible``).
 
 A script may turn out to need a key of another group (``Status.CROSS_GROUP``). The router then sends
 it to the sequencer, and resubmits the rest of its pipeline afterward. That preserves the order
@@ -75,11 +75,9 @@ from raftcache.cluster.batches import (
     MAX_BATCH_REPLY_FACTOR,
     PIPELINED_KINDS,
     Batch,
-    Caller,
     Callers,
     ClientRequest,
     DirectRead,
-    ExtensibleDeadline,
     FinishCallback,
     SharedRequest,
     can_be_declined,
@@ -91,6 +89,7 @@ from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Ticket
 from raftcache.cluster.packing import has_chunks
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.forwarder import Forwarder
 from raftcache.cluster.routing.leader_hints import LeaderHints
@@ -201,21 +200,20 @@ class Router:
 
     def submit(
         self,
+        context: RequestContext,
         ops: Sequence[Read | Write],
-        deadline: float,
         finish: FinishCallback,
         group: int | None = None,
         max_staleness: float | None = None,
         read_kind: BatchKind = BatchKind.READ,
-        caller: Caller | None = None,
         arc: Arc | None = None,
         slots: SlotMap | None = None,
     ) -> None:
         """See ``Service.submit``. ``read_kind`` applies to groups that are only read."""
-        if caller is not None and caller.revoked:
+        if context.caller is not None and context.caller.revoked:
             finish([REVOKED] * len(ops))
             return
-        if deadline <= self._runtime.now():
+        if context.deadline <= self._runtime.now():
             # The request expired before it got here, and the client may have given up.
             finish([_UNAVAILABLE] * len(ops))
             return
@@ -230,7 +228,7 @@ class Router:
             finish([_UNAVAILABLE] * count)
             return
         self.total_operations += 0 if is_step else count
-        request = ClientRequest(count, deadline, finish, caller)
+        request = ClientRequest(context, count, finish)
         if max_staleness is not None:
             read_kind = _STALE_READ
         group = group if arc is None else owner_of(arc)
@@ -251,10 +249,10 @@ class Router:
 
     def submit_batch(
         self,
+        context: RequestContext,
         arc: Arc,
         ops: CommandBatch,
         callers: Callers,
-        deadline: float,
         finish: FinishCallback,
         kind: BatchKind,
     ) -> None:
@@ -269,35 +267,38 @@ class Router:
         if kind is _READ and ops.has_only_gets and not self.revocations.draining:
             replica = self._replicas.get(owner_of(arc))
             if replica is not None and replica.raft.caught_up and arc == replica.arc:
-                read = DirectRead(
-                    arc, ops, callers, deadline, finish, self._deliver, self._to_batch
-                )
+                read = DirectRead(arc, ops, callers, context, finish, self._deliver, self._to_batch)
                 self._direct_reads[read] = None
                 replica.idle = False
                 replica.reader.submit_direct(read)
                 return
-        self._dispatch(self._add_shared(arc, ops, callers, deadline, finish, kind))
+        self._dispatch(self._add_shared(context, arc, ops, callers, finish, kind))
 
     def _add_shared(
         self,
+        context: RequestContext,
         arc: Arc,
         ops: CommandBatch,
         callers: Callers,
-        deadline: float,
         finish: FinishCallback,
         kind: BatchKind,
     ) -> Batch:
         """Return a new outstanding batch for operations that already count toward the limits."""
         count, size = len(ops), ops.size
-        batch = Batch(owner_of(arc), kind, self._attempt_ended, deadline)
-        batch.ops, batch.size, batch.arc = ops, size, None if kind is _SEQUENCE else arc
-        if not callers.timeout_ms:
-            batch.extensible_until = deadline + self.limits.max_extension_s
+        request = SharedRequest(context, count, finish, callers=callers)
+        batch = Batch(
+            owner_of(arc),
+            kind,
+            self._attempt_ended,
+            context.deadline,
+            self._extension_limit(context),
+            ops,
+            size,
+            arc=None if kind is _SEQUENCE else arc,
+            parts=[(request, range(count), slice(None))],
+        )
         if kind in PIPELINED_KINDS:
             batch.pipelines = callers.pipeline_lengths()
-        batch.parts.append(
-            (SharedRequest(count, deadline, finish, callers), range(count), slice(None))
-        )
         self.outstanding[batch] = None
         return batch
 
@@ -311,7 +312,7 @@ class Router:
         if read.batch is None:
             del self._direct_reads[read]
             read.batch = self._add_shared(
-                read.arc, read.ops, read.callers, read.deadline, read.finish, _READ
+                read.context, read.arc, read.ops, read.callers, read.finish, _READ
             )
         return read.batch
 
@@ -321,30 +322,33 @@ class Router:
 
     def sequence(
         self,
+        context: RequestContext,
         ops: Sequence[Read | Write],
-        deadline: float,
         finish: FinishCallback,
-        caller: Caller | None = None,
         group: int = 0,
     ) -> None:
         """See ``Service.sequence``. A separate batch avoids waiting for other clients."""
         count, size = len(ops), sum(map(size_of, ops))
-        if caller is not None and caller.revoked:
+        if context.caller is not None and context.caller.revoked:
             finish([REVOKED] * count)
         elif size > self.limits.max_frame:
             finish([ENCODED_TOO_LARGE] * count)
-        elif deadline <= self._runtime.now() or self._full(count, size):
+        elif context.deadline <= self._runtime.now() or self._full(count, size):
             finish([_UNAVAILABLE] * count)
         else:
             self.total_operations += count
-            batch = Batch(group, _SEQUENCE, self._attempt_ended, deadline)
-            self._allow_extension(batch)
-            batch.add(ClientRequest(count, deadline, finish, caller), range(count), ops, size)
+            batch = Batch(
+                group,
+                _SEQUENCE,
+                self._attempt_ended,
+                context.deadline,
+                self._extension_limit(context),
+            )
+            batch.add(ClientRequest(context, count, finish), range(count), ops, size)
             self._start(batch)
 
-    def _allow_extension(self, batch: Batch) -> None:
-        if type(batch.deadline) is ExtensibleDeadline:
-            batch.extensible_until = batch.deadline + self.limits.max_extension_s
+    def _extension_limit(self, context: RequestContext) -> float:
+        return context.deadline + self.limits.max_extension_s if context.extensible else 0.0
 
     def _full(self, count: int, size: int) -> bool:
         """Return whether a request would exceed the queue limits. An empty queue takes any."""
@@ -405,19 +409,19 @@ class Router:
             step = waits, can_be_declined(first), _resolves_transaction(first)
         batch_key = (arc or group, kind, idempotent, max_staleness, step)
         earlier = self._open.get(batch_key)
-        if earlier is not None and earlier.can_accept(size, request.deadline):
+        if earlier is not None and earlier.can_accept(request.context, size):
             batch, earlier = earlier, None
         else:
             batch = Batch(
                 group,
                 kind,
                 self._attempt_ended,
-                request.deadline,
+                request.context.deadline,
+                self._extension_limit(request.context),
                 arc=arc,
                 max_staleness_s=max_staleness,
                 idempotent=idempotent,
             )
-            self._allow_extension(batch)
             self._open[batch_key] = batch
             self.outstanding[batch] = None
             if not waits:
@@ -439,7 +443,7 @@ class Router:
         """Request a leadership transfer to ``target``, or to any node if it is empty."""
         batch = Batch(group, BatchKind.TRANSFER, self._attempt_ended, deadline, target=target)
         # A batch has one result per operation, so add a dummy read to carry the result.
-        batch.add(ClientRequest(1, deadline, finish), (0,), (Get(b""),), 0)
+        batch.add(ClientRequest(RequestContext(deadline), 1, finish), (0,), (Get(b""),), 0)
         self._start(batch)
 
     # -- batches
@@ -576,7 +580,7 @@ class Router:
                 self.forwarder.release(batch)
         elif outcome is ProposalOutcome.APPLIED:  # any other outcome is that of the ``Resolve``
             self.forwarder.release(batch)
-            pairs = zip(results, batch.disconnected_flags(), strict=True)
+            pairs = zip(results, batch.abandoned_flags(), strict=True)
             return Results(
                 [_UNAVAILABLE if gone and x.status is _LOCKED else x for x, gone in pairs]
             )
@@ -590,11 +594,11 @@ class Router:
         ops = [*batch.ops]
         if all(type(op) in LIGHT or x != POSTPONED for op, x in zip(ops, results, strict=True)):
             return
-        batch.deadline = max(batch.deadline, self._runtime.now() + self.limits.default_timeout)
         if batch.extensible_until:
+            batch.deadline = max(batch.deadline, self._runtime.now() + self.limits.default_timeout)
             batch.extensible_until = batch.deadline + self.limits.max_extension_s
         for request, _, span in batch.parts:
-            request.renew(batch.deadline)
+            request.context.extend(batch.deadline)
             # Values shared with the cache count too: after an overwrite, only the result holds
             # them.
             request.held_bytes += total_value_bytes(results[span])
@@ -607,6 +611,7 @@ class Router:
                     results[index] = _CHANGED  # the caller repeats the whole read
                 else:
                     results[index] = PIPELINE_FULL
+                    request.context.pipeline_full = True
 
     def _resume_across_groups(self, batch: Batch, span: range) -> None:
         """Send the first operation in ``span`` to the sequencer, then resubmit the rest."""
@@ -771,13 +776,16 @@ class Router:
         self.forwarder.on_reply(node, message)
 
     def on_change(self, group: int) -> None:
-        """Retry the parked batches of ``group``, because its leader may have changed."""
+        """Retry the parked batches of ``group``, because its leader may have changed.
+
+        Abandoned operations are dropped instead.
+        """
         for batch in self._parked.pop(group, ()):
-            disconnected = () if batch.finished or batch.attempt else batch.disconnected_flags()
-            if any(disconnected):
-                retry = [not each for each in disconnected]
+            abandoned = () if batch.finished or batch.attempt else batch.abandoned_flags()
+            if any(abandoned):
+                retry = [not each for each in abandoned]
                 result = _UNKNOWN if batch.maybe_applied else _UNAVAILABLE
-                self._finish_some(batch, [result] * len(disconnected), retry)
+                self._finish_some(batch, [result] * len(abandoned), retry)
             else:
                 self._dispatch(batch)
 
@@ -795,17 +803,6 @@ class Router:
         """Return whether requests to ``group`` must wait for a leader."""
         leading = self._topology.leaders[group] == self._node
         return not leading and self.leaders.select_node(group) is None
-
-    def deadline_of(self, finish: FinishCallback) -> float:
-        """Return the current deadline of the request with this callback, or 0 if it has ended."""
-        requests = (request for batch in self.outstanding for request, _, _ in batch.parts)
-        return next((each.deadline for each in requests if each.finish == finish), 0.0)
-
-    def note_disconnect(self, finish: FinishCallback) -> None:
-        """Cancel the retries of a request, as its client may have retried elsewhere."""
-        for batch in self.outstanding:
-            for request, _, _ in batch.parts:
-                request.disconnected = request.disconnected or request.finish == finish
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:

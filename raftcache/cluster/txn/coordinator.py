@@ -43,17 +43,10 @@ from raftcache.cache.ops import (
     unchanged,
 )
 from raftcache.cache.result_views import ForgetResult, GroupRead, KeyRead, Vote
-from raftcache.cluster.batches import (
-    DECLINED,
-    Caller,
-    ExtensibleDeadline,
-    FinishCallback,
-    RenewedResults,
-    extended,
-    final_deadline,
-)
+from raftcache.cluster.batches import DECLINED, FinishCallback
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.router import Router
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.topology import Topology
@@ -147,12 +140,11 @@ class Transactions:
 
     def begin(
         self,
+        context: RequestContext,
         op: Atomic | Idempotent,
-        deadline: float,
         finish: FinishCallback,
         on_end: Callable[[], None] | None = None,
         forwarded: ForwardedRuns | None = None,
-        caller: Caller | None = None,
     ) -> None:
         """Coordinate the transaction ``op`` on this node. Its keys may span several groups.
 
@@ -160,12 +152,11 @@ class Transactions:
         ``Idempotent`` must wrap an ``Atomic``.
 
         Args:
+            context: For this transaction alone. A large one adds time even to a fixed deadline.
             on_end: Given by the sequencer. Called after ``finish``, once the groups have released
                 the transaction's locks or have failed to confirm that.
         """
-        coordinator = Coordinator(self, op, deadline, finish, on_end, forwarded)
-        coordinator.caller = caller
-        coordinator.begin()
+        Coordinator(self, context, op, finish, on_end, forwarded).begin()
 
     # -- group clocks and versions
 
@@ -257,7 +248,7 @@ class Transactions:
             (group, step(vote_id, until_ms)) for group, vote_id, until_ms in votes_of(txn, voters)
         ]
         timeout_s = STEP_TIMEOUT_S + self._slack_s + extra_time_s([group for group, _ in voters])
-        return Round(self.router, steps, self.runtime.now() + timeout_s).run()
+        return Round(self.router, RequestContext(self.runtime.now() + timeout_s), steps).run()
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
@@ -272,7 +263,9 @@ class Transactions:
         deadline = self.runtime.now() + STEP_TIMEOUT_S + self._slack_s
         for group, votes in committed.items():
             finish = partial(self._on_forgotten, group)
-            self.router.submit((Forget(tuple(votes)),), deadline, finish, group=group)
+            self.router.submit(
+                RequestContext(deadline), (Forget(tuple(votes)),), finish, group=group
+            )
 
     def _on_forgotten(self, group: int, results: Sequence[Result]) -> None:
         """Renew the clock reading, whose drift would otherwise accumulate in voting deadlines."""
@@ -302,7 +295,6 @@ class Transactions:
 class Coordinator:
     """The coordinator of one transaction, which retries until a final result or the deadline."""
 
-    caller: Caller | None = None
     hold_ms = 0
     """Extra time in milliseconds before a leader may recover the transaction (``Prepare.hold_ms``).
     """
@@ -310,8 +302,8 @@ class Coordinator:
     def __init__(
         self,
         owner: Transactions,
+        context: RequestContext,
         op: Atomic | Idempotent,
-        deadline: float,
         finish: FinishCallback,
         on_end: Callable[[], None] | None = None,
         forwarded: ForwardedRuns | None = None,
@@ -319,7 +311,7 @@ class Coordinator:
         self._owner = owner
         self._forwarded = forwarded or ForwardedRuns()
         self._op = op
-        self._deadline = deadline
+        self._context = context
         self._finish, self._on_end = finish, on_end
         self._decisions: list[Reply[None]] = []
         """The second phase of each attempt. Only ``on_end`` waits for them."""
@@ -380,9 +372,9 @@ class Coordinator:
             await later_tick(runtime)
         keys = sum(len(each.ops) for each in self._slices) if self._long else 0
         self._extra_s = extra_time_s([each.group for each in self._slices], keys=keys)
-        if self._deadline > started:
+        if self._context.deadline > started:
             split_s = runtime.now() - started if self._long else 0.0
-            self._deadline = extended(self._deadline, self._deadline + self._extra_s + split_s)
+            self._context.deadline += self._extra_s + split_s
 
     async def _execute(self) -> Sequence[Result]:
         """Execute the transaction with the cheapest protocol that suits its operations.
@@ -400,7 +392,7 @@ class Coordinator:
     def _submit_to_group(self, group: int) -> Reply[Sequence[Result]]:
         reply: Reply[Sequence[Result]] = Reply()
         arc = self._slots.arcs[group]
-        self._owner.router.submit((self._op,), self._deadline, reply, arc=arc, caller=self.caller)
+        self._owner.router.submit(self._context, (self._op,), reply, arc=arc)
         return reply
 
     # -- lock-free reads
@@ -419,15 +411,14 @@ class Coordinator:
                 (each.group, ReadUnchanged(each.all_keys(), owner.version_of(each.group)))
                 for each in self._slices
             ]
-            replies = await Round(owner.router, reads, self._deadline, self._slots).run()
-            self._deadline = extended(self._deadline, final_deadline(replies, self._deadline))
+            replies = await Round(owner.router, self._context, reads, self._slots).run()
             for each, reply in zip(self._slices, replies, strict=True):
                 if not reply.parts:
                     return (reply,)
                 owner.note_version(each.group, GroupRead(reply).version_counter)
             changed = {reply.status for reply in replies} != {Status.OK} and len(replies) > 1
             if not (changed or buggify("lock-free read conflicts")):
-                return RenewedResults([self._read_result(replies)], self._deadline)
+                return (self._read_result(replies),)
             del replies  # the values may be large, and the next attempt may wait
         if self._on_end is None:
             return await self._read_through_sequencer()
@@ -449,7 +440,7 @@ class Coordinator:
     async def _read_through_sequencer(self) -> Sequence[Result]:
         """Have the sequencer order the read among the writes."""
         reply: Reply[Sequence[Result]] = Reply()
-        self._owner.router.sequence((self._op,), self._deadline, reply, self.caller)
+        self._owner.router.sequence(self._context, (self._op,), reply)
         results = await reply
         if results[0].status is Status.UNKNOWN:
             return (Result(Status.UNAVAILABLE),)  # a read is safe to retry
@@ -482,9 +473,8 @@ class Coordinator:
         txn = owner.runtime.random.randbytes(TXN_BYTES)
         voters = owner.voters([each.group for each in self._slices], self._extra_s)
         requests = self._prepare_requests(txn, voters, sequential)
-        # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
-        attempt_deadline = min(float(self._deadline), owner.attempt_deadline(self._extra_s))
-        ballot = Ballot(owner, self._slots, requests, forwarded, self._deadline)
+        attempt_deadline = min(self._context.deadline, owner.attempt_deadline(self._extra_s))
+        ballot = Ballot(owner, self._slots, requests, forwarded, self._context.deadline)
         votes = await ballot.collect(attempt_deadline, sequential=sequential)
         mark("votes on a transaction received")
         owner.note_votes(voters, votes)
@@ -549,15 +539,9 @@ class Coordinator:
         reason = next((vote for vote in votes if vote.status not in _NOT_A_REJECTION), None)
         # If this session already committed in one group, the others have since discarded it.
         maybe_applied = Status.CREATED in statuses
-        if (
-            DECLINED in votes
-            and not self._was_declined
-            and type(self._deadline) is ExtensibleDeadline
-        ):
+        if DECLINED in votes and not self._was_declined:
             self._was_declined = True
-            self._deadline = ExtensibleDeadline(
-                self._deadline + owner.router.limits.max_command_time
-            )
+            self._context.extend(self._context.deadline + owner.router.limits.max_command_time)
         # Committed by an earlier attempt of the same session.
         if statuses == {Status.CREATED}:
             return Result(Status.OK, parts=self._results(votes))
@@ -579,7 +563,7 @@ class Coordinator:
         if DECLINED in votes and self._on_end is not None and not maybe_applied:
             return DECLINED
         # A key is locked, and there is time to wait for it.
-        if Status.ABORTED in statuses and owner.runtime.now() < self._deadline:
+        if Status.ABORTED in statuses and owner.runtime.now() < self._context.deadline:
             return None
         if maybe_applied:
             mark("retry finds its record in only some groups")
@@ -610,7 +594,7 @@ class Ballot:
         deadline: float,
     ) -> None:
         self._owner, self._requests, self._forwarded = owner, requests, forwarded
-        self._deadline = float(deadline)
+        self._deadline = deadline
         self._voters, self._slots = requests[0][1].groups, slots
 
     async def collect(
@@ -622,7 +606,10 @@ class Ballot:
         """
         owner, forwarded = self._owner, self._forwarded
         owner.coordinated.add(self._requests[0][1].txn)
-        voting = Round(owner.router, self._requests, attempt_deadline, self._slots, sequential)
+        # The voting deadlines are fixed, so this context is not extensible. It has no caller,
+        # because neither a disconnect nor a revocation may interrupt the voting.
+        context = RequestContext(attempt_deadline)
+        voting = Round(owner.router, context, self._requests, self._slots, sequential)
         votes = [*await voting.run()]
         if len(votes) == len(self._voters):
             if buggify("vote reply lost"):
@@ -656,7 +643,7 @@ class Ballot:
             (group, QueryVote(prepare.txn, prepare.until_ms, with_result=True))
             for group, prepare in (self._requests[index] for index in missing)
         ]
-        found = await Round(self._owner.router, queries, self._deadline).run()
+        found = await Round(self._owner.router, RequestContext(self._deadline), queries).run()
         for index, vote in zip(missing, found, strict=True):
             if vote.status in (Status.OK, Status.ABORTED):
                 votes[index] = vote
@@ -674,14 +661,14 @@ class Round:
     def __init__(
         self,
         router: Router,
+        context: RequestContext,
         requests: Sequence[tuple[int, TwoPhaseCommit | ReadUnchanged]],
-        deadline: float,
         slots: SlotMap | None = None,
         sequential: bool = False,
     ) -> None:
         self._submit = router.submit
         self._requests, self._slots = requests, slots
-        self._deadline = deadline
+        self._context = context
         self._reply: Reply[Sequence[Result]] = Reply()
         self._queues: dict[int, list[int]] = defaultdict(list)
         """Stacks of the unsubmitted indexes in ``_requests``, by group or all at key 0."""
@@ -703,12 +690,10 @@ class Round:
             op = replace(op, reply_bytes=self._reply_bytes)
         arc = None if self._slots is None else self._slots.arcs[group]
         on_result = partial(self._on_result, queue, index)
-        self._submit((op,), self._deadline, on_result, group=group, arc=arc)
+        self._submit(self._context, (op,), on_result, group=group, arc=arc)
 
     def _on_result(self, queue: int, index: int, results: Sequence[Result]) -> None:
         self._results[index] = result = results[0]
-        if type(self._deadline) is ExtensibleDeadline:
-            self._deadline = extended(self._deadline, final_deadline(results, self._deadline))
         if self._sequential:
             self._reply_bytes += total_value_bytes(results)
         if self._queues[queue] and result.status <= Status.CREATED:
@@ -716,8 +701,7 @@ class Round:
             return
         del self._queues[queue]
         if not self._queues:
-            ordered = [self._results[index] for index in sorted(self._results)]
-            self._reply(RenewedResults(ordered, self._deadline))
+            self._reply([self._results[index] for index in sorted(self._results)])
 
 
 def _large_transactions(replica: Replica, lifetime_ms: int) -> set[bytes]:

@@ -34,6 +34,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster.batches import DECLINED, FinishCallback
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.coordinator import Coordinator, Transactions
 from raftcache.cluster.txn.evaluator import needs_all_groups
@@ -140,8 +141,8 @@ class Epoch(Coordinator):
     def __init__(
         self,
         owner: Transactions,
+        context: RequestContext,
         members: Sequence[Member],
-        deadline: float,
         finish: FinishCallback,
         on_end: Callable[[], None],
         forwarded: ForwardedRuns,
@@ -155,7 +156,7 @@ class Epoch(Coordinator):
                 limit = member.op.max_reply_bytes
         forwarded.is_epoch = True
         atomic = Atomic(tuple(ops), True, (), limit)
-        super().__init__(owner, atomic, deadline, finish, on_end, forwarded)
+        super().__init__(owner, context, atomic, finish, on_end, forwarded)
         self._members = members
 
     async def _plan(self) -> None:

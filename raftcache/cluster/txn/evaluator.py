@@ -23,6 +23,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster import packing
 from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.manifests import ForwardedRuns
 from raftcache.cluster.txn.slices import SINGLE_KEY
@@ -81,8 +82,8 @@ class CrossGroupEvaluator:
 
     def begin(
         self,
+        context: RequestContext,
         ops: Sequence[Any],
-        deadline: float,
         finish: FinishCallback,
         on_end: Callable[[], None],
         renew: Renew,

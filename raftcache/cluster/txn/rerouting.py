@@ -27,15 +27,9 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
-from raftcache.cluster.batches import (
-    MUTATING_KINDS,
-    Batch,
-    ClientRequest,
-    ExtensibleDeadline,
-    final_deadline,
-    key_of,
-)
+from raftcache.cluster.batches import MUTATING_KINDS, Batch, ClientRequest, key_of
 from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn.coordinator import Transactions, split_result
 from raftcache.cluster.txn.evaluator import needs_all_groups
 from raftcache.cluster.txn.sequencer import Sequencer
@@ -60,8 +54,9 @@ class ReroutedPipeline:
     ) -> None:
         self._transactions, self._router = transactions, transactions.router
         self._sequencer, self._request, self._indexes = sequencer, request, indexes
-        (self._caller,) = request.callers_at(indexes[:1])
-        self._deadline = (ExtensibleDeadline if batch.extensible_until else float)(batch.deadline)
+        (caller,) = request.callers_at(indexes[:1])
+        self._context = RequestContext(batch.deadline, request.context.extensible, caller=caller)
+        """Shielded from a disconnect, because the pipeline now has several steps."""
         self._read_kind = BatchKind.READ if batch.kind in MUTATING_KINDS else batch.kind
         self._max_staleness_s = batch.max_staleness_s
         self._confined = any(needs_all_groups(op, transactions.slots) for op in ops)
@@ -86,18 +81,19 @@ class ReroutedPipeline:
         while True:
             results = await step
             count = len(results)
-            request.renew(final_deadline(results, request.deadline))
+            request.context.extend(self._context.deadline)
             failed = any(x.status is Status.UNKNOWN or x.status in NOT_APPLIED for x in results)
-            if failed or PIPELINE_FULL in [*results]:  # the later commands must not overtake these
+            if is_full := PIPELINE_FULL in [*results]:
+                request.context.pipeline_full = True
+            if failed or is_full:  # the later commands must not overtake these
                 skipped = [_UNAVAILABLE if failed else PIPELINE_FULL] * (len(indexes) - count)
                 request.add_results(indexes, [*results, *skipped])
                 return
             if not self._commands:
                 request.add_results(indexes, results)
                 return
-            if type(self._deadline) is ExtensibleDeadline:
-                request.renew(runtime.now() + self._router.limits.default_timeout)
-                self._deadline = ExtensibleDeadline(request.deadline)
+            request.context.extend(runtime.now() + self._router.limits.default_timeout)
+            self._context.extend(request.context.deadline)
             step = self._submit_next()
             try:
                 request.add_results(indexes[:count], results)
@@ -118,19 +114,18 @@ class ReroutedPipeline:
             return start_with_reply(self._run_transaction())
         reply: Reply[Sequence[Result]] = Reply()
         self._router.submit(
+            self._context,
             ops,
-            self._deadline,
             reply,
             max_staleness=self._max_staleness_s,
             read_kind=self._read_kind,
-            caller=self._caller,
         )
         return reply
 
     def _sequence_next(self) -> Reply[Sequence[Result]]:
         """Start a step in which the sequencer evaluates the next command."""
         reply: Reply[Sequence[Result]] = Reply()
-        self._router.sequence(self._commands.popleft(), self._deadline, reply, self._caller)
+        self._router.sequence(self._context, self._commands.popleft(), reply)
         return reply
 
     async def _run_transaction(self) -> Sequence[Result]:
@@ -141,6 +136,6 @@ class ReroutedPipeline:
         wraps = isinstance(ops[0], Get | SetMany)
         op = Atomic(tuple(ops)) if wraps else ops[0]
         reply: Reply[Sequence[Result]] = Reply()
-        self._sequencer.atomically(op, self._deadline, reply, self._caller)
+        self._sequencer.atomically(self._context, op, reply)
         results = await reply
         return split_result(results[0], len(ops)) if wraps else results

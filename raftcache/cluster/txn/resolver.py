@@ -32,15 +32,10 @@ from raftcache.cache.command_batch import Results
 from raftcache.cache.engine.vote_receipts import VoteReceipt, decode_retained, decode_vote_receipts
 from raftcache.cache.ops import Atomic, Fence, Idempotent, Result, Status
 from raftcache.cache.result_views import FenceResult
-from raftcache.cluster.batches import (
-    DEADLINE_TOLERANCE_S,
-    EXPIRY_MARGIN_S,
-    Batch,
-    ExtensibleDeadline,
-    FinishCallback,
-)
+from raftcache.cluster.batches import Batch
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import Ticket
+from raftcache.cluster.request_context import DEADLINE_TOLERANCE_S, EXPIRY_MARGIN_S, RequestContext
 from raftcache.cluster.slots import UNSPLIT, SlotMap
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, TXN_BYTES, Transactions
@@ -89,11 +84,11 @@ class _Attempt:
         if self.batch.finished:
             return
         results = []
-        for index, disconnected in enumerate(self.batch.disconnected_flags()):
+        for index, abandoned in enumerate(self.batch.abandoned_flags()):
             result = self.reported[index]
             if result.status is Status.UNKNOWN:
                 result = self.found.get(index, default)
-            results.append(_UNAVAILABLE if disconnected and result == _LOCKED else result)
+            results.append(_UNAVAILABLE if abandoned and result == _LOCKED else result)
         self.batch.end_attempt(ProposalOutcome.APPLIED, Results(results))
 
 
@@ -127,7 +122,7 @@ class Resolver:
         ``reported`` is empty unless the sequencer has replied with some results ``UNKNOWN``.
         """
         assert batch.ticket is not None
-        batch.hand_over()
+        batch.mark_in_flight()
         attempt = _Attempt(batch, reported)
         self._enqueue(batch.ticket, attempt)
         if reported:
@@ -147,7 +142,7 @@ class Resolver:
         attempts, self._waiting = self._waiting, {}
         stamps = [ticket.stamp for ticket in attempts]
         fence = Fence(min(stamps), max(stamps))
-        latest = max(float(each.batch.deadline) for each in attempts.values())
+        latest = max(each.batch.deadline for each in attempts.values())
         deadline = max(latest, self._runtime.now() + STEP_TIMEOUT_S)
         slots = self._topology.slots
         for ticket, attempt in attempts.items():
@@ -155,22 +150,22 @@ class Resolver:
             if ticket.stamp <= self._split_stamp:
                 attempt.groups = {*range(slots.groups)}
         resolution = _Resolution(attempts, self._topology, self._runtime.now, self._enqueue)
-        replies = [partial(resolution.on_reply, group) for group in range(slots.groups)]
-        for arc, on_reply in zip(slots.arcs, replies, strict=True):
-            self._router.submit((fence,), ExtensibleDeadline(deadline), on_reply, arc=arc)
-        self._extend(attempts, replies, deadline)
+        context = RequestContext(deadline, extensible=True)
+        for group, arc in enumerate(slots.arcs):
+            self._router.submit(context, (fence,), partial(resolution.on_reply, group), arc=arc)
+        self._extend(attempts, context, deadline)
 
     def _extend(
-        self, attempts: dict[Ticket, _Attempt], replies: Sequence[FinishCallback], initial: float
+        self, attempts: dict[Ticket, _Attempt], context: RequestContext, initial: float
     ) -> None:
-        deadline = max(map(self._router.deadline_of, replies))
-        for attempt in attempts.values() if deadline > initial else ():
-            attempt.batch.extend(deadline)
+        """Extend the unresolved ``attempts`` for as long as a large command delays their fence."""
+        for attempt in attempts.values() if context.deadline > initial else ():
+            attempt.batch.extend(context.deadline)
             if attempt.timer is not None:
                 attempt.timer.cancel()
                 self._end_at_deadline(attempt)
-        if attempts and deadline:
-            self._runtime.call_later(EXTENSION_INTERVAL_S, self._extend, attempts, replies, initial)
+        if attempts:
+            self._runtime.call_later(EXTENSION_INTERVAL_S, self._extend, attempts, context, initial)
 
 
 class _Resolution:

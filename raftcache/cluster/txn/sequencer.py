@@ -22,18 +22,13 @@ from raftcache.cache.engine.participant import Lockable, all_keys
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.engine.written_keys import written_keys
 from raftcache.cache.ops import POSTPONED, REVOKED, Atomic, Get, Idempotent, Inspect, Result, Status
-from raftcache.cluster.batches import (
-    DEADLINE_TOLERANCE_S,
-    DECLINED,
-    EXPIRY_MARGIN_S,
-    Batch,
-    Caller,
-    ExtensibleDeadline,
-    FinishCallback,
-    expiry_margin_s,
-    size_of,
-)
+from raftcache.cluster.batches import DECLINED, Batch, FinishCallback, size_of
 from raftcache.cluster.dispatch import NodeEvent, handles
+from raftcache.cluster.request_context import (
+    EXPIRY_MARGIN_S,
+    RequestContext,
+    expiry_margin_s,
+)
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
 from raftcache.cluster.txn.epochs import Epoch, Member
@@ -71,22 +66,8 @@ A commit may start until its latest deadline, but not long after any client has 
 """
 
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
-TIMEOUTS: Final = (Status.UNAVAILABLE, Status.UNKNOWN)
-"""The statuses with which an operation can time out."""
 _LOCKED: Final = Result(Status.LOCKED)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
-
-
-def reached_deadline(results: Sequence[Result], remaining_s: float, timeout_s: float) -> bool:
-    """Return whether a request that ended ``remaining_s`` before its deadline timed out."""
-    return remaining_s <= DEADLINE_TOLERANCE_S or (
-        near_deadline(remaining_s, timeout_s) and any(each.status in TIMEOUTS for each in results)
-    )
-
-
-def near_deadline(remaining_s: float, timeout_s: float) -> bool:
-    """Return whether a failure ``remaining_s`` before the deadline counts as a timeout."""
-    return remaining_s <= DEADLINE_TOLERANCE_S + expiry_margin_s(timeout_s)
 
 
 def suits_sequencer(op: Atomic) -> bool:
@@ -208,36 +189,41 @@ class Sequencer:
 
     def atomically(
         self,
+        context: RequestContext,
         op: Atomic | Idempotent,
-        deadline: float,
         finish: FinishCallback,
-        caller: Caller | None = None,
         fall_back: bool = True,
     ) -> None:
         """See ``Service.atomically``.
 
         This node coordinates a single-group, large or read-only transaction itself, unless it must
         be evaluated over all groups.
+
+        A disconnect interrupts neither a coordinator nor a sequencer. It only keeps a transaction
+        from being sent again if its sequencer has failed without applying it (see ``resolver``).
         """
         atomic = op.op if isinstance(op, Idempotent) else op
         assert isinstance(atomic, Atomic)
         if needs_all_groups(atomic, self._slots) or (
             suits_sequencer(atomic) and len({*self._slots.groups_of(all_keys(atomic))}) > 1
         ):
-            self._router.sequence((op,), deadline, finish, caller)
-        elif caller is not None and caller.revoked:
-            finish((REVOKED,))
-        else:
-            if caller is not None:
-                finish = self._router.revocations.track(caller, finish)
+            self._router.sequence(context, (op,), finish)
+            return
+        if context.caller is not None:
+            if context.caller.revoked:
+                finish((REVOKED,))
+                return
+            finish = self._router.revocations.track(context.caller, finish)
+        shielded = context.shielded()
 
-            def deliver(results: Sequence[Result]) -> None:
-                if fall_back and results[0].status is Status.CROSS_GROUP:
-                    self._router.sequence((op,), deadline, finish, caller)
-                else:
-                    self._router.rejections.deliver(finish, results)
+        def deliver(results: Sequence[Result]) -> None:
+            if fall_back and results[0].status is Status.CROSS_GROUP:
+                self._router.sequence(context, (op,), finish)
+            else:
+                context.extend(shielded.deadline)
+                self._router.rejections.deliver(finish, results)
 
-            self._transactions.begin(op, deadline, deliver, caller=caller)
+        self._transactions.begin(shielded, op, deliver)
 
     def submit(self, batch: Batch) -> None:
         """Execute each operation of ``batch`` atomically, and each client's operations in order.
@@ -412,7 +398,7 @@ class Sequencer:
         member, batch = pipeline.members[pipeline.running], pipeline.submission.batch
         if not pipeline.running:
             commit.pipelines.append(pipeline)
-            batch.hand_over()
+            batch.mark_in_flight()
         pipeline.running += 1
         commit.members.append(member)
         commit.keys += member.keys
@@ -461,7 +447,8 @@ class Sequencer:
         self._epoch = commit, self._runtime.call_later(EPOCH_TIMEOUT_S, self._end_epoch)
         finish, on_end = partial(self._on_epoch_result, commit), partial(self._on_unlocked, commit)
         members, forwarded = commit.members, commit.forwarded
-        Epoch(self._transactions, members, commit.deadline, finish, on_end, forwarded).begin()
+        context = RequestContext(commit.deadline)
+        Epoch(self._transactions, context, members, finish, on_end, forwarded).begin()
 
     def _on_epoch_result(self, commit: _Commit, results: Sequence[Result]) -> None:
         result = results[0]
@@ -506,10 +493,8 @@ class Sequencer:
             return commit.deadline
 
         ops, on_end = [each.op for each in commit.members], partial(self._on_unlocked, commit)
-        as_deadline = ExtensibleDeadline if commit.pipelines[0].submission.extensible else float
-        self.evaluator.begin(
-            ops, as_deadline(commit.deadline), finish, on_end, renew, commit.forwarded
-        )
+        context = RequestContext(commit.deadline, commit.pipelines[0].submission.extensible)
+        self.evaluator.begin(context, ops, finish, on_end, renew, commit.forwarded)
 
     def _run_alone(self, commit: _Commit) -> None:
         (member,) = commit.members
@@ -528,7 +513,9 @@ class Sequencer:
         # The failure of a single operation, such as ``SET NX``, is its result.
         op = member.op if is_transaction else Atomic((member.op,), len(member.keys) == 1)
         on_end = partial(self._on_unlocked, commit)
-        self._transactions.begin(op, commit.deadline, finish, on_end, commit.forwarded)
+        self._transactions.begin(
+            RequestContext(commit.deadline), op, finish, on_end, commit.forwarded
+        )
 
     def _on_results(self, commit: _Commit, results: Sequence[Result]) -> None:
         """Record the results of ``commit``. Transactions without a result wait again."""

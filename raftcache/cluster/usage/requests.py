@@ -89,7 +89,7 @@ def _items(op: object) -> Sequence[Any]:
 
 
 class _Sampled:
-    """The callback of a request with samples. It equals ``finish``, for ``note_disconnect``."""
+    """The callback of a request with samples."""
 
     def __init__(
         self,
@@ -111,9 +111,6 @@ class _Sampled:
             self._selected.append(position)
             position += 1 + sampler.gap()
         sampler.restart()
-
-    def __eq__(self, other: object) -> bool:
-        return self._finish == other
 
     def __call__(self, results: Sequence[Result]) -> None:
         try:

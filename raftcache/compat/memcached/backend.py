@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Sequence
 
 from raftcache.cache.ops import Clear, Read, Result, Write, mark_indeterminate
-from raftcache.cluster.batches import Caller, ExtensibleDeadline, FinishCallback
+from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import submit_to_arcs
 from raftcache.compat.memcached.counters import MemcachedCounters
 from raftcache.runtime.counters import FrontEndCounters
@@ -39,26 +40,19 @@ class MemcachedBackend:
             self._flush_timers.append(loop.call_later(delay_s, self._flush))
 
     def _flush(self) -> None:
-        self.submit((Clear(),), self.service.now(), lambda results: None)
+        context = RequestContext(self.service.now() + self.limits.default_timeout, extensible=True)
+        self.submit(context, (Clear(),), lambda results: None)
 
     def submit(
-        self,
-        ops: Sequence[Read | Write],
-        received_at: float,
-        finish: FinishCallback,
-        caller: Caller | None = None,
+        self, context: RequestContext, ops: Sequence[Read | Write], finish: FinishCallback
     ) -> None:
-        """Submit ``ops`` with a timeout that starts at ``received_at``.
-
-        A ``Clear`` must be submitted alone, and is sent to every group.
-        """
-        deadline = ExtensibleDeadline(received_at + self.limits.default_timeout)
+        """Submit ``ops``. A ``Clear`` must be submitted alone, and is sent to every group."""
         if not isinstance(ops[0], Clear):
-            self.service.submit(ops, deadline, finish, caller=caller)
+            self.service.submit(context, ops, finish)
             return
 
         def on_cleared(results: Sequence[Result]) -> None:
             finish([max(mark_indeterminate(results), key=lambda result: result.status)])
 
         arcs = self.service.topology.slots.arcs
-        submit_to_arcs(self.service, ops[0], arcs, deadline, on_cleared, caller=caller)
+        submit_to_arcs(self.service, context, ops[0], arcs, on_cleared)

@@ -16,7 +16,7 @@ from typing import Any, Final
 import structlog
 
 from raftcache.cache.ops import Get, Result, Status
-from raftcache.cluster.batches import DEADLINE_TOLERANCE_S, RenewedResults
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.memcached import binary, meta, text
 from raftcache.compat.memcached.backend import MemcachedBackend
 from raftcache.compat.memcached.operations import (
@@ -255,8 +255,8 @@ class MemcachedConnection(ClientConnection):
                 self.close_with(f"CLIENT_ERROR {error}\r\n".encode())
         if self._calls:
             self.busy = True
-            self.arrival.begin(self._started)
-            self._submit()
+            since = self.arrival.begin(self._started)
+            self._submit(self.begin_request(since, self._backend.limits.default_timeout))
 
     def _login(self, command: MemcachedCommand) -> None:
         """Handle a SASL request, or any command from an unauthenticated client.
@@ -372,18 +372,17 @@ class MemcachedConnection(ClientConnection):
             self._login(command)
         return not is_login
 
-    def _submit(self) -> None:
+    def _submit(self, context: RequestContext) -> None:
         """Submit the batch's next operations, or queue the replies if there are none."""
         if self.transport is None:
             return
         waiting = [call for call in self._calls if call.reply is None]
         if waiting:
             ops = [op for call in waiting for op in call.ops]
-            self.pending_finish = partial(self._on_results, waiting)
-            self._backend.submit(ops, self.arrival.since, self.pending_finish, self)
+            self._backend.submit(context, ops, partial(self._on_results, context, waiting))
             return
         now, calls = self.now(), self._calls
-        if now < self.arrival.since + self._backend.limits.default_timeout - DEADLINE_TOLERANCE_S:
+        if not context.reached_deadline(now, ()):
             self.arrival.reset()
         for (name, code), count in Counter((call.name, call.code) for call in calls).items():
             self._counters.observe(name.decode(), code, now - self._started, count)
@@ -392,16 +391,17 @@ class MemcachedConnection(ClientConnection):
         self._calls = []
         self.reply(calls)
 
-    def _on_results(self, waiting: Sequence[Call], results: Sequence[Result]) -> None:
-        self.pending_finish = None
-        if isinstance(results, RenewedResults):  # later steps inherit the extension
-            self.arrival.since = results.deadline - self._backend.limits.default_timeout
+    def _on_results(
+        self, context: RequestContext, waiting: Sequence[Call], results: Sequence[Result]
+    ) -> None:
         if self._tick.exhausted:
-            self._tick.defer(partial(self._process_results, waiting, results))
+            self._tick.defer(partial(self._process_results, context, waiting, results))
         else:
-            self._process_results(waiting, results)
+            self._process_results(context, waiting, results)
 
-    def _process_results(self, waiting: Sequence[Call], results: Sequence[Result]) -> None:
+    def _process_results(
+        self, context: RequestContext, waiting: Sequence[Call], results: Sequence[Result]
+    ) -> None:
         """Continue the batch. Abort on an error, so that the client does not wait forever."""
         try:
             offset = 0
@@ -412,6 +412,6 @@ class MemcachedConnection(ClientConnection):
             _log.exception("failed to build memcached replies")
             self.abort()
         if all(call.reply is not None for call in waiting):
-            self._submit()
+            self._submit(context)
         else:
-            self._tick.defer(self._submit)  # yield to other clients
+            self._tick.defer(partial(self._submit, context))  # yield to other clients

@@ -20,7 +20,7 @@ from raftcache.server.http.query import TimeoutQuery, parse_query, split_target
 from raftcache.server.http.request import (
     authorize,
     connection_of,
-    deadline_of,
+    context_of,
     reject_body,
     reject_if_revoked,
     server_of,
@@ -176,8 +176,8 @@ def _deadline(request: web.Request) -> float:
     with suppress(ProblemError):
         query = parse_query(split_target(request.raw_path)[1], request[ENDPOINT].query)
         if isinstance(query, TimeoutQuery):
-            return deadline_of(request, query)
-    return deadline_of(request, TimeoutQuery())
+            return context_of(request, query).deadline
+    return context_of(request, TimeoutQuery()).deadline
 
 
 # native="parse_fields"

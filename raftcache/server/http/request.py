@@ -6,13 +6,15 @@ import asyncio
 import contextlib
 import re
 from collections.abc import AsyncIterator, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from aiohttp import StreamReader, web
 
 from raftcache.cache.engine.sessions import CLIENT_PREFIX
 from raftcache.cache.ops import INT64_MAX, REVOKED, Read, Result, Status, Write
-from raftcache.cluster.batches import ExtensibleDeadline
+from raftcache.cluster.request_context import RequestContext
+from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import DEFAULT, denial_message
 from raftcache.server.http.endpoint import ENDPOINT
@@ -47,7 +49,7 @@ def connection_of(request: web.Request) -> HttpConnection:
 
 
 def caller_of(request: web.Request) -> HttpConnection:
-    """Return the ``caller`` for the request's operations, after checking the ACL lease."""
+    """Return the connection, after checking the ACL lease, which may revoke the request."""
     connection = connection_of(request)
     connection.access.check_lease()
     return connection
@@ -163,28 +165,26 @@ def timeout_of(request: web.Request, query: TimeoutQuery) -> float:
     return query.timeout / 1000
 
 
-def deadline_of(request: web.Request, query: TimeoutQuery) -> float:
-    """Set the request's timeout, and return its deadline on the monotonic clock."""
+def context_of(request: web.Request, query: TimeoutQuery) -> RequestContext:
+    """Return the request's context, with the client's timeout if it has specified one.
+
+    This also checks the ACL lease, so call it directly before each submission.
+    """
     handler = handler_of(request)
-    handler.timeout_s = timeout_of(request, query)
-    deadline = handler.received_at + handler.timeout_s
-    return ExtensibleDeadline(deadline) if query.timeout is None else deadline
+    handler.connection.access.check_lease()
+    context = handler.context
+    if query.timeout is not None:
+        context.timeout_s, context.extensible = timeout_of(request, query), False
+        context.deadline = handler.received_at + context.timeout_s
+    return context
 
 
-async def execute(request: web.Request, operation: Read | Write, deadline: float) -> Result:
+async def execute(request: web.Request, context: RequestContext, operation: Read | Write) -> Result:
     """Execute ``operation``. It is dropped if the client disconnects while no leader is known."""
-    connection = connection_of(request)
-    service = connection.server.service
-    future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-
-    def finish(results: Sequence[Result]) -> None:
-        if not future.done():
-            future.set_result(results[0])
-
-    connection.pending_finish = finish
-    service.submit((operation,), deadline, finish, caller=caller_of(request))
-    result = await future
-    connection.pending_finish = None
+    service = server_of(request).service
+    future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
+    service.submit(context, (operation,), partial(set_result_if_pending, future))
+    result = (await future)[0]
     # Many clients may get results in one tick; defer some of them to later ticks.
     if service.tick.exhausted:
         await service.tick.pause(_RESPONSE_COST_S)

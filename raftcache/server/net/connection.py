@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import structlog
 
-from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.request_context import RequestContext
 from raftcache.server.acl import Login, User
 from raftcache.server.acl.passwords import digest_of
 from raftcache.server.acl.user import Selector
@@ -99,8 +99,8 @@ class ClientConnection(Client):
         self.has_sent_request = False
         self.busy = False
         """Whether requests are in flight."""
-        self.pending_finish: FinishCallback | None = None
-        """The callback that identifies in-flight operations to ``Service.note_disconnect``."""
+        self._abandonable: RequestContext | None = None
+        """The context of the request that a disconnect would cancel."""
         self.input_stopped = False
         """Whether further input is ignored, because either side is closing the connection."""
         self.arrival = ArrivalTracker()
@@ -213,10 +213,11 @@ class ClientConnection(Client):
         return True
 
     def on_client_eof(self) -> None:
-        """Drop operations that are waiting for a leader, since the client has likely given up."""
+        """Abandon the request in flight (see ``cluster.request_context``)."""
         self.disconnected = True
-        if self.pending_finish is not None:
-            self.server.context.service.note_disconnect(self.pending_finish)
+        if self._abandonable is not None:
+            self._abandonable.abandoned = True
+            self._abandonable = None
 
     def pause_writing(self) -> None:
         self._writer.writable = self.fastpath_eligible = False
@@ -359,6 +360,13 @@ class ClientConnection(Client):
 
     # -- scheduling
 
+    def begin_request(self, since: float, timeout_s: float) -> RequestContext:
+        """Return the context of the next request or pipeline, whose timeout starts at ``since``."""
+        self._abandonable = RequestContext(
+            since + timeout_s, extensible=True, timeout_s=timeout_s, caller=self
+        )
+        return self._abandonable
+
     def resume_processing(self) -> None:
         """Write pending replies or start the next requests, once a tick has time left."""
         if self._tick.exhausted:
@@ -443,7 +451,7 @@ class ClientConnection(Client):
         """Queue ``replies``, which complete all in-flight requests, and resume processing."""
         if self._messages is not None:
             self._write_messages()
-        self.busy, self.pending_finish = False, None
+        self.busy, self._abandonable = False, None
         self._writer.add(replies)
         if self._pushed:
             self._writer.add(self._pushed)

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Result
-from raftcache.cluster.batches import PartialResults, final_deadline
+from raftcache.cluster.batches import PartialResults
 from raftcache.cluster.messages import BatchKind
-from raftcache.cluster.txn.sequencer import reached_deadline
+from raftcache.cluster.request_context import RequestContext
 from raftcache.native import ENABLED, core
 from raftcache.runtime.tick import GATHER
 from raftcache.server.net.context import ServerContext
@@ -178,18 +178,26 @@ class FastPath:
         service = self._service
         now, arc = service.now(), self._arcs[group]
         timeout_s = callers.timeout_ms / 1000 or self._timeout_s
-        finish = partial(self._finish, callers, now, timeout_s)
-        service.submit_batch(arc, ops, callers, now + timeout_s, finish, _BATCH_KINDS[kind])
+        context = RequestContext(
+            now + timeout_s, extensible=not callers.timeout_ms, timeout_s=timeout_s
+        )
+        finish = partial(self._finish, context, callers, now)
+        service.submit_batch(context, arc, ops, callers, finish, _BATCH_KINDS[kind])
 
     def _finish(
-        self, callers: core.Callers, started: float, timeout_s: float, results: Sequence[Result]
+        self,
+        context: RequestContext,
+        callers: core.Callers,
+        started: float,
+        results: Sequence[Result],
     ) -> None:
-        self.seconds = seconds = self._service.now() - started
+        now = self._service.now()
+        self.seconds = seconds = now - started
+        self.deadline = context.deadline
         if type(results) is PartialResults:
             callers = callers.select(results.indexes)
         self.before_replies(callers)
-        self.deadline = deadline = final_deadline(results, started + timeout_s)
-        late = reached_deadline(results, deadline - started - seconds, timeout_s)
+        late = context.reached_deadline(now, results)
         may_retry = seconds < RETRY_WITHIN_S and not late
         for kind, count in self.native.finish(callers, results, may_retry, late):
             self.count(kind, count, seconds)

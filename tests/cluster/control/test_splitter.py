@@ -10,6 +10,7 @@ from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.ops import Get, Idempotent, Set, Status
 from raftcache.cluster.control.planner import hosted
 from raftcache.cluster.control.splitter import automatic_target
+from raftcache.cluster.request_context import RequestContext
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.member_list import MemberList, SplitStage
 from raftcache.storage.group_log import GroupLog
@@ -230,7 +231,10 @@ def test_split_leaves_room_for_idempotency_keys() -> None:
 
     def write() -> None:
         node = stage.node()
-        writes = [node.write(Idempotent(next(names), 1, Set(x, x)), node.now() + 5) for x in KEYS]
+        writes = [
+            node.write(RequestContext(node.now() + 5), Idempotent(next(names), 1, Set(x, x)))
+            for x in KEYS
+        ]
         assert {stage.result(each).status for each in writes} <= {Status.OK, Status.CREATED}
 
     while replicas[0].machine.sessions.plain.usage < 0.6:

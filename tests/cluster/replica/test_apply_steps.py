@@ -24,6 +24,7 @@ from raftcache.cache.types.meter import PAUSE_WORK, STEP_WORK
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.runtime.tick import SEND
 from tests.support.cache.overlay import call
 from tests.support.cluster.stage import Stage
@@ -103,9 +104,11 @@ def test_scan_waits_for_partly_applied_entry(
     resume, scans = local.reader._scans._resume, list[Any]()
     monkeypatch.setattr(local.reader._scans, "_resume", lambda *args: scans.append(args))
     results: list[Result] = []
-    node.submit((Scan(0, 10, prefix=b"k"),), node.now() + 5, results.extend, group=0)
+    node.submit(
+        RequestContext(node.now() + 5), (Scan(0, 10, prefix=b"k"),), results.extend, group=0
+    )
     stage.until(lambda: bool(scans))
-    node.write(Set(b"k", LARGE), node.now() + 5)
+    node.write(RequestContext(node.now() + 5), Set(b"k", LARGE))
     stage.until(lambda: local.applying)
     resume(*scans.pop())
     stage.until(lambda: bool(scans))

@@ -9,6 +9,7 @@ import pytest
 
 from jepsen_like.simulation.cluster import InjectedError, SimNode
 from raftcache.cache.ops import Set, Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.raft.messages import ReplicaStop, StopCause
 from tests.support.cluster.stage import Stage
 
@@ -30,7 +31,7 @@ def fail_next_entry(stage: Stage, *names: str) -> int:
 
 def submit(stage: Stage, value: bytes) -> None:
     node = stage.node(stage.leader(1))
-    node.write(Set(stage.key_of(1), value), node.now() + 1.0)
+    node.write(RequestContext(node.now() + 1.0), Set(stage.key_of(1), value))
 
 
 def local_values(stage: Stage) -> list[bytes | None]:
@@ -144,7 +145,7 @@ def test_read_failure_does_not_stop_the_replica() -> None:
     stage = Stage(durable=False)
     node = stage.node(stage.leader(1))
     node.replicas[1].machine.query = fail  # type: ignore[method-assign]
-    node.read(stage.key_of(1), node.now() + 0.1)
+    node.read(RequestContext(node.now() + 0.1), stage.key_of(1))
     stage.scheduler.run(stage.scheduler.now + 0.2)
     assert [each.kind for each in stage.scheduler.violations] == ["unhandled exception"]
     assert node.process.alive

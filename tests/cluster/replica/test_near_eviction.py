@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
@@ -71,7 +72,7 @@ class Scene(Stage):
         """Request copies, and return how many were granted."""
         node, results = self.node(), list[Result]()
         ops = [AcquireLease(key, f"{holder:032x}.n1", "n1", f"user{holder}") for key in keys]
-        node.submit(ops, node.now() + 5, results.extend, group=0)
+        node.submit(RequestContext(node.now() + 5), ops, results.extend, group=0)
         self.until(lambda: bool(results))
         return sum(bool(each.parts) for each in results)
 
@@ -162,7 +163,7 @@ def test_only_unprotected_near_keys_wait_while_eviction_lags() -> None:
     for client, commands in zip(clients, writes, strict=True):
         client.send(*commands)
     page = msgspec.msgpack.encode([StringRecord(key=b"near:h", value=b"v", expires_ms=0, flags=0)])
-    restore = node.write(Restore(b"near:h", page, evict=True), node.now() + 5)
+    restore = node.write(RequestContext(node.now() + 5), Restore(b"near:h", page, evict=True))
     rounds = 0
     while scene.scheduler.now < until - 0.5:
         for key in ("session:a", "lock:a", "near:keep:a", "django:@session:a"):

@@ -39,6 +39,7 @@ from raftcache.cluster import packing
 from raftcache.cluster.replica import near_holders, near_leases
 from raftcache.cluster.replica.near_leases import NearLeases
 from raftcache.cluster.replica.proposer import Wait
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.commands.rendering import checked
 from raftcache.compat.redis.server.commands import transactions
 from tests.support.cluster.busy import also_busy
@@ -176,10 +177,12 @@ def test_lease_is_denied_while_a_write_is_in_flight() -> None:
     results, log = list[Result](), leader.raft_logs[0]
     before, deadline = log.last_index, leader.now() + 5.0
     leader.submit(
-        [AcquireLease(key.encode(), next(_holders), "n1", "ann")], deadline, results.extend
+        RequestContext(deadline),
+        [AcquireLease(key.encode(), next(_holders), "n1", "ann")],
+        results.extend,
     )
     stage.wait(0.0)  # the read is confirmed before the write commits
-    write = leader.write(Set(key.encode(), b"new"), deadline)
+    write = leader.write(RequestContext(deadline), Set(key.encode(), b"new"))
     stage.until(lambda: bool(results))
     assert log.last_index > before and not write.done()
     assert (results[0].status, results[0].parts) == (Status.NOT_FOUND, ())
@@ -279,7 +282,7 @@ def test_writes_wait_for_the_revocation_of_their_own_key(stage: Stage) -> None:
         assert acquire(stage, key, holder.id)
     writes = []
     for key in (acknowledged, ignored, ignored):
-        writes.append(node.write(Set(key.encode(), b"v"), node.now() + 5))
+        writes.append(node.write(RequestContext(node.now() + 5), Set(key.encode(), b"v")))
         stage.wait(0.02)
 
     async def acknowledge_first() -> None:
@@ -297,7 +300,10 @@ def test_writes_wait_for_the_revocation_of_their_own_key(stage: Stage) -> None:
 def test_holder_that_keeps_reading_is_not_renewed_and_loses_its_session(stage: Stage) -> None:
     key, other, holder, node = new_key(stage), new_key(stage), next(_holders), stage.node()
     first, timeouts = acquire(stage, key, holder), node.holders.counters.timeouts["ann"]
-    write, started = node.write(Set(key.encode(), b"v"), node.now() + 5), stage.scheduler.now
+    write, started = (
+        node.write(RequestContext(node.now() + 5), Set(key.encode(), b"v")),
+        stage.scheduler.now,
+    )
     while not write.done():
         stage.wait(0.02)
         grant = acquire(stage, other, holder)
@@ -318,7 +324,7 @@ def test_revocation_of_all_copies_delays_no_write_to_other_keys(
     key, held, other, holder = new_key(stage), new_key(stage), new_key(stage), next(_holders)
     assert acquire(stage, key, holder) and acquire(stage, held, holder)
     node, started = stage.node(), stage.scheduler.now
-    node.write(Set(key.encode(), b"v"), node.now() + 5)
+    node.write(RequestContext(node.now() + 5), Set(key.encode(), b"v"))
     stage.wait(0.02)
     assert duration(stage, lambda: stage.set(other.encode(), b"v")) < PROMPT_S
     stage.set(held.encode(), b"v")
@@ -402,7 +408,7 @@ def test_settings_that_waited_for_a_lease_overtake_writes_that_wait_for_memory()
         node.reports.send_soon()
     stage.until(lambda: bool(replica.leases._waiting))
     large = Set(stage.key_of(1), bytes(replica.machine.settings.budget_bytes + 1000))
-    stage.node("n1").submit((large,), stage.node("n1").now() + 5, results.extend)
+    stage.node("n1").submit(RequestContext(stage.node("n1").now() + 5), (large,), results.extend)
     stage.until(lambda: replica.proposer.waits_for is Wait.MEMORY_BUDGET)
     assert duration(stage, lambda: stage.until(lambda: bool(results))) < LEASE_S + PROMPT_S
     assert results[0].status is Status.CREATED

@@ -11,6 +11,7 @@ import pytest
 
 from raftcache.cache.ops import Get, Incr, Result, Set, Status, Write
 from raftcache.cluster.replica.proposer import MAX_ENTRY_BYTES
+from raftcache.cluster.request_context import RequestContext
 from raftcache.raft.replication.batching import LARGE_OPERATIONS, MAX_PIPELINED, PIPELINE_INTERVAL_S
 from tests.support.cluster.stage import Stage
 from tests.support.logs import discard_logs  # noqa: F401
@@ -45,7 +46,11 @@ class Load:
     def send(self, requests: list[list[Write]], via: str = "", rate: float = 300) -> None:
         node, rng = self.stage.node(via or self.leader), random.Random(0)
         for ops in requests:
-            node.submit(ops, node.now() + 10, partial(self._finish, self.stage.scheduler.now))
+            node.submit(
+                RequestContext(node.now() + 10),
+                ops,
+                partial(self._finish, self.stage.scheduler.now),
+            )
             self.stage.wait(rng.expovariate(rate))
             in_flight = self.raft.log.last_index - self.raft.commit_index
             self.max_in_flight = max(self.max_in_flight, in_flight)

@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.cache.ops import Set, Status
 from raftcache.cluster.replica.proposer import Wait
+from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.stage import Stage
 
 
@@ -14,7 +15,7 @@ def test_wait_for_a_pause_is_reported_until_it_ends(stage: Stage) -> None:
     proposer = node.replicas[0].proposer
     proposer.pause()
     assert stage.cluster.proposer_waits() == []
-    write = node.write(Set(stage.key_of(0), b"v"), node.now() + 5)
+    write = node.write(RequestContext(node.now() + 5), Set(stage.key_of(0), b"v"))
     with pytest.raises(AssertionError, match=f"group 0 on {node.name} waits for PAUSE"):
         stage.until(write.done, 0.1)
     proposer.resume()
@@ -26,6 +27,6 @@ def test_wait_for_flow_control_while_an_entry_is_in_flight(stage: Stage) -> None
     node = stage.node(stage.leader(0))
     stage.isolate(node.name)
     for number in range(2):
-        node.write(Set(stage.key_of(0, number), b"v"), node.now() + 5)
+        node.write(RequestContext(node.now() + 5), Set(stage.key_of(0, number), b"v"))
         stage.wait(0.01)
     assert node.replicas[0].proposer.waits_for is Wait.FLOW_CONTROL

@@ -28,6 +28,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import proposer, receipts
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn import coordinator
 from raftcache.compat.redis.evaluation import evaluator
 from raftcache.raft.log.proposals import ProposalOutcome
@@ -55,7 +56,7 @@ def count_in(result: Result) -> int:
 def send(stage: Stage, via: str, ops: Sequence[Any]) -> list[Result]:
     """Submit ``ops`` and return the list that will receive their results."""
     results: list[Result] = []
-    stage.node(via).submit(ops, stage.node(via).now() + 5.0, results.extend)
+    stage.node(via).submit(RequestContext(stage.node(via).now() + 5.0), ops, results.extend)
     return results
 
 
@@ -187,9 +188,10 @@ def test_receipts_are_retained_only_while_needed(
 def test_write_of_disconnected_client_is_not_resubmitted(stage: Stage) -> None:
     via = stage.followers(0)[0]
     stage.isolate(stage.leader(0))
-    results = send(stage, via, [Incr(KEY)])
+    context, results = RequestContext(stage.node(via).now() + 5.0), list[Result]()
+    stage.node(via).submit(context, [Incr(KEY)], results.extend)
     stage.wait(0.01)
-    stage.node(via).note_disconnect(results.extend)
+    context.abandoned = True
     stage.until(lambda: bool(results))
     assert results[0].status is Status.UNAVAILABLE
     assert stage.read(KEY, via).status is Status.NOT_FOUND
@@ -226,7 +228,7 @@ def test_write_that_times_out_behind_a_lock_is_not_applied(
     part = Atomic((Delete(KEY),))
     prepare = Prepare(txn=bytes(16), groups=((0, until_ms),), until_ms=until_ms, part=part)
     monkeypatch.setattr(coordinator, "RECOVER_MS", 6000)
-    leader.router.submit((prepare,), leader.now() + 1.0, lambda _: None, group=0)
+    leader.router.submit(RequestContext(leader.now() + 1.0), (prepare,), lambda _: None, group=0)
     stage.until(lambda: leader.replicas[0].locked)
     results = send(stage, stage.followers(0)[0], [WRITES[kind](0)])
     stage.until(lambda: bool(results), 5.5)

@@ -11,6 +11,7 @@ from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Incr, Result, Set, Status
 from raftcache.cluster.replica import proposer
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import Consistency
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
@@ -154,7 +155,7 @@ def test_isolated_leader_serves_no_reads_after_failover(stage: Stage) -> None:
     stage.set(key, b"new", other)
     node = stage.node(leader)
     for consistency in (Consistency.LINEARIZABLE, Consistency.LEASE):
-        read = node.read(key, node.now() + 0.5, consistency)
+        read = node.read(RequestContext(node.now() + 0.5), key, consistency)
         assert stage.result(read).status is Status.UNAVAILABLE
     stage.cluster.network.heal()
     assert stage.read(key, leader).value == b"new"
@@ -168,7 +169,7 @@ def test_reelected_leader_does_not_wait_for_lost_entries(stage: Stage) -> None:
     stage.isolate(leader)
     node, results = stage.node(leader), list[Result]()
     for _ in range(8):
-        node.submit([Set(key, b"lost")] * 100, node.now() + 0.5, results.extend)
+        node.submit(RequestContext(node.now() + 0.5), [Set(key, b"lost")] * 100, results.extend)
         stage.wait(0.01)
     stage.until(lambda: stage.cluster.leader(0) not in (None, leader) and len(results) == 800)
     stage.cluster.network.heal()
@@ -199,7 +200,7 @@ def test_isolated_follower_serves_only_unbounded_stale_reads(stage: Stage) -> No
     stage.wait(1.0)
     assert stage.stale(key, follower).value == b"old"
     node = stage.node(follower)
-    bounded = node.read(key, node.now() + 0.5, Consistency.STALE, 0.1)
+    bounded = node.read(RequestContext(node.now() + 0.5), key, Consistency.STALE, 0.1)
     assert stage.result(bounded).status is Status.UNAVAILABLE
 
 
@@ -299,7 +300,7 @@ def test_concurrent_writes_share_one_log_entry(stage: Stage) -> None:
     node = stage.node(leader)
     keys = [stage.key_of(0, i) for i in range(50)]
     before = node.replicas[0].raft.log.last_index
-    pending = [node.write(Set(key, b"v"), node.now() + 5.0) for key in keys]
+    pending = [node.write(RequestContext(node.now() + 5.0), Set(key, b"v")) for key in keys]
     for future in pending:
         stage.result(future)
     assert node.replicas[0].raft.log.last_index == before + 1

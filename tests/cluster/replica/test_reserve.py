@@ -12,6 +12,7 @@ import pytest
 from raftcache.cache.ops import Clear, Result, Set, Status
 from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 from raftcache.cluster.replica import reserve
+from raftcache.cluster.request_context import RequestContext
 from raftcache.config import memory
 from raftcache.native import ENABLED
 from raftcache.raft.compaction.snapshot_transfer import RETRY_S
@@ -113,7 +114,7 @@ def test_aborted_snapshot_transfer_is_retried_after_a_delay() -> None:
     stage = start_transfer_with_full_reserve()
     snapshots = stage.node().replicas[0].raft.snapshots
     for _ in range(100):
-        stage.node().write(Set(stage.key_of(0), b"new"), stage.node().now() + 5.0)
+        stage.node().write(RequestContext(stage.node().now() + 5.0), Set(stage.key_of(0), b"new"))
         stage.wait(4 * RETRY_S / 100)
     assert 1 < snapshots.sent <= 5
     stage.node().reserve.allocated_bytes = None
@@ -235,7 +236,7 @@ def test_full_reserve_delays_writes_until_slow_local_work_ends(
         stage.wait(3.0)
         node.reserve.allocated_bytes = lambda: 12 * MB + 2 * RESERVE
         stage.wait(0.6)  # an idle node checks its reserve twice per second
-        node.submit((Set(b"key", VALUE),), node.now() + 5.0, results.extend)
+        node.submit(RequestContext(node.now() + 5.0), (Set(b"key", VALUE),), results.extend)
         stage.wait(2 * reserve.MAX_DELAY_S)
         assert not results
     resumed.set_result(None)

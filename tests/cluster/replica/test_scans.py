@@ -13,6 +13,7 @@ from raftcache.cache.keyspace.ring import FULL_ARC
 from raftcache.cache.keyspace.scan import FullScan, scan_position
 from raftcache.cache.ops import Clear, Delete, LogCommand, Result, Scan, Set, decode_keys
 from raftcache.cluster.replica.scans import KEYS_PER_TIME_CHECK, scan_steps
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft.transport.peers import READ_TIMEOUT_S
 from raftcache.runtime.tick import Tick
@@ -111,7 +112,7 @@ def test_scan_pauses_when_the_tick_is_exhausted(monkeypatch: pytest.MonkeyPatch)
     node = stage.node()
     monkeypatch.setattr(node.runtime.tick, "defer", tick.defer)
     monkeypatch.setattr(Tick, "exhausted", True)
-    node.submit((Scan(0, 1000),), node.now() + 5, results.extend, group=GROUP)
+    node.submit(RequestContext(node.now() + 5), (Scan(0, 1000),), results.extend, group=GROUP)
     stage.until(lambda: bool(tick.deferred))
     ticks = 0
     while tick.deferred:
@@ -180,6 +181,6 @@ def test_short_scans_share_a_turn_beside_long_work() -> None:
         results.extend(each)
 
     for _ in range(50):
-        node.submit((Scan(0, 10),), node.now() + 5, finish, group=GROUP)
+        node.submit(RequestContext(node.now() + 5), (Scan(0, 10),), finish, group=GROUP)
     stage.until(lambda: 50 in answered)
     assert answered == {50}

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from raftcache.cache.ops import Result, Set, Status
+from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.writes import entries
 
@@ -20,7 +21,7 @@ def test_clients_of_one_batch_share_the_next_batch(stage: Stage, where: str) -> 
     second: list[asyncio.Future[Result]] = []
 
     def write(key: bytes) -> asyncio.Future[Result]:
-        return node.write(Set(key, b"v"), node.now() + 5.0)
+        return node.write(RequestContext(node.now() + 5.0), Set(key, b"v"))
 
     def write_again(key: bytes, ticks: int) -> None:
         if ticks:
@@ -49,7 +50,7 @@ def test_groups_on_one_node_batch_their_writes() -> None:
     node = stage.node()
 
     def write(group: int) -> asyncio.Future[Result]:
-        return node.write(Set(stage.key_of(group), b"v"), node.now() + 5.0)
+        return node.write(RequestContext(node.now() + 5.0), Set(stage.key_of(group), b"v"))
 
     logs = [node.replicas[group].raft.log for group in (0, 1)]
     before = [log.last_index for log in logs]

@@ -13,6 +13,7 @@ from raftcache.cache.ops import Adopt, Atomic, Decide, Detach, Prepare, Set, Sta
 from raftcache.cluster.messages import HandoffOffer
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.replica.split import HANDOFF_LOST_S, Split
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft.member_list import SplitStage
 from raftcache.raft.messages import ClusterInfo, WireError
@@ -285,7 +286,9 @@ def test_detach_waits_for_locks_and_delays_new_votes() -> None:
     assert stage.submit(vote(MOVED[0]), 0).status is Status.OK
     stage.wait(0.2)
     assert parent.split.progress == 1 and parent.split.generation == 1
-    stage.node().submit((vote(MOVED[1]),), stage.node().now() + 5, lambda _: None, group=0)
+    stage.node().submit(
+        RequestContext(stage.node().now() + 5), (vote(MOVED[1]),), lambda _: None, group=0
+    )
     stage.wait(0.1)
     assert MOVED[1] not in parent.machine.participant.locks
     stage.until(lambda: MOVED[1] in parent.machine.participant.locks)

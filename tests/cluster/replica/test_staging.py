@@ -11,8 +11,8 @@ from raftcache.cache.engine import staging
 from raftcache.cache.engine.fiber import wait
 from raftcache.cache.ops import Atomic, Eval, Get, Prepare, Result, Set, Status
 from raftcache.cache.types import runs
-from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.replica import proposer, replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from tests.support.cache.overlay import call
 from tests.support.cache.snapshots import restore_machine
@@ -30,9 +30,9 @@ def small_stages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica, "APPLY_STEP_S", 0)
 
 
-def submit(stage: Stage, via: str, op: Any, deadline_type: type[float] = float) -> list[Result]:
+def submit(stage: Stage, via: str, op: Any, extensible: bool = False) -> list[Result]:
     node, results = stage.node(via), list[Result]()
-    node.submit((op,), deadline_type(node.now() + 2), results.extend)
+    node.submit(RequestContext(node.now() + 2, extensible), (op,), results.extend)
     return results
 
 
@@ -56,7 +56,7 @@ def test_large_prepare_behind_other_prepares_keeps_its_stages(stage: Stage) -> N
     for number, members in enumerate((MEMBERS[:1], MEMBERS, MEMBERS)):
         part = Atomic((call("sadd", stage.key_of(0, number), *members),))
         vote = Prepare(b"txn %d" % number, ((0, until_ms),), until_ms, part)
-        node.router.submit((vote,), node.now() + 2, results.extend, group=0)
+        node.router.submit(RequestContext(node.now() + 2), (vote,), results.extend, group=0)
     stage.until(lambda: len(results) == 3)
     assert [each.status for each in results] == [Status.OK] * 3
 
@@ -89,7 +89,9 @@ def test_read_waits_for_a_partly_applied_entry(
         complete = advance(self, *args)
         if self is node.replicas[0] and 0 < len(self.machine.cache) < len(keys):
             reads = [Get(key) for key in keys]
-            node.submit(reads, node.now() + 2, seen.extend, max_staleness=float("inf"))
+            node.submit(
+                RequestContext(node.now() + 2), reads, seen.extend, max_staleness=float("inf")
+            )
         return complete
 
     monkeypatch.setattr(replica.Replica, "advance", advance_and_read)
@@ -109,9 +111,9 @@ def test_long_evaluation_extends_only_default_timeouts(stage: Stage, at_leader: 
         return Result(Status.OK)
 
     stage.node(leader).redis.run_script = slow_script
-    script = submit(stage, via, Eval(key, b""), ExtensibleDeadline)
+    script = submit(stage, via, Eval(key, b""), extensible=True)
     stage.wait(0.1)
-    queued = submit(stage, via, Set(key, b"1"), ExtensibleDeadline)
+    queued = submit(stage, via, Set(key, b"1"), extensible=True)
     explicit = submit(stage, via, Set(key, b"2"))
     stage.until(lambda: bool(script and queued))
     assert (script[0].status, queued[0].status) == (Status.OK, Status.CREATED)
@@ -129,12 +131,12 @@ def test_staging_extends_timeouts_only_while_stages_are_stored(
         node.runtime.call_later(0.15, propose, self, *args)
 
     monkeypatch.setattr(proposer.Proposer, "propose_stage", propose_slowly)
-    results = submit(stage, leader, call("sadd", key, *MEMBERS), ExtensibleDeadline)
+    results = submit(stage, leader, call("sadd", key, *MEMBERS), extensible=True)
     assert stage.until(lambda: bool(results), 60) > 2
     assert results[0].value == b":100\r\n"
 
     monkeypatch.setattr(proposer.Proposer, "propose_stage", lambda *_: None)
-    results = submit(stage, leader, call("sadd", stage.key_of(0, 1), *MEMBERS), ExtensibleDeadline)
+    results = submit(stage, leader, call("sadd", stage.key_of(0, 1), *MEMBERS), extensible=True)
     stage.until(lambda: bool(results), 2.2)
     assert results[0].status in (Status.UNAVAILABLE, Status.UNKNOWN)
 

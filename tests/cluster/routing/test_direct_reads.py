@@ -13,6 +13,7 @@ import pytest
 from raftcache.cache.command_batch import CommandBatch, decode_commands
 from raftcache.cache.ops import REVOKED, Get, Query, Result, Status
 from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft import messages as wire
 from raftcache.raft.reads.read_index import HEDGE_DELAY_S
@@ -27,11 +28,14 @@ class Read:
 
     def __init__(self, stage: Stage, via: str, key: bytes = b"k", timeout_s: float = 5.0) -> None:
         self._stage, self.results, node = stage, list[Result](), stage.node(via)
-        callers: Any = SimpleNamespace(timeout_ms=0, clients=lambda: [self])
+        callers: Any = SimpleNamespace(clients=lambda: [self])
         callers.pipeline_lengths = lambda: [1]
         arc = node.topology.slots.arcs[node.topology.slots.group_of(key)]
-        ops, deadline = CommandBatch([Get(key)]), node.now() + timeout_s
-        node.submit_batch(arc, ops, callers, deadline, self.results.extend, BatchKind.READ)
+        ops, context = (
+            CommandBatch([Get(key)]),
+            RequestContext(node.now() + timeout_s, extensible=True),
+        )
+        node.submit_batch(context, arc, ops, callers, self.results.extend, BatchKind.READ)
 
     def result(self) -> Result:
         self._stage.until(lambda: bool(self.results))

@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cache.result_size import trim_results
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing import forwarder
 from raftcache.cluster.routing.forwarder import MAX_CHUNK_BYTES
 from raftcache.compat.memcached import operations
@@ -73,8 +74,10 @@ def test_forwarded_read_returns_many_large_values() -> None:
     count = 12 * MAX_CHUNK_BYTES // len(VALUE)
     node = stage.node(name)
     connected = node.peers.incarnation_of("n2")
-    batch_read = node.batch([Get(key) for key in keys * (count // len(keys))], node.now() + 5.0)
-    single_read = node.read(keys[0], node.now() + 5.0)
+    batch_read = node.batch(
+        RequestContext(node.now() + 5.0), [Get(key) for key in keys * (count // len(keys))]
+    )
+    single_read = node.read(RequestContext(node.now() + 5.0), keys[0])
     assert {result.value for result in stage.result(batch_read)} == {VALUE}
     assert stage.result(single_read).value == VALUE
     assert node.peers.incarnation_of("n2") == connected
@@ -84,7 +87,7 @@ def test_chunked_read_is_retried_after_leader_crash() -> None:
     stage, name, keys = filled_cluster()
     node, group = stage.node(name), stage.slots.group_of(keys[0])
     keys = [*keys * 10, b"{%b}missing" % keys[0]]
-    pending = node.batch([Get(key) for key in keys], node.now() + 5.0)
+    pending = node.batch(RequestContext(node.now() + 5.0), [Get(key) for key in keys])
     leader = stage.leader(group)
     stage.until(lambda: any(sent.results for sent in node.router.forwarder._sent.values()))
     assert not pending.done()
@@ -106,7 +109,7 @@ def test_forwarded_write_results_are_limited_to_one_response() -> None:
     assert {part.status for part in omitted} == {Status.RESPONSE_TOO_LARGE}
     edits = [Append(key, b"x", 2 * MAX_CHUNK_BYTES) for key in keys]
     node = stage.node(name)
-    both = stage.result(node.batch([*edits, *map(Get, keys)], node.now() + 5.0))
+    both = stage.result(node.batch(RequestContext(node.now() + 5.0), [*edits, *map(Get, keys)]))
     assert [each.number for each in both[:6]] == [len(VALUE) + 1] * 6
     assert [each.value for each in both[6:]] == [VALUE + b"x"] * 6
 
@@ -118,14 +121,17 @@ def test_chunked_read_is_atomic() -> None:
     """
     stage, name, keys = filled_cluster()
     node, writer = stage.node(name), stage.node(stage.leader(stage.slots.group_of(keys[0])))
-    pending = node.batch([Get(key) for key in keys * 10], node.now() + 5.0)
+    pending = node.batch(RequestContext(node.now() + 5.0), [Get(key) for key in keys * 10])
     written = [
-        writer.write(Atomic(tuple(Set(key, value * len(VALUE)) for key in keys)), node.now() + 5.0)
+        writer.write(
+            RequestContext(node.now() + 5.0),
+            Atomic(tuple(Set(key, value * len(VALUE)) for key in keys)),
+        )
         for value in (b"a", b"b", b"c", b"d")
     ]
     assert len({result.value for result in stage.result(pending)}) == 1
     assert all(stage.result(each).status is Status.OK for each in written)
-    second_read = node.batch([Get(key) for key in keys * 10], node.now() + 5.0)
+    second_read = node.batch(RequestContext(node.now() + 5.0), [Get(key) for key in keys * 10])
     assert {result.value for result in stage.result(second_read)} == {b"d" * len(VALUE)}
 
 
@@ -140,7 +146,7 @@ def test_oversized_request_is_rejected_without_disconnects(groups: int, via_lead
     incarnations = [node.peers.incarnation_of(other) for other in stage.cluster.names]
     value = bytes(8 * 1024 * 1024)
     ops = [Set(stage.key_of(number % groups, number), value) for number in range(5 * groups)]
-    results = stage.result(node.batch(ops, node.now() + 5.0, atomic=True))
+    results = stage.result(node.batch(RequestContext(node.now() + 5.0), ops, atomic=True))
     assert results[0].status is Status.LIMIT_EXCEEDED
     assert stage.set(stage.key_of(0), b"v", name).status is Status.CREATED
     assert stage.leader(0) == leader
@@ -151,9 +157,9 @@ def test_atomic_batch_with_large_reply_is_aborted() -> None:
     stage, name, keys = filled_cluster()
     node = stage.node(name)
     ops = [*[Get(keys[0])] * 50, Delete(keys[0])]
-    results = stage.result(node.batch(ops, node.now() + 5.0, atomic=True))  # type: ignore[arg-type]
+    results = stage.result(node.batch(RequestContext(node.now() + 5.0), ops, atomic=True))  # type: ignore[arg-type]
     assert {each.status for each in results} == {Status.ABORTED, Status.LIMIT_EXCEEDED}
-    assert stage.result(node.read(keys[0], node.now() + 5.0)).value == VALUE
+    assert stage.result(node.read(RequestContext(node.now() + 5.0), keys[0])).value == VALUE
 
 
 def test_forwarded_transactions_return_the_values_that_they_delete() -> None:
@@ -161,7 +167,7 @@ def test_forwarded_transactions_return_the_values_that_they_delete() -> None:
     node = stage.node(name)
     limit = node.router.limits.max_response_bytes
     ops = [Atomic((*[Get(key)] * 20, Delete(key)), True, max_reply_bytes=limit) for key in keys[:2]]
-    for result in stage.result(node.batch(ops, node.now() + 5.0)):
+    for result in stage.result(node.batch(RequestContext(node.now() + 5.0), ops)):
         assert [part.value for part in result.parts] == [*[VALUE] * 20, None]
 
 
@@ -185,7 +191,7 @@ def test_retry_with_another_reply_limit_is_recognized(groups: int) -> None:
     for name, limit in (("n1", 1000), ("n2", 2000)):
         node, results = stage.node(name), list[Result]()
         once = Idempotent(b"session", 1, Atomic(ops, max_reply_bytes=limit))
-        node.atomically(once, node.now() + 5.0, results.extend)
+        node.atomically(RequestContext(node.now() + 5.0), once, results.extend)
         stage.wait(1.0)
         assert [part.number for part in results[0].parts] == [1, 1]
 
@@ -203,9 +209,9 @@ def test_coalesced_transactions_apply_once_when_reply_buffer_is_full(
     monkeypatch.setattr(node.router.forwarder, "_max_buffered_bytes", 1)
     atomically = node.atomically
 
-    def after_a_read(op: Atomic, deadline: float, *args: Any) -> None:
-        node.batch([Get(b"large"), Delete(b"missing")], deadline)
-        atomically(op, deadline, *args)
+    def after_a_read(context: RequestContext, op: Atomic, *args: Any) -> None:
+        node.batch(context, [Get(b"large"), Delete(b"missing")])
+        atomically(context, op, *args)
 
     monkeypatch.setattr(node, "atomically", after_a_read)
     first = Client(stage, name)

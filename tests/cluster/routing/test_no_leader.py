@@ -11,6 +11,7 @@ import pytest
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.cache.ops import Atomic, Get, Idempotent, Incr, Result, Scan, Set, Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import Consistency
 from tests.support.cluster.stage import Stage
 
@@ -32,14 +33,14 @@ def request_kinds(stage: Stage, group: int) -> list[Callable[[str], Callable[[],
         def send(via: str) -> Callable[[], Result | None]:
             results: list[Result] = []
             node = stage.node(via)
-            node.submit(ops, node.now() + LONG_S, results.extend, **options)  # type: ignore[arg-type]
+            node.submit(RequestContext(node.now() + LONG_S), ops, results.extend, **options)  # type: ignore[arg-type]
             return lambda: results[-1] if results else None
 
         return send
 
     def lease(via: str) -> Callable[[], Result | None]:
         node = stage.node(via)
-        read = node.read(key, node.now() + LONG_S, Consistency.LEASE)
+        read = node.read(RequestContext(node.now() + LONG_S), key, Consistency.LEASE)
         return lambda: read.result() if read.done() else None
 
     return [
@@ -168,7 +169,7 @@ def test_stale_read_in_progress_survives_the_timer_without_a_leader() -> None:
     node = stage.node(via := stage.followers(0)[0])
     stage.isolate(via)
     stage.wait(5.0)
-    read = node.read(stage.key_of(0), node.now() + LONG_S, Consistency.STALE)
+    read = node.read(RequestContext(node.now() + LONG_S), stage.key_of(0), Consistency.STALE)
     node.router.on_timer()
     assert stage.result(read).status is Status.NOT_FOUND
 

@@ -9,8 +9,8 @@ import pytest
 
 from raftcache.cache.engine import state_machine
 from raftcache.cache.ops import PIPELINE_FULL, Append, Get, Incr, Result, Status
-from raftcache.cluster.batches import final_deadline
 from raftcache.cluster.replica import proposer
+from raftcache.cluster.request_context import TIMEOUTS, RequestContext
 from raftcache.compat.redis.evaluation import evaluator as evaluation
 from raftcache.compat.redis.evaluation import large_replies
 from tests.support.cache.overlay import call
@@ -25,15 +25,21 @@ def one_command_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(evaluation, "MAX_HOLD_S", 0.0)
 
 
-def submit(stage: Stage, via: str, ops: list[Any], timeout_s: float = TIMEOUT_S) -> list[Any]:
+def submit(
+    stage: Stage, via: str, ops: list[Any], context: RequestContext | None = None
+) -> list[Any]:
     """Submit a request and return a list to which its results are appended as one item."""
     node, completed = stage.node(via), list[Sequence[Result]]()
-    node.submit(ops, node.now() + timeout_s, completed.append)
+    node.submit(
+        context or RequestContext(node.now() + TIMEOUT_S, extensible=True), ops, completed.append
+    )
     return completed
 
 
-def run(stage: Stage, via: str, ops: list[Any], timeout_s: float = TIMEOUT_S) -> Sequence[Result]:
-    completed = submit(stage, via, ops, timeout_s)
+def run(
+    stage: Stage, via: str, ops: list[Any], context: RequestContext | None = None
+) -> Sequence[Result]:
+    completed = submit(stage, via, ops, context)
     stage.until(lambda: bool(completed), 60.0)
     results: Sequence[Result] = completed[0]
     return results
@@ -57,7 +63,8 @@ def test_batch_that_the_state_machine_cuts_off_is_applied_once(stage: Stage) -> 
     keys, size = [stage.key_of(0, number) for number in range(3)], state_machine.MIN_EDIT_BYTES
     for key in keys:
         stage.set(key, bytes(size))
-    run(stage, stage.leader(0), [Append(key, b"x", size + 2) for key in keys], timeout_s=0.1)
+    context = RequestContext(stage.node(stage.leader(0)).now() + 0.1, extensible=True)
+    run(stage, stage.leader(0), [Append(key, b"x", size + 2) for key in keys], context)
     assert [len(stage.read(key).value or b"") for key in keys] == [size + 1] * 3
 
 
@@ -73,21 +80,30 @@ def test_deferred_read_returns_the_state_at_its_position(
 
 
 @pytest.mark.parametrize("name", ["rpush", "lindex"])
-def test_timeout_restarts_while_a_pipeline_makes_progress(stage: Stage, name: str) -> None:
+@pytest.mark.parametrize("extensible", [True, False])
+def test_timeout_restarts_while_a_pipeline_makes_progress(
+    stage: Stage, name: str, extensible: bool
+) -> None:
     key, via = stage.key_of(0), stage.followers(0)[0]
     started = stage.node(via).now()
     run(stage, via, [call(name, key, b"0")])
     timeout_s = 5 * (stage.node(via).now() - started)
     deadline = stage.node(via).now() + timeout_s
-    results = run(stage, via, [call(name, key, b"0")] * 60, timeout_s)
-    assert {result.status for result in results} == {Status.OK}
-    assert deadline < stage.node(via).now() < final_deadline(results, deadline)
+    context = RequestContext(deadline, extensible)
+    results = run(stage, via, [call(name, key, b"0")] * 60, context)
+    if extensible:
+        assert {result.status for result in results} == {Status.OK}
+        assert deadline < stage.node(via).now() < context.deadline
+    else:
+        assert results[-1].status in TIMEOUTS and context.deadline == deadline
 
 
 def test_other_requests_do_not_wait_for_an_expensive_pipeline(stage: Stage) -> None:
     key, leader = stage.key_of(0), stage.leader(0)
     long = submit(stage, leader, [call("rpush", key, b"x")] * 40)
-    (result,) = run(stage, leader, [call("rpush", key, b"y")], TIMEOUT_S - 1)
+    (result,) = run(
+        stage, leader, [call("rpush", key, b"y")], RequestContext(stage.node(leader).now() + 1)
+    )
     assert not long and int((result.value or b"")[1:]) < 5
 
 

@@ -7,6 +7,7 @@ import pytest
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Condition, Delete, Get, Idempotent, Incr, Match, Set, Status
 from raftcache.cluster.replica import proposer
+from raftcache.cluster.request_context import RequestContext
 from raftcache.config.limits import Limits
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
@@ -101,7 +102,7 @@ def test_partially_proposed_batch_is_unknown(stage: Stage, monkeypatch: pytest.M
     monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", 1)
     key, node = stage.key_of(0), stage.node(stage.leader(0))
     stage.isolate(node.name)
-    future = node.batch([Set(key, b"1"), Set(key, b"2")], node.now() + 0.3)
+    future = node.batch(RequestContext(node.now() + 0.3), [Set(key, b"1"), Set(key, b"2")])
     assert [result.status for result in stage.result(future)] == [Status.UNKNOWN] * 2
 
 
@@ -120,7 +121,8 @@ def test_idempotent_increment_is_applied_once_after_failover(stage: Stage) -> No
     via = stage.followers(0)[0]
     node = stage.node(via)
     pending = [
-        node.write(Idempotent(b"s%d" % i, 0, Incr(key)), node.now() + 5.0) for i in range(20)
+        node.write(RequestContext(node.now() + 5.0), Idempotent(b"s%d" % i, 0, Incr(key)))
+        for i in range(20)
     ]
     # Long enough for the leader to accept the writes, but not for all replies to return.
     stage.wait(0.002)
@@ -137,7 +139,9 @@ def test_read_before_idempotent_write_never_sees_it(stage: Stage) -> None:
     keys, leader = [stage.key_of(0, number) for number in range(20)], stage.leader(0)
     node = stage.node(stage.followers(0)[0])
     pending = [
-        node.batch([Get(key), Idempotent(key, 0, Set(key, b"new"))], node.now() + 5.0)
+        node.batch(
+            RequestContext(node.now() + 5.0), [Get(key), Idempotent(key, 0, Set(key, b"new"))]
+        )
         for key in keys
     ]
     stage.wait(0.002)
@@ -152,7 +156,7 @@ def test_non_idempotent_write_with_unknown_outcome_is_not_retried(
     key, leader = stage.key_of(0), stage.leader(0)
     via = stage.followers(0)[0]
     node = stage.node(via)
-    pending = [node.write(Incr(key), node.now() + 5.0) for _ in range(20)]
+    pending = [node.write(RequestContext(node.now() + 5.0), Incr(key)) for _ in range(20)]
     stage.wait(0.002)
     stage.cluster.crash(leader, power=False)
     results = [stage.result(future) for future in pending]
@@ -169,7 +173,7 @@ def test_leadership_transfer_fails_no_requests(stage: Stage) -> None:
     node = stage.node(stage.followers(0)[0])
     pending = []
     for _ in range(50):
-        pending.append(node.write(Incr(key), node.now() + 5.0))
+        pending.append(node.write(RequestContext(node.now() + 5.0), Incr(key)))
         stage.wait(0.0005)
         if len(pending) == 20:
             moved = stage.node("n1").balancer.transfer(0, target, stage.node("n1").now() + 5.0)
@@ -200,7 +204,9 @@ def test_transfer_to_current_leader_is_a_no_op(stage: Stage, via: str) -> None:
 def test_queue_limit_rejects_only_excess_operations(stage: Stage) -> None:
     node = stage.node()
     node.router.limits = Limits(max_queued_operations=10)
-    pending = [node.write(Set(b"k%d" % i, b"v"), node.now() + 5.0) for i in range(15)]
+    pending = [
+        node.write(RequestContext(node.now() + 5.0), Set(b"k%d" % i, b"v")) for i in range(15)
+    ]
     statuses = [stage.result(future).status for future in pending]
     assert statuses == [Status.CREATED] * 10 + [Status.UNAVAILABLE] * 5
     assert stage.set(b"later", b"v").status is Status.CREATED
@@ -214,7 +220,9 @@ def test_queue_limit_admits_single_oversized_request(stage: Stage) -> None:
 
 def test_router_close_completes_all_futures(stage: Stage) -> None:
     node = stage.node()
-    pending = [node.write(Set(b"k%d" % i, b"v"), node.now() + 5.0) for i in range(5)]
+    pending = [
+        node.write(RequestContext(node.now() + 5.0), Set(b"k%d" % i, b"v")) for i in range(5)
+    ]
     node.router.close()
     assert all(future.done() for future in pending)
 
@@ -252,7 +260,10 @@ def test_non_replica_finds_new_leader_after_partition(
     node = five_nodes.node(via)
     started = five_nodes.scheduler.now
     assert five_nodes.read(key, via).value == b"old"
-    assert five_nodes.result(node.write(Set(key, b"new"), node.now() + 2.0)).status is Status.OK
+    assert (
+        five_nodes.result(node.write(RequestContext(node.now() + 2.0), Set(key, b"new"))).status
+        is Status.OK
+    )
     assert five_nodes.read(key, via).value == b"new"
     assert five_nodes.scheduler.now - started < 1.5
     assert five_nodes.node(via).peers.connected(five_nodes.node("n1").topology.placement[0][0])
@@ -267,7 +278,10 @@ def test_write_is_not_sent_to_unresponsive_leader(five_nodes: Stage) -> None:
     isolate_leader(five_nodes, 0)
     five_nodes.wait(2.0)
     node = five_nodes.node(via)
-    assert five_nodes.result(node.write(Set(key, b"new"), node.now() + 0.5)).status is Status.OK
+    assert (
+        five_nodes.result(node.write(RequestContext(node.now() + 0.5), Set(key, b"new"))).status
+        is Status.OK
+    )
 
 
 def test_requests_are_retried_on_new_leader(five_nodes: Stage) -> None:
@@ -275,9 +289,9 @@ def test_requests_are_retried_on_new_leader(five_nodes: Stage) -> None:
     five_nodes.set(key, b"1", via)
     five_nodes.isolate(five_nodes.leader(0))
     node = five_nodes.node(via)
-    read = node.read(key, node.now() + 3.0)
-    once = node.write(Idempotent(b"session", 0, Incr(key)), node.now() + 3.0)
-    plain = node.write(Set(key, b"x"), node.now() + 3.0)
+    read = node.read(RequestContext(node.now() + 3.0), key)
+    once = node.write(RequestContext(node.now() + 3.0), Idempotent(b"session", 0, Incr(key)))
+    plain = node.write(RequestContext(node.now() + 3.0), Set(key, b"x"))
     five_nodes.wait(2.0)
     # the read and the writes are concurrent
     assert read.done() and read.result().value in (b"1", b"2", b"x")
@@ -294,9 +308,9 @@ def test_slow_leader_is_retried(five_nodes: Stage) -> None:
     for name in five_nodes.cluster.names:
         five_nodes.cluster.disks[name].sync_seconds = (0.7, 0.7)
     node = five_nodes.node(via)
-    slow = node.write(Set(key, b"2"), node.now() + 5.0)
+    slow = node.write(RequestContext(node.now() + 5.0), Set(key, b"2"))
     five_nodes.wait(0.5)
-    read = node.read(key, node.now() + 5.0)
+    read = node.read(RequestContext(node.now() + 5.0), key)
     five_nodes.until(lambda: slow.done() and read.done())
     assert slow.result().status is Status.OK
     assert read.result().value in (b"1", b"2")
@@ -352,9 +366,9 @@ def test_follower_forwards_read_of_expired_key(stage: Stage) -> None:
     replica = node.replicas[0]
     expires_ms = replica.machine.time_ms + 300
     stage.until(lambda: replica.clock.now_ms() >= expires_ms - 2)
-    reads = [node.read(each, node.now() + 5.0) for each in (key, other, key)]
+    reads = [node.read(RequestContext(node.now() + 5.0), each) for each in (key, other, key)]
     while replica.machine.read(key).value is not None:
-        next_read = node.read(key, node.now() + 5.0)
+        next_read = node.read(RequestContext(node.now() + 5.0), key)
         reads.append(next_read)
         stage.until(next_read.done)
     for read in reads:
@@ -372,7 +386,7 @@ def test_lagging_follower_forwards_reads(stage: Stage) -> None:
     stage.set(key, b"x")
     node = stage.node(via)
     node.replicas[0].raft.applied_index -= 100
-    read = node.read(key, node.now() + 5.0)
+    read = node.read(RequestContext(node.now() + 5.0), key)
     stage.until(lambda: node.group_metrics[0].forwarded == 1)
     node.replicas[0].raft.applied_index += 100
     assert stage.result(read).value == b"x"

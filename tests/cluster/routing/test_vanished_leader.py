@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from raftcache.cache.ops import Incr, Result, Status
+from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.stage import Stage
 
 WRITE_TIMEOUT_S = 5.0
@@ -31,7 +32,9 @@ class Incrementer:
             def on_done(future: asyncio.Future[Result], started_at: float = started_at) -> None:
                 self.outcomes.append((future.result().status, self.node.now() - started_at))
 
-            self.node.write(Incr(self.key), started_at + WRITE_TIMEOUT_S).add_done_callback(on_done)
+            self.node.write(
+                RequestContext(started_at + WRITE_TIMEOUT_S), Incr(self.key)
+            ).add_done_callback(on_done)
             self.sent += 1
             self.stage.wait(WRITE_INTERVAL_S)
 

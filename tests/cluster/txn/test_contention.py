@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from raftcache.cache.ops import Result, Simple, Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
@@ -19,7 +20,7 @@ def repeat(stage: Stage, op: Simple, results: list[Result], count: int) -> None:
     def submit(previous: Sequence[Result]) -> None:
         results.extend(previous)
         if len(results) < count:
-            node.submit((op,), node.now() + 5.0, submit)
+            node.submit(RequestContext(node.now() + 5.0), (op,), submit)
 
     submit(())
 

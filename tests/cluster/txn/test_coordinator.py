@@ -23,6 +23,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster.batches import ENCODED_TOO_LARGE
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S
 from tests.support.cluster.busy import also_busy
@@ -179,8 +180,8 @@ def test_operation_on_locked_key_waits_for_transaction(stage: Stage) -> None:
     leader = stage.cluster.nodes[stage.leader(0)]
     result = start_transaction(stage, Atomic((Incr(one), Set(two, b"x"))))
     stage.until(lambda: bool(leader.replicas[0].machine.participant.locks))
-    write = leader.write(Incr(one), leader.now() + 5.0)
-    read = leader.read(one, leader.now() + 5.0)
+    write = leader.write(RequestContext(leader.now() + 5.0), Incr(one))
+    read = leader.read(RequestContext(leader.now() + 5.0), one)
     assert stage.result(write).number == 3
     assert stage.result(read).value in (b"2", b"3")
     assert result[0].status is Status.OK
@@ -264,9 +265,14 @@ def test_only_operations_on_locked_keys_wait(stage: Stage) -> None:
     locked, free = leave_prepared(stage), stage.key_of(0, 1)
     node = stage.node("n1")
     deadline = node.now() + 4.0
-    blocked = [node.write(Set(locked, b"second"), deadline), node.read(locked, deadline)]
-    assert stage.result(node.write(Set(free, b"1"), deadline)).status is Status.CREATED
-    more = [node.read(locked, deadline), node.read(free, deadline)]
+    blocked = [
+        node.write(RequestContext(deadline), Set(locked, b"second")),
+        node.read(RequestContext(deadline), locked),
+    ]
+    assert (
+        stage.result(node.write(RequestContext(deadline), Set(free, b"1"))).status is Status.CREATED
+    )
+    more = [node.read(RequestContext(deadline), locked), node.read(RequestContext(deadline), free)]
     assert stage.result(more[1]).value == b"1"
     results = [stage.result(each) for each in (*blocked, more[0])]
     assert {result.status for result in results} <= {Status.UNAVAILABLE, Status.UNKNOWN}
@@ -296,7 +302,7 @@ def test_request_past_its_deadline_is_not_applied(stage: Stage, keys: tuple[int,
     one = Atomic(tuple(Incr(name) for name in names))
     for submit, ops in (node.submit, tuple(one.ops)), (node.atomically, one):
         results: list[Result] = []
-        submit(ops, node.now() - 0.001, results.extend)  # type: ignore[arg-type, operator]
+        submit(RequestContext(node.now() - 0.001), ops, results.extend)  # type: ignore[arg-type, operator]
         stage.until(lambda results=results: bool(results))
         assert {each.status for each in results} == {Status.UNAVAILABLE}
     stage.wait(1.0)

@@ -8,6 +8,7 @@ import pytest
 
 from jepsen_like.faults.partitions import CutMode
 from raftcache.cache.ops import Atomic, Fence, Idempotent, Incr, Result, Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn.coordinator import LIFETIME_MS
 from tests.support.cluster.stage import TIMEOUT_S, Stage
 from tests.support.cluster.transactions import start_transaction, transactions_settled
@@ -55,11 +56,11 @@ def test_failed_fence_does_not_repeat_a_transaction(
     node = stage.node("n3")
     submit = node.router.submit
 
-    def fail_fence(ops: Any, deadline: float, finish: Any, **options: Any) -> None:
+    def fail_fence(context: RequestContext, ops: Any, finish: Any, **options: Any) -> None:
         if type(ops[0]) is Fence and options["arc"] == stage.slots.arcs[1]:
             node.process.call_soon(finish, [Result(Status.UNAVAILABLE)])
         else:
-            submit(ops, deadline, finish, **options)
+            submit(context, ops, finish, **options)
 
     results = increment_both(stage, "n3")
     monkeypatch.setattr(node.router, "submit", fail_fence)
@@ -81,7 +82,9 @@ def test_votes_are_kept_until_every_group_has_the_commit(stage: Stage) -> None:
 def test_idempotent_write_stays_unknown_if_its_retries_fail(stage: Stage) -> None:
     node, machine = stage.node("n3"), stage.node("n2").replicas[1].machine
     empty = machine.stats.bytes
-    written = node.write(Idempotent(b"session", 1, Incr(stage.key_of(1))), node.now() + 1.0)
+    written = node.write(
+        RequestContext(node.now() + 1.0), Idempotent(b"session", 1, Incr(stage.key_of(1)))
+    )
     stage.until(lambda: machine.stats.bytes > empty)
     lose_group_1(stage)
     assert stage.result(written).status is Status.UNKNOWN

@@ -31,6 +31,7 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
 )
 from raftcache.cluster.replica.split import Split
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import Consistency, submit_to_arcs
 from raftcache.cluster.slots import UNSPLIT, SlotMap
 from raftcache.compat.redis.evaluation import cross_group_overlay
@@ -94,7 +95,7 @@ def delayed(target: Any, name: str) -> Iterator[list[Any]]:
 def submit(stage: Stage, via: str, *ops: Any, **options: Any) -> Callable[[], list[Result]]:
     """Submit ``ops``, and return a function that waits for their results."""
     node, results = stage.node(via), list[Result]()
-    node.submit(ops, node.now() + 5.0, results.extend, **options)
+    node.submit(RequestContext(node.now() + 5.0), ops, results.extend, **options)
 
     def wait() -> list[Result]:
         stage.until(lambda: bool(results))
@@ -240,7 +241,9 @@ def test_outdated_plans_are_rerouted_or_rejected() -> None:
     submit(stage, "n2", SetMany(((a, b"1"), (b, b"2"))))()
     assert values(stage, a, b) == [b"1", b"2"]
     assert submit(stage, "n2", Count(), arc=FULL_ARC)() == [ARC_SPLIT]
-    submit_to_arcs(stage.node(), Count(), [FULL_ARC], stage.node().now() + 5.0, counts.extend)
+    submit_to_arcs(
+        stage.node(), RequestContext(stage.node().now() + 5.0), Count(), [FULL_ARC], counts.extend
+    )
     stage.until(lambda: bool(counts))
     assert [each.number for each in counts] == [1, 1, 0]
     read = ReadUnchanged((b,), submit(stage, "n2", ReadUnchanged((b,), 0))()[0].version)
@@ -274,11 +277,13 @@ def test_reply_lost_before_a_split_is_recovered_from_the_parent(lost: str) -> No
     a, b, c = (stage.key_of(group) for group in GROUPS.values())
     with delayed(stage.node().router.forwarder, "_send_reply") as calls:
         if lost == "write":
-            node.submit([Atomic((Incr(b), Incr(a)))], deadline, results.extend)
+            node.submit(RequestContext(deadline), [Atomic((Incr(b), Incr(a)))], results.extend)
         elif lost == "vote":
-            node.transactions.begin(Atomic((Incr(b), Incr(c))), deadline, results.extend)
+            node.transactions.begin(
+                RequestContext(deadline), Atomic((Incr(b), Incr(c))), results.extend
+            )
         else:  # only the parent votes, and only the child has the key afterward
-            node.sequence([Atomic((Incr(b),), True)], deadline, results.extend)
+            node.sequence(RequestContext(deadline), [Atomic((Incr(b),), True)], results.extend)
         split(stage)
         lose_replies(calls)
     if lost == "transaction":
@@ -295,7 +300,7 @@ def test_resolver_with_an_old_map_finds_votes_of_the_child() -> None:
     with patch.object(node.topology, "advance_slots"):
         split(stage)
         with delayed(stage.node().router.forwarder, "_send_reply") as calls:
-            node.sequence([Incr(key)], node.now() + 5.0, results.extend)
+            node.sequence(RequestContext(node.now() + 5.0), [Incr(key)], results.extend)
             stage.until(lambda: bool(calls))
             lose_replies(calls)
         with delayed(stage.node().replicas[PARENT], "submit") as fences:

@@ -25,6 +25,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
@@ -109,11 +110,11 @@ def withhold_prepares(stage: Stage, name: str, group: int) -> list[Callable[[], 
     router, held = stage.node(name).router, list[Callable[[], None]]()
     original = router.submit
 
-    def submit(ops: Any, *args: Any, **options: Any) -> None:
+    def submit(context: RequestContext, ops: Any, *args: Any, **options: Any) -> None:
         if type(ops[0]) is Prepare and options["group"] == group:
-            held.append(lambda: original(ops, *args, **options))
+            held.append(lambda: original(context, ops, *args, **options))
         else:
-            original(ops, *args, **options)
+            original(context, ops, *args, **options)
 
     router.submit = submit
     return held
@@ -123,7 +124,7 @@ def after_lost_reply(stage: Stage, *ops: Atomic) -> list[Result]:
     """Return the results of a pipeline whose sequencer fails just before its reply."""
     node, results = stage.node(stage.followers(0)[0]), list[Result]()
     withhold_replies(stage)
-    node.sequence(ops, node.now() + 5.0, results.extend)
+    node.sequence(RequestContext(node.now() + 5.0), ops, results.extend)
     stage.wait(0.2)
     stage.isolate(stage.leader(0))
     stage.until(lambda: bool(results))
@@ -223,7 +224,7 @@ def test_missing_vote_is_awaited_until_the_deadline(stage: Stage, via: str) -> N
     node, results = stage.node(via), list[Result]()
     for each in stage.cluster.nodes.values():
         each.peers.groups[1] = lambda *message: None
-    node.atomically(increments(stage), node.now() + 20.0, results.extend)
+    node.atomically(RequestContext(node.now() + 20.0), increments(stage), results.extend)
     stage.until(lambda: node.router.leaders.no_leader_expected(1))
     stage.wait(0.5)
     for each in stage.cluster.nodes.values():
@@ -262,7 +263,7 @@ def test_coordinator_gets_results_after_recovery_has_finished(stage: Stage) -> N
     stage.lead(1, "n2")
     node, results = stage.node("n3"), list[Result]()
     on_reply, node.router.forwarder.on_reply = node.router.forwarder.on_reply, lambda *_: None
-    node.transactions.begin(increments(stage), node.now() + 5.0, results.extend)
+    node.transactions.begin(RequestContext(node.now() + 5.0), increments(stage), results.extend)
     stage.until(lambda: not transactions_settled(stage))
     stage.until(lambda: transactions_settled(stage))
     node.router.forwarder.on_reply = on_reply
@@ -286,7 +287,9 @@ def test_pipelines_apply_once_and_in_order_while_fences_race_with_votes(seed: in
         )
         pending.append([])
         node = stage.node(via)
-        node.sequence(rng.choices(kinds, k=length), node.now() + 5.0, pending[-1].extend)
+        node.sequence(
+            RequestContext(node.now() + 5.0), rng.choices(kinds, k=length), pending[-1].extend
+        )
     for _ in range(20):
         stage.wait(rng.uniform(0.0, 0.02))
         stage.node(rng.choice(stage.followers(0))).router.forwarder.on_down(stage.leader(0))
@@ -317,7 +320,7 @@ def test_vote_receipts_outlast_a_burst_of_large_results(stage: Stage) -> None:
     withhold_replies(stage)
     results, node, burst = start_transaction(stage, increments(stage), "n3"), stage.node("n3"), []
     op = Atomic((*increments(stage, 1).ops, Get(large)))
-    node.sequence([op] * 15, node.now() + 5.0, burst.extend, group=1)
+    node.sequence(RequestContext(node.now() + 5.0), [op] * 15, burst.extend, group=1)
     stage.until(lambda: bool(burst))
     stage.isolate("n1")
     stage.until(lambda: bool(results))
@@ -370,7 +373,7 @@ def test_missing_vote_is_resolved_after_large_results(
     monkeypatch.setattr(forwarder, "MAX_CHUNK_BYTES", 99)
     monkeypatch.setattr(coordinator, "buggify", lambda name: name == "vote reply lost")
     read = Atomic((Get(key),), watched=((key, stage.read(key).version),))
-    node.sequence((read, increments(stage)), node.now() + 5.0, results.extend)
+    node.sequence(RequestContext(node.now() + 5.0), (read, increments(stage)), results.extend)
     stage.until(lambda: bool(results))
     assert (results[0].parts[0].value, numbers(results[1])) == (bytes(100), [1, 1])
 
@@ -408,7 +411,7 @@ def test_resolver_retries_only_with_enough_time(
         batch.end_attempt(ProposalOutcome.UNKNOWN)
 
     leader.router.forwarder.to_sequencer, results = fail_once, list[Result]()
-    node.sequence((increments(stage),), node.now() + timeout_s, results.extend)
+    node.sequence(RequestContext(node.now() + timeout_s), (increments(stage),), results.extend)
     stage.until(lambda: bool(results))
     assert results[0].status is status
 
@@ -427,7 +430,7 @@ def test_missing_vote_is_awaited_while_disks_are_full(
             return name == "vote reply lost"
 
         full.setattr(coordinator, "buggify", buggify)
-        node.atomically(increments(stage), node.now() + 5.0, results.extend)
+        node.atomically(RequestContext(node.now() + 5.0), increments(stage), results.extend)
         stage.wait(0.5)
     stage.until(lambda: bool(results))
     assert numbers(results[0]) == [1, 1]
@@ -443,12 +446,12 @@ def test_lost_vote_of_a_group_with_an_unknown_clock_is_resolved() -> None:
     router, lost = stage.node(name).router, list[Prepare]()
     original = router.submit
 
-    def submit(ops: Any, deadline: float, finish: Any, *args: Any, **options: Any) -> None:
+    def submit(context: RequestContext, ops: Any, finish: Any, *args: Any, **options: Any) -> None:
         if type(ops[0]) is Prepare and options["group"] == 1 and not lost:
             lost.append(ops[0])
             router._runtime.call_soon(finish, [Result(Status.UNKNOWN)])
         else:
-            original(ops, deadline, finish, *args, **options)
+            original(context, ops, finish, *args, **options)
 
     router.submit = submit  # type: ignore[method-assign]
     assert numbers(run_transaction(stage, increments(stage), name)) == [1, 1]

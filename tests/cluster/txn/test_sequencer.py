@@ -18,7 +18,7 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
-from raftcache.cluster.batches import ExtensibleDeadline
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn.coordinator import failed_part
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation.overlay import Overlay
@@ -62,7 +62,9 @@ def test_paused_sequencer_drops_transaction_that_its_sender_gave_up(stage: Stage
     process = stage.node(sequencer).process
     process.pause()
     node = stage.node(via)
-    future = node.batch([Set(key, b"old") for key in keys], node.now() + 0.1, atomic=True)
+    future = node.batch(
+        RequestContext(node.now() + 0.1), [Set(key, b"old") for key in keys], atomic=True
+    )
     assert stage.result(future)[0].status is Status.UNKNOWN
     stage.wait(1.0)
     assert run_transaction(stage, Atomic((Set(keys[0], b"new"),)), via).status is Status.OK
@@ -92,11 +94,11 @@ def test_epoch_overlaps_previous_one_only_if_their_keys_differ(
     first, second = (increments(stage.key_of(0, n), stage.key_of(1, n)) for n in (0, 1 - same_keys))
 
     def on_first(_: object) -> None:
-        node.atomically(second, node.now() + 5.0, results.extend)
+        node.atomically(RequestContext(node.now() + 5.0), second, results.extend)
 
     entries = node.replicas[1].metrics.batch_operations
     before = entries.count
-    node.atomically(first, node.now() + 5.0, on_first)
+    node.atomically(RequestContext(node.now() + 5.0), first, on_first)
     stage.until(lambda: bool(results))
     assert results[0].status is Status.OK and counters(stage).aborted_epochs == 0
     assert entries.count - before == (3 if same_keys else 2)
@@ -140,7 +142,7 @@ def test_epoch_applies_reply_limit_to_each_transaction(stage: Stage) -> None:
 def test_expired_transaction_does_not_fail_its_epoch(stage: Stage) -> None:
     node, op = stage.node(stage.leader(0)), increments(stage.key_of(0), stage.key_of(1))
     hurried: list[Result] = []
-    node.atomically(op, node.now() + 1e-6, hurried.extend)
+    node.atomically(RequestContext(node.now() + 1e-6), op, hurried.extend)
     assert results_of(stage, op)[0].status is Status.OK
     stage.until(lambda: bool(hurried))
 
@@ -149,7 +151,7 @@ def test_epoch_does_not_apply_transaction_long_after_its_timeout(stage: Stage) -
     node, replica = stage.node(stage.leader(0)), stage.node(stage.leader(1)).replicas[1]
     keys, hurried = (stage.key_of(0, 1), stage.key_of(1, 1)), list[Result]()
     replica.proposer.pause()
-    node.atomically(increments(*keys), node.now() + 0.1, hurried.extend)
+    node.atomically(RequestContext(node.now() + 0.1), increments(*keys), hurried.extend)
     patient = start_transaction(
         stage, increments(stage.key_of(0), stage.key_of(1)), stage.leader(0)
     )
@@ -186,9 +188,13 @@ def test_large_command_delays_only_transactions_on_its_group(busy: int) -> None:
         return overlay.evaluate(Incr(op.key))
 
     leader.redis.run_script, large, waiting = run_script, list[Result](), list[Result]()
-    leader.submit((Eval(delayed, b""),), ExtensibleDeadline(leader.now() + 1.0), large.extend)
+    leader.submit(
+        RequestContext(leader.now() + 1.0, extensible=True), (Eval(delayed, b""),), large.extend
+    )
     stage.wait(0.01)
-    node.atomically(increments(one, delayed), ExtensibleDeadline(node.now() + 2.0), waiting.extend)
+    node.atomically(
+        RequestContext(node.now() + 2.0, extensible=True), increments(one, delayed), waiting.extend
+    )
     for _ in range(20):  # the first shares an epoch with the delayed transaction
         assert run_transaction(stage, increments(one, two)).status is Status.OK
     assert stage.read(one).value == b"20"
@@ -203,7 +209,11 @@ def test_unacknowledged_decision_delays_only_transactions_on_its_group() -> None
     one, two, delayed = (stage.key_of(group) for group in range(3))
     replica = stage.node(stage.leader(2)).replicas[2]
     node = stage.node("n1")
-    node.atomically(increments(one, delayed), node.now() + 5.0, lambda _: replica.proposer.pause())
+    node.atomically(
+        RequestContext(node.now() + 5.0),
+        increments(one, delayed),
+        lambda _: replica.proposer.pause(),
+    )
     stage.until(lambda: bool(replica.machine.participant.locks))
     stage.wait(0.3)
     first = start_transaction(stage, increments(one, stage.key_of(2, 1)))
@@ -223,7 +233,7 @@ def test_collection_commands_are_not_starved_by_epochs(stage: Stage, via: str) -
     op = Atomic((push, Incr(stage.key_of(1))), True)
 
     def repeat(_: object = None) -> None:
-        node.atomically(op, node.now() + 5.0, repeat)
+        node.atomically(RequestContext(node.now() + 5.0), op, repeat)
 
     repeat()
     epochs = counters(stage).epoch_transactions
@@ -252,7 +262,7 @@ def test_single_key_commands_are_not_starved_by_epochs(stage: Stage, via: str) -
     op = Atomic((Incr(one), Incr(stage.key_of(1)), Set(stage.key_of(0, 1), bytes(70_000))), True)
 
     def repeat(_: object = None) -> None:
-        node.atomically(op, node.now() + 5.0, repeat)
+        node.atomically(RequestContext(node.now() + 5.0), op, repeat)
 
     repeat()
     epochs = counters(stage).epoch_transactions

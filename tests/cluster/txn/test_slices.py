@@ -16,6 +16,7 @@ from raftcache.cache.ops import (
     Status,
     watch_token,
 )
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn import slices
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import (
@@ -106,7 +107,7 @@ def test_sliced_transaction_past_its_deadline_is_not_started(stage: Stage) -> No
     """The extra time for slices must not extend a deadline that has already passed."""
     node, results = stage.node(), list[Result]()
     op = Atomic(tuple(Set(key, b"late") for key in KEYS))
-    node.atomically(op, node.now() - 0.1, results.extend)
+    node.atomically(RequestContext(node.now() - 0.1), op, results.extend)
     stage.until(lambda: bool(results))
     assert results[0].status is Status.UNAVAILABLE
     stage.wait(1.0)

@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.cache.engine import export
 from raftcache.cache.ops import Atomic, Get, Incr, Result, Set, Status
-from raftcache.cluster.batches import ExtensibleDeadline
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn import coordinator
 from raftcache.compat.redis.evaluation.cross_group_overlay import KeyReader
 from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
@@ -26,9 +26,7 @@ SLOW_S = 12.0
 FAILED = (Status.UNAVAILABLE, Status.UNKNOWN)
 
 
-def copy_slowly(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch, deadline_type: type[float]
-) -> list[Result]:
+def copy_slowly(stage: Stage, monkeypatch: pytest.MonkeyPatch, extensible: bool) -> list[Result]:
     """Start a cross-group command whose source key takes ``SLOW_S`` to serialize."""
     stage.lead(0, "n1")
     stage.lead(1, "n2")
@@ -43,14 +41,14 @@ def copy_slowly(
         lambda self, *args: stage.node("n2").runtime.call_later(SLOW_S, build, self, *args),
     )
     op = call("sunionstore", stage.key_of(0), stage.key_of(1))
-    node.sequence((op,), deadline_type(node.now() + TIMEOUT_S), results.extend)
+    node.sequence(RequestContext(node.now() + TIMEOUT_S, extensible), (op,), results.extend)
     return results
 
 
 def test_slow_read_extends_the_timeout_of_a_cross_group_command(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    results = copy_slowly(stage, monkeypatch, ExtensibleDeadline)
+    results = copy_slowly(stage, monkeypatch, extensible=True)
     assert stage.until(lambda: bool(results), 2 * SLOW_S) >= SLOW_S
     assert results[0].value == b":2\r\n"
 
@@ -58,7 +56,7 @@ def test_slow_read_extends_the_timeout_of_a_cross_group_command(
 def test_slow_read_does_not_extend_an_explicit_timeout(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    results = copy_slowly(stage, monkeypatch, float)
+    results = copy_slowly(stage, monkeypatch, extensible=False)
     stage.until(lambda: bool(results), TIMEOUT_S + 0.2)
     stage.wait(SLOW_S)
     assert results[0].status in FAILED
@@ -68,7 +66,7 @@ def test_slow_read_does_not_extend_an_explicit_timeout(
 def test_slow_read_times_out_when_its_progress_stops(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    results = copy_slowly(stage, monkeypatch, ExtensibleDeadline)
+    results = copy_slowly(stage, monkeypatch, extensible=True)
     stage.wait(2 * TIMEOUT_S)
     assert not results
     router = stage.node("n2").router
@@ -80,7 +78,7 @@ def test_slow_read_times_out_when_its_progress_stops(
 def test_slow_read_is_not_committed_after_its_client_has_timed_out(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    results = copy_slowly(stage, monkeypatch, ExtensibleDeadline)
+    results = copy_slowly(stage, monkeypatch, extensible=True)
     with monkeypatch.context() as patch:
         patch.setattr(KeyReader, "stalled_s", lambda reader: SLOW_S)
         stage.until(lambda: bool(results))
@@ -110,7 +108,7 @@ def lock_keys(stage: Stage, is_large: bool = True) -> tuple[bytes, bytes, bytes]
         patch.setattr(node.transactions, "decide", decide_slowly)
         patch.setattr(coordinator, "extra_time_s", lambda *_, **__: 2 * SLOW_S * is_large)
         writes = Atomic((Set(one, b"1"), Set(two, b"2"), call("sadd", members, b"a")))
-        node.transactions.begin(writes, node.now() + TIMEOUT_S, committed.extend)
+        node.transactions.begin(RequestContext(node.now() + TIMEOUT_S), writes, committed.extend)
         stage.until(lambda: bool(committed))
     return one, two, members
 
@@ -137,11 +135,13 @@ def test_only_locks_of_a_large_transaction_extend_timeouts(
     monkeypatch.setattr(coordinator.Transactions, "_recover_overdue", lambda *_: None)
     one, two, members = lock_keys(stage, is_large)
     node, waiting, explicit = stage.node(via), list[Result](), list[Result]()
-    deadline = ExtensibleDeadline(node.now() + TIMEOUT_S)
+    deadline = node.now() + TIMEOUT_S
     for op in (Get(one), Set(two, b"2"), call("sunionstore", members, members)):
-        node.submit((op,), deadline, waiting.extend)
-    node.atomically(Atomic((Get(one), Get(two))), deadline, waiting.extend)
-    node.submit((Get(one),), float(deadline), explicit.extend)
+        node.submit(RequestContext(deadline, extensible=True), (op,), waiting.extend)
+    node.atomically(
+        RequestContext(deadline, extensible=True), Atomic((Get(one), Get(two))), waiting.extend
+    )
+    node.submit(RequestContext(deadline), (Get(one),), explicit.extend)
     stage.until(lambda: len(waiting) == 4, SLOW_S + 1)
     assert all(each.status in ((Status.OK,) if is_large else FAILED) for each in waiting)
     stage.until(lambda: bool(explicit))

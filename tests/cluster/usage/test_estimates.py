@@ -92,8 +92,8 @@ def test_evictions_of_a_tenth_of_the_keys(traffic: Traffic) -> None:
 def test_partial_results_count_once_and_rejections_never(traffic: Traffic) -> None:
     ops = CommandBatch([Get(b"a:"), Get(b"b:"), Get(b"c:")])
     finish = sample_batch(traffic, ops, CALLERS, ignore)
-    finish(PartialResults([MISS], 0.0, [1]))
-    finish(PartialResults([HIT, Result(Status.UNAVAILABLE)], 0.0, [0, 2]))
+    finish(PartialResults([MISS], [1]))
+    finish(PartialResults([HIT, Result(Status.UNAVAILABLE)], [0, 2]))
     found = {name: (row[HITS], row[MISSES]) for name, row in rows_of(traffic).items()}
     assert found == {b"a:": (1, 0), b"b:": (0, 1)}
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raftcache.cache.ops import Delete, Get, Result, Set, Status, TakeRefreshLease
+from raftcache.cluster.request_context import RequestContext
 from tests.support.memcached.server import LIMITS, MemcachedFixture
 
 
@@ -44,10 +45,10 @@ async def test_keys_values_and_flags_are_shared_with_other_protocols(
 ) -> None:
     deadline = served.node.now() + 60
     await served.exchange("set a 7 60 5\r\nhello\r\n")
-    (entry,) = await served.node.batch([Get(b"a")], deadline)
+    (entry,) = await served.node.batch(RequestContext(deadline), [Get(b"a")])
     assert (entry.value, entry.flags) == (b"hello", 7) and 0 < entry.ttl_ms <= 60_000
     assert f"c{entry.version}\r\n".encode() in await served.exchange("mg a c\r\n")
-    await served.node.write(Set(b"a key", b"\r\n"), deadline)
+    await served.node.write(RequestContext(deadline), Set(b"a key", b"\r\n"))
     assert await served.exchange("mg YSBrZXk= b v k\r\n") == b"VA 2 kYSBrZXk= b\r\n\r\n\r\n"
 
 
@@ -69,9 +70,9 @@ async def test_pipeline_is_submitted_in_batches(served: MemcachedFixture) -> Non
     sizes: list[int] = []
     submit = served.node.submit
 
-    def counting_submit(ops: Any, *args: Any, **kwargs: Any) -> None:
+    def counting_submit(context: RequestContext, ops: Any, *args: Any, **kwargs: Any) -> None:
         sizes.append(len(ops))
-        submit(ops, *args, **kwargs)
+        submit(context, ops, *args, **kwargs)
 
     served.node.submit = counting_submit  # type: ignore[method-assign]
     await served.exchange("".join(f"set k{i} 0 0 1\r\n1\r\nget k{i}\r\n" for i in range(100)))
@@ -150,9 +151,9 @@ async def test_mg_chooses_one_client_to_replace_stale_value(served: MemcachedFix
 
 async def test_md_with_invalidate_ends_lease_on_missing_key(served: MemcachedFixture) -> None:
     node, acquire = served.node, TakeRefreshLease(b"leased", 0, 60_000)
-    assert (await node.write(acquire, node.now() + 60)).status is Status.CREATED
+    assert (await node.write(RequestContext(node.now() + 60), acquire)).status is Status.CREATED
     assert await served.exchange("md leased I\r\n") == b"NF\r\n"
-    assert (await node.write(acquire, node.now() + 60)).status is Status.CREATED
+    assert (await node.write(RequestContext(node.now() + 60), acquire)).status is Status.CREATED
 
 
 async def test_delayed_flush_all_runs_once(served: MemcachedFixture) -> None:
@@ -181,7 +182,7 @@ async def test_incr_overflows_at_int64_max(served: MemcachedFixture) -> None:
 async def test_errors_distinguish_not_applied_from_unknown(
     served: MemcachedFixture, status: Status, expected: bytes
 ) -> None:
-    def submit(ops: Sequence[Any], deadline: float, finish: Any, **_: Any) -> None:
+    def submit(context: RequestContext, ops: Sequence[Any], finish: Any, **_: Any) -> None:
         finish([Result(status)] * len(ops))
 
     served.node.submit = submit  # type: ignore[method-assign, assignment]
@@ -214,13 +215,13 @@ def fail_operations(served: MemcachedFixture, predicate: Callable[[Any], bool]) 
     """Make the operations that match ``predicate`` fail as if there were no leader."""
     submit = served.node.submit
 
-    def partial_submit(ops: Sequence[Any], deadline: float, finish: Any, **_: Any) -> None:
+    def partial_submit(context: RequestContext, ops: Sequence[Any], finish: Any, **_: Any) -> None:
         def merge(results: Sequence[Result]) -> None:
             done = iter(results)
             finish([Result(Status.UNAVAILABLE) if predicate(op) else next(done) for op in ops])
 
         if accepted := [op for op in ops if not predicate(op)]:
-            submit(accepted, deadline, merge)
+            submit(context, accepted, merge)
         else:
             merge(())
 

@@ -10,6 +10,7 @@ import pytest
 
 from raftcache.cache.keyspace.ring import Arc, owner_of
 from raftcache.cache.ops import Clear, Result, Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.memcached.parser import MAX_LINE_BYTES
 from tests.support.memcached.server import MemcachedFixture
 
@@ -145,7 +146,12 @@ async def test_flush_of_only_some_groups_is_outcome_unknown(
     served: MemcachedFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def submit(
-        ops: Sequence[Clear], deadline: float, finish: Callable[..., None], *, arc: Arc, **_: None
+        context: RequestContext,
+        ops: Sequence[Clear],
+        finish: Callable[..., None],
+        *,
+        arc: Arc,
+        **_: None,
     ) -> None:
         finish([Result(Status.UNAVAILABLE if owner_of(arc) == 1 else Status.OK)])
 

@@ -42,6 +42,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.cache.types.collection import pack
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME
 from raftcache.compat.redis.evaluation.cross_group_overlay import ClusterOverlay, KeyReader
@@ -178,7 +179,7 @@ def test_membership_test_matches_python() -> None:
 def test_cluster_overlay_reads_match_python(seed: int) -> None:
     """A read from the leader returns another value, which reveals where a key came from."""
 
-    def submit(ops: Any, deadline: float, finish: Any, read_kind: Any) -> None:
+    def submit(context: RequestContext, ops: Any, finish: Any, read_kind: Any) -> None:
         missing, found = Result(Status.NOT_FOUND), Result(Status.OK, 999, b"remote")
         finish([missing if int(op.key) % 2 else found for op in ops])
 
@@ -193,7 +194,7 @@ def test_cluster_overlay_reads_match_python(seed: int) -> None:
         return machine
 
     def new_overlay() -> ClusterOverlay:
-        reader = KeyReader(transactions, replicas, float)
+        reader = KeyReader(transactions, replicas, RequestContext(0.0))
         reader.prefetch(keys[:40])
         return ClusterOverlay(reader, Machine().cache, CLOCK_ORIGIN_MS, Claim(Allowance()))
 

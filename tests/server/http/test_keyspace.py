@@ -12,9 +12,9 @@ import pytest
 from raftcache.cache.keyspace.ring import Arc, owner_of
 from raftcache.cache.ops import Clear, Delete, DeleteMany, Get, Op, Result, Set, Status
 from raftcache.cluster import prefix_deletion
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.server.http.api import keyspace
-from raftcache.server.http.request import deadline_of, server_of
 from tests.support.http.fake_service import topology
 from tests.support.http.server import SMALL, RunningServer
 
@@ -144,9 +144,9 @@ async def test_list_with_values_omits_key_deleted_after_scan(
     fill(http, b"kept", b"gone")
     batch = http.service.batch
 
-    def delete_first(ops: Sequence[Get], deadline: float, **_: object) -> object:
+    def delete_first(context: RequestContext, ops: Sequence[Get], **_: object) -> object:
         http.service.apply(Delete(b"gone"))
-        return batch(ops, deadline)
+        return batch(context, ops)
 
     monkeypatch.setattr(http.service, "batch", delete_first)
     (page,) = await list_pages(http, "values=true&limit=1")
@@ -208,13 +208,14 @@ async def test_long_prefix_deletion_responds_at_shutdown(
     http: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(http, b"a1")
+    submit = http.service.submit
 
-    def begin_shutdown(request: Any, query: Any) -> float:
-        server_of(request).draining = True
-        return deadline_of(request, query)
+    def begin_shutdown(context: Any, *args: Any, **options: Any) -> None:
+        context.caller.server.draining = True
+        submit(context, *args, **options)
 
     monkeypatch.setattr(keyspace, "SHORT_DELETION_S", -1)
-    monkeypatch.setattr(keyspace, "deadline_of", begin_shutdown)
+    monkeypatch.setattr(http.service, "submit", begin_shutdown)
     response = await http.send("DELETE", "/v1/keys?prefix=a")
     assert (response.problem, response.json()["deleted"]) == ("outcome-unknown", 0)
 
@@ -231,7 +232,12 @@ async def test_flush_of_only_some_groups_is_outcome_unknown(
     http: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def submit(
-        ops: Sequence[Clear], deadline: float, finish: Callable[..., None], *, arc: Arc, **_: None
+        context: RequestContext,
+        ops: Sequence[Clear],
+        finish: Callable[..., None],
+        *,
+        arc: Arc,
+        **_: None,
     ) -> None:
         finish([Result(Status.UNAVAILABLE if owner_of(arc) == 1 else Status.OK)])
 

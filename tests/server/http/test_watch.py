@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache.ops import Delete
+from raftcache.cluster.request_context import RequestContext
 from tests.support.acl.code_paths import AS_USER
 from tests.support.acl.world import World
 from tests.support.cluster.stage import Stage
@@ -136,7 +137,9 @@ def test_blocking_read_returns_when_key_is_created_changed_deleted_or_expired() 
 def test_blocking_read_sees_change_from_before_its_watcher_started(single: Stage) -> None:
     node, version = single.node(), single.set(b"early", b"v").version
     read = node.watches.read_when_changed(
-        b"early", lambda: node.read(b"early", node.now() + 1), lambda result: not result.version
+        b"early",
+        lambda: node.read(RequestContext(node.now() + 1), b"early"),
+        lambda result: not result.version,
     )
     assert single.result(node.process.loop.create_task(read)).version == version
 

@@ -7,6 +7,7 @@ import pytest
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.cache.ops import Set
 from raftcache.cluster.messages import ForwardReply
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.forwarder import Forwarder
 from raftcache.cluster.service import Consistency
 from tests.support.cluster.stage import Stage
@@ -47,7 +48,7 @@ def test_reply_failure_affects_only_its_client(port: int, monkeypatch: pytest.Mo
     client = PortClient(stage, port)
     monkeypatch.setattr(function, broken)
     node.process.call_soon(client.connection.data_received, sent % b"k")
-    other = node.read(b"k", node.now() + 1.0, Consistency.LINEARIZABLE)
+    other = node.read(RequestContext(node.now() + 1.0), b"k", Consistency.LINEARIZABLE)
     assert stage.result(other).value == b"v"
     stage.wait(0.1)
     assert error in client.received_commands()
@@ -69,7 +70,7 @@ def test_front_end_exception_does_not_reach_peer_connection(
 
     monkeypatch.setattr(Forwarder, "on_reply", recording_on_reply)
     node = stage.node("n1")
-    node.submit((Set(b"k", b"v"),), node.now() + 1.0, broken)
+    node.submit(RequestContext(node.now() + 1.0), (Set(b"k", b"v"),), broken)
     stage.scheduler.run(stage.scheduler.now + 1.0)
     assert completed == ["n2"]
     (violation,) = stage.scheduler.violations  # a real node's event loop would log it

@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache.ops import Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.raft import messages as wire
 from raftcache.raft.repair.recovery import SKIPPED_TERMS
 from tests.support.cluster.stage import Stage
@@ -155,7 +156,7 @@ def test_follower_read_ignores_entries_lost_in_forced_recovery() -> None:
     stage.cluster.network.heal()
     node, reads = stage.node("n2"), []
     for _ in range(300):
-        reads.append(node.read(keys[0], node.now() + 1))
+        reads.append(node.read(RequestContext(node.now() + 1), keys[0]))
         stage.wait(0.01)
     stage.wait(1.5)
     assert b"lost" not in {read.result().value for read in reads}

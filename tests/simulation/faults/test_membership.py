@@ -18,6 +18,7 @@ from raftcache.cache.ops import Delete, Get, Result, Set, Status
 from raftcache.cluster.control import rebalance, reports
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from tests.support.cluster.stage import Stage
 
@@ -86,7 +87,7 @@ class ElasticStage(Stage):
                     self.stored[op.key] = getattr(op, "value", None)
 
             node = self.node(name)
-            pending.add(future := node.batch([op], node.now() + 2.0))
+            pending.add(future := node.batch(RequestContext(node.now() + 2.0), [op]))
             future.add_done_callback(on_done)
 
         def tick() -> None:

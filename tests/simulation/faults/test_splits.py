@@ -16,6 +16,7 @@ from jepsen_like.simulation.marks import Marks, all_marks
 from raftcache.cache.ops import Get, Incr, Set, Status
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
 from raftcache.runtime.buggify import simulated
@@ -84,7 +85,9 @@ def test_writes_apply_once_when_leaders_change_at(step: str, marks: Marks) -> No
     stage = Splitting(marks, durable=False)
     stage.reach(step)
     nodes = stage.cluster.nodes.values()
-    writes = [node.write(Incr(key), node.now() + 5) for node in nodes for key in KEYS]
+    writes = [
+        node.write(RequestContext(node.now() + 5), Incr(key)) for node in nodes for key in KEYS
+    ]
     for node in nodes:
         for replica in node.replicas.values():
             node.process.call_soon(replica.raft.transfers.begin, None)
@@ -116,7 +119,7 @@ def test_read_confirmed_before_detach_follows_its_key(reads: str, via: str, mark
     stage.read(MOVED, via)
     node, reader = stage.node(via), stage.replica(via, 0).reader
     with patch.object(reader, "serve") as held:
-        reading = node.read(MOVED, node.now() + 5)
+        reading = node.read(RequestContext(node.now() + 5), MOVED)
         stage.reach("split finished")
     stage.set(MOVED, b"new")
     assert not reading.done()
@@ -136,7 +139,9 @@ def test_bounded_staleness_spans_handoff(marks: Marks) -> None:
     stage.wait(0.3)
     node = stage.node("n3")
     assert node.topology.slots.groups == 1
-    reading = node.read(MOVED, node.now() + 5, consistency=Consistency.STALE, max_staleness=0.2)
+    reading = node.read(
+        RequestContext(node.now() + 5), MOVED, consistency=Consistency.STALE, max_staleness=0.2
+    )
     stage.cluster.network.heal()
     assert stage.result(reading).value == b"new"
 

@@ -28,6 +28,7 @@ from jepsen_like.workloads.self_checking import (
 )
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import AcquireLease, Eval, Incr, Read, Result, Set, Status, Write
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import Consistency
 
 SLOW_NODE: Final = "n1"
@@ -168,7 +169,7 @@ class Load:
 
     async def _read(self, node: SimNode, key: bytes) -> Result:
         consistency = self._random.choice((Consistency.LINEARIZABLE, Consistency.LEASE))
-        return await node.read(key, node.now() + TIMEOUT_S, consistency)
+        return await node.read(RequestContext(node.now() + TIMEOUT_S), key, consistency)
 
     async def _fill(self, node: SimNode) -> None:
         full = all(shadow.machine.stats.evictions for shadow in self._state.shadows)
@@ -242,4 +243,4 @@ class Load:
 
 
 async def _send(node: SimNode, *ops: Read | Write, atomic: bool = False) -> list[Result]:
-    return await node.batch(ops, node.now() + TIMEOUT_S, atomic=atomic)
+    return await node.batch(RequestContext(node.now() + TIMEOUT_S), ops, atomic=atomic)

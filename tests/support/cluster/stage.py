@@ -11,6 +11,7 @@ from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.cache.ops import Get, Read, Result, Scan, Set, Write, decode_keys
 from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.topology import Topology
@@ -137,11 +138,11 @@ class Stage:
 
     def write(self, op: Write, via: str = "n1", timeout_s: float = TIMEOUT_S) -> Result:
         node = self.node(via)
-        return self.result(node.write(op, node.now() + timeout_s))
+        return self.result(node.write(RequestContext(node.now() + timeout_s), op))
 
     def read(self, key: bytes, via: str = "n1", **options: Any) -> Result:
         node = self.node(via)
-        return self.result(node.read(key, node.now() + TIMEOUT_S, **options))
+        return self.result(node.read(RequestContext(node.now() + TIMEOUT_S), key, **options))
 
     def stale(self, key: bytes, via: str, bound_s: float | None = None) -> Result:
         return self.read(key, via, consistency=Consistency.STALE, max_staleness=bound_s)
@@ -150,7 +151,7 @@ class Stage:
         self, ops: Sequence[Get | Write], via: str = "n1", *, atomic: bool = False
     ) -> list[Result]:
         node = self.node(via)
-        return self.result(node.batch(ops, node.now() + TIMEOUT_S, atomic=atomic))
+        return self.result(node.batch(RequestContext(node.now() + TIMEOUT_S), ops, atomic=atomic))
 
     def leader(self, group: int) -> str:
         self.until(lambda: self.cluster.leader(group) is not None)
@@ -172,7 +173,7 @@ class Stage:
     def submit(self, op: Read | Write, group: int, via: str = "n1") -> Result:
         """Submit ``op`` to ``group`` and wait for its result."""
         node, results = self.node(via), list[Result]()
-        node.submit((op,), node.now() + TIMEOUT_S, results.extend, group=group)
+        node.submit(RequestContext(node.now() + TIMEOUT_S), (op,), results.extend, group=group)
         self.until(lambda: bool(results))
         return results[0]
 

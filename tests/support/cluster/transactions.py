@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from raftcache.cache.ops import Atomic, Idempotent, Result, Set
+from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.stage import Stage
 
 
 def start_transaction(stage: Stage, op: Atomic | Idempotent, via: str = "n1") -> list[Result]:
     """Start a transaction and return a list to which its result is appended."""
     node, results = stage.node(via), list[Result]()
-    node.atomically(op, node.now() + 5.0, results.extend)
+    node.atomically(RequestContext(node.now() + 5.0), op, results.extend)
     return results
 
 

@@ -23,11 +23,11 @@ from raftcache.cache.ops import (
     Status,
     Write,
 )
-from raftcache.cluster.batches import Caller
 from raftcache.cluster.control.bootstrap import BootstrapResult
 from raftcache.cluster.control.decommission import check_members
 from raftcache.cluster.messages import RemoveReply, RemoveRequest
 from raftcache.cluster.replica.scans import scan_steps
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
@@ -138,39 +138,35 @@ class FakeService:
     def _scan(self, op: Scan) -> Result:
         return next(filter(None, scan_steps(lambda: self.machine, op, self.topology.slots)))
 
-    def write(
-        self, op: Write, deadline: float, caller: Caller | None = None
-    ) -> asyncio.Future[Result]:
-        self.writes.append((op, deadline))
+    def write(self, context: RequestContext, op: Write) -> asyncio.Future[Result]:
+        self.writes.append((op, context.deadline))
         return self._result_future(self._apply(op))
 
     def read(
         self,
+        context: RequestContext,
         key: bytes,
-        deadline: float,
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_staleness: float | None = None,
-        caller: Caller | None = None,
     ) -> asyncio.Future[Result]:
-        self.reads.append((key, deadline, consistency, max_staleness))
+        self.reads.append((key, context.deadline, consistency, max_staleness))
         return self._result_future(self._apply(Get(key)))
 
     def submit(
         self,
+        context: RequestContext,
         ops: Sequence[Read | Write],
-        deadline: float,
         finish: Callable[[Sequence[Result]], None],
         *,
         arc: Arc | None = None,
         slots: SlotMap | None = None,
         max_staleness: float | None = None,
-        caller: Caller | None = None,
     ) -> None:
         (op,) = ops
         if isinstance(op, Get):
-            self.reads.append((op.key, deadline, Consistency.LINEARIZABLE, max_staleness))
+            self.reads.append((op.key, context.deadline, Consistency.LINEARIZABLE, max_staleness))
         else:
-            self.writes.append((cast(Write, op), deadline))
+            self.writes.append((cast(Write, op), context.deadline))
         future = self._result_future(self._apply(op))
         if future.done():
             finish((future.result(),))
@@ -180,16 +176,8 @@ class FakeService:
     def known_versions(self) -> list[int]:
         return [0] * self.topology.groups
 
-    def note_disconnect(self, finish: Callable[[Sequence[Result]], None]) -> None:
-        """Do nothing: no operation waits for a leader here."""
-
     def batch(
-        self,
-        ops: Sequence[Read | Write],
-        deadline: float,
-        *,
-        atomic: bool = False,
-        caller: Caller | None = None,
+        self, context: RequestContext, ops: Sequence[Read | Write], *, atomic: bool = False
     ) -> asyncio.Future[list[Result]]:
         self.batches.append((list(ops), atomic))
         future: asyncio.Future[list[Result]] = self._loop.create_future()

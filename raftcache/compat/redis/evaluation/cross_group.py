@@ -42,8 +42,9 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.allowance import Claim
 from raftcache.cluster import packing
-from raftcache.cluster.batches import DECLINED, FinishCallback, extended, size_of
+from raftcache.cluster.batches import DECLINED, FinishCallback, size_of
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import (
@@ -106,15 +107,15 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
 
     def begin(
         self,
+        context: RequestContext,
         ops: Sequence[Any],
-        deadline: float,
         finish: FinishCallback,
         on_end: Callable[[], None],
         renew: Renew,
         forwarded: ForwardedRuns,
     ) -> None:
         def run() -> None:
-            evaluation = _Evaluation(self, ops, deadline, renew, forwarded)
+            evaluation = _Evaluation(self, context, ops, renew, forwarded)
             try:
                 results = [*map(final_result, ops, evaluation.run())]
             except Exception:
@@ -151,8 +152,8 @@ class _Evaluation:
     def __init__(
         self,
         owner: CrossGroupCommandEvaluator,
+        context: RequestContext,
         ops: Sequence[Any],
-        deadline: float,
         renew: Renew,
         forwarded: ForwardedRuns,
     ) -> None:
@@ -160,7 +161,9 @@ class _Evaluation:
         self.claim = Claim(owner.allowance)
         self.claim.on_trial = len(ops) > 1
         self._owner, self._transactions = owner, owner.transactions
-        self._runtime, self._deadline = owner.transactions.runtime, deadline
+        self._runtime = owner.transactions.runtime
+        self._context = context
+        """Only ``renew`` may extend the context, or a commit could outlast its clients."""
         self._ops = ops
         self._near_prefixes = owner.near_prefixes if len(ops) > 1 else ()
         """Near cache prefixes, which operations that are evaluated together must not write.
@@ -180,8 +183,8 @@ class _Evaluation:
         assert Idempotent not in map(type, self._ops), "the effects would omit the session"
         self._ops = [self._unpack(op) if type(op) is Packed else op for op in self._ops]
         locking = buggify("cross-group evaluation locks its keys at once")
-        while self._runtime.now() < self._deadline:
-            reader = KeyReader(self._transactions, self._owner.replicas, lambda: self._deadline)
+        while self._runtime.now() < self._context.deadline:
+            reader = KeyReader(self._transactions, self._owner.replicas, self._context)
             if locking and self._keys:
                 self._read_locked(reader)
             results = self._attempt(reader)
@@ -241,7 +244,7 @@ class _Evaluation:
             self._extend(0.0)
 
     def _extend(self, extra_s: float) -> None:
-        self._deadline = extended(self._deadline, self._renew(extra_s))
+        self._context.extend(self._renew(extra_s))
 
     # -- locks
 
@@ -257,7 +260,7 @@ class _Evaluation:
         read = Atomic(ops, watched=tuple(each for each in watched if each[1] < 0))
 
         def begin(finish: FinishCallback) -> None:
-            self._lock = _LockingRead(self._transactions, read, self._deadline, finish)
+            self._lock = _LockingRead(self._transactions, self._context.shielded(), read, finish)
             self._lock.hold_ms = int(1000 * HOLD_FACTOR * self._evaluation_s)
             self._lock.begin()
 
@@ -347,7 +350,8 @@ class _Evaluation:
         """Return whether the keys that the evaluation has read are unchanged. Nothing is logged."""
         read = Atomic((), watched=tuple(each for _, part in parts for each in part.reads))
         # The read must end by the deadline of the clients, which is not renewed in this phase.
-        begin = partial(self._transactions.begin, read, float(self._deadline), on_end=lambda: None)
+        context = RequestContext(self._context.deadline)
+        begin = partial(self._transactions.begin, context, read, on_end=lambda: None)
         results: Sequence[Result] = wait(begin)
         return results[0].status is Status.OK
 
@@ -363,7 +367,7 @@ class _Evaluation:
                 checkpoint()
         if extra_s := extra_time_s(groups, size, len(self._keys)):
             self._extend(extra_s)
-        if self._runtime.now() >= self._deadline:  # a read may have outlasted the clients
+        if self._runtime.now() >= self._context.deadline:  # a read may have outlasted the clients
             return [_UNAVAILABLE]
         txn = self._runtime.random.randbytes(TXN_BYTES)
         voters = transactions.voters(groups, extra_s)
@@ -377,11 +381,10 @@ class _Evaluation:
                 parts, votes_of(txn, voters), strict=True
             )
         ]
-        # The voting deadlines are fixed, so the deadline of an attempt is not extensible.
-        deadline = min(float(self._deadline) + extra_s, transactions.attempt_deadline(extra_s))
+        deadline = min(self._context.deadline + extra_s, transactions.attempt_deadline(extra_s))
         forwarded = self._forwarded
         attached = forwarded.attach(requests, evaluated=results)
-        ballot = Ballot(transactions, slots, attached, forwarded, self._deadline)
+        ballot = Ballot(transactions, slots, attached, forwarded, self._context.deadline)
         votes: Sequence[Result] = wait(
             lambda finish: start_with_callback(ballot.collect(deadline), finish)
         )

@@ -14,7 +14,8 @@ al., "Calvin", SIGMOD 2012).
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -29,9 +30,9 @@ from raftcache.cache.result_views import KeyRead
 from raftcache.cache.types.allowance import Claim
 from raftcache.cache.types.collection import Value, unpack
 from raftcache.cache.types.meter import Meter
-from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn.coordinator import Transactions
 from raftcache.cluster.txn.slices import SLICE_BYTES, SLICE_KEYS
 from raftcache.compat.redis.evaluation.overlay import Overlay
@@ -64,17 +65,17 @@ class ReadFailedError(Exception):
 class KeyReader:
     """Fetches and caches keys of any group for one evaluation. It must be used in a fiber.
 
-    If ``deadline`` returns an ``ExtensibleDeadline``, the transfer of a large value extends it.
+    Each read gets a copy of ``context``, which the transfer of a large value extends.
     """
 
     def __init__(
         self,
         transactions: Transactions,
         replicas: Mapping[int, Replica],
-        deadline: Callable[[], float],
+        context: RequestContext,
     ) -> None:
         self._runtime, self._router = transactions.runtime, transactions.router
-        self._replicas, self._deadline = replicas, deadline
+        self._replicas, self._context = replicas, context
         self.slots = transactions.slots
         """The evaluation is void if this map is replaced, because a local read may miss a key."""
         self.group_of = self.slots.group_of
@@ -88,16 +89,16 @@ class KeyReader:
         self._guessing_runs = 0
         self.bytes = 0
         """Size of the values that were transferred."""
-        self._in_flight: tuple[FinishCallback, float, float] | None = None
-        """The callback, monotonic start time and original deadline of the read in flight."""
+        self._in_flight: tuple[RequestContext, float, float] | None = None
+        """The context, monotonic start time and original deadline of the read in flight."""
 
     def stalled_s(self) -> float:
         """Return the seconds since the read in flight last made progress, or 0 if there is none."""
         if self._in_flight is None:
             return 0.0
-        finish, progress_at, deadline = self._in_flight
-        if (current := self._router.deadline_of(finish)) > deadline:
-            progress_at = current - self._router.limits.default_timeout
+        context, progress_at, deadline = self._in_flight
+        if context.deadline > deadline:
+            progress_at = context.deadline - self._router.limits.default_timeout
         return self._runtime.now() - progress_at
 
     def _replica(self, group: int) -> Replica | None:
@@ -183,14 +184,12 @@ class KeyReader:
     def _submit(
         self, ops: Sequence[Get | Export], kind: BatchKind = BatchKind.READ
     ) -> Sequence[Result]:
-        deadline = self._deadline()
-
-        def begin(finish: FinishCallback) -> None:
-            self._in_flight = finish, self._runtime.now(), deadline
-            self._router.submit(ops, deadline, finish, read_kind=kind)
-
+        context = self._context.shielded()
+        self._in_flight = context, self._runtime.now(), context.deadline
         try:
-            results: Sequence[Result] = wait(begin)
+            results: Sequence[Result] = wait(
+                partial(self._router.submit, context, ops, read_kind=kind)
+            )
         finally:
             self._in_flight = None
         return results

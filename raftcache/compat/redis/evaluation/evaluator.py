@@ -722,7 +722,7 @@ class CommandEvaluator(Evaluator):
             if len(prepared) < len(batch.ops) or batch.is_abandoned(now):
                 batch.end_attempt(_NOT_APPLIED)
                 continue
-            batch.hand_over()
+            batch.mark_in_flight()
             logged = Batch(batch.group, BatchKind.WRITE, partial(_pass_on, batch), batch.deadline)
             logged.ops, logged.size, logged.arc = CommandBatch(prepared), batch.size, batch.arc
             batches.append(logged)
@@ -742,7 +742,7 @@ class CommandEvaluator(Evaluator):
             self._isolate(pipelines, _INVALID)
         else:
             for submission in submissions:
-                submission.batch.hand_over()
+                submission.batch.mark_in_flight()
             if buggify("effects made to fail validation"):
                 evaluation.effects = replace(evaluation.effects, staged=(0, 0))
             ended: AttemptEnded = partial(
@@ -895,9 +895,9 @@ class CommandEvaluator(Evaluator):
             if submission.pending:
                 return
             if submission.progress:
-                batch.hand_over()
+                batch.mark_in_flight()
             else:
-                batch.take_back()
+                batch.mark_waiting()
             if lock_table.is_expiring(batch, submission.since, now) and all(
                 each.lock is not None for each in submission.pipelines
             ):

@@ -19,6 +19,7 @@ from raftcache.cache.keyspace.scan import FullScan, matcher
 from raftcache.cache.ops import MAX_SCAN_BYTES, Count, Delete, RandomKey, Read, Result, Scan, Status
 from raftcache.cache.types.meter import charge
 from raftcache.cluster.packing import in_chunks
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.commands.arguments import check_flush
 from raftcache.compat.redis.commands.sampling import cursor_argument, pattern_argument
 from raftcache.compat.redis.evaluation.overlay import Overlay
@@ -51,7 +52,13 @@ class KeyspaceView:
         self._check_limits()
         backend = self._backend
         results: Sequence[Result] = wait(
-            partial(backend.submit_to_arcs, op, arcs, backend.deadline(), halve=halve)
+            partial(
+                backend.submit_to_arcs,
+                RequestContext(backend.deadline(), extensible=True),
+                op,
+                arcs,
+                halve=halve,
+            )
         )
         try:
             return [*map(checked_or_split, results)]

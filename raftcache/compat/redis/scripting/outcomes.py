@@ -8,14 +8,15 @@ the events for the client's ``ACL LOG`` and audit log.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from itertools import islice
 from typing import Any, Final
 
 import msgspec
 
 from raftcache.cache.ops import Atomic, Cause, Eval, Result, RevokeRefreshLeases, Status
+from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Publication
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.commands.pubsub import publish_messages
 from raftcache.compat.redis.server.session import Session
@@ -77,8 +78,13 @@ async def complete_outcomes(session: Session, count: int | None = None) -> None:
     del session.script_outcomes[:count]
     # Only the keys of database 0 can have a refresh lease.
     if any(database <= 0 for outcome in outcomes for database in outcome.flushed):
-        arcs = backend.topology.slots.arcs
-        await session.wait(partial(backend.submit_to_arcs, RevokeRefreshLeases(b""), arcs))
+        op, arcs = RevokeRefreshLeases(b""), backend.topology.slots.arcs
+
+        def revoke(deadline: float, finish: FinishCallback) -> None:
+            # The script has committed, so its caller can no longer cancel this.
+            backend.submit_to_arcs(RequestContext(deadline, extensible=True), op, arcs, finish)
+
+        await session.wait(revoke)
     messages = [x for outcome in outcomes for x in outcome.messages]
     replies = iter(await publish_messages(session, messages, committed=True))
     for outcome in outcomes:

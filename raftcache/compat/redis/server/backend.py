@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import Read, Write
-from raftcache.cluster.batches import Caller, ExtensibleDeadline, FinishCallback, key_of
+from raftcache.cluster.batches import FinishCallback, key_of
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import submit_to_arcs
 from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.components import RedisComponents
@@ -170,32 +171,28 @@ class Backend:
     def deadline(self, since: float | None = None, timeout_s: float | None = None) -> float:
         """Return the monotonic deadline of a command that arrived at ``since``, or now."""
         start = self.now() if since is None else since
-        return ExtensibleDeadline(start + (timeout_s or self.limits.default_timeout))
+        return start + (timeout_s or self.limits.default_timeout)
 
     def submit(
         self,
+        context: RequestContext,
         ops: Sequence[Read | Write],
-        deadline: float,
         finish: FinishCallback,
         stale: bool = False,
-        caller: Caller | None = None,
         slots: SlotMap | None = None,
     ) -> None:
         """Submit operations on keys. ``stale`` allows reads within the configured staleness."""
         staleness = self._max_staleness_s if stale else None
-        self.service.submit(
-            ops, deadline, finish, slots=slots, max_staleness=staleness, caller=caller
-        )
+        self.service.submit(context, ops, finish, slots=slots, max_staleness=staleness)
 
     def submit_to_arcs(
         self,
+        context: RequestContext,
         op: Read | Write,
         arcs: Sequence[Arc],
-        deadline: float,
         finish: FinishCallback,
         stale: bool = False,
-        caller: Caller | None = None,
         halve: bool = True,
     ) -> None:
         staleness = self._max_staleness_s if stale else None
-        submit_to_arcs(self.service, op, arcs, deadline, finish, staleness, caller, halve)
+        submit_to_arcs(self.service, context, op, arcs, finish, staleness, halve)

@@ -38,10 +38,10 @@ from raftcache.cache.ops import (
     Write,
     mark_indeterminate,
 )
-from raftcache.cluster.batches import FinishCallback, RenewedResults, final_deadline
+from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Publication
+from raftcache.cluster.request_context import TIMEOUTS, RequestContext
 from raftcache.cluster.txn.epochs import Member
-from raftcache.cluster.txn.sequencer import TIMEOUTS, near_deadline, reached_deadline
 from raftcache.compat.redis.commands.rendering import REVOKED_ERROR
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 from raftcache.compat.redis.scripting.outcomes import (
@@ -310,8 +310,8 @@ class Connection(ClientConnection):
         """Number of commands in the current batch, by name."""
         self._started_at = 0.0
         """Monotonic clock time at which the current batch started."""
-        self._deadline = 0.0
-        """Deadline for the operations of the current batch."""
+        self._context = RequestContext(0.0)
+        """The context of the current or last batch."""
         self._expired = False
         """Whether the current batch timed out before it started."""
         self._maybe_applied = False
@@ -539,8 +539,8 @@ class Connection(ClientConnection):
         """Dispatch as many commands as fit in one batch, and submit their operations."""
         backend, session = self._backend, self.session
         self.busy, self._started_at = True, self.now()
-        self._deadline = session.deadline(self.arrival.begin(self._started_at))
-        self._expired = self._started_at >= self._deadline
+        self._context = self.begin_request(self.arrival.begin(self._started_at), session.timeout_s)
+        self._expired = self._started_at >= self._context.deadline
         self._replies, self._counts, self._maybe_applied = [], {}, False
         if self._first_plan is None:
             self._slots = backend.topology.slots
@@ -559,15 +559,18 @@ class Connection(ClientConnection):
         elif batch.exclusive is not None:
             start(self._run_exclusive(batch.exclusive))
         elif batch.sequenced:
-            backend.service.sequence(ops, self._deadline, self._finish, self)
+            backend.service.sequence(self._context, ops, self._finish)
         elif ops:
             self._submit_batch(ops, batch.read_only)
         else:
             self._finish(())
 
     def _submit_batch(self, ops: Sequence[Read | Write], read_only: bool) -> None:
-        self.pending_finish = self._finish
-        self._backend.submit(ops, self._deadline, self._finish, read_only, self, self._slots)
+        self._backend.submit(self._context, ops, self._finish, read_only, self._slots)
+
+    def _release_context(self) -> None:
+        """Break the reference cycle with the context, once the batch submits nothing more."""
+        self._context.caller = None
 
     def _fill(self, batch: _Batch, commands: list[list[bytes]]) -> None:
         """Plan commands until the batch ends. If the first one must wait, arrange to resume."""
@@ -647,15 +650,17 @@ class Connection(ClientConnection):
         if self.disconnected and self.transport is not None:
             self.transport.close()
         else:
-            pause.wait(self._resume_after_pause, self._deadline - self._started_at)
+            pause.wait(self._resume_after_pause, self._context.deadline - self._started_at)
 
     def _defer_for_acls(self, args: list[bytes]) -> bool:
         """Return True if the command must now wait for a current user table."""
         command = TABLE.get(args[0].upper())
         if command is None or not permissions.requires_current_acls(command, args):
-            return self.access.wait_until_current(False, self._deadline, self._resume_after_pause)
+            return self.access.wait_until_current(
+                False, self._context.deadline, self._resume_after_pause
+            )
         return not self.disconnected and self.access.wait_until_current(
-            True, self._deadline, self._resume_after_acls
+            True, self._context.deadline, self._resume_after_acls
         )
 
     def _resume_after_acls(self) -> None:
@@ -666,6 +671,7 @@ class Connection(ClientConnection):
 
     def _resume_after_pause(self) -> None:
         self.busy = False
+        self._release_context()
         self.resume_processing()
 
     def _report_protocol_error(self, reason: str) -> None:
@@ -679,6 +685,7 @@ class Connection(ClientConnection):
             while not isinstance(plan, (bytes, OpsPlan)):
                 plan = await _or_error_reply(self._next_plan(plan))
         except _Disconnected:
+            self._release_context()
             return
         if isinstance(plan, bytes):
             self._finish_exclusive(plan)
@@ -701,11 +708,9 @@ class Connection(ClientConnection):
         if reply.startswith(TIMEOUT_ERRORS):
             # The successful steps of a failed command do not restart its pipeline's timeout.
             now = self.now()
-            remaining_s = (
-                self.session.deadline(self.arrival.begin(now)) + self.session.blocked_s - now
-            )
-            if near_deadline(remaining_s, self.session.timeout_s):
-                self._deadline = now
+            deadline = self.session.deadline(self.arrival.begin(now)) + self.session.blocked_s
+            if RequestContext(deadline, timeout_s=self.session.timeout_s).near_deadline(now):
+                self._context.deadline = now
         muted = self._muted and type(reply) is not Confirmations
         self._replies = [b"" if muted else bytes(reply)]
         self._finish(())
@@ -714,27 +719,31 @@ class Connection(ClientConnection):
 
     def submit(self, ops: Sequence[Read | Write]) -> Awaitable[Sequence[Result]]:
         stale = self.session.read_only
-        submit = partial(self._backend.submit, ops, stale=stale, slots=self._slots)
+        submit = partial(self._backend.submit, self._context, ops, stale=stale, slots=self._slots)
         return self._run_step(submit, ops, reads=isinstance(ops[0], Read))
 
     def submit_to_arcs(
         self, op: Read | Write, arcs: Sequence[Arc], halve: bool
     ) -> Awaitable[Sequence[Result]]:
         stale = self.session.read_only
-        submit = partial(self._backend.submit_to_arcs, op, arcs, stale=stale, halve=halve)
+        submit = partial(
+            self._backend.submit_to_arcs, self._context, op, arcs, stale=stale, halve=halve
+        )
         return self._run_step(submit, (op,), reads=isinstance(op, Read))
 
     def submit_across_groups(
         self, op: Atomic | Packed, fall_back: bool
     ) -> Awaitable[Sequence[Result]]:
         if isinstance(op, Packed):
-            submit = partial(self._backend.service.sequence, (op,))
+            submit = partial(self._backend.service.sequence, self._context, (op,))
         else:
-            submit = partial(self._backend.service.atomically, op, fall_back=fall_back)
+            submit = partial(
+                self._backend.service.atomically, self._context, op, fall_back=fall_back
+            )
         return self._run_step(submit, (op,), reads=False)
 
     async def _run_step(
-        self, submit: Callable[..., None], ops: Sequence[Read | Write], *, reads: bool
+        self, submit: Callable[[FinishCallback], None], ops: Sequence[Read | Write], *, reads: bool
     ) -> Sequence[Result]:
         """Call ``submit``, which submits ``ops``, and return the results in a later tick.
 
@@ -742,15 +751,13 @@ class Connection(ClientConnection):
         command then continues after a write, but ends with ``_Disconnected`` after a read.
         """
         reply: Reply[Sequence[Result]] = Reply()
-        if not self._maybe_applied:
-            self.pending_finish = reply
-        submit(self._deadline, reply, caller=self)
+        submit(reply)
         if type(ops[0]) is Scan:
             self._scan_reply = reply
             if self.transport is None:
                 self._abandon_scan()
         results = await reply
-        self.pending_finish = self._scan_reply = None
+        self._scan_reply = None
 
         if not reads:
             record_outcomes(self.session, ops, results)
@@ -758,9 +765,8 @@ class Connection(ClientConnection):
             raise _Disconnected
         if self._maybe_applied or not reads:
             results = mark_indeterminate(results, self._maybe_applied)
-            self._maybe_applied = self._maybe_applied or any(
-                each.status not in _WITHOUT_EFFECT for each in results
-            )
+            if any(each.status not in _WITHOUT_EFFECT for each in results):
+                self._maybe_applied, self._context = True, self._context.shielded()
         await self.session.next_tick()
         self._set_next_deadline(results)
         return results
@@ -774,7 +780,7 @@ class Connection(ClientConnection):
         reply: Reply[Sequence[Result]] = Reply()
         # The command must not continue inside the component that calls ``finish``.
         finish: Any = partial(self._backend.call_soon, reply)
-        begin(self._deadline if self._expired else self.session.deadline(), finish)
+        begin(self._context.deadline if self._expired else self.session.deadline(), finish)
         results = await reply
         self._set_next_deadline(results)
         return results
@@ -789,26 +795,26 @@ class Connection(ClientConnection):
         """Restart the command's timeout, within ``max_extension_s`` of its start."""
         limit = self._started_at + self._backend.limits.max_extension_s
         if not self._expired and self.now() < limit:
-            self._deadline = self.session.deadline()
+            self._context.restart(self.now())
 
     def _set_next_deadline(self, results: Sequence[Result]) -> None:
         """Restart the timeout after a step, unless it or an earlier command has timed out."""
         if self._expired or not results:
             return
         if not any(each.status in TIMEOUTS for each in results):
-            self._deadline = self.session.deadline()
-        elif reached_deadline(results, self._deadline - self.now(), self.session.timeout_s):
-            self._deadline = self.now()
+            self._context.restart(self.now())
+        elif self._context.reached_deadline(self.now(), results):
+            self._context.deadline = self.now()
 
     # -- from results to replies
 
     def resubmit(self, replies: list[PendingReply]) -> None:
         """Resubmit the ``PIPELINE_FULL`` operations, now that the earlier replies are written."""
-        backend, deadline = self._backend, self.session.deadline()
+        backend, context = self._backend, self.begin_request(self.now(), self.session.timeout_s)
         ops = [op for reply in replies for op in reply.returned]
 
         def finish(results: Sequence[Result]) -> None:
-            self._restart_timeout(results, deadline)
+            self._restart_timeout(context, results)
             rest = iter(results)
             for reply in replies:
                 reply.complete(rest)
@@ -816,24 +822,24 @@ class Connection(ClientConnection):
             record_outcomes(self.session, ops, results)
             self._reply_after_outcomes([], self.reply)
 
-        self.busy, self.pending_finish = True, finish
+        self.busy = True
         self.access.check_lease()
         if all(len({*self._slots.groups_of(all_keys(op))}) <= 1 for op in ops):
-            backend.submit(ops, deadline, finish, caller=self, slots=self._slots)
+            backend.submit(context, ops, finish, slots=self._slots)
         else:
-            backend.service.sequence(ops, deadline, finish, self)
+            backend.service.sequence(context, ops, finish)
 
-    def _restart_timeout(self, results: Sequence[Result], deadline: float) -> None:
-        """Restart the timeout of the pending commands, unless ``results`` came at ``deadline``."""
-        remaining_s = final_deadline(results, deadline) - self.now()
-        if not reached_deadline(results, remaining_s, self.session.timeout_s):
+    def _restart_timeout(self, context: RequestContext, results: Sequence[Result]) -> None:
+        """Restart the timeout of the pending commands, unless ``results`` came at the deadline."""
+        if not context.reached_deadline(self.now(), results):
             self.arrival.reset()
 
     def _finish(self, results: Sequence[Result]) -> None:
         """Send the replies of the current batch, given the results of its operations."""
         backend, now = self._backend, self.now()
         seconds, self.session.blocked_s = now - self._started_at - self.session.blocked_s, 0.0
-        self._restart_timeout(results, self._deadline)
+        self._restart_timeout(self._context, results)
+        self._release_context()
         if self.revoked:
             self._check_pushes()  # the command may have subscribed since the revocation
         for name, count in self._counts.items():
@@ -847,7 +853,7 @@ class Connection(ClientConnection):
         offset = 0
         # Operations are not resubmitted with ``CLIENT TRACKING`` or for an ``InternalClient``,
         # because key tracking and the reply size limit would miss them.
-        resubmits = type(results) is RenewedResults and self.session.tracker is None
+        resubmits = self._context.pipeline_full and self.session.tracker is None
         resubmits = resubmits and self.allowance is None
         for reply in self._replies:
             if isinstance(reply, bytes):
@@ -891,7 +897,7 @@ class Connection(ClientConnection):
     ) -> None:
         """Publish the messages of the client's committed scripts, then send ``replies``."""
         if self.session.script_outcomes:
-            self.busy, self.pending_finish = True, None
+            self.busy = True
             start(self._complete_outcomes(replies, send))
         else:
             send(replies)

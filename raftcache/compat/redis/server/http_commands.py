@@ -37,11 +37,11 @@ from raftcache.server.http.problems import (
 from raftcache.server.http.query import TimeoutQuery
 from raftcache.server.http.request import (
     connection_of,
+    context_of,
     read_json,
     reject_if_revoked,
     require,
     server_of,
-    timeout_of,
 )
 from raftcache.server.http.responses import JSON_HEADERS
 from raftcache.server.http.transport.protocol import handler_of
@@ -156,7 +156,7 @@ async def commands(request: web.Request, query: TimeoutQuery) -> web.Response:
     limits = server_of(request).limits
     tick = server_of(request).service.tick
     handler = handler_of(request)
-    handler.timeout_s = timeout_of(request, query)
+    timeout_s = context_of(request, query).timeout_s
     parsed = _parse(await read_json(request, query, COMMAND_CATEGORIES))
     is_list = isinstance(parsed, _RawRequest)
     calls = parsed.commands if isinstance(parsed, _RawRequest) else [parsed]
@@ -177,7 +177,7 @@ async def commands(request: web.Request, query: TimeoutQuery) -> web.Response:
         cast(RespServer, server.context.servers["resp"]), connection_of(request)
     )
     connection_of(request).on_disconnect = client.half_close
-    replies = await client.execute(data, handler.received_at, handler.timeout_s)
+    replies = await client.execute(data, handler.received_at, timeout_s)
     connection_of(request).on_disconnect = None
     connection_of(request).charge(len(replies))
     reader = ReplyConverter(replies)

@@ -11,6 +11,7 @@ from msgspec.msgpack import decode
 from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import Atomic, Packed, Read, Result, Write
 from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
@@ -193,6 +194,9 @@ class Session:
 
     def deadline(self, since: float | None = None) -> float:
         return self.backend.deadline(since, self.timeout_s)
+
+    def begin_request(self, since: float) -> RequestContext:
+        return self._client.begin_request(since, self.timeout_s)
 
     def wall(self) -> float:
         return self.backend.service.wall()

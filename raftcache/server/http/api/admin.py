@@ -24,7 +24,7 @@ from raftcache.server.http.problems import (
     problem_for_result,
 )
 from raftcache.server.http.query import AnyQuery, Query, TimeoutQuery
-from raftcache.server.http.request import connection_of, deadline_of, server_of
+from raftcache.server.http.request import connection_of, context_of, server_of
 from raftcache.server.http.responses import json_response
 
 _TEXT: Final = {"Content-Type": "text/plain; charset=utf-8", "Cache-Control": "no-store"}
@@ -200,7 +200,9 @@ async def bootstrap(request: web.Request, query: TimeoutQuery) -> web.Response:
     request is idempotent. However, if the initial members have lost their data and the nodes that
     joined later are unreachable, the request creates a second, empty cluster.
     """
-    result = await server_of(request).service.bootstrapper.request(deadline_of(request, query))
+    result = await server_of(request).service.bootstrapper.request(
+        context_of(request, query).deadline
+    )
     if result.rejection is not None:
         raise ProblemError(ProblemType.CHANGE_REJECTED, result.rejection)
     if result.pending_reason is not None:
@@ -266,7 +268,9 @@ async def remove_members(request: web.Request, query: RemoveQuery) -> web.Respon
     """
     nodes = _split_commas(unquote(request.match_info["ids"])) or ("",)
     removal = RemoveRequest(nodes, query.allow_under_replication)
-    reply = await server_of(request).service.removals.submit(removal, deadline_of(request, query))
+    reply = await server_of(request).service.removals.submit(
+        removal, context_of(request, query).deadline
+    )
     if reply is None:
         raise ProblemError(
             ProblemType.OUTCOME_UNKNOWN,
@@ -291,7 +295,7 @@ async def remove_members(request: web.Request, query: RemoveQuery) -> web.Respon
 )
 async def transfer(request: web.Request, query: TransferQuery) -> web.Response:
     """Transfer the leadership of a group."""
-    deadline, result, group = deadline_of(request, query), None, request.match_info["group"]
+    deadline, result, group = context_of(request, query).deadline, None, request.match_info["group"]
     if group.isdecimal() and len(group) < 10:
         result = await server_of(request).service.balancer.transfer(
             int(group), query.to or None, deadline

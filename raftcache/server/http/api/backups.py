@@ -58,7 +58,7 @@ from raftcache.server.http.problems import (
 from raftcache.server.http.query import Query, TimeoutQuery
 from raftcache.server.http.request import (
     caller_of,
-    deadline_of,
+    context_of,
     read_body,
     reject_if_revoked,
     require,
@@ -343,7 +343,7 @@ async def begin_backup(request: web.Request, query: TimeoutQuery) -> web.Respons
     """
     service = server_of(request).service
     with _as_problems():
-        snapshot = await service.backups.begin(deadline_of(request, query))
+        snapshot = await service.backups.begin(context_of(request, query).deadline)
     if caller_of(request).revoked:
         service.backups.broadcast_step(snapshot.backup, BackupStep.DROP)
         raise problem_for_result(REVOKED)
@@ -398,7 +398,11 @@ async def backup_page(request: web.Request, query: PageQuery) -> web.Response:
     """
     with _as_problems():
         page = await server_of(request).service.backups.page(
-            _backup_id(request), query.node, query.group, query.page, deadline_of(request, query)
+            _backup_id(request),
+            query.node,
+            query.group,
+            query.page,
+            context_of(request, query).deadline,
         )
     headers = {"Cache-Control": "no-store"}
     if page is None:
@@ -563,7 +567,7 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
     if query.dated:  # a partly stored page cannot be redated, so clients must not displace it
         session = RESTORE_PREFIX + session
     whole = sha256(body).digest()
-    deadline, results = deadline_of(request, query), [ARC_SPLIT]
+    results = [ARC_SPLIT]
     while ARC_SPLIT in results:
         slots, parts, ops = service.topology.slots, dict[int, list[Record]](), {}
         for group, record in zip(slots.groups_of([x.key for x in records]), records, strict=True):
@@ -571,7 +575,7 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
         for group, part in parts.items():
             op = Restore(part[0].key, encode_page(part), query.evict, whole)
             ops[slots.arcs[group]] = Idempotent(session, query.seq, op)
-        results = await _store_page(request, ops, deadline)
+        results = await _store_page(request, query, ops)
     try:
         _check(results)
     except ProblemError as error:
@@ -589,14 +593,12 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
 
 
 async def _store_page(
-    request: web.Request, ops: Mapping[Arc, Write], deadline: float
+    request: web.Request, query: TimeoutQuery, ops: Mapping[Arc, Write]
 ) -> list[Result]:
     service = server_of(request).service
 
     def submit(arc: Arc) -> asyncio.Future[Sequence[Result]]:
-        return results_from_arcs(
-            service, ops[arc], (arc,), deadline, caller_of(request), halve=False
-        )
+        return results_from_arcs(service, context_of(request, query), ops[arc], (arc,), halve=False)
 
     results = [(await future)[0] for future in [*map(submit, ops)]]
     if any(result.status is Status.OUT_OF_MEMORY for result in results):
@@ -677,7 +679,7 @@ async def restore_users(request: web.Request, query: UsersQuery) -> web.Response
         return value
 
     try:
-        result = await service.users.change(merge, deadline_of(request, query))
+        result = await service.users.change(context_of(request, query), merge)
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         reason = describe_json_error(error, body, "user")
         raise bad_request(f"No users were restored: {reason}.") from None
@@ -716,9 +718,9 @@ def _merge_users(
 async def _in_all_groups(
     request: web.Request, query: TimeoutQuery, *ops: Read | Write
 ) -> list[Result]:
-    service, deadline = server_of(request).service, deadline_of(request, query)
+    service, context = server_of(request).service, context_of(request, query)
     arcs = service.topology.slots.arcs
-    futures = [results_from_arcs(service, op, arcs, deadline, caller_of(request)) for op in ops]
+    futures = [results_from_arcs(service, context, op, arcs) for op in ops]
     return _check([result for future in futures for result in await future])
 
 

@@ -18,7 +18,7 @@ from raftcache.cache.memory_errors import MEMORY_ERRORS
 from raftcache.cache.ops import CLIENT_STATUSES, NOT_APPLIED, Expire, Result, Status
 from raftcache.cache.result_size import trim_results
 from raftcache.cache.result_views import DateRejection
-from raftcache.cluster.txn.sequencer import TIMEOUTS
+from raftcache.cluster.request_context import TIMEOUTS
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
 from raftcache.runtime.tick import Tick
 from raftcache.server.acl import RequiredPermissions
@@ -47,9 +47,8 @@ from raftcache.server.http.problems import (
 )
 from raftcache.server.http.query import TimeoutQuery
 from raftcache.server.http.request import (
-    caller_of,
     connection_of,
-    deadline_of,
+    context_of,
     read_json,
     require,
     require_on_keys,
@@ -206,7 +205,7 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     instead.
     """
     server, limits, session = server_of(request), server_of(request).limits, session_of(request)
-    service, deadline = server.service, deadline_of(request, query)
+    service = server.service
     body = await read_json(request, query, (each.acl_command for each in Operation.__args__))
     operations, atomic = parse(body, limits.max_batch_operations)
     is_large = len(body) > SMALL_BYTES
@@ -234,10 +233,11 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     if connection_of(request).reserved and not all(map(_renews_lock, ops)):
         raise disconnect_problem(DisconnectReason.TOO_MANY_CLIENTS)
     if atomic and ops:
-        results = await service.batch(ops, deadline, atomic=True, caller=caller_of(request))
+        results = await service.batch(context_of(request, query), ops, atomic=True)
     else:
         async for chunk in _chunks(len(ops), service.tick):
-            chunk_results = await service.batch(ops[chunk], deadline, caller=caller_of(request))
+            # A disconnect must not drop the part for one group after another has applied its own.
+            chunk_results = await service.batch(context_of(request, query).shielded(), ops[chunk])
             results += chunk_results
             if session is not None and any(each.status in _RETRYABLE for each in chunk_results):
                 # The client will retry the whole batch; stop here to preserve the order.

@@ -48,8 +48,7 @@ from raftcache.server.http.problems import (
 )
 from raftcache.server.http.query import Duration, TimeoutQuery, check_ttl
 from raftcache.server.http.request import (
-    caller_of,
-    deadline_of,
+    context_of,
     execute,
     key_of,
     read_body,
@@ -352,7 +351,7 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
     `wait`, the request blocks until the key is created, changed or removed.
     """
     service = server_of(request).service
-    key, deadline = key_of(request), deadline_of(request, query)
+    key, context = key_of(request), context_of(request, query)
     early_ms, headers = 0, dict[str, str]()
     if query.wait and (query.recache is not None or query.consistency != "linearizable"):
         raise bad_request("wait requires a linearizable read without recache.")
@@ -366,23 +365,21 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         raise bad_request("recache_owner requires recache.")
     if query.consistency == "stale":
         max_staleness_s = None if query.max_staleness is None else query.max_staleness / 1000
-        result = await service.read(
-            key, deadline, Consistency.STALE, max_staleness_s, caller=caller_of(request)
-        )
+        result = await service.read(context, key, Consistency.STALE, max_staleness_s)
     elif query.max_staleness is not None:
         raise bad_request("max_staleness requires consistency=stale.")
     elif query.consistency == "lease":
-        result = await service.read(key, deadline, Consistency.LEASE, caller=caller_of(request))
+        result = await service.read(context, key, Consistency.LEASE)
     elif query.wait:
         result = await read_blocking(request, query, key, query.wait)
     elif query.holder is not None:
-        result, headers = await read_with_lease(request, key, query.holder, deadline)
+        result, headers = await read_with_lease(request, context, key, query.holder)
     else:
-        result = await execute(request, Get(key), deadline)
+        result = await execute(request, context, Get(key))
     if early_ms and _needs_recaching(result, early_ms):
         lease_ms = min(early_ms, int(server_of(request).limits.max_wait * 1000))
         take = TakeRefreshLease(key, result.version, lease_ms, query.recache_owner or 0)
-        lease = await service.write(take, deadline, caller=caller_of(request))
+        lease = await service.write(context_of(request, query), take)
         # If the write fails, it is better for two clients to recompute the value than none.
         another = lease.status is Status.PRECONDITION_FAILED
         headers[RECACHE] = "pending" if another else "granted"
@@ -529,7 +526,7 @@ async def release(request: web.Request, query: ReleaseQuery) -> web.Response:
     if not (token or owner):
         raise bad_request("No lease was released. Pass its recache_token or recache_owner.")
     operation = ReleaseRefreshLease(key, token, owner)
-    result = await execute(request, operation, deadline_of(request, query))
+    result = await execute(request, context_of(request, query), operation)
     if result.status is not Status.OK:
         raise problem_for_result(result)
     return web.Response(status=204)
@@ -559,8 +556,8 @@ async def _write(
     session = session_of(request)
     result = await execute(
         request,
+        context_of(request, query),
         operation if session is None else Idempotent(session, sequence_of(request), operation),
-        deadline_of(request, query),
     )
     applied = result.status in (Status.OK, Status.CREATED)
     leased = operation.condition is not None and operation.condition.match is Match.REFRESH_LEASE

@@ -27,7 +27,6 @@ from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import MAX_SCAN_BYTES, Clear, Get, Peek, Result, Scan, Status
 from raftcache.cache.result_views import KeyMetadata, ScanPage
 from raftcache.cache.types.collection import type_name
-from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.prefix_deletion import PrefixDeletion
 from raftcache.cluster.service import results_from_arcs
 from raftcache.server.acl import WRITE, RequiredPermissions
@@ -44,12 +43,10 @@ from raftcache.server.http.problems import (
 )
 from raftcache.server.http.query import Duration, TimeoutQuery
 from raftcache.server.http.request import (
-    caller_of,
     connection_of,
-    deadline_of,
+    context_of,
     require,
     server_of,
-    timeout_of,
     user_of,
 )
 from raftcache.server.http.responses import json_response
@@ -220,13 +217,13 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
     if query.has_entries:
         require(request, RequiredPermissions("get", databases=(0,)))
     keys: list[bytes] = []
-    reader, more = _ValueReader(request, Peek if query.metadata else Get), False
+    reader, more = _ValueReader(request, query), False
     while merged.prefixes and not more:
         # One additional key shows whether there is another page.
         found = await merged.step(query.limit - len(keys) + 1)
         while not reader.is_full and (count := merged.fitting(keys, found)):
             taken, found = found[:count], found[count:]
-            keys += await reader.read(taken, merged.deadline) if query.has_entries else taken
+            keys += await reader.read(taken) if query.has_entries else taken
         more = bool(found or reader.is_full or (keys and merged.prefixes and merged.is_slow))
     cursor = urlsafe_b64encode(keys[-1] + b"\0").decode().rstrip("=") if more else None
     # A response is charged to the client only once it is written.
@@ -255,8 +252,8 @@ class _MergedKeys:
         prefixes = user_of(request).visible_prefixes(_parse_prefix(query.prefix))
         self.prefixes = [each for each in prefixes if each >= self._start[: len(each)]]
         """The prefixes that have not been read to their end."""
-        self.deadline, self._timeout_s = deadline_of(request, query), timeout_of(request, query)
-        self._search_until = self.deadline - (1 - SEARCH_TIME_FRACTION) * self._timeout_s
+        context = context_of(request, query)
+        self._search_until = context.deadline - (1 - SEARCH_TIME_FRACTION) * context.timeout_s
         self.is_slow = False
         """Whether hidden keys were still being skipped after ``SEARCH_TIME_FRACTION``."""
         self._max_bytes = min(MAX_SCAN_BYTES, server_of(request).limits.max_response_bytes)
@@ -268,16 +265,16 @@ class _MergedKeys:
 
     async def _scan(self, op: Scan, arcs: Sequence[Arc]) -> list[Result]:
         """Return the results of all groups, which are charged while others are outstanding."""
-        service, caller = server_of(self._request).service, caller_of(self._request)
+        service, context = server_of(self._request).service, context_of(self._request, self._query)
         results: list[Result] = []
 
         async def read(arc: Arc) -> None:
-            received = await results_from_arcs(service, op, (arc,), self.deadline, caller)
+            received = await results_from_arcs(service, context, op, (arc,))
             results.extend(received)
-            caller.charge(total_value_bytes(received))
+            connection_of(self._request).charge(total_value_bytes(received))
 
         await asyncio.gather(*map(read, arcs))
-        caller.charge(-total_value_bytes(results))
+        connection_of(self._request).charge(-total_value_bytes(results))
         return results
 
     async def step(self, needed: int) -> list[bytes]:
@@ -307,8 +304,8 @@ class _MergedKeys:
         if len(visible) < len(keys) and service.now() >= self._search_until:
             # A page cannot end before a visible key is found, so the default timeout restarts.
             self.is_slow = True
-            if self._query.timeout is None and not (server.draining or _is_disconnected(request)):
-                self.deadline = service.now() + self._timeout_s
+            if not (server.draining or _is_disconnected(request)):
+                context_of(request, self._query).restart(service.now())
         connection_of(request).charge(sum(map(len, visible)))
         return visible
 
@@ -320,17 +317,18 @@ def _is_disconnected(request: web.Request) -> bool:
 class _ValueReader:
     """Reader of the values for one page of a listing, up to ``max_response_bytes`` in total."""
 
-    def __init__(self, request: web.Request, op: type[Get | Peek]) -> None:
-        self._request, self._op = request, op
+    def __init__(self, request: web.Request, query: ListQuery) -> None:
+        self._request, self._query = request, query
         self._bytes = 0
         self.results: list[Result] = []
         """The result for each key that ``read`` has returned."""
         self.is_full = False
 
-    async def read(self, keys: list[bytes], deadline: float) -> list[bytes]:
+    async def read(self, keys: list[bytes]) -> list[bytes]:
         """Read ``keys``, and return those that exist, up to the first that does not fit."""
-        server, caller = server_of(self._request), caller_of(self._request)
-        results = await server.service.batch([self._op(x) for x in keys], deadline, caller=caller)
+        server, context = server_of(self._request), context_of(self._request, self._query)
+        ops = [Peek(key) if self._query.metadata else Get(key) for key in keys]
+        results = await server.service.batch(context, ops)
         found: list[bytes] = []
         for key, result in zip(keys, results, strict=True):
             if result.status is Status.NOT_FOUND:
@@ -397,27 +395,15 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
         RequiredPermissions("scan", databases=(0,)),
         RequiredPermissions("del", databases=(0,), key_prefixes=((WRITE, prefix),)),
     )
-    timeout_s, restarts_timeout, started = timeout_of(request, query), False, service.now()
+    started = service.now()
 
-    def next_deadline() -> float:
-        """Return the deadline of the next step.
-
-        The deletion stops if the connection is lost. The default timeout restarts with each step
-        after the first.
-        """
-        nonlocal restarts_timeout
+    def before_step() -> None:
+        """Stop the deletion if the connection is lost or the node shuts down."""
         stopping = server_of(request).draining and service.now() > started + SHORT_DELETION_S
         if stopping or _is_disconnected(request):
             raise problem_for_result(Result(Status.UNAVAILABLE))
-        deadline = (
-            ExtensibleDeadline(service.now() + timeout_s)
-            if restarts_timeout
-            else deadline_of(request, query)
-        )
-        restarts_timeout = query.timeout is None
-        return deadline
 
-    deletion = PrefixDeletion(service, prefix, next_deadline, caller_of(request))
+    deletion = PrefixDeletion(service, context_of(request, query), prefix, before_step)
     if (server := server_of(request)).deletions >= MAX_DELETIONS:
         raise ProblemError(
             ProblemType.UNAVAILABLE,
@@ -471,9 +457,7 @@ async def flush(request: web.Request, query: FlushQuery) -> web.Response:
     """
     service = server_of(request).service
     op, arcs = Clear(keep_locks=not query.locks), service.topology.slots.arcs
-    results = await results_from_arcs(
-        service, op, arcs, deadline_of(request, query), caller_of(request)
-    )
+    results = await results_from_arcs(service, context_of(request, query), op, arcs)
     failed = [result for result in results if result.status is not Status.OK]
     if not failed:
         return web.Response(status=204)

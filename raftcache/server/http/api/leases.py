@@ -19,6 +19,7 @@ from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.ops import AcquireLease, Get, Result
 from raftcache.cache.result_views import LeaseGrant
 from raftcache.cluster.replica.near_holders import Holder, TooManyHoldersError
+from raftcache.cluster.request_context import RequestContext
 from raftcache.server.acl import READ, RequiredPermissions
 from raftcache.server.http.endpoint import Content, Json, endpoint
 from raftcache.server.http.problems import RETRY_AFTER_S, ProblemError, ProblemType, bad_request
@@ -189,11 +190,11 @@ def format_grant(result: Result) -> str:
 
 
 async def read_with_lease(
-    request: web.Request, key: bytes, holder: str, deadline: float
+    request: web.Request, context: RequestContext, key: bytes, holder: str
 ) -> tuple[Result, dict[str, str]]:
     """Read ``key`` with a lease if the user may hold one. Return the result and the headers."""
     (op,) = lease_requests(request, (key,), holder)
-    result = await execute(request, op, deadline)
+    result = await execute(request, context, op)
     # After a revalidation, a caching proxy would repeat the lease header of the stored response.
     headers = {"Cache-Control": "no-store"}
     if LeaseGrant(result).is_granted:

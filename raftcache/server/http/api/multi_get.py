@@ -26,8 +26,7 @@ from raftcache.server.http.problems import (
 )
 from raftcache.server.http.query import TimeoutQuery, check_key
 from raftcache.server.http.request import (
-    caller_of,
-    deadline_of,
+    context_of,
     read_json,
     reject_if_revoked,
     require_on_keys,
@@ -93,13 +92,13 @@ async def get_many(request: web.Request, query: GetManyQuery) -> web.Response:
     With `holder`, `leases` also has an item per key: `null`, or an array of the values of
     `Raftcache-Lease`, the version and the TTL in milliseconds (-1 for none).
     """
-    server, deadline = server_of(request), deadline_of(request, query)
+    server = server_of(request)
     keys = _parse(await read_json(request, query, ("get",)), server.limits)
     if server.service.tick.exhausted:
         await server.service.tick.pause()
     require_on_keys(request, "get", keys)
     ops = lease_requests(request, keys, query.holder) if query.holder else [*map(Get, keys)]
-    results = await server.service.batch(ops, deadline, caller=caller_of(request))
+    results = await server.service.batch(context_of(request, query), ops)
     if server.service.tick.exhausted:
         await server.service.tick.pause()
     reject_if_revoked(request)

@@ -16,6 +16,7 @@ from msgspec import Meta
 from raftcache.cache.databases import database_of, name_of
 from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
 from raftcache.cache.ops import Get, Result, Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.watch.cursors import MalformedCursorError
 from raftcache.cluster.watch.watchers import Scope, TooManyWatchersError, Watcher, WatchEvent
 from raftcache.server.acl import READ, RequiredPermissions
@@ -30,8 +31,9 @@ from raftcache.server.http.problems import (
 )
 from raftcache.server.http.query import TimeoutQuery, check_key
 from raftcache.server.http.request import (
+    caller_of,
     connection_of,
-    deadline_of,
+    context_of,
     execute,
     long_lived,
     require,
@@ -96,7 +98,7 @@ async def watch(request: web.Request, query: WatchQuery) -> web.StreamResponse:
     The user needs read permission on all keys that can start with the prefix.
     """
     connection = connection_of(request)
-    timeout_s = deadline_of(request, query) - connection.now()
+    timeout_s = context_of(request, query).deadline - connection.now()
     with contextlib.closing(_open(request, query)) as watcher:
         async with long_lived(request, timeout_s):
             while not watcher.started:
@@ -199,9 +201,11 @@ async def read_blocking(
         return result.status is Status.NOT_FOUND and "If-None-Match" not in request.headers
 
     async def read() -> Result:
-        return await execute(request, Get(key), server.service.now() + timeout_of(request, query))
+        # The timeout limits each read, not the wait. A half-close ends the wait with a last read.
+        deadline = server.service.now() + timeout_of(request, query)
+        return await execute(request, RequestContext(deadline, caller=caller_of(request)), Get(key))
 
-    result = await execute(request, Get(key), deadline_of(request, query))
+    result = await execute(request, context_of(request, query), Get(key))
     if not is_unchanged(result):
         return result
     try:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raftcache.cluster.txn.sequencer import near_deadline
+from raftcache.cluster.request_context import RequestContext
 from raftcache.runtime.buggify import buggify
 from raftcache.server.http.problems import ProblemError, ProblemType
 from raftcache.server.http.request import session_scope
@@ -172,6 +172,8 @@ class HttpConnection(ClientConnection):
                 self.busy, self.has_sent_request = True, True
                 handler.started_at = self.now()
                 handler.received_at = self.arrival.begin(handler.started_at)
+                timeout_s = self.server.limits.default_timeout
+                handler.context = self.begin_request(handler.received_at, timeout_s)
                 if (length := len(handler.head.path)) > _SHORT_TARGET_BYTES:
                     self._tick.spend(length * _DECODING_S_PER_BYTE)
             elif not self.busy and handler.complete:  # the rest of the body has been discarded
@@ -285,11 +287,11 @@ class HttpConnection(ClientConnection):
         long poll, has not timed out.
         """
         if handler.reports_timeout:
-            ended_at, timeout_s = self.now(), handler.timeout_s
-        else:  # a very short timeout is near its deadline from the start
-            ended_at = handler.started_at
-            timeout_s = max(handler.timeout_s, self.server.limits.default_timeout)
-        return near_deadline(handler.received_at + timeout_s - ended_at, timeout_s)
+            return handler.context.near_deadline(self.now())
+        # A very short timeout is near its deadline from the start.
+        timeout_s = max(handler.context.timeout_s, self.server.limits.default_timeout)
+        queued = RequestContext(handler.received_at + timeout_s, timeout_s=timeout_s)
+        return queued.near_deadline(handler.started_at)
 
     def write_through(self, data: bytes) -> None:
         """Write part of a stream to the socket. Earlier responses must have been written."""

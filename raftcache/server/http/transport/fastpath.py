@@ -43,7 +43,7 @@ class HttpFastPath(FastPath):
     """The fast path shared by all HTTP connections of a node."""
 
     HANDLED: ClassVar = {
-        "default_timeout": "timeout_of SingleRequestHandler.reset",
+        "default_timeout": "timeout_of HttpConnection._parse",
         "max_batch_bytes": "read_json",
         "max_idempotency_key_bytes": "session_of",
         "max_key_bytes": "check_key SingleRequestHandler.__init__",

@@ -24,6 +24,7 @@ from aiohttp.streams import EMPTY_PAYLOAD, StreamReader
 from multidict import CIMultiDictProxy
 from yarl import URL
 
+from raftcache.cluster.request_context import RequestContext
 from raftcache.server.http.problems import ProblemError, malformed
 from raftcache.server.http.query import split_target
 from raftcache.server.http.responses import SHARED_BODY
@@ -159,7 +160,8 @@ class SingleRequestHandler(web.RequestHandler):
         """Arrival time on the monotonic clock, from which the timeout is measured."""
         self.started_at = 0.0
         """Time on the monotonic clock at which the request left the connection's queue."""
-        self.timeout_s = self.connection.server.limits.default_timeout
+        self.context: RequestContext
+        """Set together with ``received_at``, once the headers are complete."""
         self.reports_timeout = False
         """Whether the body of a 200 response reports an operation that may have timed out."""
         self.status = 0

@@ -24,7 +24,7 @@ from raftcache.cache.ops import (
     Status,
     watch_token,
 )
-from raftcache.cluster.batches import ExtensibleDeadline
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation import cross_group_overlay as cluster_overlay
 from raftcache.compat.redis.evaluation.cross_group_overlay import KeyReader, sleep
@@ -70,7 +70,9 @@ def test_script_with_many_undeclared_keys_restarts_its_timeout() -> None:
 
     stage, results = with_script(read_slowly), list[Result]()
     node = stage.node("n1")
-    node.sequence((Eval(b"k", b""),), ExtensibleDeadline(node.now() + 2), results.extend)
+    node.sequence(
+        RequestContext(node.now() + 2, extensible=True), (Eval(b"k", b""),), results.extend
+    )
     stage.until(lambda: bool(results))
     assert results[0].status is Status.OK
 
@@ -123,7 +125,9 @@ def test_cross_group_script_is_not_starved_by_writes(script_s: float) -> None:
 
     def increment(previous: Sequence[Result]) -> None:
         increments.extend(previous)
-        node.runtime.call_later(script_s / 50, node.submit, (Incr(hot),), node.now() + 5, increment)
+        node.runtime.call_later(
+            script_s / 50, node.submit, RequestContext(node.now() + 5), (Incr(hot),), increment
+        )
 
     stage, increments = with_script(slow_copy), list[Result]()
     node, hot, other = stage.node("n2"), stage.key_of(1), stage.key_of(0)
@@ -159,7 +163,7 @@ def test_cross_group_scripts_of_a_pipeline_share_one_commit() -> None:
     stage.set(keys[0], b"value")
     before, node = entries(stage, 1), stage.node("n3")
     ops = [Eval(keys[0], b"", args=pair) for pair in pairwise(keys)]
-    node.sequence(ops, node.now() + 5.0, results.extend)
+    node.sequence(RequestContext(node.now() + 5.0), ops, results.extend)
     stage.until(lambda: bool(results))
     assert [each.value for each in results] == [b"value"] * 20
     assert entries(stage, 1) - before < 10
@@ -182,7 +186,11 @@ def test_locked_retry_detects_watched_key_that_was_created_and_deleted(writes: b
     def script(op: Eval, overlay: Overlay) -> Result:
         overlay.evaluate(Incr(other) if writes else Get(other))
         node = stage.node()
-        node.submit((Set(watched, b""), Delete(watched)), node.now() + 5.0, lambda results: None)
+        node.submit(
+            RequestContext(node.now() + 5.0),
+            (Set(watched, b""), Delete(watched)),
+            lambda results: None,
+        )
         sleep(node.runtime, 0.2)
         return Result(Status.OK)
 
@@ -204,7 +212,9 @@ def test_cross_group_script_with_staged_effects_is_not_starved_by_writes(
         return result
 
     def increment(_: object = None) -> None:
-        node.runtime.call_later(0.001, node.submit, (Incr(hot),), node.now() + 5, increment)
+        node.runtime.call_later(
+            0.001, node.submit, RequestContext(node.now() + 5), (Incr(hot),), increment
+        )
 
     monkeypatch.setattr(staging, "STAGE_ITEMS", 1)
     monkeypatch.setattr(staging, "STAGE_BYTES", 1)
@@ -223,8 +233,8 @@ def test_long_cross_group_script_extends_the_timeouts_of_its_commit() -> None:
     stage, results = with_script(script), list[Result]()
     node, one, two = stage.node("n3"), stage.key_of(0), stage.key_of(1)
     for args in ((two, one), (one, two)):
-        deadline = ExtensibleDeadline(node.now() + 5.0)
-        node.sequence([Eval(one, b"", args=args)], deadline, results.extend)
+        context = RequestContext(node.now() + 5.0, extensible=True)
+        node.sequence(context, [Eval(one, b"", args=args)], results.extend)
     stage.until(lambda: len(results) == 2, 10.0)
     assert [each.status for each in results] == [Status.OK] * 2
 

@@ -25,9 +25,9 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
-from raftcache.cluster.batches import ExtensibleDeadline
 from raftcache.cluster.replica import proposer
 from raftcache.cluster.replica.replica import Replica
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.evaluation import evaluator as evaluation
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.runtime.counters import GroupMetrics
@@ -42,7 +42,7 @@ OK = Result(Status.OK, value=b"+OK\r\n")
 def submit(stage: Stage, via: str, *ops: Any, timeout_s: float = TIMEOUT_S) -> list[Result]:
     """Submit a request and return a list that receives its results."""
     node, results = stage.node(via), list[Result]()
-    node.submit(ops, node.now() + timeout_s, results.extend)
+    node.submit(RequestContext(node.now() + timeout_s), ops, results.extend)
     return results
 
 
@@ -156,7 +156,7 @@ def test_suspended_evaluation_retains_no_timed_out_write(stage: Stage, evaluated
     def finish(results: Sequence[Result]) -> None:
         assert results[0].status is Status.UNAVAILABLE
 
-    node.submit((op,), node.now() + 0.1, finish)
+    node.submit(RequestContext(node.now() + 0.1), (op,), finish)
     request = weakref.ref(finish)
     del finish
     stage.wait(0.5)
@@ -174,7 +174,9 @@ def test_suspended_evaluation_retains_no_timed_out_prepare(stage: Stage) -> None
     part = Atomic((call("sadd", stage.key_of(0, 1), b"a"),))
     for txn, timeout_s in (b"short", 0.1), (b"long", TIMEOUT_S):
         prepare = Prepare(txn, ((0, until_ms),) * 2, until_ms, part, waits=True)
-        node.router.submit((prepare,), node.now() + timeout_s, votes.extend, group=0)
+        node.router.submit(
+            RequestContext(node.now() + timeout_s), (prepare,), votes.extend, group=0
+        )
     stage.wait(0.5)
     assert len(leader.evaluator.prepares) == 1
     script.resume()
@@ -342,7 +344,7 @@ def test_timeout_is_extended_for_slow_command_after_cross_group_script(stage: St
     for each in stage.cluster.nodes.values():
         each.redis.run_script = run_script
     ops = Eval(key, b""), Eval(key, b"", args=(b"slow",))
-    node.submit(ops, ExtensibleDeadline(node.now() + TIMEOUT_S), results.extend)
+    node.submit(RequestContext(node.now() + TIMEOUT_S, extensible=True), ops, results.extend)
     stage.until(lambda: bool(results), 2 * TIMEOUT_S)
     assert [each.status for each in results] == [Status.CREATED] * 2
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftcache.cache.ops import Clear, Result, Status
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.commands.rdb import values as rdb_values
 from raftcache.compat.redis.commands.spec import (
     MAX_ATOMIC_KEYS,
@@ -63,12 +64,12 @@ async def test_partially_applied_command_returns_uncertain(
     submit, writes = served.node.submit, count()
 
     def reject_after_first(
-        ops: Sequence[Any], deadline: float, finish: Callable[..., None], **kwargs: Any
+        context: RequestContext, ops: Sequence[Any], finish: Callable[..., None], **kwargs: Any
     ) -> None:
         if isinstance(ops[0], Clear) and next(writes):
             finish([Result(Status.UNAVAILABLE)] * len(ops))
         else:
-            submit(ops, deadline, finish, **kwargs)
+            submit(context, ops, finish, **kwargs)
 
     monkeypatch.setattr(served.node, "submit", reject_after_first)
     assert (await served.call(*command)).startswith(b"-UNCERTAIN")

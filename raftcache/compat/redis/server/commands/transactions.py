@@ -37,9 +37,10 @@ from raftcache.cache.ops import (
 from raftcache.cache.result_size import trim_results
 from raftcache.cluster import packing
 from raftcache.cluster.batches import keys_and_size
+from raftcache.cluster.request_context import TIMEOUTS
 from raftcache.cluster.txn.coordinator import failed_part, split_result
 from raftcache.cluster.txn.evaluator import needs_all_groups
-from raftcache.cluster.txn.sequencer import TIMEOUTS, suits_sequencer
+from raftcache.cluster.txn.sequencer import suits_sequencer
 from raftcache.cluster.txn.slices import SINGLE_KEY, can_be_split
 from raftcache.compat.redis.commands.spec import (
     ALL_KEYS,

@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.types.btree import Elements
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.memcached.operations import Expiry, MemcachedError, read_entry, read_operation
 from tests.support.cache.data_types import ADD, each_type
 from tests.support.resp.server import Served
@@ -93,6 +94,6 @@ async def test_script_keeps_stored_collection_representation(served: Served) -> 
 async def test_memcached_read_rejects_non_string_value(served: Served) -> None:
     await served.call("RPUSH", "k", "a")
     for op in (read_operation(b"k"), read_operation(b"k", Expiry(1000))):
-        (result,) = await served.node.batch([op], served.node.now() + 5)  # type: ignore[list-item]
+        (result,) = await served.node.batch(RequestContext(served.node.now() + 5), [op])  # type: ignore[list-item]
         with pytest.raises(MemcachedError, match="other than a string"):
             read_entry(result)

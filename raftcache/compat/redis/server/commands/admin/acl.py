@@ -18,6 +18,7 @@ import structlog
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.metadata.users import MAX_BYTES, UserTable
+from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.commands.arguments import integer_argument
 from raftcache.compat.redis.commands.rendering import REVOKED_ERROR
 from raftcache.compat.redis.commands.spec import MAX_NAMES, SERVER, TABLE, CommandSpec
@@ -284,7 +285,8 @@ async def _change(
         return backend.service.runtime.in_thread(partial(edit_packed, before.value))
 
     async def change(deadline: float) -> bytes:
-        result = await backend.service.users.change(compute_users, deadline)
+        context = RequestContext(deadline, extensible=True)
+        result = await backend.service.users.change(context, compute_users)
         if result.status in (Status.OK, Status.UNKNOWN) and session.connection is not None:
             for name in names:
                 backend.context.audit.change(session.connection, actor.name, action, target=name)

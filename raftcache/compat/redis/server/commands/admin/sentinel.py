@@ -17,6 +17,7 @@ from typing import Final
 
 from raftcache.cache.ops import Count, Result, Status
 from raftcache.cluster.messages import Publication
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.service import submit_to_arcs
 from raftcache.compat.redis.commands.spec import CONNECTION, CommandSpec
 from raftcache.compat.redis.server.backend import Backend
@@ -110,8 +111,8 @@ class FailoverAnnouncer:
         self._missed = missed if service.not_ready_reason() is None else frozenset()
         if failed := self._missed & previous:
             arcs = service.topology.slots.arcs
-            deadline = service.now() + self._backend.limits.default_timeout
-            submit_to_arcs(service, Count(), arcs, deadline, partial(self._on_quorum_check, failed))
+            context = RequestContext(service.now() + self._backend.limits.default_timeout)
+            submit_to_arcs(service, context, Count(), arcs, partial(self._on_quorum_check, failed))
 
     def _on_quorum_check(self, failed: frozenset[str], results: Sequence[Result]) -> None:
         """Announce the failures, unless the reads show that this node is isolated."""

@@ -8,14 +8,15 @@ has replicas of those collections and need not fetch them.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.ops import Atomic, ExecuteMany, Get, Query, Result, Simple, Status
-from raftcache.cluster.batches import Caller, FinishCallback, extended, final_deadline
+from raftcache.cluster.batches import FinishCallback
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn.coordinator import failed_part, split_result
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, operation_for
 from raftcache.compat.redis.commands.plans import render_call, stored_key
@@ -48,7 +49,12 @@ class CommandAttempt:
         self._spec, self._arguments, self._waiter = spec, arguments, waiter
         self._names = spec.find_keys(arguments)
         self.keys = [stored_key(session.database, name) for name in self._names]
-        self._deadline = self._session.deadline()
+        self._since = self._backend.now()
+
+    @cached_property
+    def _context(self) -> RequestContext:
+        """Each attempt is a request of its own, because a command may block between attempts."""
+        return self._session.begin_request(self._since)
 
     def reply(self) -> Awaitable[bytes]:
         """Run the command and return its reply, or raise ``RedisError``."""
@@ -59,8 +65,8 @@ class CommandAttempt:
     async def start(self, run: Callable[[], Awaitable[bytes]]) -> bytes:
         """Call ``run`` with the timeout measured from the command's arrival."""
         if (connection := self._session.connection) is not None:
-            self._deadline = self._session.deadline(connection.arrival.since or None)
-        if self._backend.now() >= self._deadline:
+            self._since = connection.arrival.since or self._backend.now()
+        if self._backend.now() >= self._context.deadline:
             checked(Result(Status.UNAVAILABLE))
         return await run()
 
@@ -73,31 +79,17 @@ class CommandAttempt:
 
     def read(self, ops: Sequence[Get | Query]) -> Awaitable[Sequence[Result]]:
         """Submit reads and return their results. The reads are not atomic across groups."""
-        return self._wait(partial(self._backend.submit, ops))
+        return self._wait(partial(self._backend.submit, self._context, ops))
 
-    async def _wait(self, submit: Callable[..., None]) -> Sequence[Result]:
-        """Return the results of ``submit``, and keep any deadline extension for later steps."""
-        submit = partial(submit, caller=self._session.connection)
-        results = await self._session.wait(lambda _, finish: submit(self._deadline, finish))
-        self._deadline = extended(self._deadline, final_deadline(results, self._deadline))
-        return results
+    def _wait(self, submit: Callable[[FinishCallback], None]) -> Awaitable[Sequence[Result]]:
+        return self._session.wait(lambda _, finish: submit(finish))
 
-    async def _send(self, submit: Callable[..., None]) -> Sequence[Result]:
-        """Like ``_wait``, but a disconnect cancels the operation if it has not been applied."""
+    async def _send(self, submit: Callable[[FinishCallback], None]) -> Sequence[Result]:
+        """Like ``_wait``, but remove no element for a blocked client that has disconnected."""
         connection = self._session.connection
-
-        def begin(deadline: float, finish: FinishCallback, caller: Caller | None) -> None:
-            if connection is not None:
-                connection.pending_finish = finish
-            submit(deadline, finish, caller=caller)
-
         if self._waiter is not None and connection is not None and connection.disconnected:
             return (Result(Status.UNAVAILABLE),)
-        try:
-            return await self._wait(begin)
-        finally:
-            if connection is not None:
-                connection.pending_finish = None
+        return await self._wait(submit)
 
     async def _execute(self, arguments: Sequence[bytes], large: Sequence[bytes]) -> bytes:
         """Run the command with ``arguments``. The keys in ``large`` may hold many elements."""
@@ -105,9 +97,11 @@ class CommandAttempt:
         if self._backend.in_one_group(keys_used(op)):
             if isinstance(op, ExecuteMany):
                 op = replace(op, waiter=self._waiter)
-            submit = partial(service.submit, (op,))
+            submit = partial(service.submit, self._context, (op,))
         else:
-            submit = partial(service.sequence, (op,), group=self._sequencer_group(large))
+            submit = partial(
+                service.sequence, self._context, (op,), group=self._sequencer_group(large)
+            )
         return join_chunks(render_call(await self._send(submit)))
 
     def _sequencer_group(self, keys: Sequence[bytes]) -> int:
@@ -120,7 +114,9 @@ class CommandAttempt:
         )
 
     async def _run_transaction(self, *ops: Simple) -> list[bytes]:
-        (result,) = await self._send(partial(self._backend.service.atomically, Atomic(ops)))
+        (result,) = await self._send(
+            partial(self._backend.service.atomically, self._context, Atomic(ops))
+        )
         parts = result.parts if result.status is Status.OK else (failed_part(result),)
         return [join_chunks(render_call((part,))) for part in parts]
 
@@ -129,7 +125,9 @@ class CommandAttempt:
         reads = tuple(map(Get, keys))
         if self._backend.in_one_group(keys):
             return [*map(checked_any_type, await self.read(reads))]
-        (result,) = await self._wait(partial(self._backend.service.atomically, Atomic(reads)))
+        (result,) = await self._wait(
+            partial(self._backend.service.atomically, self._context, Atomic(reads))
+        )
         return [*map(checked_any_type, split_result(result, len(reads)))]
 
     # -- cross-group commands

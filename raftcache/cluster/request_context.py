@@ -1,0 +1,87 @@
+"""The lifetime of a request: its deadline, its caller and its cancellation.
+
+A connection creates one ``RequestContext`` per request (``ClientConnection.begin_request``), and
+passes it with every operation. Both sides update it in place, so neither has to search for the
+other. The C fast path creates one per batch (see ``batches.SharedRequest``).
+
+A request can end early in three ways:
+
+- **Timeout.** The router fails its operations at the deadline (``Router.on_timer``).
+- **Disconnect.** The connection marks it as *abandoned* (``ClientConnection.on_client_eof``). Its
+  operations are then dropped instead of being retried at a new leader or sequencer, because the
+  client may have retried elsewhere (``Batch.abandoned_flags``). An attempt in progress runs to its
+  end. So does a write with several steps, which continues with a ``shielded`` context.
+- **Revocation.** Its caller loses its authorization (see ``routing.revocation``).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+import msgspec
+
+from raftcache.cache.ops import Result, Status
+
+DEADLINE_TOLERANCE_S: Final = 0.005
+"""Maximum difference between the deadlines in a batch. The first request's applies to all."""
+EXPIRY_MARGIN_S: Final = 0.1
+"""A waiting write fails this early, so that it is reported as not applied instead of unknown."""
+TIMEOUTS: Final = (Status.UNAVAILABLE, Status.UNKNOWN)
+"""The statuses with which an operation can time out."""
+
+
+def expiry_margin_s(timeout_s: float) -> float:
+    """Return ``EXPIRY_MARGIN_S``, or less for a short timeout."""
+    return min(EXPIRY_MARGIN_S, timeout_s / 4)
+
+
+class Caller(Protocol):
+    """The client on whose behalf an operation is submitted."""
+
+    disconnected: bool
+    revoked: bool
+    """Whether its requests in progress have lost their authorization."""
+
+
+class RequestContext(msgspec.Struct, eq=False):
+    """The state that all steps of one request share. It must not reference a batch."""
+
+    deadline: float
+    """In seconds on the monotonic clock."""
+    extensible: bool = False
+    """Whether the deadline can move. A client's own timeout and a voting deadline cannot."""
+    timeout_s: float = math.inf
+    """The timeout from which a front end has computed the deadline."""
+    caller: Caller | None = None
+    """None for the node's own requests, which no revocation cancels."""
+    abandoned: bool = False
+    """Whether the client has disconnected during the request."""
+    pipeline_full: bool = False
+    """Whether an operation has ended as ``PIPELINE_FULL``, and so may need to be resubmitted."""
+
+    def extend(self, deadline: float) -> None:
+        """Move an extensible deadline to ``deadline``, if that is later."""
+        if self.extensible and deadline > self.deadline:
+            self.deadline = deadline
+
+    def restart(self, now: float) -> None:
+        """Give the next step a whole timeout, if the deadline is extensible."""
+        if self.extensible:
+            self.deadline = now + self.timeout_s
+
+    def shielded(self) -> RequestContext:
+        """Return a copy that a disconnect does not cancel. A revocation still does."""
+        return RequestContext(self.deadline, self.extensible, self.timeout_s, self.caller)
+
+    def near_deadline(self, now: float) -> bool:
+        """Return whether a failure at ``now`` counts as a timeout."""
+        return self.deadline - now <= DEADLINE_TOLERANCE_S + expiry_margin_s(self.timeout_s)
+
+    def reached_deadline(self, now: float, results: Sequence[Result]) -> bool:
+        """Return whether a request that ends with ``results`` has used up its timeout."""
+        return self.near_deadline(now) and (
+            self.deadline - now <= DEADLINE_TOLERANCE_S
+            or any(each.status in TIMEOUTS for each in results)
+        )
