@@ -29,6 +29,7 @@ from raftcache.cache import Machine
 from raftcache.cache.keyspace.table import Table, rows
 from raftcache.cache.ops import AcquireLease, Clear, Configure, Delete, LogCommand, Set
 from raftcache.cluster.messages import ScriptUpdate
+from raftcache.cluster.request_context import RequestContext
 from raftcache.native import ENABLED, core
 from tests.support.cluster.stage import Stage
 from tests.support.jepsen.census import Holding, census, reachable
@@ -272,7 +273,7 @@ def test_failed_snapshot_releases_memory_without_gc() -> None:
     cluster.start_all()
     scheduler.run(1.0)
     node = cluster.nodes["n1"]
-    node.process.call_soon(node.write, Set(b"k", b"v"), node.now() + 1.0)
+    node.process.call_soon(node.write, RequestContext(node.now() + 1.0), Set(b"k", b"v"))
     scheduler.run(1.1)
     cluster.disks["n1"].errors["pwrite"] = 1
     gc.disable()

@@ -16,6 +16,7 @@ from jepsen_like.faults.partitions import bidirectional_links
 from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.marks import Marks
 from raftcache.cache.ops import Delete
+from raftcache.cluster.request_context import RequestContext
 
 POLL_S: Final = 0.005
 
@@ -74,7 +75,10 @@ class FaultContext:
             op = Delete(b"absent%d" % rng.getrandbits(32))
             deadline = node.now() + rng.choice((0.1, 1.0))
             node.process.schedule(
-                self.scheduler.now + number * 0.002, node.write, (op, deadline), None
+                self.scheduler.now + number * 0.002,
+                node.write,
+                (RequestContext(deadline), op),
+                None,
             )
 
     def isolate(self, side: Sequence[str], seconds: float) -> None:

@@ -21,6 +21,7 @@ from jepsen_like.simulation.workloads.load import ClientLoad
 from raftcache.cache.ops import Set
 from raftcache.cluster.hint_file import MAGIC
 from raftcache.cluster.metadata.users import UserTable
+from raftcache.cluster.request_context import RequestContext
 
 NAMES = ["n1", "n2", "n3", "n4", "n5"]
 
@@ -77,7 +78,7 @@ class ClusterWithSnapshots(Cluster):
         for number in range(100):
             node = self.nodes[self.leader(0) or ""]
             node.process.call_soon(
-                node.write, Set(b"k%d" % (number % 7), b"v" * 50), node.now() + 1.0
+                node.write, RequestContext(node.now() + 1.0), Set(b"k%d" % (number % 7), b"v" * 50)
             )
             self.scheduler.run(self.scheduler.now + 0.02)
 

@@ -16,6 +16,7 @@ from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import run
 from raftcache.cache.ops import Set
+from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.forwarder import Forwarder
 from raftcache.raft.leadership.election import Election
 from raftcache.raft.reads.read_index import GroupReads
@@ -71,7 +72,9 @@ def test_reply_to_wrong_incarnation_is_detected(
     requester, third = (node for node in cluster.nodes.values() if node is not leader)
     third.process.pause()  # delays the write until the requester has restarted
     log, before = leader.raft_logs[0], leader.raft_logs[0].last_index
-    requester.process.call_soon(requester.write, Set(b"k", b"v"), requester.now() + 5.0)
+    requester.process.call_soon(
+        requester.write, RequestContext(requester.now() + 5.0), Set(b"k", b"v")
+    )
     scheduler.run_until(lambda: log.last_index > before, 3.0)
     cluster.crash(requester.name, power=False)
     cluster.start(requester.name)

@@ -222,7 +222,7 @@ class Load:
         key = b"%b{%d}" % (PROTECTED[0], next(self._numbers))
         for delay_s, written in ((LINK_DELAY_S / 3, key), (LINK_DELAY_S, key + b"+")):
             op = Set(written, b"v", ttl_ms=300)
-            node.runtime.call_later(delay_s, node.write, op, node.now() + TIMEOUT_S)
+            node.runtime.call_later(delay_s, node.write, RequestContext(node.now() + TIMEOUT_S), op)
         return key
 
     async def _hold(self, node: SimNode) -> None:
