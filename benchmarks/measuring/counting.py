@@ -22,6 +22,7 @@ from multiprocessing.context import ForkProcess
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import msgspec
 
@@ -312,4 +313,6 @@ def main(cases: list[tuple[str, int]]) -> None:
 
 
 if __name__ == "__main__":
-    main(msgspec.json.decode(sys.argv[1]))
+    # aiohttp and PySyncObj would do some work once per second of real time.
+    with patch("time.time", lambda: 0.0), patch("time.clock_gettime", lambda clock: 0.0):
+        main(msgspec.json.decode(sys.argv[1]))
