@@ -24,7 +24,7 @@ class CheckoutError(Exception):
 
 def export(revision: str, repository: Path = WORKING_TREE) -> Path:
     """Return a directory under ``build/`` with the files of ``revision`` and its C extension."""
-    git = ("git", "-C", repository)
+    git = ("git", "-C", str(repository))
     find = (*git, "rev-parse", "--verify", f"{revision}^{{commit}}")
     commit = _output(f"find the commit {revision!r} in {repository}", *find).strip()
     tree = repository / "build" / "commits" / commit
@@ -45,7 +45,7 @@ def run_script(tree: Path, script: Path, *arguments: str) -> str:
     # PYTHONPATH precedes the installed package, and -P omits the directory of the script.
     return _output(
         f"run {script.name} in {tree}",
-        *(sys.executable, "-P", script, *arguments),
+        *(sys.executable, "-P", str(script), *arguments),
         PYTHONPATH=str(tree),
         PYTHONHASHSEED="0",
     )
