@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
 from typing import Final
 
 import msgspec
@@ -123,11 +124,12 @@ class BlockPayload(msgspec.Struct, array_like=True):
 
 ENTRY_BYTES: Final = 12
 """Approximate per-entry overhead in bytes, excluding the command."""
+_command_of: Final = itemgetter(0)
 
 
 def log_bytes(entries: Sequence[Entry]) -> int:
     """Return the approximate size of ``entries`` in the WAL, in bytes."""
-    return sum([len(entry[0]) for entry in entries]) + ENTRY_BYTES * len(entries)
+    return sum(map(len, map(_command_of, entries))) + ENTRY_BYTES * len(entries)
 
 
 encode_payload: Final = msgspec.msgpack.Encoder().encode

@@ -264,19 +264,19 @@ class GroupLog(Log):
 
     def _count_backlog(self) -> None:
         self.backlog = 0
-        if self._safe_index < self.last_index:
+        if self.durable_index < self.last_index:
             for entry in self.entries_after(self._safe_index):
                 self.backlog += len(entry[0])
 
     def next_record(self, max_bytes: int) -> LogRecord:
         prev_index = self._safe_index
-        rewrite = self._rewrite_entries and not self._has_paged_entries()
-        if rewrite and self.first_index <= self._snapshot_index + 1:
-            # Put all entries in one record, so that the log on disk is complete at all times.
-            prev_index, max_bytes = self._snapshot_index, sys.maxsize
-        self._rewrite_entries = False
+        if self._rewrite_entries:
+            self._rewrite_entries = False
+            if not self._has_paged_entries() and self.first_index <= self._snapshot_index + 1:
+                # Put all entries in one record, so that the log on disk is complete at all times.
+                prev_index, max_bytes = self._snapshot_index, sys.maxsize
         entries = self.entries_after(prev_index)
-        while log_bytes(entries) > max_bytes and len(entries) > 1:
+        while len(entries) > 1 and log_bytes(entries) > max_bytes:
             del entries[(len(entries) + 1) // 2 :]
         return self._make_record(prev_index, entries)
 
@@ -301,7 +301,7 @@ class GroupLog(Log):
             self.group, self.term, self.voted_for, self._snapshot_index, prev_index, entries
         )
         self._writing, self._writing_index = record, record.last
-        if record.last < self.last_index:
+        if self._writing_index < self.last_index:
             self._wal.request_write(self)
         return record
 

@@ -114,6 +114,11 @@ class Segments:
 
     # -- allocation
 
+    def ensure_spare(self) -> None:
+        """Start allocating a spare, unless one has at least the default size."""
+        if not self.spares or self.spares[-1].size < self.segment_bytes:
+            self.prepare()
+
     def prepare(self, block_bytes: int = 0) -> None:
         """Start allocating a spare that fits ``block_bytes``, if necessary."""
         if self._allocating or self._closed:

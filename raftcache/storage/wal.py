@@ -23,11 +23,11 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
+import msgspec
 import structlog
 
 from raftcache.raft.log.log_entries import Entry
 from raftcache.runtime.buggify import buggify
-from raftcache.runtime.callbacks import for_each
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.fatal import aborts_on_error
 from raftcache.runtime.tick import WRITE
@@ -90,13 +90,12 @@ class LoggedGroup(Protocol):
         ...
 
 
-class _Block:
+class _Block(msgspec.Struct):
     """A block of ``size`` bytes being written to ``segment``."""
 
-    def __init__(self, segment: Segment, size: int, records: list[LogRecord]) -> None:
-        self.segment = segment
-        self.size = size
-        self.records = records
+    segment: Segment
+    size: int
+    records: list[LogRecord]
 
 
 class WriteAheadLog:
@@ -212,7 +211,7 @@ class WriteAheadLog:
     def _write(self) -> None:
         try:
             if not (self._closed or self._backing_off):
-                self.segments.prepare()
+                self.segments.ensure_spare()
                 if self._unsynced_tail is not None:
                     self._rewrite_tail(self._unsynced_tail)
                 elif self._dirty:
@@ -271,11 +270,12 @@ class WriteAheadLog:
             1 if buggify("block of one entry") else self.segments.segment_bytes // BLOCK_DIVISOR
         )
         for group in list(self._dirty):
-            if max_bytes <= 0:
-                break
+            if records:
+                max_bytes -= log_bytes(records[-1].entries)
+                if max_bytes <= 0:
+                    break
             del self._dirty[group]
             records.append(group.next_record(max_bytes))
-            max_bytes -= log_bytes(records[-1].entries)
         return records
 
     def _segment_start(self) -> SegmentStart:
@@ -331,7 +331,8 @@ class WriteAheadLog:
         if is_first:
             self._unpin_oldest()
         # Run callbacks last, because one group's callback may inspect another group.
-        for_each(block.records, lambda record: self._groups[record.group].on_durable())
+        for record in block.records:
+            self._groups[record.group].on_durable()
         if self._dirty:
             self._schedule()
 
