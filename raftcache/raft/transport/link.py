@@ -54,10 +54,10 @@ class PeerLink(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._chunks: list[bytes] = []
         """Incomplete data, joined only at the end because copying dominates for large values."""
-        self._missing_bytes = wire.LENGTH_BYTES
-        """Bytes missing from the current length prefix, body or attachment."""
-        self._in_body = False
-        """Whether the length prefix of the next frame has been read."""
+        self._missing_bytes = 0
+        """Bytes missing from the current body or attachment, or 0 between frames."""
+        self._partial_length = b""
+        """The start of a length prefix whose remainder has yet to arrive."""
         self._messages: list[Message] = []
         """The messages of a frame whose attachments are still arriving."""
         self._attachments: list[tuple[int, int, int]] = []
@@ -112,26 +112,30 @@ class PeerLink(asyncio.Protocol):
 
     def _parse(self, data: bytes) -> None:
         """Handle the frames and attachments that ``data`` completes, and buffer the remainder."""
+        if self._partial_length:
+            data, self._partial_length = self._partial_length + data, b""
         start, size = 0, len(data)
         while start < size and self._state is not _LinkState.CLOSED:
-            end = start + self._missing_bytes
+            length = self._missing_bytes
+            if not length:
+                if size - start < _LENGTH.size:
+                    self._partial_length = data[start:]
+                    return
+                (length,) = _LENGTH.unpack_from(data, start)
+                self._check_length(length)
+                start += _LENGTH.size
+            end = start + length
             if end > size:
                 self._chunks.append(data[start:])
                 self._missing_bytes = end - size
                 return
-            complete, start = data[start:end], end
+            complete, start, self._missing_bytes = data[start:end], end, 0
             if self._chunks:
                 complete, self._chunks = b"".join([*self._chunks, complete]), []
-            self._missing_bytes = wire.LENGTH_BYTES
             if self._attachments:
                 self._on_attachment(complete)
-            elif self._in_body:
-                self._in_body = False
-                self._on_frame(complete)
             else:
-                (length,) = _LENGTH.unpack(complete)
-                self._check_length(length)
-                self._missing_bytes, self._in_body = length, True
+                self._on_frame(complete)
 
     def _check_length(self, length: int) -> None:
         """Raise ``WireError`` for an oversized frame before any of it is buffered."""
@@ -174,20 +178,20 @@ class PeerLink(asyncio.Protocol):
             self._deliver(messages)
 
     def _deliver(self, messages: list[Message]) -> None:
-        groups, node = self._peers.groups, self.node
+        peers, node = self._peers, self.node
         assert node is not None
         for message in messages:
-            if type(message) is wire.Payload:
-                self._peers.events.on_message(node, message)
-            elif type(message) is wire.ReadRound or type(message) is wire.ReadRoundReply:
-                self._peers.read_rounds.on_message(node, message)
-            elif type(message) is wire.ClusterInfo:
-                self._peers.on_cluster_info(node, message)
-            elif type(message) is wire.Attachments:
-                raise WireError("malformed frame: Attachments is not the last message")
-            else:
-                handler = groups.get(message.group) or self._peers.events.on_absent_group
+            if isinstance(message, wire.GroupMessage):
+                handler = peers.groups.get(message.group) or peers.events.on_absent_group
                 handler(node, message)
+            elif type(message) is wire.ReadRound or type(message) is wire.ReadRoundReply:
+                peers.read_rounds.on_message(node, message)
+            elif type(message) is wire.Payload:
+                peers.events.on_message(node, message)
+            elif type(message) is wire.ClusterInfo:
+                peers.on_cluster_info(node, message)
+            else:
+                raise WireError("malformed frame: Attachments is not the last message")
             if self._state is not _LinkState.LIVE:
                 return
 
