@@ -103,7 +103,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cluster.watch.recorder": {"PAGE_BYTES": 1},
     "cluster.watch.watchers": {"TAKE_BYTES": 1, "WAKEUPS_PER_TICK": 1, "WAKEUP_BUDGET_S": -1.0},
     "raft.replication.batching": {"LARGE_OPERATIONS": 2},
-    "raft.group": {"MAX_APPLY_BYTES": 1, "MAX_READ_LAG": 1, "MAX_COPY_BYTES": 10},
+    "raft.group": {"MAX_APPLY_BYTES": 1, "MAX_READ_LAG": 1},
     "raft.transport.link": {"ATTACHMENT_BYTES": 50},
     "raft.transport.secure_stream": {"MAX_SESSION_BYTES": 50_000},
     "raft.replication.thrifty": {"LARGE_BYTES": 100},

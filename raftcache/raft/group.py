@@ -11,6 +11,7 @@ enforce a deadline.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any, Final
 
 from raftcache.raft import messages as wire
@@ -47,8 +48,6 @@ MAX_APPLY_ENTRIES: Final = 1000
 MAX_APPLY_BYTES: Final = 256 * 1024
 MAX_APPLY_S: Final = 0.01
 """Limits on the entries applied per tick, so that a leader keeps handling messages."""
-MAX_COPY_BYTES: Final = 2048
-"""Above this size, a ``memoryview`` of a payload is cheaper than a copy."""
 MAX_READ_LAG: Final = 16
 """Maximum apply lag, in entries, at which a follower serves reads instead of forwarding them."""
 _RECOVERY_MESSAGES: Final = (wire.RecoveryRequest, wire.RecoveryReply)
@@ -89,6 +88,8 @@ class RaftGroup:
         """Known leader of the current term, even if it has since failed."""
         self.is_leader = False
         """Whether this node believes that it is the leader."""
+        self._term_start_index = 0
+        """On the leader, the index of the first entry of its term."""
         self.commit_index = self.applied_index = self._restore()
         """Copies of the engine's indexes, changed only by its callbacks and by snapshots."""
         self.installed_index = self.applied_index
@@ -101,8 +102,6 @@ class RaftGroup:
         self.ignored_peers: Collection[str] = ()
         """Peers that are ignored until they learn of a forced recovery (see ``recovery``)."""
         self.proposals = Proposals()
-        self._decoded: Any = None
-        """The decoded command of the entry being applied, if this node proposed it."""
         self._apply_paused = False
         self.engine = Engine(self)
         self.followers = Followers(log, self.engine)
@@ -187,6 +186,7 @@ class RaftGroup:
         self.leader, self.is_leader = leader, leader == self.node
         self.reconfiguration.stop()
         if self.is_leader:
+            self._term_start_index = self.log.last_index + 1
             self.replication.begin_term()
 
     def follows(self, node: str, term: int) -> bool:
@@ -197,7 +197,7 @@ class RaftGroup:
         """Whether this is a running leader that has applied an entry of its own term."""
         if self.fail_stop.stop is not None:
             return False
-        return self.is_leader and self.log.term_at(self.applied_index) == self.log.term
+        return self.is_leader and self.applied_index >= self._term_start_index
 
     @property
     def no_leader_expected(self) -> bool:
@@ -468,23 +468,30 @@ class RaftGroup:
             max_entries = 1
         last_index = min(self.commit_index, self.applied_index + max_entries)
         bytes_left = MAX_APPLY_BYTES
-        deadline, fail_stop, machine = now() + MAX_APPLY_S, self.fail_stop, self.machine
+        deadline, fail_stop = now() + MAX_APPLY_S, self.fail_stop
         while self.applied_index < last_index and bytes_left > 0 and now() < deadline:
             entry = log.entry_at(self.applied_index + 1)
             assert entry is not None
             command, index, term = entry
-            checked = (log.skips or fail_stop.crash_index) and not machine.applying
-            admitted = fail_stop.admit(index) if checked else True
-            if admitted is None:
-                return
+            admitted: bool | None = True
+            if (log.skips or fail_stop.crash_index) and not self.machine.applying:
+                admitted = fail_stop.admit(index)
+                if admitted is None:
+                    return
             bytes_left -= len(command)
             if command[0] == COMMAND[0] and admitted:
                 if self.gate.empty and not self.gate.may_apply(index):
                     return
-                self._decoded = self.proposals.decoded(index, term) if self.proposals else None
-                if not self._advance(index, command):
+                payload = memoryview(command)[1:]
+                decoded = self.proposals.decoded(index, term) if self.proposals else None
+                started_at = now()
+                complete = fail_stop.advance(index, payload, decoded)
+                log.applying_s += now() - started_at
+                if not complete:
+                    mark("log entry applied in several steps")
+                    self.schedule()
                     return
-                self.engine.apply_next(self._execute)
+                self.engine.apply_next(partial(self._execute, payload, decoded))
                 if fail_stop.stop is not None:
                     return
             else:
@@ -498,33 +505,20 @@ class RaftGroup:
             self._apply_paused = True
             self._store_snapshot_if_due()
             self.runtime.call_soon(self.runtime.tick.defer, self._resume_apply)
-        else:
-            self._resume_apply()
+        elif self.applied_index < self.commit_index:
+            self.schedule()
 
     def _resume_apply(self) -> None:
         self._apply_paused = False
         if self.applied_index < self.commit_index:
             self.schedule()
 
-    def _advance(self, index: int, command: bytes) -> bool:
-        """Apply one step of an expensive entry, and return whether it can be completed."""
-        started_at = self.runtime.now()
-        complete = self.fail_stop.advance(index, memoryview(command)[1:], self._decoded)
-        self.log.applying_s += self.runtime.now() - started_at
-        if not complete:
-            mark("log entry applied in several steps")
-            self._decoded = None
-            self.schedule()
-        return complete
-
-    def _execute(self, index: int, command: bytes) -> tuple[ProposalOutcome, Any]:
+    def _execute(
+        self, payload: memoryview, decoded: Any, index: int, _command: bytes
+    ) -> tuple[ProposalOutcome, Any]:
         """Apply a command. On error the outcome is unknown, as other replicas may succeed."""
         self.applied_index = index
-        decoded, self._decoded = self._decoded, None
-        payload = command[1:] if len(command) <= MAX_COPY_BYTES else memoryview(command)[1:]
-        started_at = self.runtime.now()
         result = self.fail_stop.apply(index, payload, decoded)
-        self.log.applying_s += self.runtime.now() - started_at
         if self.fail_stop.stop is not None:
             return ProposalOutcome.UNKNOWN, None
         return ProposalOutcome.APPLIED, result
@@ -570,12 +564,10 @@ class RaftGroup:
         self.fail_stop.on_installed(index)
 
     def _notify_leadership(self) -> None:
-        leader, term, ready = self.leader, self.log.term, self.leader_ready
-        notified = self._notified
-        # Compare the fields individually to avoid allocating a tuple per tick.
-        if leader == notified[0] and term == notified[1] and ready == notified[2]:
+        leadership = (self.leader, self.log.term, self.leader_ready)
+        if leadership == self._notified:
             return
-        self._notified = (leader, term, ready)
+        self._notified = leadership
         if not self.is_leader:
             if self.proposals:
                 mark("leadership lost with proposals pending")

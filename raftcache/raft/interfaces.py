@@ -148,7 +148,10 @@ class StateMachine(Protocol):
         ...
 
     def advance(self, payload: bytes | memoryview, decoded: Any) -> bool:
-        """Work on the next entry for a few milliseconds. Return whether ``apply`` may follow."""
+        """Work on the next entry for a few milliseconds. Return whether ``apply`` may follow.
+
+        Expensive work belongs here, because only this call counts toward ``Log.applying_s``.
+        """
         ...
 
     def snapshot(self) -> Iterator[bytes]:

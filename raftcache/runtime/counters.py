@@ -67,7 +67,7 @@ class Histogram:
 
     def observe(self, value: float, count: int = 1) -> None:
         self.counts[bisect_left(self.bounds, value)] += count
-        self.total += value * float(count)
+        self.total += value * count
 
     @property
     def count(self) -> int:

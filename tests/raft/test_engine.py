@@ -173,7 +173,7 @@ def test_own_names_do_not_shadow_pysyncobj() -> None:
     host = Host().lead()
     host.engine.apply_next(host.execute)
     own = {name for name in (*vars(Engine), *vars(host.engine)) if "__" not in name}
-    inherited = {"_poller", "_methodToID", "_idToMethod", "_idToConsumer"}
+    inherited = {"_poller", "_methodToID", "_idToMethod", "_idToConsumer", "_checkCommandsToApply"}
     assert own & set(dir(Stock().core)) == inherited
 
 

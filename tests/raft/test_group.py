@@ -320,13 +320,13 @@ def test_slow_entries_trigger_snapshot() -> None:
     """Even small entries count, because they would be applied again on the next start."""
     c = RaftCluster(durable=True)
     slow = c["b"]
-    apply, clock = slow.machine.apply, slow.runtime.process.clock
+    clock = slow.runtime.process.clock
 
-    def apply_slowly(index: int, payload: bytes | memoryview, decoded: Any) -> tuple[int, Any]:
+    def advance_slowly(payload: bytes | memoryview, decoded: Any) -> bool:
         clock._base += 0.3
-        return apply(index, payload, decoded)
+        return True
 
-    slow.machine.apply = apply_slowly  # type: ignore[method-assign]
+    slow.machine.advance = advance_slowly  # type: ignore[method-assign]
     leader = c.elect("a").name
     stored = []
     for number in range(8):

@@ -140,6 +140,9 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
     def __applyLogEntries(self) -> None:
         """Leave applying to ``apply_next`` (defect ``unbounded-apply``)."""
 
+    def _checkCommandsToApply(self) -> None:
+        """Skip the queue, which ``append`` leaves empty. The override is only an optimization."""
+
     def __tryLogCompaction(self) -> None:
         """Do nothing (defects ``in-place-compaction`` and ``compaction-to-memory``)."""
 
@@ -231,7 +234,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         if not self._isLeader():
             raise RuntimeError("only the leader can append a log entry")
         self._applyCommand(command, proposal)
-        self._checkCommandsToApply()
+        super()._checkCommandsToApply()
         return self._log.last_index
 
     def next_append(self, node: str, max_bytes: int) -> tuple[int, int, int, list[Entry]]:

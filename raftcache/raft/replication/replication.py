@@ -142,9 +142,9 @@ class Replication:
 
     def send_new(self) -> None:
         """Send new entries to the preferred followers, and defer them for the others."""
-        last, handled_index = self._log.last_index, self._handled_index
         if not self.has_work:
             return
+        last, handled_index = self._log.last_index, self._handled_index
         self._handled_index, self._resumed = last, False
         if self._log.durable_index == last or not self._followers.voters:
             self.advance_commit()  # a log in memory does not call ``on_durable``
@@ -257,22 +257,23 @@ class Replication:
         follower.last_reply_at = self._now()
         follower.disk_writable, follower.healthy = disk_writable, healthy
         follower.stop = stop
-        if not 1 <= next_index <= self._log.last_index + 1:
+        index = next_index - 1
+        if not 0 <= index <= self._log.last_index:
             return
         if success:
-            self._engine.acknowledge(node, next_index - 1)
-            follower.acknowledged = max(follower.acknowledged, next_index - 1)
-            self._highest_ack = max(self._highest_ack, next_index - 1)
+            self._engine.acknowledge(node, index)
+            follower.acknowledged = max(follower.acknowledged, index)
+            self._highest_ack = max(self._highest_ack, index)
             self.advance_commit()
-            self._thrifty.on_ack(node, next_index - 1)
+            self._thrifty.on_ack(node, index)
             if follower.state is PROBE:
                 follower.state = REPLICATE
                 if follower.sent < self._log.last_index:
                     self._send_missing(follower)
         elif reset:
             if not healthy:  # earlier acknowledgments may come from a since-deleted replica
-                self._engine.forget(node, next_index - 1)
-            self._rewind(follower, next_index - 1)
+                self._engine.forget(node, index)
+            self._rewind(follower, index)
 
     def _is_current(self, term: int) -> bool:
         """Reject acknowledgments from other terms, whose entries may have been replaced."""

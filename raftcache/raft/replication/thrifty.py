@@ -98,14 +98,13 @@ class Thrifty:
         if self.ranking.start_race_if_due(now):
             self._race_index, self._raced_at = index, now
             return nodes
-        ready = [node for node in nodes if self._is_ready(self._followers[node])]
+        ready = []  # the followers that are likely to acknowledge promptly
+        for node in nodes:
+            follower = self._followers[node]
+            if follower.can_pipeline and follower.disk_writable:
+                ready.append(node)
         self._preferred = ready[: self._needed] if len(ready) > self._needed else nodes
         return self._preferred
-
-    @staticmethod
-    def _is_ready(follower: Progress) -> bool:
-        """Return whether the follower is likely to acknowledge new entries promptly."""
-        return follower.can_pipeline and follower.disk_writable
 
     def defer(self, follower: Progress, index: int) -> None:
         """Hold back entries up to ``index`` until the next heartbeat or the reply timeout."""
