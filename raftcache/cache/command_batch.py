@@ -187,8 +187,8 @@ def encode_entry(
 
 def decode_entry(
     payload: bytes | memoryview, batches: list[CommandBatch] | None = None
-) -> EntryFields | None:
-    """Decode a log entry, or return None if it is malformed. ``batches`` are its source."""
+) -> EntryFields:
+    """Decode a log entry, or raise ``ValueError``. ``batches`` are its source."""
     entry = core.decode_entry(payload, batches)
     if entry is not None:
         return entry
@@ -196,7 +196,7 @@ def decode_entry(
         fields = msgspec.structs.astuple(decode_command(payload))
         now_ms, touched, ops, clock_origin_ms, min_version, receipts = fields
         return now_ms, touched, CommandBatch(ops), clock_origin_ms, min_version, receipts
-    return None
+    raise ValueError("cannot decode the log entry")
 
 
 if ENABLED:

@@ -22,17 +22,17 @@ INJECTION = """
 import os, signal, sys
 from raftcache.cache import Machine
 
-apply_payload = Machine.apply_payload
+apply_entry = Machine.apply_entry
 
-def apply_or_fail(machine, payload, proposed=None):
-    results = apply_payload(machine, payload, proposed)
-    if b"poison" in bytes(payload):
+def apply_or_fail(machine, entry, size, proposed):
+    results = apply_entry(machine, entry, size, proposed)
+    if b"poison" in bytes(entry[2].encode()):
         if os.environ["KILLED_NODE"] in " ".join(sys.argv):
             os.kill(os.getpid(), signal.SIGKILL)
         raise MemoryError
     return results
 
-Machine.apply_payload = apply_or_fail
+Machine.apply_entry = apply_or_fail
 """
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from msgspec import MsgspecError
 from msgspec.structs import replace
 
-from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, decode_entry
+from raftcache.cache.command_batch import LIGHT, CommandBatch, EntryFields, Results, decode_entry
 from raftcache.cache.engine import (
     records,  # noqa: F401
     snapshot,
@@ -243,7 +243,7 @@ class Machine:
     @property
     def time_ms(self) -> int:
         """The *state machine time*: the highest group clock time of any applied log entry."""
-        return self.cache.time_ms
+        return self.cache.table.time_ms
 
     @property
     def uses_recency(self) -> bool:
@@ -253,7 +253,13 @@ class Machine:
     def apply_payload(
         self, payload: bytes | memoryview, proposed: list[CommandBatch] | None = None
     ) -> list[Results]:
-        """Apply an encoded log entry and return the results of each ``proposed`` batch.
+        """Decode and apply a log entry at once. See ``apply_entry``."""
+        return self.apply_entry(decode_entry(payload, proposed), len(payload), proposed)
+
+    def apply_entry(
+        self, entry: EntryFields, size: int, proposed: list[CommandBatch] | None
+    ) -> list[Results]:
+        """Apply a log entry of ``size`` bytes and return the results of each ``proposed`` batch.
 
         A short entry can be costly, because evictions depend on the stored keys. That work is
         charged to the caller's meter instead of ``Cache.meter``, so it affects no result. A caller
@@ -264,12 +270,9 @@ class Machine:
                 proposed it and no results are needed.
 
         Raises:
-            ValueError: ``payload`` cannot be decoded, and the state is unchanged. The replica must
+            ValueError: The receipts are malformed, and the state is unchanged. The replica must
                 not continue, because other replicas may have applied the entry.
         """
-        entry = decode_entry(payload, proposed)
-        if entry is None:
-            raise ValueError("cannot decode the log entry")
         now_ms, touched, commands, clock_origin_ms, min_version, encoded = entry
         batches: EntryReceipts
         if encoded:
@@ -280,7 +283,7 @@ class Machine:
             batches = [(len(each), ()) for each in proposed]
         first = commands[0] if commands.heavy else None
         staged = self.cache.staged
-        size = len(payload) if commands else 0
+        size = size if commands else 0
         early = self._begin(now_ms, clock_origin_ms, touched, min_version, first, size)
         batch_results: list[Results] = []
         index, self.receipts = 0, []
@@ -298,15 +301,14 @@ class Machine:
             staging.discard(staged)
         return batch_results if proposed else []
 
-    def is_cheap(self, payload: bytes | memoryview, proposed: list[CommandBatch] | None) -> bool:
-        """Return whether ``apply_payload`` needs no steps, which cost small writes 5% more CPU."""
+    def is_cheap(self, entry: EntryFields, size: int) -> bool:
+        """Return whether ``apply_entry`` needs no steps, which cost small writes 5% more CPU."""
         cache, table = self.cache, self.cache.table
-        if len(payload) > MAX_CHEAP_BYTES or cache.staged or table.used > table.budget:
+        if size > MAX_CHEAP_BYTES or cache.staged or table.used > table.budget:
             return False
         if table.unclassified or cache.next_rule or table.policy == "s3fifo":
             return False  # finding one victim can take long
-        entry = decode_entry(payload, proposed)
-        return entry is not None and not entry[2].heavy
+        return not entry[2].heavy
 
     def apply(self, command: LogCommand) -> list[Result]:
         """Apply a decoded log entry in a test, and return one result per operation."""
@@ -401,26 +403,33 @@ class Machine:
         cache.reply_bytes = 0
         if not cache.clock_origin_ms:
             self.sessions.start_at(self._next_clock_origin(clock_origin_ms))
-        cache.clock_origin_ms = self._next_clock_origin(clock_origin_ms)
-        early: list[Result] = []
+        if clock_origin_ms != cache.clock_origin_ms:
+            cache.clock_origin_ms = self._next_clock_origin(clock_origin_ms)
         max_expired = cache.expiry_limit(size)
-        effects = first.part if type(first) is Prepare else first
-        if type(effects) is Effects:
-            self._advance(now_ms if effects.time_ms is None else min(now_ms, effects.time_ms))
-            stored = len(cache.table)
-            cache.expire(max_expired)
-            if type(first) is Effects and first.entries >= 0:  # it counts the expired entries
-                first = replace(first, entries=max(0, first.entries - stored + len(cache.table)))
-            early.append(self._execute_or_postpone(first, needed=True))
+        early = [] if first is None else self._apply_effects(first, now_ms, max_expired)
         self._advance(now_ms)
         if cache.outgoing is not None:
             cache.sweep(background=not size)
         self._expire_some(max_expired)
-        used = cache.table.used
-        cache.touch(touched)
-        if cache.table.used > used:  # condemned entries were read
-            cache.table.evict(PURGES_PER_BATCH)
+        if touched:
+            used = cache.table.used
+            cache.touch(touched)
+            if cache.table.used > used:  # condemned entries were read
+                cache.table.evict(PURGES_PER_BATCH)
         return early
+
+    def _apply_effects(self, op: Any, now_ms: int, max_expired: int) -> list[Result]:
+        """Apply ``op`` at the time of its evaluation, or return no result if it has no effects."""
+        effects = op.part if type(op) is Prepare else op
+        if type(effects) is not Effects:
+            return []
+        cache = self.cache
+        self._advance(now_ms if effects.time_ms is None else min(now_ms, effects.time_ms))
+        stored = len(cache.table)
+        cache.expire(max_expired)
+        if type(op) is Effects and op.entries >= 0:  # it counts the expired entries
+            op = replace(op, entries=max(0, op.entries - stored + len(cache.table)))
+        return [self._execute_or_postpone(op, needed=True)]
 
     def _end(self, first: Any) -> None:
         if self.cache.evicts_near_keys and type(first) is not Stage:

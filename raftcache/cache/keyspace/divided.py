@@ -87,6 +87,9 @@ class DividedTable:
     def budget(self, value: int) -> None:
         self._budget = self.kept.budget = value
 
+    def reclaim(self, limit: int) -> bool:
+        return self.kept.reclaim(limit) | self.outgoing.reclaim(limit)
+
     # -- the sweep
 
     def sweep(self, keys: int, size: int) -> None:

@@ -420,17 +420,16 @@ class Cache:
 
         Replicated state is unaffected.
         """
-        more = False
-        for table in self.tables:
-            more |= table.reclaim(limit)
-        if self.discarded:
-            # Visit a fixed fraction of the objects, so that frequent flushes cannot outpace this.
-            count = 1 + len(self.discarded) // 8
-            for _ in range(count):
-                first = self.discarded.popleft()
-                if (remains := first.drop(max(1, limit // count))) is not False:
-                    self.discarded.append(first)
-                self._blocked = self._blocked + 1 if remains is None else 0
+        more = self.table.reclaim(limit)
+        if not self.discarded:
+            return more
+        # Visit a fixed fraction of the objects, so that frequent flushes cannot outpace this.
+        count = 1 + len(self.discarded) // 8
+        for _ in range(count):
+            first = self.discarded.popleft()
+            if (remains := first.drop(max(1, limit // count))) is not False:
+                self.discarded.append(first)
+            self._blocked = self._blocked + 1 if remains is None else 0
         return more or self._blocked < len(self.discarded)
 
     def random_key(self, draw: int) -> Result:
@@ -471,10 +470,11 @@ class Cache:
     def expire_some(self, max_expired: int) -> None:
         """Do the bounded cleanup that precedes each log entry."""
         self.reclaim(PURGES_PER_BATCH)
-        self.expire(max_expired)
+        if self.table.next_deadline():
+            self.expire(max_expired)
         if self.refresh_leases.table:
             self.refresh_leases.expire(self.time_ms, PURGES_PER_BATCH)
-        if self.outgoing is None:
+        if (self.table.unclassified or self.next_rule) and self.outgoing is None:
             self.classify(PURGES_PER_BATCH)
         self.table.evict(PURGES_PER_BATCH)
 
@@ -485,6 +485,8 @@ class Cache:
     @property
     def headroom(self) -> int:
         """The part of the budget for condemned entries (see ``cluster.replica.near_eviction``)."""
+        if not self.evicts_near_keys:
+            return 0
         table = self.table
         return self.headroom_for(table.used - table.pinned_bytes - table.unclassified_bytes)
 

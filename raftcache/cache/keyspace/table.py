@@ -5,7 +5,7 @@ about 10 times faster, which nodes use if it is built (see ``DEFAULT_TABLE``). B
 the same entries, so replicas stay identical even if they use different ones.
 
 A short write can evict any number of entries. Loops over stored entries therefore charge a step per
-entry to the active meter, which may suspend them (see ``Machine.apply_payload``).
+entry to the active meter, which may suspend them (see ``Machine.apply_entry``).
 """
 
 from __future__ import annotations

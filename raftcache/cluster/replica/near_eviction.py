@@ -67,10 +67,15 @@ class NearEvictor:
         """Start a step if one is due, and report to the leases whether eviction lags."""
         if self._replica.applying:
             return
-        cache, locks = self._replica.machine.cache, self._replica.machine.participant.locks
+        cache = self._replica.machine.cache
         backlog = cache.table.condemned_bytes
+        if not backlog:
+            self._leases.set_eviction_lags(False)
+            self._fruitless = 0
+            return
+        locks = self._replica.machine.participant.locks
         # Less than the headroom is free if the state machine has yet to select more victims.
-        room = backlog and max(0, min(cache.headroom, cache.table.budget - cache.table.used))
+        room = max(0, min(cache.headroom, cache.table.budget - cache.table.used))
         if locks and backlog > room // 4:
             backlog -= sum(cost for key, cost in self._candidates() if key in locks)
         self._leases.set_eviction_lags(backlog > room // 2)

@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from raftcache import __version__
 from raftcache.cache import Machine, SnapshotRestorer
-from raftcache.cache.command_batch import CommandBatch, Results
+from raftcache.cache.command_batch import CommandBatch, EntryFields, Results, decode_entry
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.keyspace.ring import NO_ARC, Arc
 from raftcache.cache.ops import Detach, Result, Status, TwoPhaseCommit
@@ -110,7 +110,7 @@ class Replica:
         self._steps_since = 0.0
         """Monotonic time at which this replica began to apply the current large log entry."""
         self._steps_s = 0.0
-        """Time spent in the steps of that entry."""
+        """Time spent in ``advance`` on the current log entry."""
         self._advanced: tuple[int, list[Results]] | None = None
         """The earlier ``Table.cleared`` and the results, passed from ``advance`` to ``apply``."""
         self._listeners: dict[ChangeListener, None] = {}
@@ -279,11 +279,12 @@ class Replica:
         if self._steps is None:
             if self.machine.settings.cluster_version > CLUSTER_VERSION:
                 return True
-            if self.machine.is_cheap(data, decoded):
-                self._change_state(data, decoded)
+            entry, size = decode_entry(data, decoded), len(data)
+            if self.machine.is_cheap(entry, size):
+                self._change_state(entry, size, decoded)
                 self._steps_s = now() - started_at
                 return True
-            self._steps = in_steps(lambda _: self._change_state(data, decoded), None)
+            self._steps = in_steps(lambda _: self._change_state(entry, size, decoded), None)
             self.applying, self._steps_since, self._steps_s = True, started_at, 0.0
         try:
             for _ in self._steps:
@@ -295,17 +296,20 @@ class Replica:
         self._steps_s += now() - started_at
         return self._advanced is not None
 
-    def _change_state(self, data: bytes | memoryview, decoded: list[CommandBatch] | None) -> None:
+    def _change_state(
+        self, entry: EntryFields, size: int, decoded: list[CommandBatch] | None
+    ) -> None:
         machine, cleared = self.machine, self.machine.cache.table.cleared
-        results = machine.apply_payload(data, decoded)
+        results = machine.apply_entry(entry, size, decoded)
         if type(machine.arc_change) is Detach:
             self.split.detach(machine.arc_change)
         self._advanced = cleared, results
 
     def _end_steps(self) -> None:
         """End the incremental application of a large log entry, and resume the waiting reads."""
-        steps, self._steps, self._advanced, self.applying = self._steps, None, None, False
-        if steps is not None:
+        self._advanced = None
+        if self._steps is not None:
+            steps, self._steps, self.applying = self._steps, None, False
             steps.close()
             self.reader.release()
 

@@ -157,8 +157,11 @@ class Split(StateGate):
         return entry[0][1:] if entry and entry[0][:1] == COMMAND else b""
 
     def _adopt_at(self, index: int) -> Adopt | None:
-        fields = decode_entry(command) if (command := self._command_at(index)) else None
-        return next((op for op in fields[2] if type(op) is Adopt), None) if fields else None
+        try:
+            commands = decode_entry(self._command_at(index))[2]
+        except ValueError:  # not a command, or one at which the replica will stop
+            return None
+        return next((op for op in commands if type(op) is Adopt), None)
 
     # -- changes of the arc
 

@@ -97,7 +97,7 @@ def test_sweep_is_invisible(before: list[Any], during: list[Any]) -> None:
 
 
 def test_divided_table_has_interface_of_table() -> None:
-    used_on_halves = {"add", "change_policy", "defragment", "drop", "forget", "reclaim", "shrink"}
+    used_on_halves = {"add", "change_policy", "defragment", "drop", "forget", "shrink"}
     used_on_halves |= {"evict_unclassified", "survey", "unclassified_pinned"}
     missing = {name for name in dir(Table) if name[0] != "_"} - {*dir(DividedTable)}
     assert missing == used_on_halves | {"copy_records", "cost", "deadline", "oldest"}

@@ -9,6 +9,7 @@ import pytest
 
 from jepsen_like.simulation.cluster import InjectedError, SimNode
 from raftcache.cache.ops import Set, Status
+from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.request_context import RequestContext
 from raftcache.raft.messages import ReplicaStop, StopCause
 from tests.support.cluster.stage import Stage
@@ -80,8 +81,13 @@ def test_apply_failure_is_repaired_from_a_snapshot(durable: bool, role: str) -> 
 def test_undecodable_entry_stops_the_replica() -> None:
     stage = Stage(durable=False)
     replica = stage.node(stage.followers(1)[0]).replicas[1]
-    apply_payload, before = replica.machine.apply_payload, replica.raft.applied_index
-    replica.machine.apply_payload = lambda data, _: apply_payload(data[:-1])  # type: ignore[method-assign,misc,assignment]
+    before = replica.raft.applied_index
+
+    def advance_truncated(data: bytes, decoded: None) -> bool:
+        del replica.advance
+        return Replica.advance(replica, data[:-1], decoded)
+
+    replica.advance = advance_truncated  # type: ignore[method-assign,assignment]
     submit(stage, b"new")
     stage.scheduler.run(stage.scheduler.now + 2.0)
     assert replica.raft.fail_stop.stops == 1

@@ -12,8 +12,9 @@ from tests.support.cache.strategies import snapshot_of
 
 def assert_applied_identically(data: bytes) -> None:
     """Assert that C and Python produce the same results and state for the entry ``data``."""
-    entry = decode_entry(data)
-    if entry is None:
+    try:
+        entry = decode_entry(data)
+    except ValueError:
         for machine in (Machine(), Machine(table_type=Table)):
             before = snapshot_of(machine)
             with pytest.raises(ValueError, match="cannot decode"):

@@ -171,7 +171,7 @@ async def probe(served: Served, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     limits = Limits.model_validate(SETTINGS | {"max_command_time": 60, "default_timeout": 60})
     server = RespServer(ServerContext(served.node, limits, ConnectionLimiter()), served.redis)
     probe = Probe(await Wire.open(await server.start("127.0.0.1", 0)))
-    for name in ("apply_payload", "query"):
+    for name in ("apply_entry", "query"):
         monkeypatch.setattr(Machine, name, probe.record(getattr(Machine, name)))
     await probe.fill()
     yield probe
