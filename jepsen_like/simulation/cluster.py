@@ -34,7 +34,7 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.keyspace.ring import arc_of, parent_of
 from raftcache.cache.ops import Decide, Fence, QueryVote, Result, Status
-from raftcache.cluster.batches import Batch, DirectRead
+from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Demand, Forward, ForwardReply, Resolve
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaOptions
@@ -254,10 +254,6 @@ class SimReplica(Replica):
     ) -> None:
         super().__init__(group, host, log, options, siblings)
         self.reader.serve = self._serve_read  # type: ignore[method-assign]
-        self.reader.submit_direct = self._submit_direct  # type: ignore[method-assign]
-        self.reader.serve_direct = self._serve_direct  # type: ignore[method-assign]
-        self._direct: dict[DirectRead, Batch] = {}
-        """The batch that represents each unconfirmed direct read to the observer."""
 
     def claim_memory(self, claimed: Callable[[], int]) -> None:
         """Report at least ``claimed()`` protected bytes, which the controller never reassigns.
@@ -280,26 +276,14 @@ class SimReplica(Replica):
             self.observer.on_batch(self.node, self.id, batch)
         super().submit(batch)
 
-    def _submit_direct(self, read: DirectRead) -> None:
-        batch = self._direct[read] = Batch(self.id, BatchKind.READ, lambda *_: None)
-        batch.ops = read.ops
-        self.observer.on_batch(self.node, self.id, batch)
-        Reader.submit_direct(self.reader, read)
-
-    def _serve_direct(self, read: DirectRead, started: float, fresh: bool) -> None:
-        serve = partial(Reader.serve_direct, self.reader, read, started, fresh)
-        self._observe_read(self._direct.pop(read), serve, fresh)
-
     def _serve_read(self, batch: Batch, now_ms: int) -> None:
-        self._observe_read(batch, partial(Reader.serve, self.reader, batch, now_ms))
-
-    def _observe_read(self, batch: Batch, serve: Callable[[], None], fresh: bool = True) -> None:
+        serve = partial(Reader.serve, self.reader, batch, now_ms)
         if self.raft.fail_stop.stop or self.applying:
             error = AssertionError("a stopped replica or a partly applied entry served a read")
             with patch.object(self.machine, "query", side_effect=error):
                 serve()
             return
-        if fresh and not self.raft.closed:
+        if not self.raft.closed:
             self.observer.on_serve_read(self.node, self.id, batch)
         serve()
 

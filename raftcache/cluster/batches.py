@@ -352,24 +352,6 @@ class Batch(msgspec.Struct, eq=False):
         for_each(self.parts, lambda part: part[0].add_results(part[1], results[part[2]]))
 
 
-class DirectRead(msgspec.Struct, eq=False):
-    """The fast path's ``Get`` operations for a local replica, without the cost of a ``Batch``.
-
-    They count toward the router's queue limits, and their values share the cache's memory. For
-    anything but a timely confirmation and a plain lookup, ``to_batch`` turns them into an
-    outstanding batch whose attempt is in progress. That batch keeps their place in the round.
-    """
-
-    arc: Arc
-    ops: CommandBatch
-    callers: Callers
-    context: RequestContext
-    finish: FinishCallback
-    deliver: Callable[[DirectRead, Results], None]
-    to_batch: Callable[[DirectRead], Batch]
-    batch: Batch | None = None
-
-
 def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LOCKED) -> Batch:
     """Return a batch of the operations at ``indexes``, whose end also ends this attempt.
 

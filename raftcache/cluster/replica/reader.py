@@ -13,7 +13,7 @@ from typing import Final
 
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import Result, Status
-from raftcache.cluster.batches import Batch, DirectRead
+from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind, Touches, payload
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.proposer import Proposer
@@ -62,50 +62,15 @@ class Reader:
         if not fresh:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             return
-        if batch.kind is not BatchKind.STALE_READ:
-            if not (replica.raft.is_leader or replica.clock.is_synced):
-                batch.end_attempt(ProposalOutcome.AT_LEADER)
-                return
-            self._count_confirmed(len(batch.ops), self._runtime.now() - started)
-        self.serve(batch, replica.clock.now_ms())
-
-    def _count_confirmed(self, count: int, seconds: float) -> None:
-        replica = self._replica
-        replica.metrics.read_seconds.observe(seconds, count)
-        if not replica.raft.is_leader:
-            replica.metrics.follower_reads += count
-
-    def submit_direct(self, read: DirectRead) -> None:
-        """Like ``submit``, on a replica that is caught up."""
-        replica = self._replica
-        replica.raft.reads.confirm(
-            partial(replica.isolated, self.serve_direct, read, self._runtime.now())
-        )
-
-    def serve_direct(self, read: DirectRead, started: float, fresh: bool) -> None:
-        """Look up the keys, unless any of the special cases of a batch may apply."""
-        replica, raft = self._replica, self._replica.raft
-        if (
-            not fresh
-            or read.batch is not None
-            or raft.closed
-            or raft.fail_stop.stop is not None
-            or not (raft.is_leader or replica.clock.is_synced)
-            or read.arc != replica.arc
-            or replica.applying
-            or replica.locked
-        ):
-            mark("direct read continues as a batch")
-            self._on_read_confirmed(read.to_batch(read), started, fresh)
-            return
         now = self._runtime.now()
-        now_ms = replica.clock.at_ms(now)
-        self._count_confirmed(len(read.ops), now - started)
-        results, needs_expiry = replica.machine.query(read.ops, now_ms, self._recency_tracker())
-        if needs_expiry:
-            self._commit_time(read.to_batch(read), now_ms)
-        else:
-            read.deliver(read, results)
+        if batch.kind is not BatchKind.STALE_READ:
+            if not replica.raft.is_leader:
+                if not replica.clock.is_synced:
+                    batch.end_attempt(ProposalOutcome.AT_LEADER)
+                    return
+                replica.metrics.follower_reads += len(batch.ops)
+            replica.metrics.read_seconds.observe(now - started, len(batch.ops))
+        self.serve(batch, replica.clock.at_ms(now))
 
     def serve(self, batch: Batch, now_ms: int) -> None:
         """Serve a read batch from the current state."""
@@ -132,9 +97,14 @@ class Reader:
         if batch.kind is BatchKind.SCAN:
             self._scans.serve(batch)
             return
-        results, needs_expiry = replica.machine.query(batch.ops, now_ms, self._recency_tracker())
-        self._count_read_work()
-        deferred = replica.machine.long_replies
+        machine, recency = replica.machine, None
+        if machine.uses_recency:
+            recency = self._recency
+            recency.age(machine.cache.table)
+        results, needs_expiry = machine.query(batch.ops, now_ms, recency)
+        if work := machine.read_meter.work:
+            self._count_read_work(work)
+        deferred = machine.long_replies
         long_replies = deferred.take() if deferred.elements else ()
         if needs_expiry and batch.kind is not BatchKind.STALE_READ:
             self._commit_time(batch, now_ms)
@@ -197,24 +167,16 @@ class Reader:
             self._read_work = 0
             self.serve(batch, now_ms)
 
-    def _count_read_work(self) -> None:
-        """Count the last read batch toward ``MAX_TICK_READ_WORK``."""
-        if work := self._replica.machine.read_meter.work:
-            if not self._read_work:
-                self._runtime.call_soon(self._reset_read_work)
-            self._read_work += work
+    def _count_read_work(self, work: int) -> None:
+        """Count a read batch toward ``MAX_TICK_READ_WORK``."""
+        if not self._read_work:
+            self._runtime.call_soon(self._reset_read_work)
+        self._read_work += work
 
     def _reset_read_work(self) -> None:
         self._read_work = 0
 
     # -- eviction order
-
-    def _recency_tracker(self) -> Recency | None:
-        """Return the tracker of touches, or None if reads do not affect the eviction order."""
-        if not self._replica.machine.uses_recency:
-            return None
-        self._recency.age(self._replica.machine.cache.table)
-        return self._recency
 
     def touch(self, keys: Sequence[bytes]) -> None:
         """Record that ``keys`` were read on another replica, for LRU/LFU eviction."""

@@ -77,7 +77,6 @@ from raftcache.cluster.batches import (
     Batch,
     Callers,
     ClientRequest,
-    DirectRead,
     FinishCallback,
     SharedRequest,
     can_be_declined,
@@ -115,7 +114,6 @@ _MULTI_KEY: Final = frozenset((Atomic, DeleteMany, Move, SetMany))
 """Types of the writes whose keys a replica does not check."""
 
 # Module-level aliases: looking up an enum member is about 10 times slower.
-_READ: Final = BatchKind.READ
 _WRITE: Final = BatchKind.WRITE
 _STALE_READ: Final = BatchKind.STALE_READ
 _SEQUENCE: Final = BatchKind.SEQUENCE
@@ -189,8 +187,6 @@ class Router:
         """
         self.outstanding: dict[Batch, None] = {}
         """All batches whose requests are awaiting results."""
-        self._direct_reads: dict[DirectRead, None] = {}
-        """These become batches before deadlines, revocations or a shutdown are enforced."""
         self._steps: dict[Batch, float] = {}
         """Creation time of each outstanding batch of steps that do not wait for locks."""
         self._parked: dict[int, list[Batch]] = {}
@@ -264,27 +260,6 @@ class Router:
         self.total_operations += count
         self.operations += count
         self.bytes += size
-        if kind is _READ and ops.has_only_gets and not self.revocations.draining:
-            replica = self._replicas.get(owner_of(arc))
-            if replica is not None and replica.raft.caught_up and arc == replica.arc:
-                read = DirectRead(arc, ops, callers, context, finish, self._deliver, self._to_batch)
-                self._direct_reads[read] = None
-                replica.idle = False
-                replica.reader.submit_direct(read)
-                return
-        self._dispatch(self._add_shared(context, arc, ops, callers, finish, kind))
-
-    def _add_shared(
-        self,
-        context: RequestContext,
-        arc: Arc,
-        ops: CommandBatch,
-        callers: Callers,
-        finish: FinishCallback,
-        kind: BatchKind,
-    ) -> Batch:
-        """Return a new outstanding batch for operations that already count toward the limits."""
-        count, size = len(ops), ops.size
         request = SharedRequest(context, count, finish, callers=callers)
         batch = Batch(
             owner_of(arc),
@@ -300,25 +275,7 @@ class Router:
         if kind in PIPELINED_KINDS:
             batch.pipelines = callers.pipeline_lengths()
         self.outstanding[batch] = None
-        return batch
-
-    def _deliver(self, read: DirectRead, results: Results) -> None:
-        del self._direct_reads[read]
-        self.operations -= len(read.ops)
-        self.bytes -= read.ops.size
-        read.finish(results)
-
-    def _to_batch(self, read: DirectRead) -> Batch:
-        if read.batch is None:
-            del self._direct_reads[read]
-            read.batch = self._add_shared(
-                read.context, read.arc, read.ops, read.callers, read.finish, _READ
-            )
-        return read.batch
-
-    def _batch_direct_reads(self) -> None:
-        for read in [*self._direct_reads]:
-            self._to_batch(read)
+        self._dispatch(batch)
 
     def sequence(
         self,
@@ -353,7 +310,7 @@ class Router:
     def _full(self, count: int, size: int) -> bool:
         """Return whether a request would exceed the queue limits. An empty queue takes any."""
         limits = self.limits
-        return bool(self.outstanding or self._direct_reads) and (
+        return bool(self.outstanding) and (
             self.operations + count > limits.max_queued_operations
             or self.bytes + size > limits.max_queued_bytes
         )
@@ -739,7 +696,6 @@ class Router:
 
     def _cancel_revoked(self, give_up: bool) -> bool:
         """Drop or recall the revoked operations, and return whether there were any."""
-        self._batch_direct_reads()
         revoked = [batch for batch in self.outstanding if any(batch.revoked_flags())]
         for batch in revoked:
             if batch.finished:
@@ -811,7 +767,6 @@ class Router:
         self.leaders.on_timer()
         self.forwarder.on_timer()
         self.memory.on_timer()
-        self._batch_direct_reads()
         if self.outstanding:
             groups = {batch.group for batch in self.outstanding}
             leaderless_groups = {
@@ -829,7 +784,6 @@ class Router:
     @handles(NodeEvent.CLOSE)
     def close(self) -> None:
         """Fail all outstanding requests."""
-        self._batch_direct_reads()
         while self.outstanding:
             self._give_up(next(iter(self.outstanding)))
 

@@ -1,4 +1,4 @@
-"""Reads from the fast path: their shared rounds, their limits, and when they need a batch."""
+"""Reads from the fast path: their shared rounds, their limits, and what can delay them."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raftcache.cache.command_batch import CommandBatch, decode_commands
-from raftcache.cache.ops import REVOKED, Get, Query, Result, Status
+from raftcache.cache.command_batch import CommandBatch
+from raftcache.cache.ops import REVOKED, Get, Result, Status
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
@@ -53,12 +53,11 @@ def stage() -> Stage:
 
 @contextmanager
 def held_confirmation(stage: Stage, via: str, key: bytes = b"k") -> Iterator[Read]:
-    """Start a read in group 0, and confirm it on exit. The timer does not turn it into a batch."""
+    """Start a read in group 0, and confirm it on exit."""
     node, held = stage.node(via), list[Callable[[bool], None]]()
     with patch.object(node.replicas[0].raft.reads, "confirm", held.append):
         read = Read(stage, via, key)
-    with patch.object(node.router, "_batch_direct_reads"):
-        yield read
+    yield read
     held[0](True)
 
 
@@ -80,28 +79,20 @@ def test_round_names_only_the_groups_being_read_and_waits_for_no_lost_one(size: 
 
 
 @pytest.mark.parametrize("via", ["n1", "n2"])
-def test_direct_read_is_counted_and_limited_without_a_batch(via: str) -> None:
+def test_read_is_counted_and_limited(via: str) -> None:
     stage = Stage(groups=1, durable=False)
     stage.lead(0, "n1")
     router, metrics = stage.node(via).router, stage.node(via).group_metrics[0]
     router.limits = router.limits.model_copy(update={"max_queued_operations": 1})
     before = metrics.read_seconds.count
     read = Read(stage, via)
-    assert not router.outstanding
     assert Read(stage, via).results == [Result(Status.UNAVAILABLE)]
     assert read.result().status is Status.NOT_FOUND
     assert (router.operations, router.bytes) == (0, 0)
     assert (metrics.read_seconds.count - before, metrics.follower_reads) == (1, via == "n2")
 
 
-def test_batch_with_a_collection_query_is_not_direct() -> None:
-    for op in Get(b"k"), Query("hgetall", b"k", ()):
-        batch = CommandBatch([Get(b"k"), op])
-        for each in batch, decode_commands(batch.encode()):
-            assert each.has_only_gets == (type(op) is Get)
-
-
-def test_direct_read_ends_at_its_deadline(stage: Stage) -> None:
+def test_read_ends_at_its_deadline(stage: Stage) -> None:
     with patch.object(stage.node().replicas[0].raft.reads, "confirm") as confirm:
         read = Read(stage, "n1", timeout_s=0.05)
     stage.wait(0.1)
@@ -110,13 +101,13 @@ def test_direct_read_ends_at_its_deadline(stage: Stage) -> None:
     assert stage.node().router.operations == 0
 
 
-def test_direct_read_ends_at_shutdown(stage: Stage) -> None:
+def test_read_ends_at_shutdown(stage: Stage) -> None:
     read = Read(stage, "n1")
     stage.node().router.close()
     assert read.results == [Result(Status.UNAVAILABLE)]
 
 
-def test_direct_reads_of_a_revoked_client_are_dropped(stage: Stage) -> None:
+def test_reads_of_a_revoked_client_are_dropped(stage: Stage) -> None:
     earlier, other = Read(stage, "n1"), Read(stage, "n1")
     earlier.revoked = True
     stage.node().revocations.begin()
@@ -125,7 +116,7 @@ def test_direct_reads_of_a_revoked_client_are_dropped(stage: Stage) -> None:
         assert Read(stage, "n1").result() == REVOKED
 
 
-def test_direct_read_is_not_served_after_a_failed_confirmation(stage: Stage) -> None:
+def test_read_is_not_served_after_a_failed_confirmation(stage: Stage) -> None:
     stage.isolate("n1")
     read, raft = Read(stage, "n1", timeout_s=0.1), stage.node().replicas[0].raft
     stage.node().replicas[0].clock.sync(raft.log.term, 1)
@@ -133,7 +124,7 @@ def test_direct_read_is_not_served_after_a_failed_confirmation(stage: Stage) -> 
     assert read.result().status is Status.UNAVAILABLE
 
 
-def test_direct_read_follows_its_key_to_the_child(stage: Stage) -> None:
+def test_read_follows_its_key_to_the_child(stage: Stage) -> None:
     stage.slots = SlotMap(2)
     key = stage.key_of(1)
     with held_confirmation(stage, "n2", key) as read:
@@ -143,14 +134,14 @@ def test_direct_read_follows_its_key_to_the_child(stage: Stage) -> None:
     assert read.result().value == b"new"
 
 
-def test_direct_read_waits_for_a_locked_key() -> None:
+def test_read_waits_for_a_locked_key() -> None:
     stage = Stage(durable=False)
     with held_confirmation(stage, "n1", leave_prepared(stage)) as read:
         pass
     assert not read.results
 
 
-def test_direct_read_waits_for_a_partly_applied_entry(stage: Stage) -> None:
+def test_read_waits_for_a_partly_applied_entry(stage: Stage) -> None:
     replica = stage.node().replicas[0]
     with held_confirmation(stage, "n1") as read:
         replica.applying = True
@@ -160,20 +151,20 @@ def test_direct_read_waits_for_a_partly_applied_entry(stage: Stage) -> None:
     assert read.result().value == b"v"
 
 
-def test_direct_read_leaves_a_stopped_replica(stage: Stage) -> None:
+def test_read_leaves_a_stopped_replica(stage: Stage) -> None:
     with held_confirmation(stage, "n2") as read:
         stage.node("n2").replicas[0].raft.fail_stop.on_diverged()
     assert not read.results and read.result().value == b"v"
 
 
-def test_direct_read_does_not_use_the_clock_of_a_snapshot(stage: Stage) -> None:
+def test_read_does_not_use_the_clock_of_a_snapshot(stage: Stage) -> None:
     with held_confirmation(stage, "n2") as read:
         stage.node("n2").replicas[0].clock.rewind()
     assert not read.results and read.result().value == b"v"
 
 
 @pytest.mark.parametrize("via", ["n1", "n2"])
-def test_direct_read_does_not_reveal_an_uncommitted_expiration(stage: Stage, via: str) -> None:
+def test_read_does_not_reveal_an_uncommitted_expiration(stage: Stage, via: str) -> None:
     stage.set(b"k", b"v", ttl_ms=150)
     stage.wait(0.1)
     with held_confirmation(stage, via) as read:
