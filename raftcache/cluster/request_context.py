@@ -81,7 +81,9 @@ class RequestContext(msgspec.Struct, eq=False):
 
     def reached_deadline(self, now: float, results: Sequence[Result]) -> bool:
         """Return whether a request that ends with ``results`` has used up its timeout."""
-        return self.near_deadline(now) and (
-            self.deadline - now <= DEADLINE_TOLERANCE_S
-            or any(each.status in TIMEOUTS for each in results)
+        remaining_s = self.deadline - now
+        if remaining_s > DEADLINE_TOLERANCE_S + EXPIRY_MARGIN_S:
+            return False
+        return remaining_s <= DEADLINE_TOLERANCE_S or (
+            self.near_deadline(now) and any(each.status in TIMEOUTS for each in results)
         )

@@ -36,7 +36,6 @@ is first resolved at the parent, which keeps the receipts and votes.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from itertools import accumulate, groupby, islice
 from typing import Any, Final, Protocol
 
@@ -102,7 +101,7 @@ from raftcache.raft.replication.batching import Linger
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime import coroutines
 from raftcache.runtime.buggify import buggify, mark
-from raftcache.runtime.callbacks import for_each, reraise
+from raftcache.runtime.callbacks import reraise
 from raftcache.runtime.counters import GroupMetrics
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import DISPATCH
@@ -309,10 +308,11 @@ class Router:
 
     def _full(self, count: int, size: int) -> bool:
         """Return whether a request would exceed the queue limits. An empty queue takes any."""
-        limits = self.limits
-        return bool(self.outstanding) and (
-            self.operations + count > limits.max_queued_operations
-            or self.bytes + size > limits.max_queued_bytes
+        if not self.outstanding:
+            return False
+        return (
+            self.operations + count > self.limits.max_queued_operations
+            or self.bytes + size > self.limits.max_queued_bytes
         )
 
     def _indexes_by_group(
@@ -603,7 +603,7 @@ class Router:
         mark("batch rerouted after a split")
         self._remove(batch)
         for request, indexes, span in batch.parts:
-            self._call_guarded(partial(replan, request, indexes, ops[span]))
+            self._call_guarded(replan, request, indexes, ops[span])
 
     def _give_up(self, batch: Batch) -> None:
         """Fail the batch without retrying and without waiting for the current attempt."""
@@ -619,7 +619,7 @@ class Router:
 
     def _finish(self, batch: Batch, results: Sequence[Result]) -> None:
         self._remove(batch)
-        self._call_guarded(lambda: batch.deliver(results))
+        self._call_guarded(batch.deliver, results)
 
     def _remove(self, batch: Batch) -> None:
         batch.finished = True
@@ -631,10 +631,10 @@ class Router:
         self.operations -= len(batch.ops)
         self.bytes -= batch.size
 
-    def _call_guarded(self, deliver: Callable[[], None]) -> None:
+    def _call_guarded(self, deliver: Callable[..., None], *args: object) -> None:
         """Deliver results, keeping a front end's error from affecting peers or other requests."""
         try:
-            deliver()
+            deliver(*args)
         except Exception as error:
             self._runtime.call_soon(reraise, error)
 
@@ -687,10 +687,9 @@ class Router:
                 if not self.memory.postpone(part, size, self._dispatch):
                     self._dispatch(part)
         for each in crossing:
-            self._call_guarded(partial(self._resume_across_groups, batch, each))
-        self._call_guarded(
-            lambda: for_each(done, lambda each: each[0].add_results(each[1], each[2]))
-        )
+            self._call_guarded(self._resume_across_groups, batch, each)
+        for request, indexes, own_results in done:
+            self._call_guarded(request.add_results, indexes, own_results)
 
     # -- revocation
 
