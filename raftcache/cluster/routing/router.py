@@ -97,7 +97,6 @@ from raftcache.cluster.slots import UNSPLIT, SlotMap
 from raftcache.cluster.topology import Topology
 from raftcache.config.limits import Limits
 from raftcache.raft.log.proposals import ProposalOutcome
-from raftcache.raft.replication.batching import Linger
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime import coroutines
 from raftcache.runtime.buggify import buggify, mark
@@ -166,8 +165,6 @@ class Router:
         self.leaders = LeaderHints(runtime, peers, topology, replicas, has_broken_links)
         self.revocations = Revocations(runtime, limits, self._cancel_revoked)
         self.rejections = MemoryRejections(metrics, would_fit)
-        self._linger = Linger(runtime, self._schedule)
-        """Delays forwarding after each reply, to collect the same clients' next requests."""
         self.memory = ClientMemory(runtime.now, limits.max_memory_clients)
         self.forwarder = Forwarder(
             runtime, peers, topology, replicas, self.leaders, limits, self.memory
@@ -383,7 +380,7 @@ class Router:
             self.outstanding[batch] = None
             if not waits:
                 self._steps[batch] = self._runtime.now()
-            self._schedule()
+            self._runtime.tick.schedule(DISPATCH, self._dispatch_open)
         batch.add(request, indexes, ops, size)
         self.operations += len(ops)
         self.bytes += size
@@ -412,16 +409,9 @@ class Router:
         self.outstanding[batch] = None
         self._dispatch(batch)
 
-    def _schedule(self) -> None:
-        if self._open:
-            self._runtime.tick.schedule(DISPATCH, self._dispatch_open)
-
     def _dispatch_open(self) -> None:
-        """Dispatch the open batches, or only the local ones while lingering."""
-        lingering = self._linger.active
         for batch_key in list(self._open):
-            if not lingering or self._replica_for(self._open[batch_key]) is not None:
-                self._dispatch(self._open.pop(batch_key))
+            self._dispatch(self._open.pop(batch_key))
 
     def _replica_for(self, batch: Batch) -> Replica | None:
         """Return the local replica if it can serve ``batch``."""
@@ -727,7 +717,6 @@ class Router:
     @handles(ForwardReply)
     def on_reply(self, node: str, message: ForwardReply) -> None:
         self.leaders.on_contact(node)
-        self._linger.begin()
         self.forwarder.on_reply(node, message)
 
     def on_change(self, group: int) -> None:
