@@ -57,13 +57,17 @@ def test_closed_peer_connection_is_freed() -> None:
 
 
 @pytest.mark.parametrize(
-    "command", ["SET a 1", "SUBSCRIBE a", "BLPOP a 0", "CLIENT TRACKING ON", "MONITOR", "WATCH a"]
+    "command",
+    [
+        *("SET a 1", "SUBSCRIBE a", "BLPOP a 0", "CLIENT TRACKING ON", "MONITOR", "WATCH a"),
+        *("FLUSHALL", "CLIENT PAUSE 9000; SET a 1"),
+    ],
 )
 def test_closed_redis_connection_is_freed(command: str) -> None:
     stage = Stage(durable=False, size=1, groups=1)
     server = front_end(stage, "n1")
     client = Client(stage, "n1", server)
-    client.send(tuple(command.split()))
+    client.send(*(tuple(each.split()) for each in command.split(";")))
     stage.wait(0.1)
     (session,) = server.backend.sessions()
     connection = weakref.ref(session.connection)

@@ -727,6 +727,7 @@ class Router:
         for batch in self._parked.pop(group, ()):
             abandoned = () if batch.finished or batch.attempt else batch.abandoned_flags()
             if any(abandoned):
+                mark("abandoned operations dropped")
                 retry = [not each for each in abandoned]
                 result = _UNKNOWN if batch.maybe_applied else _UNAVAILABLE
                 self._finish_some(batch, [result] * len(abandoned), retry)

@@ -1,4 +1,4 @@
-"""Dispatch scheduling for batches: log entries and forwarded requests.
+"""Dispatch scheduling for the batches that become log entries.
 
 A round trip costs nearly the same for 1 request as for 50, so a batch waits for more requests when
 the added latency is small:

@@ -549,6 +549,7 @@ class Connection(ClientConnection):
         self._fill(batch, commands)
         count, ops = batch.count, batch.ops
         if not count:
+            self._release_context()  # the first command waits, and will start a new batch
             return
         self._batch, self.received_commands = commands[:count], False
         self._commands = [] if session.closing else commands[count:]  # drop everything after QUIT
@@ -671,7 +672,6 @@ class Connection(ClientConnection):
 
     def _resume_after_pause(self) -> None:
         self.busy = False
-        self._release_context()
         self.resume_processing()
 
     def _report_protocol_error(self, reason: str) -> None:
