@@ -13,6 +13,7 @@ import pytest
 
 from raftcache.runtime.fatal import EXIT_STATUS
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
+from tests.support.paths import ROOT
 from tests.support.processes.cluster import missing, write
 from tests.support.waiting import wait_until
 
@@ -26,7 +27,7 @@ apply_entry = Machine.apply_entry
 
 def apply_or_fail(machine, entry, size, proposed):
     results = apply_entry(machine, entry, size, proposed)
-    if b"poison" in bytes(entry[2].encode()):
+    if b"poison" in entry[2].encode():
         if os.environ["KILLED_NODE"] in " ".join(sys.argv):
             os.kill(os.getpid(), signal.SIGKILL)
         raise MemoryError
@@ -51,7 +52,10 @@ def test_skip_entry_recovers_from_a_poison_entry(tmp_path: Path, memory: bool) -
         port=0,
         directory=tmp_path / "data",
         memory=memory,
-        environment={"PYTHONPATH": str(tmp_path), "KILLED_NODE": "no node" if memory else "n1."},
+        environment={
+            "PYTHONPATH": f"{tmp_path}:{ROOT}",
+            "KILLED_NODE": "no node" if memory else "n1.",
+        },
     )
     with LocalCluster(plan) as cluster:
         cluster.wait_until_ready()
