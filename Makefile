@@ -99,7 +99,7 @@ test-nightly: $(call with,dev) ## Run the exhaustive tests
 sim: $(call with,server) ## Simulate clusters under random faults, deterministically (1 minute)
 	@$(BIN)/python -m jepsen_like sim $(SIM_FLAGS)
 
-same-trace: $(call with,server) ## Check that simulated events are the same as at BASE=<commit> (3 minutes)
+same-trace: $(call with,server) ## Check that simulated events are the same as at BASE=<commit> (about 10 minutes)
 	@$(BIN)/python -m jepsen_like same-trace --base '$(BASE)' $(SAME_TRACE_FLAGS)
 
 mutants: $(call with,dev) ## Inject known bugs and check that a test detects each one
