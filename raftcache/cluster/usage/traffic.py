@@ -26,8 +26,12 @@ WINDOW_S: Final = 60
 PERIOD_S: Final = 5
 MAX_NAME_BYTES: Final = 200
 RECENT_PERIODS: Final = 3
-UNSAMPLED_EVENTS: Final = 4096
-"""Each multiple of this number of recent events lengthens ``Sampler.stride`` by 1."""
+UNSAMPLED_EVENTS: Final = 1024
+"""Each multiple of this number of recent events lengthens ``Sampler.stride`` by 1.
+
+A busy sampler thus takes about 60 samples per second. For a prefix with a tenth of the traffic, the
+median error is 3%. Halving the error takes 4 times as many samples.
+"""
 OPEN_BYTES: Final = 768 * 1024
 ITEM_BYTES: Final = 200
 """Memory for the current period, and the overhead of each name in it."""

@@ -65,7 +65,8 @@ def test_periodic_reads_among_distinct_prefixes(traffic: Traffic, period: int) -
         traffic.advance(start / 10_000)
     row = rows_of(traffic, 16.0)[b"7th:"]
     assert traffic.reads.stride > 10
-    assert row[HITS] + row[MISSES] == pytest.approx(160_000 / period, rel=0.1)
+    # The standard deviation is up to 9%, because the samples cover only 16 s.
+    assert row[HITS] + row[MISSES] == pytest.approx(160_000 / period, rel=0.25)
     assert row[HITS] / (row[HITS] + row[MISSES]) == pytest.approx(0.8, rel=0.1)
     assert {counts for _, counts in summarize(traffic, 16.0).hottest()} == {(1, 0)}
 
