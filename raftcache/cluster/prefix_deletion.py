@@ -61,7 +61,7 @@ class PrefixDeletion:
         before_step: Callable[[], None],
     ) -> None:
         self._service, self._prefix, self._before_step = service, prefix, before_step
-        self._context = context.shielded()
+        self._context = context
         self.deleted = 0
         """Number of keys known to be deleted. After a failure, the actual number may be higher."""
         self.maybe_applied = False

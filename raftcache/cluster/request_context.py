@@ -51,7 +51,7 @@ class RequestContext(msgspec.Struct, eq=False):
     deadline: float
     """In seconds on the monotonic clock."""
     extensible: bool = False
-    """Whether the deadline can move. A client's own timeout and a voting deadline cannot."""
+    """Whether slow work extends the deadline. False for a client's own timeout and for votes."""
     timeout_s: float = math.inf
     """The timeout from which a front end has computed the deadline."""
     caller: Caller | None = None
@@ -67,12 +67,15 @@ class RequestContext(msgspec.Struct, eq=False):
             self.deadline = deadline
 
     def restart(self, now: float) -> None:
-        """Give the next step a whole timeout, if the deadline is extensible."""
+        """Set an extensible deadline to one timeout from ``now``, for the next step."""
         if self.extensible:
             self.deadline = now + self.timeout_s
 
     def shielded(self) -> RequestContext:
-        """Return a copy that a disconnect does not cancel. A revocation still does."""
+        """Return a copy that a disconnect does not cancel. A revocation still does.
+
+        The deadlines of the two contexts move independently.
+        """
         return RequestContext(self.deadline, self.extensible, self.timeout_s, self.caller)
 
     def near_deadline(self, now: float) -> bool:

@@ -233,8 +233,7 @@ def submit_to_arcs(
     ``finish`` receives the results in order, so there may be more results than ``arcs``. Without
     ``halve``, it receives ``ARC_SPLIT`` for such an arc.
     """
-    if not isinstance(op, Read):
-        context = context.shielded()  # a disconnect must not leave some arcs out
+    context = context.shielded()  # a disconnect must not leave some arcs out
 
     def submit(arc: Arc) -> Reply[Sequence[Result]]:
         reply: Reply[Sequence[Result]] = Reply()

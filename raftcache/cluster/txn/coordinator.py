@@ -419,7 +419,7 @@ class Coordinator:
             changed = {reply.status for reply in replies} != {Status.OK} and len(replies) > 1
             if not (changed or buggify("lock-free read conflicts")):
                 return (self._read_result(replies),)
-            del replies  # the values may be large, and the next attempt may wait
+            del replies, reply  # the values may be large, and the next attempt may wait
         if self._on_end is None:
             return await self._read_through_sequencer()
         return (await self._commit(sequential=False),)

@@ -100,6 +100,7 @@ class ReroutedPipeline:
             except Exception as error:  # a front end's error must not lose the remaining results
                 runtime.call_soon(reraise, error)
             indexes = indexes[count:]
+            del results  # the values may be large, and the next step may wait
 
     def _submit_next(self) -> Reply[Sequence[Result]]:
         """Start a step with the leading single-group commands, or else with one transaction."""

@@ -403,6 +403,7 @@ class MemcachedConnection(ClientConnection):
         self, context: RequestContext, waiting: Sequence[Call], results: Sequence[Result]
     ) -> None:
         """Continue the batch. Abort on an error, so that the client does not wait forever."""
+        may_have_written = any(type(call.ops) is not Probe for call in waiting)
         try:
             offset = 0
             for call in waiting:
@@ -414,4 +415,5 @@ class MemcachedConnection(ClientConnection):
         if all(call.reply is not None for call in waiting):
             self._submit(context)
         else:
+            context = context.shielded() if may_have_written else context
             self._tick.defer(partial(self._submit, context))  # yield to other clients

@@ -15,6 +15,7 @@ import pytest
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.cache.ops import Delete, Status
 from raftcache.cluster.batches import Batch
+from raftcache.compat.memcached.text import CHUNK_KEYS
 from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
 from tests.support.resp.wire import command
@@ -87,6 +88,7 @@ MULTI_STEP_DELETIONS = {
     "http batch": (HTTP_PORT, http_post("batch", DELETIONS)),
     "redis flush": (RESP_PORT, "FLUSHALL\r\n"),
     "redis transaction": (RESP_PORT, f"DEL {' '.join(KEYS)}\r\n"),
+    "memcached chunks": (MEMCACHED_PORT, f"gat -1 {'x ' * CHUNK_KEYS}{' '.join(KEYS)}\r\n"),
     "memcached flush": (MEMCACHED_PORT, "flush_all\r\n"),
 }
 
@@ -98,6 +100,7 @@ def test_write_to_several_groups_survives_disconnect(case: str) -> None:
     stage.lead(0, "n1")
     stage.lead(1, "n2")
     assert {stage.slots.group_of(key.encode()) for key in KEYS} == {0, 1}
+    assert stage.slots.group_of(b"x") == 0
     for key in KEYS:
         stage.set(key.encode(), b"v")
     stage.isolate("n2")

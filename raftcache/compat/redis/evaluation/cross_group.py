@@ -260,7 +260,7 @@ class _Evaluation:
         read = Atomic(ops, watched=tuple(each for each in watched if each[1] < 0))
 
         def begin(finish: FinishCallback) -> None:
-            self._lock = _LockingRead(self._transactions, self._context.shielded(), read, finish)
+            self._lock = _LockingRead(self._transactions, replace(self._context), read, finish)
             self._lock.hold_ms = int(1000 * HOLD_FACTOR * self._evaluation_s)
             self._lock.begin()
 

@@ -184,7 +184,7 @@ class KeyReader:
     def _submit(
         self, ops: Sequence[Get | Export], kind: BatchKind = BatchKind.READ
     ) -> Sequence[Result]:
-        context = self._context.shielded()
+        context = replace(self._context)
         self._in_flight = context, self._runtime.now(), context.deadline
         try:
             results: Sequence[Result] = wait(

@@ -20,6 +20,7 @@ from functools import cache, lru_cache, partial
 from typing import Any, Final, TypeVar
 
 import structlog
+from msgspec.structs import replace
 
 from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.engine.participant import all_keys
@@ -571,7 +572,7 @@ class Connection(ClientConnection):
 
     def _release_context(self) -> None:
         """Break the reference cycle with the context, once the batch submits nothing more."""
-        self._context.caller = None
+        self._context = replace(self._context, caller=None)
 
     def _fill(self, batch: _Batch, commands: list[list[bytes]]) -> None:
         """Plan commands until the batch ends. If the first one must wait, arrange to resume."""

@@ -328,7 +328,7 @@ class _ValueReader:
         """Read ``keys``, and return those that exist, up to the first that does not fit."""
         server, context = server_of(self._request), context_of(self._request, self._query)
         ops = [Peek(key) if self._query.metadata else Get(key) for key in keys]
-        results = await server.service.batch(context, ops)
+        results = await server.service.batch(context.shielded(), ops)
         found: list[bytes] = []
         for key, result in zip(keys, results, strict=True):
             if result.status is Status.NOT_FOUND:
