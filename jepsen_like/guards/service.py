@@ -198,7 +198,7 @@ GUARDS: Final = (
         (),
         (10,),
         "a write blocked on a locked key is applied after it was reported as not applied",
-        ((Proposer, "_drop_abandoned", _keep_expired_batches),),
+        ((Proposer, "_drop_canceled", _keep_expired_batches),),
     ),
     Guard(
         "pause-disconnect",

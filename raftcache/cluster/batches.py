@@ -272,10 +272,10 @@ class Batch(msgspec.Struct, eq=False):
 
     # -- operations and requests
 
-    def is_abandoned(self, now: float) -> bool:
+    def is_canceled(self, now: float) -> bool:
         """Return whether no further operation of the batch may be applied."""
         if self.parent is not None:
-            return self.parent.is_abandoned(now)
+            return self.parent.is_canceled(now)
         return self.finished or self.recalled or 0 < self.deadline <= now
 
     def is_older_than(self, arc: Arc) -> bool:

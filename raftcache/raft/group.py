@@ -186,7 +186,7 @@ class RaftGroup:
         self.leader, self.is_leader = leader, leader == self.node
         self.reconfiguration.stop()
         if self.is_leader:
-            self._term_start_index = self.log.last_index + 1
+            self._term_start_index = self.log.last_index + 1  # the engine appends its no-op next
             self.replication.begin_term()
 
     def follows(self, node: str, term: int) -> bool:

@@ -494,10 +494,8 @@ class SnapshotReader:
         cache.configure(effective)
         if effective != head.settings:
             cache.next_rule = head.settings.policy, head.settings.no_evict_prefixes
-        cache.clock_origin_ms, cache.max_clock_origin_ms = (
-            head.clock_origin_ms,
-            head.max_clock_origin_ms,
-        )
+        cache.clock_origin_ms = head.clock_origin_ms
+        cache.max_clock_origin_ms = head.max_clock_origin_ms
         for each, (_, started_us) in zip(self._sessions.tables, head.sessions, strict=True):
             each.version = started_us
         table = cache.table

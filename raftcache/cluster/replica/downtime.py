@@ -61,10 +61,8 @@ class Downtime:
             self._offset_ms = self._current_offset_ms()
         if not raft.leader_ready or (clock.unverified and not self._catch_up(bounds, time_ms)):
             return
-        clock_origin_ms, latest_ms = (
-            self._proposer.clock_origin_ms,
-            bounds.latest_ms - clock.now_ms(),
-        )
+        clock_origin_ms = self._proposer.clock_origin_ms
+        latest_ms = bounds.latest_ms - clock.now_ms()
         if not bounds.is_exact or latest_ms <= 0:
             latest_ms = max(latest_ms, clock_origin_ms)
         error_ms = max(abs(latest_ms - logged_ms), abs(clock_origin_ms - cache.clock_origin_ms))

@@ -2,7 +2,7 @@
 
 1. ``submit`` queues the batch. All writes queued by the end of an event-loop iteration become one
    log entry, whichever node they came from.
-2. ``_propose_next`` selects the next work, or returns the ``Wait`` that prevents any proposal.
+2. ``_propose_next`` selects the next work, or returns the ``WaitReason`` that prevents any proposal.
 3. ``_admit_next`` dequeues the batches that fit, and holds back those that must wait for memory,
    near cache leases or locks.
 4. ``_propose`` stamps the entry with the group clock and passes it to Raft.
@@ -65,7 +65,7 @@ _OK: Final = Result(Status.OK)
 _is_heavy: Final = attrgetter("ops.heavy")
 
 
-class Wait(Enum):
+class WaitReason(Enum):
     """Why a leader cannot propose yet. Whatever ends a wait calls ``Proposer.schedule``."""
 
     EARLIER_TERMS = auto()
@@ -115,7 +115,7 @@ class Proposer:
         """Whether the next log entry is reserved for writes that the leader need not evaluate."""
         self._in_flight = InFlight(host.peers.batching, self.schedule, options.max_in_flight)
         """Flow control that decides when the next log entry may be proposed."""
-        self._wait: Wait | None = None
+        self._wait: WaitReason | None = None
         self.pauses = 0
         """Number of backups and split steps that have paused proposals."""
         self._clock_origin_ms = 0
@@ -151,7 +151,7 @@ class Proposer:
         return self._replica.evaluator.active or self._settings_writer.due or self._split_due
 
     @property
-    def waits_for(self) -> Wait | None:
+    def waits_for(self) -> WaitReason | None:
         """Why the last attempt left work unproposed, or None if it did not."""
         return self._wait if self.has_queue or self._has_other_work else None
 
@@ -165,23 +165,23 @@ class Proposer:
             if self._wait is not None:
                 return
 
-    def _propose_next(self) -> Wait | None:
+    def _propose_next(self) -> WaitReason | None:
         """Propose the most urgent work as one log entry, or return why it has to wait."""
         replica = self._replica
         evaluator = replica.evaluator
         if not replica.raft.leader_ready:
-            return Wait.EARLIER_TERMS
+            return WaitReason.EARLIER_TERMS
         if self._awaits_clock:
-            return Wait.DOWNTIME
+            return WaitReason.DOWNTIME
         if not (
             self._clock_origin_ms
             or (replica.machine.cache.clock_origin_ms and self.has_awaited_time)
         ):
-            return Wait.CLUSTER_TIME
+            return WaitReason.CLUSTER_TIME
         if self.pauses:
-            return Wait.PAUSE
+            return WaitReason.PAUSE
         if replica.raft.throttled:
-            return Wait.MEMORY_RESERVE
+            return WaitReason.MEMORY_RESERVE
 
         # Nothing overtakes an evaluation that has started, because an entry could invalidate it.
         if self._split_due and not evaluator.started:
@@ -189,12 +189,12 @@ class Proposer:
         if self._settings_writer.due and not evaluator.started:
             return self._propose_settings()
         if replica.demand.holding and not evaluator.started:
-            return Wait.MEMORY_BUDGET
+            return WaitReason.MEMORY_BUDGET
         if evaluator.active and (evaluator.started or not (self._plain_next and self.has_queue)):
             return self._evaluate()
 
         if not self._may_propose():
-            return Wait.FLOW_CONTROL
+            return WaitReason.FLOW_CONTROL
         if batches := self._admit_next():
             self._propose(batches)
         return None
@@ -252,10 +252,8 @@ class Proposer:
             return
         for batch in batches:
             batch.mark_in_flight()
-        count, raised_term = (
-            sum(map(len, ops)) + extra,
-            term if clock_origin_ms else self._raised_term,
-        )
+        count = sum(map(len, ops)) + extra
+        raised_term = term if clock_origin_ms else self._raised_term
         applied = partial(replica.isolated, self._entry_ended, batches, count, now, raised_term)
         if replica.machine.settings.near_cache_prefixes:
             replica.leases.on_propose(ops)
@@ -386,8 +384,8 @@ class Proposer:
         """Drop recalled batches, and timed-out ones, which the router's limits no longer count."""
         now = self._runtime.now()
         for queue in (self._small, self._large, self._replica.evaluator.prepares):
-            if queue and (abandoned := [batch for batch in queue if batch.is_abandoned(now)]):
-                waiting = [batch for batch in queue if not batch.is_abandoned(now)]
+            if queue and (abandoned := [batch for batch in queue if batch.is_canceled(now)]):
+                waiting = [batch for batch in queue if not batch.is_canceled(now)]
                 queue.clear()
                 queue.extend(waiting)
                 for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
@@ -416,7 +414,7 @@ class Proposer:
 
     def _admit(self, batches: list[Batch]) -> list[Batch]:
         replica = self._replica
-        batches = [*filter(replica.matches_arc, self._drop_abandoned(batches))]
+        batches = [*filter(replica.matches_arc, self._drop_canceled(batches))]
         if replica.machine.settings.near_cache_prefixes:
             batches = replica.leases.admit(batches)
         # ``admit`` must see every two-phase commit ``Prepare`` to record the keys that it will
@@ -425,12 +423,10 @@ class Proposer:
             return replica.locks.admit(batches)
         return batches
 
-    def _drop_abandoned(self, batches: list[Batch]) -> list[Batch]:
+    def _drop_canceled(self, batches: list[Batch]) -> list[Batch]:
         """Fail the batches that are abandoned or bound to another term, and return the rest."""
         now, term = self._runtime.now(), self._replica.raft.log.term
-        abandoned = {
-            x: None for x in batches if x.is_abandoned(now) or not x.may_be_logged_in(term)
-        }
+        abandoned = {x: None for x in batches if x.is_canceled(now) or not x.may_be_logged_in(term)}
         if not abandoned:
             return batches
         for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
@@ -471,10 +467,10 @@ class Proposer:
 
     # -- settings and splits
 
-    def _propose_settings(self) -> Wait | None:
+    def _propose_settings(self) -> WaitReason | None:
         # The budget can be checked against the memory usage only if nothing is in flight.
         if not self._may_propose(LARGE_OPERATIONS, alone=True):
-            return Wait.FLOW_CONTROL
+            return WaitReason.FLOW_CONTROL
         if batches := self._admit([self._settings_writer.take()]):
             self._propose(batches)
         return None
@@ -484,10 +480,10 @@ class Proposer:
         self._split_due = True
         self.schedule()
 
-    def _propose_split_step(self) -> Wait | None:
+    def _propose_split_step(self) -> WaitReason | None:
         """Propose the step, and nothing else until its entry has ended."""
         if not self._may_propose(LARGE_OPERATIONS, alone=True):
-            return Wait.FLOW_CONTROL
+            return WaitReason.FLOW_CONTROL
         self._split_due = False
         if (op := self._next_split_step()) is not None:
             if type(op) is not Adopt or op.handoff:
@@ -500,7 +496,7 @@ class Proposer:
 
     # -- evaluated commands
 
-    def _evaluate(self) -> Wait:
+    def _evaluate(self) -> WaitReason:
         """Evaluate the queued commands once no log entry is in flight, and then propose their
         effects.
 
@@ -513,12 +509,12 @@ class Proposer:
             alone = not (in_flight and buggify("leader runs commands with log entries in flight"))
             operations = evaluator.operations if alone else LARGE_OPERATIONS
             if not self._may_propose(operations, alone):
-                return Wait.FLOW_CONTROL
+                return WaitReason.FLOW_CONTROL
             self._evaluation_origin_ms = self._clock_origin_ms
             self._plain_next = True  # even if the evaluation is canceled
             evaluator.start(self._clock_origin_ms)
         if evaluator.suspended:
-            return Wait.EVALUATION
+            return WaitReason.EVALUATION
         batches, evaluated = evaluator.finish()
         extra = evaluated - sum(len(batch.ops) for batch in batches)
         if batches:
@@ -527,7 +523,7 @@ class Proposer:
             self._propose(batches, extra, self._evaluation_origin_ms)
         self._plain_next = bool(self._small or self._large)
         self.schedule()
-        return Wait.RESCHEDULED
+        return WaitReason.RESCHEDULED
 
     def propose_stage(self, stage: Stage, finish: Callable[[bool], None]) -> None:
         """Propose one chunk of large effects. ``finish`` receives whether it was stored."""

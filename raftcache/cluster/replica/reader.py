@@ -161,7 +161,7 @@ class Reader:
             self._runtime.tick.defer(read)
 
     def _resume_reads(self, batch: Batch, now_ms: int) -> None:
-        if batch.is_abandoned(self._runtime.now()):
+        if batch.is_canceled(self._runtime.now()):
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
         else:
             self._read_work = 0

@@ -69,7 +69,7 @@ class Scans:
         """Scan for the rest of the tick, and return whether the attempt has ended."""
         raft = self._replica.raft
         stopped = raft.closed or raft.fail_stop.stop is not None  # the keys may be gone
-        if stopped or batch.is_abandoned(self._runtime.now()):
+        if stopped or batch.is_canceled(self._runtime.now()):
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             return True
         if not self._replica.matches_arc(batch):

@@ -348,10 +348,8 @@ class Split(StateGate):
         if all(skip.index != index for skip in raft.log.skips.values()):
             mark("split: Adopt skipped after forced recovery")
             # If only the parent was forced, an absent voter may have acknowledged writes.
-            members, recovery_term = (
-                self._topology.member_list,
-                raft.log.configurations.latest.recovery_term,
-            )
+            members = self._topology.member_list
+            recovery_term = raft.log.configurations.latest.recovery_term
             force = raft.id != members.child or recovery_term > members.founders.recovery_term
             with suppress(ValueError):  # too few replicas have stopped yet
                 raft.fail_stop.propose_skip(index, keep_partial=False, force=force)

@@ -141,8 +141,8 @@ class ClientMemory:
         now, self.recent_state_bytes = self._now(), self.state_bytes
         if not (self._reserved or self._waiting or self._favored or self._copies):
             return
-        self._reserved = {x: size for x, size in self._reserved.items() if not x.is_abandoned(now)}
-        self._waiting = deque(each for each in self._waiting if not each.batch.is_abandoned(now))
+        self._reserved = {x: size for x, size in self._reserved.items() if not x.is_canceled(now)}
+        self._waiting = deque(each for each in self._waiting if not each.batch.is_canceled(now))
         if self._favored and not (self._favored.has_partial_results or self._reserved):
             self._favored = None
         while self._available_bytes() > 0 and self._waiting:

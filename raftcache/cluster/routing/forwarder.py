@@ -462,7 +462,7 @@ class Forwarder:
         self._noticed_at = now
         notices: dict[str, list[int]] = {}
         for batch, (node, incarnation, message_id) in [*self._serving.items()]:
-            if batch.is_abandoned(now) or self._peers.incarnation_of(node) != incarnation:
+            if batch.is_canceled(now) or self._peers.incarnation_of(node) != incarnation:
                 del self._serving[batch]
             elif self.is_in_progress(batch):
                 batch.extend(now + self._timeout_s)

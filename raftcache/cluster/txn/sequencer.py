@@ -488,7 +488,7 @@ class Sequencer:
         def renew(extra_s: float) -> float:
             now = self._runtime.now()
             for pipeline in commit.pipelines:
-                if not pipeline.submission.batch.is_abandoned(now):
+                if not pipeline.submission.batch.is_canceled(now):
                     pipeline.submission.extend(now + self._router.limits.default_timeout + extra_s)
             return commit.deadline
 

@@ -38,7 +38,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster import packing
 from raftcache.cluster.replica import near_holders, near_leases
 from raftcache.cluster.replica.near_leases import NearLeases
-from raftcache.cluster.replica.proposer import Wait
+from raftcache.cluster.replica.proposer import WaitReason
 from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.commands.rendering import checked
 from raftcache.compat.redis.server.commands import transactions
@@ -409,7 +409,7 @@ def test_settings_that_waited_for_a_lease_overtake_writes_that_wait_for_memory()
     stage.until(lambda: bool(replica.leases._waiting))
     large = Set(stage.key_of(1), bytes(replica.machine.settings.budget_bytes + 1000))
     stage.node("n1").submit(RequestContext(stage.node("n1").now() + 5), (large,), results.extend)
-    stage.until(lambda: replica.proposer.waits_for is Wait.MEMORY_BUDGET)
+    stage.until(lambda: replica.proposer.waits_for is WaitReason.MEMORY_BUDGET)
     assert duration(stage, lambda: stage.until(lambda: bool(results))) < LEASE_S + PROMPT_S
     assert results[0].status is Status.CREATED
 

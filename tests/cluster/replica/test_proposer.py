@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache.ops import Set, Status
-from raftcache.cluster.replica.proposer import Wait
+from raftcache.cluster.replica.proposer import WaitReason
 from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.stage import Stage
 
@@ -29,4 +29,4 @@ def test_wait_for_flow_control_while_an_entry_is_in_flight(stage: Stage) -> None
     for number in range(2):
         node.write(RequestContext(node.now() + 5), Set(stage.key_of(0, number), b"v"))
         stage.wait(0.01)
-    assert node.replicas[0].proposer.waits_for is Wait.FLOW_CONTROL
+    assert node.replicas[0].proposer.waits_for is WaitReason.FLOW_CONTROL

@@ -178,7 +178,7 @@ def test_slow_node_that_sends_data_is_not_marked_unresponsive() -> None:
 
 @pytest.mark.parametrize("kind", [BatchKind.WRITE, BatchKind.SEQUENCE])
 @pytest.mark.parametrize("silence_s", [0.0, REPLY_TIMEOUT_S])
-def test_overdue_reply_is_abandoned_once_its_leader_is_deposed(
+def test_overdue_reply_is_canceled_once_its_leader_is_deposed(
     kind: BatchKind, silence_s: float
 ) -> None:
     node, outcomes = StubNode(), []

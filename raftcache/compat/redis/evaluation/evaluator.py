@@ -464,7 +464,7 @@ class CommandEvaluator(Evaluator):
                     break  # its timeout could discard their results again, indefinitely
                 pipeline = queue.popleft()
                 submission = pipeline.submission
-                if submission.due or submission.batch.is_abandoned(evaluation.started):
+                if submission.due or submission.batch.is_canceled(evaluation.started):
                     submission.due = True  # ``on_timer`` ends the batch, if nothing else does
                     continue
                 if pipeline not in evaluation.pipelines:
@@ -719,7 +719,7 @@ class CommandEvaluator(Evaluator):
     def _finish_prepares(self, evaluation: _Evaluation, now: float) -> list[Batch]:
         batches = []
         for batch, prepared in evaluation.prepared.items():
-            if len(prepared) < len(batch.ops) or batch.is_abandoned(now):
+            if len(prepared) < len(batch.ops) or batch.is_canceled(now):
                 batch.end_attempt(_NOT_APPLIED)
                 continue
             batch.mark_in_flight()
@@ -733,7 +733,7 @@ class CommandEvaluator(Evaluator):
         submissions = {each.submission: None for each in pipelines if each.evaluated > each.applied}
         if not submissions and not (evaluation.serving and evaluation.effects):
             self._accept(pipelines)
-        elif any(each.batch.is_abandoned(now) for each in submissions):
+        elif any(each.batch.is_canceled(now) for each in submissions):
             mark("command evaluation discarded after a timeout")
             self._discard(pipelines)
         elif evaluation.needs_memory:
@@ -887,7 +887,7 @@ class CommandEvaluator(Evaluator):
             return
         submission.due = (
             submission.due
-            or batch.is_abandoned(now)
+            or batch.is_canceled(now)
             or now - submission.since
             >= (MAX_HOLD_S if submission.progress else lock_table.MAX_WAIT_S)
         )
@@ -954,7 +954,7 @@ class CommandEvaluator(Evaluator):
             return
         now, evaluation = self._runtime.now(), self._evaluation
         if evaluation is not None and any(
-            each.submission.batch.is_abandoned(now) for each in evaluation.pipelines
+            each.submission.batch.is_canceled(now) for each in evaluation.pipelines
         ):
             self.cancel()
         for submission in self._submissions:
