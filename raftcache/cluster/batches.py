@@ -56,6 +56,7 @@ MAX_BATCH_REPLY_FACTOR: Final = 4
 _UNSHARED_KINDS: Final = (BatchKind.SCAN,)
 """Kinds of batches that hold exactly one request."""
 MUTATING_KINDS: Final = (BatchKind.WRITE, BatchKind.EVALUATE, BatchKind.SEQUENCE)
+READ_KINDS: Final = tuple(x for x in BatchKind if x not in (*MUTATING_KINDS, BatchKind.TRANSFER))
 PIPELINED_KINDS: Final = (BatchKind.EVALUATE, BatchKind.SEQUENCE)
 """Kinds of batches that record where each client's operations end (``Batch.pipelines``)."""
 _FOLLOWER_KINDS: Final = (BatchKind.READ, BatchKind.STALE_READ)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Any, Final, Protocol
@@ -135,8 +135,8 @@ class FrontEndCounters:
 
     def __init__(self, name: str, render: Callable[[], tuple[bytes, str]]) -> None:
         self.name = name
-        self.requests: dict[tuple[str, int], int] = {}
-        self.seconds: dict[str, Histogram] = {}
+        self.requests: dict[tuple[str, int], int] = defaultdict(int)
+        self.seconds: dict[str, Histogram] = defaultdict(lambda: Histogram(SECONDS))
         self.recaches = dict.fromkeys(RECACHE_OUTCOMES, 0)
         """Number of HTTP requests that take or use a refresh lease, by outcome."""
         self.render = render
@@ -145,10 +145,7 @@ class FrontEndCounters:
     def observe(self, operation: str, code: int, seconds: float, count: int = 1) -> None:
         """Record ``count`` requests. ``operation`` must come from a small fixed set."""
         if count:
-            key = (operation, code)
-            self.requests[key] = self.requests.get(key, 0) + count
-            if operation not in self.seconds:
-                self.seconds[operation] = Histogram(SECONDS)
+            self.requests[operation, code] += count
             self.seconds[operation].observe(seconds, count)
 
 

@@ -62,14 +62,14 @@ class Reader:
         if not fresh:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             return
-        now = self._runtime.now()
+        now, count = self._runtime.now(), len(batch.ops)
         if batch.kind is not BatchKind.STALE_READ:
             if not replica.raft.is_leader:
                 if not replica.clock.is_synced:
                     batch.end_attempt(ProposalOutcome.AT_LEADER)
                     return
-                replica.metrics.follower_reads += len(batch.ops)
-            replica.metrics.read_seconds.observe(now - started, len(batch.ops))
+                replica.metrics.follower_reads += count
+            replica.metrics.read_seconds.observe(now - started, count)
         self.serve(batch, replica.clock.at_ms(now))
 
     def serve(self, batch: Batch, now_ms: int) -> None:
@@ -87,9 +87,10 @@ class Reader:
             mark("reads wait for the next event-loop iteration")
             self._runtime.tick.defer(partial(self._resume_reads, batch, now_ms), long=True)
             return
-        if batch.max_staleness_s is None and batch.kind is BatchKind.STALE_READ:
-            pass  # an unbounded stale read may return a value that a transaction is replacing
-        elif replica.locked:
+        # An unbounded stale read may return a value that a transaction is replacing.
+        if replica.locked and (
+            batch.kind is not BatchKind.STALE_READ or batch.max_staleness_s is not None
+        ):
             unlocked = replica.locks.without_locked(batch)
             if unlocked is None:
                 return
@@ -98,7 +99,7 @@ class Reader:
             self._scans.serve(batch)
             return
         machine, recency = replica.machine, None
-        if machine.uses_recency:
+        if machine.cache.uses_recency:
             recency = self._recency
             recency.age(machine.cache.table)
         results, needs_expiry = machine.query(batch.ops, now_ms, recency)

@@ -16,7 +16,7 @@ from raftcache.cache.command_batch import CommandBatch, EntryFields, Results, de
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.keyspace.ring import NO_ARC, Arc
 from raftcache.cache.ops import Detach, Result, Status, TwoPhaseCommit
-from raftcache.cluster.batches import MUTATING_KINDS, Batch
+from raftcache.cluster.batches import MUTATING_KINDS, READ_KINDS, Batch
 from raftcache.cluster.dispatch import CONTROL_INTERVAL_S
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.demand import DemandTracker
@@ -156,17 +156,16 @@ class Replica:
         self.idle = False
         if self.raft.closed or self.raft.fail_stop.stop is not None:
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
-        elif batch.kind in MUTATING_KINDS and not self.matches_arc(batch):
-            return
-        elif batch.kind is BatchKind.WRITE:
-            if not self.evaluator.claim(batch):
-                self.proposer.submit(batch)
-        elif batch.kind is BatchKind.EVALUATE:
-            self.evaluator.submit(batch)
+        elif batch.kind in READ_KINDS:
+            self.reader.submit(batch)
         elif batch.kind is BatchKind.TRANSFER:
             self._transfer(batch)
-        else:
-            self.reader.submit(batch)
+        elif not self.matches_arc(batch):
+            return
+        elif batch.kind is BatchKind.EVALUATE:
+            self.evaluator.submit(batch)
+        elif not self.evaluator.claim(batch):
+            self.proposer.submit(batch)
 
     def matches_arc(self, batch: Batch) -> bool:
         """Return whether ``batch`` was planned for this replica's arc. If not, end or hold it.

@@ -418,7 +418,7 @@ class Router:
         replica = self._replicas.get(batch.group)
         if replica is None or self._topology.leaders[batch.group] == self._node:
             return replica
-        if batch.arc is not None and batch.arc != replica.arc:
+        if batch.arc != replica.arc and batch.arc is not None:
             return None
         if batch.kind is _STALE_READ:
             bound_s = batch.max_staleness_s

@@ -83,11 +83,14 @@ class Endpoint:
     native: str = ""
     """The shortcuts that usually run instead of the handler (see ``raftcache.native``)."""
     query: type[Query] = field(init=False)
+    name: str = field(init=False)
+    """The ``operation`` label in metrics."""
 
     def __post_init__(self) -> None:
         if self.acl_command and self.acl_command not in COMMAND_CATEGORIES:
             raise ValueError(f"{self.operation_id}: acl_command is not a registered command")
         self.query = get_type_hints(self.handler)["query"]
+        self.name = self.handler.__name__.strip("_").replace("_", "-")
 
     # native="parse_query"
     async def handle(self, request: web.Request) -> web.StreamResponse:
@@ -110,11 +113,6 @@ class Endpoint:
             )
         uses_first = self.accesses_data and self.acl_command and not self.any_database
         return RequiredPermissions(self.acl_command, databases=(0,) if uses_first else ())
-
-    @property
-    def name(self) -> str:
-        """The ``operation`` label in metrics."""
-        return self.handler.__name__.strip("_").replace("_", "-")
 
     @property
     def accesses_data(self) -> bool:

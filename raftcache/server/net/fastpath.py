@@ -175,14 +175,15 @@ class FastPath:
 
     def _submit(self, group: int, ops: CommandBatch, callers: core.Callers, kind: int) -> None:
         """Submit one tick's operations for ``group``. ``kind`` indexes ``_BATCH_KINDS``."""
-        service = self._service
-        now, arc = service.now(), self._arcs[group]
+        now = self._service.now()
         timeout_s = callers.timeout_ms / 1000 or self._timeout_s
         context = RequestContext(
             now + timeout_s, extensible=not callers.timeout_ms, timeout_s=timeout_s
         )
         finish = partial(self._finish, context, callers, now)
-        service.submit_batch(context, arc, ops, callers, finish, _BATCH_KINDS[kind])
+        self._service.submit_batch(
+            context, self._arcs[group], ops, callers, finish, _BATCH_KINDS[kind]
+        )
 
     def _finish(
         self,
