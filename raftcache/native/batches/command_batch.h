@@ -465,11 +465,11 @@ static int check_batches(PyObject *batches)
 /* See ``command_batch.encode_entry``. */
 static PyObject *encode_entry(PyObject *module, PyObject *args)
 {
-    unsigned long long now_ms, epoch_ms, min_version = 0;
+    unsigned long long now_ms, clock_origin_ms, min_version = 0;
     PyObject *touched, *batches;
     const char *receipts = "";
     Py_ssize_t receipts_length = 0;
-    if (!PyArg_ParseTuple(args, "KO!OK|Ky#", &now_ms, &PyTuple_Type, &touched, &batches, &epoch_ms, &min_version,
+    if (!PyArg_ParseTuple(args, "KO!OK|Ky#", &now_ms, &PyTuple_Type, &touched, &batches, &clock_origin_ms, &min_version,
                           &receipts, &receipts_length)
         || !check_batches(batches))
         return NULL;
@@ -488,7 +488,7 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
     for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(batches); i++)
         ok = gather_records(chunks, batch_at(batches, i));
     size_t offset = entry.used;
-    ok = ok && pack_uint(&entry, epoch_ms) && pack_uint(&entry, min_version)
+    ok = ok && pack_uint(&entry, clock_origin_ms) && pack_uint(&entry, min_version)
         && pack_bin(&entry, (Span){(const uint8_t *)receipts, (size_t)receipts_length});
     return join_records(&entry, offset, chunks, ok);
 }
@@ -781,7 +781,7 @@ static PyObject *decode_entry(PyObject *module, PyObject *args)
     }
     const uint8_t *begin = batch->source.buf;
     Input input = {begin, begin + batch->source.len};
-    uint64_t fields, now_ms, touches, records, epoch_ms = 0, min_version = 0;
+    uint64_t fields, now_ms, touches, records, clock_origin_ms = 0, min_version = 0;
     Span key, receipts;
     if (batch->source.len > UINT32_MAX || !unpack_array(&input, &fields) || fields != 6 || !unpack_uint(&input, &now_ms)
         || now_ms > INT64_MAX || !unpack_array(&input, &touches) || touches > (uint64_t)batch->source.len
@@ -809,10 +809,11 @@ static PyObject *decode_entry(PyObject *module, PyObject *args)
         if (!unpack_record(batch, &input, op, decode_op))
             goto end;
     }
-    if (unpack_uint(&input, &epoch_ms) && epoch_ms <= INT64_MAX && unpack_uint(&input, &min_version)
+    if (unpack_uint(&input, &clock_origin_ms) && clock_origin_ms <= INT64_MAX && unpack_uint(&input, &min_version)
         && min_version <= INT64_MAX && unpack_bin(&input, &receipts) && input.pos == input.end)
-        result = Py_BuildValue("KOOKKN", (unsigned long long)now_ms, touched, batch, (unsigned long long)epoch_ms,
-                               (unsigned long long)min_version, as_bytes(receipts));
+        result = Py_BuildValue("KOOKKN", (unsigned long long)now_ms, touched, batch,
+                               (unsigned long long)clock_origin_ms, (unsigned long long)min_version,
+                               as_bytes(receipts));
 end:
     Py_XDECREF(touched);
     Py_DECREF(batch);

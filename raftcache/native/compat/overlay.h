@@ -133,7 +133,7 @@ enum {
     NATIVE_OWNS,
     NATIVE_BASE,
     NATIVE_TIME,
-    NATIVE_EPOCH,
+    NATIVE_CLOCK_ORIGIN,
     NATIVE_STEPS,
     NATIVE_BYTES,
     NATIVE_ITEMS
@@ -308,7 +308,7 @@ static PyObject *construct(PyObject *type, PyObject **args, size_t count)
 typedef struct {
     PyObject *overlay, *native;
     Table *table;
-    int64_t time_ms, epoch_ms;
+    int64_t time_ms, clock_origin_ms;
     /* The overlay's integer slots as they will be after the step. */
     int64_t counters[OVERLAY_COUNTERS];
     int needs_memory;
@@ -502,7 +502,8 @@ static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec
 {
     PyObject *name = op_field(layout, op, OP_NAME), *old = entry.value, *reply = NULL, *result = NULL;
     Call call;
-    call.now_ms = (uint64_t)(step->time_ms + step->epoch_ms), call.resp2 = op_field(layout, op, OP_RESP2) == Py_True;
+    call.now_ms = (uint64_t)(step->time_ms + step->clock_origin_ms),
+    call.resp2 = op_field(layout, op, OP_RESP2) == Py_True;
     PyObject *value = run_command(&call, spec, op_field(layout, op, OP_ARGS), old, &reply);
     if (value == NULL)
         return NULL;
@@ -667,7 +668,8 @@ static PyObject *step_basic(Step *step, const OpLayout *layout, PyObject *object
     if ((op.code != GET && !unpack_write(layout, object, &op))
         || (old != NULL && old->is_collection && needs_string(op.code)))
         return NULL;
-    RuleContext ctx = {step->table, step->time_ms, step->epoch_ms, (uint64_t)step->counters[OVERLAY_VERSION] + 1};
+    RuleContext ctx = {step->table, step->time_ms, step->clock_origin_ms,
+                       (uint64_t)step->counters[OVERLAY_VERSION] + 1};
     Evaluated out;
     Effect effect = apply_rule(&ctx, &op, old, &out);
     int ok = !is_failure(out.result.status) || out.result.status == PRECONDITION_FAILED;
@@ -809,7 +811,7 @@ static PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py
         && PyTuple_GET_SIZE(native) == NATIVE_ITEMS && Py_IS_TYPE(PyTuple_GET_ITEM(native, NATIVE_TABLE), &TableType)
         && PyDict_Check(PyTuple_GET_ITEM(native, NATIVE_LEASES))
         && as_natural(PyTuple_GET_ITEM(native, NATIVE_TIME), &step.time_ms)
-        && as_natural(PyTuple_GET_ITEM(native, NATIVE_EPOCH), &step.epoch_ms);
+        && as_natural(PyTuple_GET_ITEM(native, NATIVE_CLOCK_ORIGIN), &step.clock_origin_ms);
     for (int i = 0; supported && i < OVERLAY_COUNTERS; i++)
         supported = as_natural(overlay_slot(overlay, i), &before[i]);
     if (!supported || before[OVERLAY_VERSION] > INT64_MAX - MAX_STEP_OPERATIONS)

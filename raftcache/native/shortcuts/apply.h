@@ -19,7 +19,7 @@ typedef struct {
 /* ``Cache.native``, followed by the state of one call. */
 typedef struct {
     Table *table;
-    long long epoch_ms;
+    long long clock_origin_ms;
     /* Version of the last change per key hash bucket (``Cache.record_change``). */
     Py_buffer changes;
     /* An ``eviction.EvictionScope``. */
@@ -42,9 +42,9 @@ static void close_context(ApplyContext *ctx)
 /* Borrow the items of ``cache``, a ``Cache.native``, until ``close_context``. Returns false on a Python error. */
 static int open_context(ApplyContext *ctx, PyObject *cache)
 {
-    if (!PyArg_ParseTuple(cache, "O!Lw*iO!O!O!O!", &TableType, &ctx->table, &ctx->epoch_ms, &ctx->changes, &ctx->scope,
-                          &PyTuple_Type, &ctx->prefixes, &PyTuple_Type, &ctx->names, &PyDict_Type, &ctx->refresh_leases,
-                          &MeterType, &ctx->meter))
+    if (!PyArg_ParseTuple(cache, "O!Lw*iO!O!O!O!", &TableType, &ctx->table, &ctx->clock_origin_ms, &ctx->changes,
+                          &ctx->scope, &PyTuple_Type, &ctx->prefixes, &PyTuple_Type, &ctx->names, &PyDict_Type,
+                          &ctx->refresh_leases, &MeterType, &ctx->meter))
         return 0;
     size_t buckets = (size_t)ctx->changes.len / sizeof(uint64_t);
     if (buckets == 0 || (buckets & (buckets - 1)))
@@ -184,8 +184,8 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
     Content view;
     const Content *old = view_content(entry, &view);
     Evaluated out;
-    Effect effect = apply_rule(&(RuleContext){table, table->time_ms, ctx->epoch_ms, table->version + 1}, &op, old,
-                               &out);
+    Effect effect = apply_rule(&(RuleContext){table, table->time_ms, ctx->clock_origin_ms, table->version + 1}, &op,
+                               old, &out);
     if (op.code == GET)
         table->hits += entry != NULL, table->misses += entry == NULL;
     if (effect == EFFECT_STORE) {

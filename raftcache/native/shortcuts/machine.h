@@ -85,13 +85,13 @@ static int changed_since(const Table *table, uint64_t version, Span key, const E
 }
 
 /* Append the result of a ``Get`` that found ``entry`` at ``now_ms`` to ``array``. Returns false if out of memory. */
-static int add_entry(Results *results, OpResultArray *array, Entry *entry, int64_t now_ms, int64_t epoch_ms)
+static int add_entry(Results *results, OpResultArray *array, Entry *entry, int64_t now_ms, int64_t clock_origin_ms)
 {
     Content view;
     OpResult *res = append_result(array, OK);
     if (res == NULL)
         return 0;
-    read_entry(view_content(entry, &view), now_ms, epoch_ms, res);
+    read_entry(view_content(entry, &view), now_ms, clock_origin_ms, res);
     return attach_value(results, res, view.value, view.object);
 }
 
@@ -123,12 +123,12 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
     Results *results;
     PyObject *accessed;
     Py_ssize_t index, limit;
-    long long now_ms, epoch_ms;
+    long long now_ms, clock_origin_ms;
     unsigned long long known_from;
     long generation;
     Py_buffer changes;
     if (!PyArg_ParseTuple(args, "O!O!nO!LLy*KlnO!", &TableType, &table, &CommandBatchType, &batch, &index, &ResultsType,
-                          &results, &now_ms, &epoch_ms, &changes, &known_from, &generation, &limit, &PyList_Type,
+                          &results, &now_ms, &clock_origin_ms, &changes, &known_from, &generation, &limit, &PyList_Type,
                           &accessed))
         return NULL;
     int any_expired = 0, ok = index >= 0 && changes.len >= (Py_ssize_t)sizeof(uint64_t);
@@ -174,7 +174,8 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
             continue;
         }
         table->hits++;
-        ok = add_entry(results, target, entry, now_ms, epoch_ms) && record_access(entry, generation, limit, accessed);
+        ok = add_entry(results, target, entry, now_ms, clock_origin_ms)
+            && record_access(entry, generation, limit, accessed);
     }
     PyBuffer_Release(&changes);
     if (!ok)

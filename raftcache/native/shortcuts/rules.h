@@ -11,7 +11,7 @@
 typedef struct {
     /* Only its memory budget is used. */
     const Table *table;
-    int64_t time_ms, epoch_ms;
+    int64_t time_ms, clock_origin_ms;
     uint64_t next_version;
 } RuleContext;
 
@@ -63,13 +63,13 @@ static inline Span counter_text(int64_t number, char digits[COUNTER_BYTES])
 }
 
 /* Like ``apply.read_entry``. ``res`` must be a ``bare_result``. */
-static inline void read_entry(const Content *entry, int64_t now_ms, int64_t epoch_ms, OpResult *res)
+static inline void read_entry(const Content *entry, int64_t now_ms, int64_t clock_origin_ms, OpResult *res)
 {
     res->version = entry->version, res->token = entry->token, res->flags = entry->flags;
     res->has_value = 1;
     res->ttl_ms = remaining_ttl(entry, now_ms);
     if (entry->deadline != 0)
-        res->number = entry->date ? entry->date : entry->deadline + epoch_ms;
+        res->number = entry->date ? entry->date : entry->deadline + clock_origin_ms;
 }
 
 static inline Effect reject(Evaluated *out, int status)
@@ -94,7 +94,7 @@ static inline Effect apply_get(const RuleContext *ctx, const Content *old, Evalu
 {
     if (old == NULL)
         return reject(out, NOT_FOUND);
-    read_entry(old, ctx->time_ms, ctx->epoch_ms, &out->result);
+    read_entry(old, ctx->time_ms, ctx->clock_origin_ms, &out->result);
     return EFFECT_READ;
 }
 

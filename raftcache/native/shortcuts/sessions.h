@@ -171,7 +171,7 @@ static int apply_idempotent(Table *table, const CommandBatch *batch, const Recor
     }
     if (head.seq < last.seq)
         return add_status(ctx, STALE_SEQUENCE);
-    if (head.seq > last.seq && !admits(&use, head.seq, last.seq, table->time_ms + ctx->epoch_ms))
+    if (head.seq > last.seq && !admits(&use, head.seq, last.seq, table->time_ms + ctx->clock_origin_ms))
         return PyErr_Occurred() ? 0 : -1;
     Buffer scratch = {0};
     int outcome = fingerprint(batch, record, &scratch, &head.fingerprint);

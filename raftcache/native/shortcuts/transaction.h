@@ -125,7 +125,7 @@ static OpResult *evaluate(Transaction *transaction, Results *results, const Comm
     Operation op = operation_of(batch, record);
     Content view;
     const Content *old = lookup_key(transaction, op.key, &view);
-    RuleContext ctx = {table, table->time_ms, transaction->ctx->epoch_ms, transaction->version + 1};
+    RuleContext ctx = {table, table->time_ms, transaction->ctx->clock_origin_ms, transaction->version + 1};
     Evaluated out;
     Effect effect = apply_rule(&ctx, &op, old, &out);
     if (effect == EFFECT_STORE) {

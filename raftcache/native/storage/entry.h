@@ -58,8 +58,8 @@ typedef struct {
     /* Whether the value is a ``cache.types.collection.Collection``. If so, ``value_bytes`` is its ``size``. It is
      * packed into ``data`` (``storage/packed.h``), unless it has pure Python parts and is therefore an object. */
     uint8_t is_collection : 1;
-    /* Eviction policy epoch that the entry belongs to (``storage/table.h``). */
-    uint8_t policy_epoch : 1;
+    /* Eviction policy generation that the entry belongs to (``storage/table.h``). */
+    uint8_t policy_generation : 1;
     /* Whether the entry is in the CONDEMNED queue, or was when it became unclassified. */
     uint8_t condemned : 1;
     /* The generation of the last touch (see ``mark_accessed``), or 0 for none. */

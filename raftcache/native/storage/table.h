@@ -55,10 +55,10 @@ typedef struct {
     SortedIndex sorted;
     EvictionOrder order;
     Queue queues[ALL_QUEUES];
-    /* Deadline heaps, indexed by policy epoch and then by ``pinned | condemned``. */
+    /* Deadline heaps, indexed by policy generation and then by ``pinned | condemned``. */
     DeadlineHeap deadlines[2][2];
     /* Flips with each policy change, which makes all entries unclassified without modifying them. */
-    uint8_t policy_epoch;
+    uint8_t policy_generation;
     /* Number of entries that are collections. */
     int64_t collections;
     int policy;
@@ -189,12 +189,12 @@ static inline size_t unclassified_count(const Table *table)
 
 static inline int is_unclassified(const Table *table, const Entry *entry)
 {
-    return entry->policy_epoch != table->policy_epoch;
+    return entry->policy_generation != table->policy_generation;
 }
 
 static inline DeadlineHeap *deadlines_of(Table *table, const Entry *entry)
 {
-    return &table->deadlines[entry->policy_epoch][entry->pinned | entry->condemned];
+    return &table->deadlines[entry->policy_generation][entry->pinned | entry->condemned];
 }
 
 static inline int is_condemned(const Table *table, const Entry *entry)
@@ -439,8 +439,10 @@ static Entry *next_victim(Table *table)
     case RANDOM:
         return victim_of_random(table);
     case TTL:
-        if (table->deadlines[table->policy_epoch][0].count > 0)
-            return table->deadlines[table->policy_epoch][0].items[0].entry; /* spared entries are not in the heap */
+        if (table->deadlines[table->policy_generation][0].count > 0)
+            return table->deadlines[table->policy_generation][0]
+                .items[0]
+                .entry; /* spared entries are not in the heap */
         /* fall through */
     default:
         return victim_of_queue(table, &table->queues[0]);
@@ -598,7 +600,7 @@ static inline int is_near(const Table *table, Span key)
 static int condemn(Table *table, Entry *entry)
 {
     Queue *queue = &table->queues[CONDEMNED];
-    if (!heap_reserve(&table->deadlines[table->policy_epoch][1]) || !reserve_push(&table->order, queue))
+    if (!heap_reserve(&table->deadlines[table->policy_generation][1]) || !reserve_push(&table->order, queue))
         return PyErr_NoMemory() != NULL;
     if (entry->deadline != 0)
         heap_remove(deadlines_of(table, entry), entry);
@@ -718,7 +720,7 @@ static Entry *new_entry_block(Table *table, Span key, const Content *content)
     entry->deadline = content->deadline;
     entry->flags = content->flags;
     entry->created_at_snapshot = table->snapshot_count;
-    entry->policy_epoch = table->policy_epoch;
+    entry->policy_generation = table->policy_generation;
     return entry;
 }
 
@@ -731,14 +733,14 @@ static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
                                                       : &table->queues[OLDER];
     if (queue == NULL)
         return 0;
-    if (!heap_reserve(&table->deadlines[table->policy_epoch][pinned]) || !reserve_push(&table->order, queue))
+    if (!heap_reserve(&table->deadlines[table->policy_generation][pinned]) || !reserve_push(&table->order, queue))
         return PyErr_NoMemory() != NULL;
     int in_heap = entry->heap_index != NOT_IN_HEAP;
     if (in_heap)
         heap_remove(deadlines_of(table, entry), entry);
     queue_remove(&table->order, entry);
     table->used += is_condemned(table, entry) ? cost_of(table, entry) : 0;
-    entry->policy_epoch = table->policy_epoch, entry->condemned = 0;
+    entry->policy_generation = table->policy_generation, entry->condemned = 0;
     sorted_update(&table->sorted, entry, entry->value_bytes, pinned);
     queue_push(&table->order, queue, entry, 0);
     if (in_heap)
@@ -826,7 +828,7 @@ static int store_content(Table *table, Span key, const Content *content, int pin
     /* Evict first, because condemned victims would use up the reserved room in the heap. */
     if (!space_reserved && !evict_for_entry(table, old, delta))
         return -1;
-    if (!heap_reserve(&table->deadlines[table->policy_epoch][pinned]) || !index_reserve(&table->index)) {
+    if (!heap_reserve(&table->deadlines[table->policy_generation][pinned]) || !index_reserve(&table->index)) {
         PyErr_NoMemory();
         return -1;
     }

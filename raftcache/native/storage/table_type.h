@@ -535,10 +535,11 @@ static PyObject *table_change_policy(Table *table, PyObject *name)
     for (int number = 0; number < count; number++)
         append_queue(&table->queues[UNCLASSIFIED], queues[number]);
     append_queue(&table->queues[UNCLASSIFIED_PINNED], &table->queues[PINNED]);
-    table->policy_epoch = !table->policy_epoch, table->policy = policy, table->age = 0, table->chunk_count = 0;
-    for (int pinned = 0; pinned < 2; pinned++) { /* the other epoch's heaps hold the entries from before the change */
-        raw_free(table->deadlines[table->policy_epoch][pinned].items);
-        table->deadlines[table->policy_epoch][pinned] = (DeadlineHeap){0};
+    table->policy_generation = !table->policy_generation, table->policy = policy, table->age = 0,
+    table->chunk_count = 0;
+    for (int pinned = 0; pinned < 2; pinned++) { /* the other heaps hold the entries from before the change */
+        raw_free(table->deadlines[table->policy_generation][pinned].items);
+        table->deadlines[table->policy_generation][pinned] = (DeadlineHeap){0};
     }
     return Py_NewRef(Py_None);
 }
@@ -589,7 +590,7 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     uint64_t hash = index_hash(&table->index, key);
     if (index_find(&table->index, hash, key) != NULL)
         return PyErr_Format(PyExc_ValueError, "duplicate key");
-    DeadlineHeap *deadlines = &table->deadlines[table->policy_epoch ^ unclassified][pinned | condemned];
+    DeadlineHeap *deadlines = &table->deadlines[table->policy_generation ^ unclassified][pinned | condemned];
     if (!heap_reserve(deadlines) || !index_reserve(&table->index) || !reserve_push(&table->order, queue))
         return PyErr_NoMemory();
     Entry *entry = new_entry_block(table, key, &content);
@@ -600,7 +601,7 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
         free_block(entry);
         return PyErr_NoMemory();
     }
-    entry->policy_epoch ^= unclassified;
+    entry->policy_generation ^= unclassified;
     queue_push(&table->order, queue, entry, (unsigned)mark);
     index_add(&table->index, entry, hash);
     count_entry(table, entry, 1);
