@@ -72,10 +72,6 @@ class PythonCommandBatch(list[Op]):
         return sum(type(op) not in LIGHT for op in self)
 
     @property
-    def has_only_gets(self) -> bool:
-        return all(type(op) is Get for op in self)
-
-    @property
     def changes(self) -> int:
         """Number of ``LIGHT`` operations."""
         return len(self) - self.heavy

@@ -2,7 +2,7 @@
 
 1. ``submit`` queues the batch. All writes queued by the end of an event-loop iteration become one
    log entry, whichever node they came from.
-2. ``_propose_next`` selects the next work, or returns the ``WaitReason`` that prevents any proposal.
+2. ``_propose_next`` selects the next work, or returns the ``WaitReason`` if there is none.
 3. ``_admit_next`` dequeues the batches that fit, and holds back those that must wait for memory,
    near cache leases or locks.
 4. ``_propose`` stamps the entry with the group clock and passes it to Raft.
@@ -384,11 +384,11 @@ class Proposer:
         """Drop recalled batches, and timed-out ones, which the router's limits no longer count."""
         now = self._runtime.now()
         for queue in (self._small, self._large, self._replica.evaluator.prepares):
-            if queue and (abandoned := [batch for batch in queue if batch.is_canceled(now)]):
+            if queue and (canceled := [batch for batch in queue if batch.is_canceled(now)]):
                 waiting = [batch for batch in queue if not batch.is_canceled(now)]
                 queue.clear()
                 queue.extend(waiting)
-                for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
+                for_each(canceled, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
 
     def decline_votes(self) -> None:
         """Reject queued ``Prepare`` batches as ``BUSY`` (see ``can_be_declined``)."""
@@ -424,13 +424,13 @@ class Proposer:
         return batches
 
     def _drop_canceled(self, batches: list[Batch]) -> list[Batch]:
-        """Fail the batches that are abandoned or bound to another term, and return the rest."""
+        """Fail the batches that are canceled or bound to another term, and return the rest."""
         now, term = self._runtime.now(), self._replica.raft.log.term
-        abandoned = {x: None for x in batches if x.is_canceled(now) or not x.may_be_logged_in(term)}
-        if not abandoned:
+        canceled = {x: None for x in batches if x.is_canceled(now) or not x.may_be_logged_in(term)}
+        if not canceled:
             return batches
-        for_each(abandoned, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
-        return [batch for batch in batches if batch not in abandoned]
+        for_each(canceled, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
+        return [batch for batch in batches if batch not in canceled]
 
     def _reject_oversized(self, batches: Sequence[Batch]) -> bool:
         """Reject oversized batches and propose the rest, or return False if all of them fit."""

@@ -131,7 +131,7 @@ class Forwarder:
         self._serving: dict[Batch, tuple[str, int, int]] = {}
         """The sender, its incarnation and the ``Forward.id`` of each batch being executed."""
         self._running: set[Attempt] = set()
-        """The attempts being executed, including abandoned ones whose entries may still commit."""
+        """The attempts being executed, including canceled ones whose entries may still commit."""
         self._noticed_at = 0.0
         self._fragments: dict[str, _Fragments] = {}
         """The fragments received so far of each node's next large message."""

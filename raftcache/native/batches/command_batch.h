@@ -856,16 +856,7 @@ static PyMemberDef batch_members[] = {
     {NULL, 0, 0, 0, NULL},
 };
 
-static PyObject *batch_has_only_gets(CommandBatch *batch, void *unused)
-{
-    for (uint32_t i = 0; i < batch->count; i++)
-        if (batch->records[i].code != GET)
-            Py_RETURN_FALSE;
-    Py_RETURN_TRUE;
-}
-
 static PyGetSetDef batch_properties[] = {
-    {"has_only_gets", (getter)batch_has_only_gets, NULL, NULL, NULL},
     {"size", (getter)batch_size, NULL, NULL, NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };

@@ -13,7 +13,7 @@
  * Must match ``_BATCH_KINDS`` in ``server.net.fastpath``. */
 enum { READ_BATCH, WRITE_BATCH, EVALUATED_BATCH, SEQUENCED_BATCH, TIMED_READ_BATCH, TIMED_WRITE_BATCH, BATCH_KINDS };
 
-/* See ``cluster.batches.DEADLINE_TOLERANCE_S``. */
+/* See ``cluster.request_context.DEADLINE_TOLERANCE_S``. */
 #define DEADLINE_TOLERANCE_MS 5
 
 /* A client that awaits one result. It is outside the ``CommandBatch``, which is sent to other nodes. */

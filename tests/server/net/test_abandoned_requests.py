@@ -88,7 +88,7 @@ MULTI_STEP_DELETIONS = {
     "http batch": (HTTP_PORT, http_post("batch", DELETIONS)),
     "redis flush": (RESP_PORT, "FLUSHALL\r\n"),
     "redis transaction": (RESP_PORT, f"DEL {' '.join(KEYS)}\r\n"),
-    "memcached chunks": (MEMCACHED_PORT, f"gat -1 {'x ' * CHUNK_KEYS}{' '.join(KEYS)}\r\n"),
+    "memcached chunks": (MEMCACHED_PORT, f"gat -1 {'KEY_0 ' * CHUNK_KEYS}{' '.join(KEYS)}\r\n"),
     "memcached flush": (MEMCACHED_PORT, "flush_all\r\n"),
 }
 
@@ -100,13 +100,14 @@ def test_write_to_several_groups_survives_disconnect(case: str) -> None:
     stage.lead(0, "n1")
     stage.lead(1, "n2")
     assert {stage.slots.group_of(key.encode()) for key in KEYS} == {0, 1}
-    assert stage.slots.group_of(b"x") == 0
     for key in KEYS:
         stage.set(key.encode(), b"v")
     stage.isolate("n2")
     stage.wait(0.22)  # only group 0 has a leader
     client = PortClient(stage, port)
-    client.run_in_node(client.connection.data_received, request.encode())
+    client.run_in_node(
+        client.connection.data_received, request.encode().replace(b"KEY_0", stage.key_of(0))
+    )
     client.run_in_node(client.connection.eof_received)
     stage.wait(3.0)
     assert {stage.read(key.encode()).status for key in KEYS} == {Status.NOT_FOUND}
