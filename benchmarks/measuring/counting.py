@@ -156,8 +156,10 @@ class Cluster:
         self.scheduler.run(SETTLE_S)
         self._check()
         topology = self.nodes["n1"].topology
-        if not self._wait(lambda: len({*topology.leaders}) == 1 and all(topology.leaders)):
-            raise SystemExit(f"the groups have no common leader: {topology.leaders}")
+        self._wait(
+            lambda: len({*topology.leaders}) == 1 and all(topology.leaders),
+            lambda: f"the groups have no common leader: {topology.leaders}",
+        )
         self.scheduler.run(self.scheduler.now + SETTLE_S)
         self._leader = topology.leaders[0]
         self._keys = alternating_keys(topology.slots)
@@ -190,10 +192,11 @@ class Cluster:
         if self.scheduler.violations:
             raise SystemExit(str(self.scheduler.violations[0]))
 
-    def _wait(self, done: Callable[[], bool]) -> bool:
+    def _wait(self, done: Callable[[], bool], problem: Callable[[], str]) -> None:
         in_time = self.scheduler.run_until(done, self.scheduler.now + TIMEOUT_S)
         self._check()
-        return in_time
+        if not in_time:
+            raise SystemExit(problem())
 
     def connect(self, workload: Workload, clients: int) -> list[Client]:
         host = next(name for name in self.nodes if (name == self._leader) == workload.at_leader)
@@ -206,7 +209,7 @@ class Cluster:
 
         for _ in range(clients):
             self._clients.spawn(connect(), "connect")
-        self._wait(lambda: len(connected) == clients)
+        self._wait(lambda: len(connected) == clients, lambda: "the clients cannot connect")
         return connected
 
     def send(self, clients: list[Client], rounds: int) -> float:
@@ -215,10 +218,12 @@ class Cluster:
         for client in clients:
             client.start(rounds)
         for client in clients:
-            if not self._wait(lambda client=client: not client.remaining):
-                raise SystemExit(f"a request failed: {client.last_reply!r}")
+            self._wait(
+                lambda client=client: not client.remaining,
+                lambda client=client: f"a request failed: {client.last_reply!r}",
+            )
         elapsed_s = self.scheduler.now - started_at
-        self._wait(self._converged)
+        self._wait(self._converged, lambda: "a replica does not catch up")
         return elapsed_s
 
     def _converged(self) -> bool:
