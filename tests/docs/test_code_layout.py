@@ -12,6 +12,7 @@ import pytest
 from raftcache.testing.local_cluster import is_ready
 from raftcache.testing.ports import free_ports
 from tests.support.docs.pages import blocks, read
+from tests.support.paths import ROOT
 from tests.support.programs import program
 from tests.support.waiting import wait_until
 
@@ -19,10 +20,18 @@ PAGE = "docs/development/code-layout.md"
 
 
 def test_reading_order_names_existing_definitions() -> None:
-    steps = re.findall(r"^\| \d \| `(\S+)\.py` \| `(\S+)` ", read(PAGE), re.MULTILINE)
+    steps = re.findall(r"^\| \d+ \| `(\S+)\.py` \| `(\S+)` ", read(PAGE), re.MULTILINE)
     assert steps
     for path, name in steps:
         assert pkgutil.resolve_name(f"{path.replace('/', '.')}:{name}")
+
+
+def test_reading_order_names_existing_c_functions() -> None:
+    functions = re.findall(r"`(\w+)` in `(\S+\.h)`", read(PAGE))
+    assert functions
+    for name, path in functions:
+        source = (ROOT / "raftcache/native" / path).read_text()
+        assert re.search(rf"^static .*\b{name}\(", source, re.MULTILINE), name
 
 
 @pytest.mark.integration
