@@ -350,7 +350,14 @@ class Batch(msgspec.Struct, eq=False):
             request, indexes, _ = self.parts[0]
             request.add_results(indexes, results)
             return
-        for_each(self.parts, lambda part: part[0].add_results(part[1], results[part[2]]))
+        for_each(self.parts, partial(_deliver_part, results))
+
+
+def _deliver_part(
+    results: Sequence[Result], part: tuple[ClientRequest, Sequence[int], slice]
+) -> None:
+    request, indexes, span = part
+    request.add_results(indexes, results[span])
 
 
 def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LOCKED) -> Batch:

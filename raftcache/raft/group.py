@@ -88,7 +88,7 @@ class RaftGroup:
         """Known leader of the current term, even if it has since failed."""
         self.is_leader = False
         """Whether this node believes that it is the leader."""
-        self._term_start_index = 0
+        self.term_start_index = 0
         """On the leader, the index of the first entry of its term."""
         self.commit_index = self.applied_index = self._restore()
         """Copies of the engine's indexes, changed only by its callbacks and by snapshots."""
@@ -186,7 +186,7 @@ class RaftGroup:
         self.leader, self.is_leader = leader, leader == self.node
         self.reconfiguration.stop()
         if self.is_leader:
-            self._term_start_index = self.log.last_index + 1  # the engine appends its no-op next
+            self.term_start_index = self.log.last_index + 1  # the engine appends its no-op next
             self.replication.begin_term()
 
     def follows(self, node: str, term: int) -> bool:
@@ -197,7 +197,7 @@ class RaftGroup:
         """Whether this is a running leader that has applied an entry of its own term."""
         if self.fail_stop.stop is not None:
             return False
-        return self.is_leader and self.applied_index >= self._term_start_index
+        return self.is_leader and self.applied_index >= self.term_start_index
 
     @property
     def no_leader_expected(self) -> bool:

@@ -34,7 +34,9 @@ _simulator: Simulator | None = None
 
 def buggify(name: str) -> bool:
     """Return whether the simulator forces the branch ``name``. Always False in production."""
-    return _simulator is not None and _simulator.buggify(name)
+    if _simulator is None:
+        return False
+    return _simulator.buggify(name)
 
 
 def mark(name: str) -> None:

@@ -253,7 +253,7 @@ class Machine:
     def apply_payload(
         self, payload: bytes | memoryview, proposed: list[CommandBatch] | None = None
     ) -> list[Results]:
-        """Decode and apply a log entry at once. See ``apply_entry``."""
+        """Decode and apply a log entry, for tests and benchmarks. See ``apply_entry``."""
         return self.apply_entry(decode_entry(payload, proposed), len(payload), proposed)
 
     def apply_entry(

@@ -105,8 +105,7 @@ class Reader:
         results, needs_expiry = machine.query(batch.ops, now_ms, recency)
         if work := machine.read_meter.work:
             self._count_read_work(work)
-        deferred = machine.long_replies
-        long_replies = deferred.take() if deferred.elements else ()
+        long_replies = machine.long_replies.take() if machine.long_replies.elements else ()
         if needs_expiry and batch.kind is not BatchKind.STALE_READ:
             self._commit_time(batch, now_ms)
         elif long_replies:

@@ -116,6 +116,7 @@ _WRITE: Final = BatchKind.WRITE
 _STALE_READ: Final = BatchKind.STALE_READ
 _SEQUENCE: Final = BatchKind.SEQUENCE
 _LOCKED: Final = Status.LOCKED
+_WHOLE: Final = slice(None)
 _INVALID: Final = Result(Status.INVALID)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
 _UNKNOWN: Final = Result(Status.UNKNOWN)
@@ -266,7 +267,7 @@ class Router:
             ops,
             size,
             arc=None if kind is _SEQUENCE else arc,
-            parts=[(request, range(count), slice(None))],
+            parts=[(request, range(count), _WHOLE)],
         )
         if kind in PIPELINED_KINDS:
             batch.pipelines = callers.pipeline_lengths()

@@ -228,7 +228,7 @@ class GroupReads:
         return self._own_term_committed() and not self._group.machine.clock.unverified
 
     def _own_term_committed(self) -> bool:
-        if self._log.term_at(self._group.commit_index) != self._log.term:
+        if self._group.commit_index < self._group.term_start_index:
             mark("read waits for commit in leader's term")
             return False
         return True
