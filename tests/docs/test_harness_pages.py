@@ -20,6 +20,7 @@ from jepsen_like.live import command as live_command
 from jepsen_like.live import failover_command, lasting_command
 from jepsen_like.mutants import command as mutants_command
 from jepsen_like.simulation import command as sim_command
+from jepsen_like.simulation import same_trace
 from jepsen_like.spec import command as spec_command
 from raftcache.testing.local_cluster import LocalCluster
 from tests.support.docs.commands import PYTHON, prepare_workdir, run_example
@@ -43,6 +44,7 @@ for script in sys.argv[1:]:
 def test_harness_commands_have_valid_flags() -> None:
     subcommands = {
         "sim": sim_command,
+        "same-trace": same_trace,
         "run": live_command,
         "failover": failover_command,
         "lasting": lasting_command,

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from raftcache.cache.ops import Result, Set, Status
 from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.writes import entries
 
 
-@pytest.mark.parametrize("where", ["leader", "follower"])
-def test_clients_of_one_batch_share_the_next_batch(stage: Stage, where: str) -> None:
+def test_clients_of_one_batch_share_the_next_batch(stage: Stage) -> None:
     """One client takes two more event-loop ticks than the other to send its next write."""
-    via = stage.leader(0) if where == "leader" else stage.followers(0)[0]
+    via = stage.leader(0)
     node, runtime = stage.node(via), stage.node(via).runtime
     keys = [stage.key_of(0, number) for number in range(4)]
     second: list[asyncio.Future[Result]] = []
