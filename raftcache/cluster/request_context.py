@@ -1,8 +1,9 @@
 """The lifetime of a request: its deadline, its caller and its cancellation.
 
-A connection creates one ``RequestContext`` per request (``ClientConnection.begin_request``), and
-passes it with every operation. Both sides update it in place, so neither has to search for the
-other. The C fast path creates one per batch (see ``batches.SharedRequest``).
+A connection creates one ``RequestContext`` per request or batch of pipelined commands
+(``ClientConnection.begin_request``), and submits its operations with it. Both sides update it in
+place, so neither has to search for the other. The C fast path creates one per batch of all its
+clients (see ``batches.SharedRequest``).
 
 A request can end early in three ways:
 
@@ -11,6 +12,10 @@ A request can end early in three ways:
   operations are then dropped instead of being retried at a new leader or sequencer, because the
   client may have retried elsewhere (``Batch.abandoned_flags``). An attempt in progress runs to its
   end. So does a write with several steps, which continues with a ``shielded`` context.
+
+  A half-close counts as a disconnect, because a node cannot distinguish it from a close. If the
+  connection is reset, the front end may also stop between two submissions. In particular, aiohttp
+  cancels the handler (``SingleRequestHandler.abort``).
 - **Revocation.** Its caller loses its authorization (see ``routing.revocation``).
 """
 

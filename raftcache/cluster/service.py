@@ -61,7 +61,7 @@ class Service(Protocol):
     """The operations that a node offers to its front ends.
 
     A request on behalf of a client must pass the ``context`` from that client's connection, so that
-    a disconnect or revocation cancels it.
+    a revocation cancels it and a disconnect ends its retries.
     """
 
     name: str

@@ -236,7 +236,7 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
         results = await service.batch(context_of(request, query), ops, atomic=True)
     else:
         async for chunk in _chunks(len(ops), service.tick):
-            # A disconnect must not drop the part for one group after another has applied its own.
+            # A chunk reaches all of its groups even after a disconnect. A reset ends this loop.
             chunk_results = await service.batch(context_of(request, query).shielded(), ops[chunk])
             results += chunk_results
             if session is not None and any(each.status in _RETRYABLE for each in chunk_results):
