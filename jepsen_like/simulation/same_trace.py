@@ -20,7 +20,9 @@ CONTEXT_LINES: Final = 5
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--base", required=True, help="commit to compare the working tree with")
+    parser.add_argument(
+        "--base", default="HEAD", help="commit to compare the working tree with (default: HEAD)"
+    )
     parser.add_argument("--seeds", type=int, default=20, help="number of seeds (default: 20)")
     parser.add_argument("--start", type=int, default=0, help="first seed (default: 0)")
     parser.add_argument(
