@@ -23,6 +23,11 @@ def fill(stage: Stage, *names: str) -> dict[bytes, bytes]:
         result = stage.set(key, value)
         if result.status is Status.STORAGE_FULL:
             return acknowledged
+        if result.status is Status.UNKNOWN and stage.loads:
+            # The leader has accepted an entry that no longer fits. It commits once space is freed.
+            assert stage.set(key, value).status is Status.STORAGE_FULL
+            acknowledged.pop(key, None)
+            return acknowledged
         assert result.status in (Status.OK, Status.CREATED)
         acknowledged[key] = value
     raise AssertionError("the disks did not fill up")
