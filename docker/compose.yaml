@@ -11,7 +11,7 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   # Derived from RAFTCACHE_MAX_MEMORY below (docs/operate/sizing.md).
-  mem_limit: 1280m
+  mem_limit: 1600m
   restart: unless-stopped
   # Must exceed recovery_grace plus shutdown_grace.
   stop_grace_period: 45s

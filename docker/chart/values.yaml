@@ -18,10 +18,10 @@ settings:
   policy: cache-lru
 
 # A node uses up to 1.25 x max_memory + max_memory_clients + max_work_bytes (256mb each by default)
-# + 100 MB. The limit adds 25%. Raise it with those settings (docs/operate/sizing.md).
+# + 100 MB. The limit adds 668 MB. Raise it with those settings (docs/operate/sizing.md).
 resources:
-  requests: { cpu: 250m, memory: 1280Mi }
-  limits: { memory: 1280Mi }
+  requests: { cpu: 250m, memory: 1600Mi }
+  limits: { memory: 1600Mi }
 
 bootstrap:
   # Run `raftcache bootstrap` in a Job during `helm install`. With tools that only run `helm

@@ -12,7 +12,8 @@ MIN_RESERVE_BYTES: Final = 16 * 1024**2
 """Enough for a few of the largest regular log entries."""
 PROCESS_BYTES: Final = 100 * 1024**2
 """Memory that does not depend on the settings: the interpreter, code and I/O buffers."""
-_LIMIT_STEP_BYTES: Final = 128 * 1024**2
+OUTSIDE_BOUND_BYTES: Final = 668 * 1024**2
+"""Allowance for Lua, the kernel and the other memory that ``resident_bound`` excludes."""
 
 
 def reserve_bytes(max_memory: int) -> int:
@@ -40,6 +41,5 @@ def resident_bound(max_memory: int, max_memory_clients: int, max_work_bytes: int
 
 
 def container_limit(max_memory: int, max_memory_clients: int, max_work_bytes: int) -> int:
-    """Return ``resident_bound`` plus 25% for Lua and kernel memory."""
-    size = resident_bound(max_memory, max_memory_clients, max_work_bytes) * 5 // 4
-    return -(-size // _LIMIT_STEP_BYTES) * _LIMIT_STEP_BYTES
+    """Return the recommended cgroup memory limit. The Helm chart repeats this formula."""
+    return resident_bound(max_memory, max_memory_clients, max_work_bytes) + OUTSIDE_BOUND_BYTES

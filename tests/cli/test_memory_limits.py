@@ -89,7 +89,7 @@ def test_serve_warns_about_a_low_cgroup_limit(
     monkeypatch.setattr(process, "cgroup_limit_bytes", lambda: limit)
     with structlog.testing.capture_logs() as events:
         serve._check_memory_limit(Settings.model_construct(max_memory=256 * MB, groups=6))
-    assert ["1280 MB" in event["remedy"] for event in events] == [True] * warnings
+    assert ["1600 MB" in event["remedy"] for event in events] == [True] * warnings
 
 
 def test_sizing_guide_table_follows_the_formula() -> None:

@@ -269,7 +269,7 @@ def add_memory_while_a_pod_is_down(release: Release) -> None:
         cluster.output("kubectl delete pvc data-raftcache-0 --wait=false")
         cluster.output("kubectl delete pod raftcache-0")
         upgrading = pool.submit(release.follow, [upgrade])
-        poll(lambda: "2432Mi" in json.dumps(release.pods()), "the rollout has started")
+        poll(lambda: "2560Mi" in json.dumps(release.pods()), "the rollout has started")
         release.await_rollout("waiting for raftcache-0")
         assert [release.uids().get(x) for x in (1, 2)] == [before[1], before[2]]
         assert not upgrading.done()
