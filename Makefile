@@ -28,6 +28,7 @@ TEST_JOBS ?= 2
 PYTEST_FLAGS ?=
 DEMO_FLAGS ?=
 FAULTS_FLAGS ?=
+LARGE_FLAGS ?=
 BENCH_FLAGS ?=
 SIM_FLAGS ?=
 BASE ?= HEAD
@@ -59,7 +60,7 @@ endif
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly faults sim same-trace mutants spec lint format bench constraints wheel dist docs docs-serve clean
+.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly test-large faults sim same-trace mutants spec lint format bench constraints wheel dist docs docs-serve clean
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -95,6 +96,9 @@ test-e2e: $(call with,dev) ## Run long procedures, and the tests that need conta
 
 test-nightly: $(call with,dev) ## Run the exhaustive tests
 	@$(PYTEST) -m 'nightly' $(PYTEST_FLAGS)
+
+test-large: $(call with,server) ## Operate full 2 GB nodes under writes (LARGE_FLAGS="--size 256mb" for smaller ones)
+	@$(BIN)/python -m jepsen_like large $(LARGE_FLAGS)
 
 sim: $(call with,server) ## Simulate clusters under random faults, deterministically (1 minute)
 	@$(BIN)/python -m jepsen_like sim $(SIM_FLAGS)

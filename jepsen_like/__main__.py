@@ -29,6 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     live = commands.add_parser("run", help="test a real cluster under injected faults")
     failover = commands.add_parser("failover", help="count client errors in real leader failures")
     lasting = commands.add_parser("lasting", help="test a full cluster under faults that last")
+    large = commands.add_parser("large", help="operate full nodes of several gigabytes")
     mutants = commands.add_parser(
         "mutants", help="inject bugs and verify that the tests detect them"
     )
@@ -59,6 +60,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from jepsen_like.live.lasting_command import add_arguments as add_lasting_arguments
 
         add_lasting_arguments(lasting)
+    if "large" in argv[:1]:
+        from jepsen_like.live.large.command import add_arguments as add_large_arguments
+
+        add_large_arguments(large)
     if "mutants" in argv[:1]:
         from jepsen_like.mutants.command import add_arguments as add_mutant_arguments
 

@@ -16,6 +16,7 @@ The clients come from ``jepsen_like.clients``.
 - ``command``: ``python -m jepsen_like run``.
 - ``failover_command``: ``python -m jepsen_like failover``.
 - ``lasting_command``: ``python -m jepsen_like lasting``.
+- ``large``: ``python -m jepsen_like large``.
 - ``check_command``: ``python -m jepsen_like check DIR``.
 
 ``jepsen_like.simulation`` is the counterpart that uses simulated time. Both write the same history

@@ -176,10 +176,10 @@ class FullCluster(RaftcacheSystem):
 
     def connect(self, node: str, protocol: str, *, protected: bool = True) -> Client:
         client = super().connect(node, protocol)
-        return _ProtectedClient(client) if protected else client
+        return ProtectedClient(client) if protected else client
 
 
-class _ProtectedClient:
+class ProtectedClient:
     def __init__(self, client: Client) -> None:
         self._client = client
 

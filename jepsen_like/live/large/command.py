@@ -1,0 +1,93 @@
+"""``python -m jepsen_like large``."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import tempfile
+import time
+from pathlib import Path
+from typing import Final
+
+import uvloop
+
+from jepsen_like.live.command import report_error
+from jepsen_like.live.large.cluster import NODES
+from jepsen_like.live.large.probe import proc_bytes
+from jepsen_like.live.large.run import GB, MB, STEPS, LargeRun, Scenario
+from jepsen_like.live.system import StartError
+from jepsen_like.live.verdict import results
+from raftcache.config.memory import resident_bound
+from raftcache.units import format_bytes, format_size, parse_size
+
+RATES: Final = {"mixed": 3 * MB, "small": MB // 4}
+"""The default write rates. Below 1 GB, they shrink with the log, because start-up times do not."""
+DISK_FACTOR: Final = 4
+"""The disk space that ``docs/operate/sizing.md`` advises, per byte of ``max_memory``."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--size", type=parse_size, default="2gb", help="max_memory of each node (default: 2gb)")
+    add("--values", nargs="+", choices=RATES, default=[*RATES], help="data sets (default: both)")
+    add(
+        "--rate",
+        type=parse_size,
+        help="keys and values written per second (default: 3mb if mixed, 256kb if small, and"
+        " proportionally less below a size of 1gb)",
+    )
+    add("--keys", type=int, help="number of keys (default: as many as fit)")
+    add("--steps", nargs="*", choices=STEPS, default=STEPS, help="after the fill (default: all)")
+    add("--directory", type=Path, default="/var/tmp", help="for data and logs (default: /var/tmp)")
+    add("--keep", action="store_true", help="keep the report and the logs of a valid run too")
+    parser.set_defaults(run=command)
+
+
+def command(arguments: argparse.Namespace) -> int:
+    """Return 0 if all runs are valid, 1 on a violation, and otherwise 2."""
+    if problem := _problem(arguments):
+        return report_error("large", problem)
+    statuses = [_test(values, arguments) for values in arguments.values]
+    return min(filter(None, statuses), default=0)
+
+
+def _problem(arguments: argparse.Namespace) -> str | None:
+    if any(x is not None and x <= 0 for x in (arguments.rate, arguments.keys)):
+        return "--rate and --keys must be positive"
+    if not arguments.directory.is_dir():
+        return f"--directory: {arguments.directory} is not a directory"
+    nodes = NODES + ("join" in arguments.steps)
+    for name, per_node, free in (
+        ("memory", resident_bound(arguments.size, 0, 0), proc_bytes("meminfo", "MemAvailable")),
+        ("disk space", DISK_FACTOR * arguments.size, shutil.disk_usage(arguments.directory).free),
+    ):
+        if nodes * per_node > free:
+            return (
+                f"{nodes} nodes need {format_bytes(nodes * per_node)} of {name}, but"
+                f" {format_bytes(free)} is free; lower --size"
+            )
+    return None
+
+
+def _test(values: str, arguments: argparse.Namespace) -> int:
+    size, started = arguments.size, time.time()
+    rate = arguments.rate or RATES[values] * min(size, GB) // GB
+    directory = Path(tempfile.mkdtemp(prefix="raftcache-large-", dir=arguments.directory.resolve()))
+    run = LargeRun(Scenario(size, values, rate, arguments.keys, arguments.steps), directory)
+    print(
+        f"{NODES} nodes of {format_size(size)}, {values} values, {rate / MB:.2f} MB/s of writes,"
+        f" RSS bound {run.system.resident_bound / MB:,.0f} MB, in {directory}",
+        flush=True,
+    )
+    try:
+        outcome = uvloop.run(run.execute())
+    except StartError as error:
+        return report_error("large", f"{error}\nnode logs: {directory}")
+    summary = results.summarize("local", run.system, run.plan, outcome, started)
+    print(results.format_summary(summary), end="\n\n", flush=True)
+    if (status := int(results.verdict(outcome))) or arguments.keep:
+        results.write(directory, summary, outcome)
+        print(f"report and node logs: {directory}\n")
+    else:
+        shutil.rmtree(directory)
+    return status
