@@ -747,8 +747,6 @@ def _replica_options(settings: Settings, hosted: int, *, native: bool) -> Replic
         lease_s=settings.lease_duration,
         lease_reads=settings.reads == "lease",
         max_clock_drift=settings.max_clock_drift,
-        log_retention_bytes=settings.log_retention,
-        log_lag_bytes=reserve_bytes(settings.max_memory),
         log_recent_bytes=max(64 * 1024, RECENT_LOG_BYTES // hosted),
         state_check_interval_s=settings.state_check_interval,
         max_apply_attempts=settings.max_apply_attempts,

@@ -40,8 +40,6 @@ _TUNING: Final = {
     "max_frame": "Encoded size of a request to one group. It grows to 1 MB more than the largest"
     " payload that `max_value_bytes`, `max_batch_bytes` and `max_response_bytes` allow.",
     "max_timeout": "Timeout that a request may specify. It is at least `default_timeout`.",
-    "log_retention": "Log entries per node that are kept for disconnected replicas. It is at most"
-    " 3/32 of `max_memory` or 6 MB, whichever is more.",
     "max_in_flight": "Large batches that a group replicates concurrently across fast links",
     "max_apply_attempts": "Consecutive crashes at one log entry before the replica stops there",
     "state_check_interval": "Interval at which replicas compare digests of their state",

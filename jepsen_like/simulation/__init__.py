@@ -19,6 +19,7 @@ or reads the real clock.
 - ``disasters``: runs that lose more data than the cluster tolerates, with weaker invariants.
 - ``lasting``: runs with production settings, a full cache, and one fault that never heals.
 - ``knobs``: size limits, in Python and in C, that some runs reduce.
+- ``short_logs``: a tiny limit on the Raft logs, which some runs impose.
 - ``marks``: buggify points (rare code paths that the simulator takes at random) and coverage marks
   (named probes placed with ``mark()``).
 - ``coverage``: counters that show whether faults had an effect.

@@ -30,6 +30,7 @@ from jepsen_like.simulation.env.process import Process
 from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.faults.atlas import CLUSTER_ID, FaultAtlas
+from jepsen_like.simulation.short_logs import limit_log
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.keyspace.ring import arc_of, parent_of
@@ -498,6 +499,8 @@ class SimNode(Node):
         raft.commit = traced_commit  # type: ignore[method-assign]
         raft.propose = traced_propose  # type: ignore[method-assign]
         raft.replication.reconfigure = traced_reconfigure  # type: ignore[method-assign]
+        if self._retention_bytes is not None:
+            limit_log(raft, self._retention_bytes)
 
     def _open_log(self, group: int) -> Log:
         """Open a log that reports every truncation to the observer."""
@@ -520,8 +523,6 @@ class SimNode(Node):
             return options
         raft = msgspec.structs.replace(
             options.raft,
-            log_retention_bytes=self._retention_bytes,
-            log_lag_bytes=0,
             log_recent_bytes=self._retention_bytes // 4,
             max_append_bytes=self._sim.append_bytes,
             snapshot_window_bytes=self._sim.append_bytes,

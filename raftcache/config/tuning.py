@@ -35,7 +35,6 @@ class Tuning(BaseModel):
     max_timeout: Duration = Field(default=60.0, gt=0)
 
     # Replication
-    log_retention: Size = Field(default=64 * 1024**2, ge=1024**2)
     max_in_flight: Integer = Field(default=3, ge=1, le=1000)
     max_apply_attempts: Integer = Field(default=2, ge=1)
     state_check_interval: Duration = Field(default=300.0, ge=0)

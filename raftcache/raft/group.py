@@ -552,11 +552,7 @@ class RaftGroup:
 
     def on_repaired(self, index: int) -> None:
         """Resume after a repair, keeping later entries, which may have been acknowledged."""
-        for command, _, _ in self.log.entries_after(self.applied_index)[
-            : index - self.applied_index
-        ]:
-            if command[0] == CONFIGURATION[0]:
-                self.log.configurations.on_applied()
+        self.log.configurations.on_applied_through(index)
         self.commit(index)
         self.applied_index = self.installed_index = index
         self.engine.on_snapshot()
@@ -584,3 +580,9 @@ class RaftGroup:
         self.snapshots.close()
         self.state_check.cancel()
         self.log.close()
+        self.runtime.background.run(self._free_log)
+
+    def _free_log(self) -> bool:
+        first_index = self.log.first_index
+        self.log.trim(self.log.last_index, 0, None)
+        return self.log.first_index > first_index

@@ -49,7 +49,7 @@ class Append(GroupMessage, tag=1):
     Attributes:
         entries: (command, term) pairs, starting at index ``prev_index + 1``.
         clock_ms: The leader's reading of the group clock.
-        match_all: Highest index that every replica has persisted.
+        match_all: Index up to which no replica needs entries (see ``log_trimming``).
     """
 
     term: int
@@ -99,6 +99,7 @@ class AppendReply(GroupMessage, tag=2):
     disk_writable: bool = True
     healthy: bool = True
     stop: ReplicaStop | None = None
+    applied_index: int = 0
 
 
 class Heartbeat(GroupMessage, tag=24):

@@ -23,10 +23,6 @@ class RaftOptions(msgspec.Struct, frozen=True):
     """Whether the leader may serve every linearizable read under its lease, without ReadIndex."""
     max_clock_drift: float = 0.05
     """Maximum fraction by which one node's monotonic clock may run faster than another's."""
-    log_retention_bytes: int = 16 * 1024 * 1024
-    """Log kept in memory for a lagging follower. Beyond it, the follower needs a snapshot."""
-    log_lag_bytes: int = 0
-    """The limit for a connected follower. 0 means 4 times ``log_retention_bytes``."""
     log_recent_bytes: int = 256 * 1024
     """Target size of the in-memory log, in bytes, while all followers are up to date."""
     max_append_bytes: int = 1024 * 1024

@@ -17,11 +17,13 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import AsyncIterable, Iterable
+from functools import partial
+from itertools import islice
 from typing import Final
 
 import structlog
 
-from raftcache.raft.log.log import Log
+from raftcache.raft.log.log import Log, free_step
 from raftcache.raft.log.log_entries import (
     CONFIGURATION,
     CORRUPTION_REMEDY,
@@ -387,11 +389,14 @@ class GroupLog(Log):
     def compact(self, snapshot_index: int) -> None:
         mark("log compaction started")
         if snapshot_index > self._snapshot_index:
-            covered = self.entries[1 : max(0, snapshot_index + 1 - self.first_index)]
-            if self._has_paged_entries() and any(entry[0] is PAGED_OUT for entry in covered):
+            covered = islice(self.entries, 1, max(0, snapshot_index + 1 - self.first_index))
+            if self._paged is not None and any(entry[0] is PAGED_OUT for entry in covered):
                 # A repaired replica has not read these entries, and their segments can be deleted.
                 self.entry_at(snapshot_index)
-                super().trim(snapshot_index, 0, None)
+                self._runtime.background.run(partial(free_step, self.entries))
+                self.entries = self.entries_after(snapshot_index - 2)
+                self.first_index = snapshot_index - 1
+                self.bytes = sum([len(entry[0]) for entry in self.entries])
             self._snapshot_index = snapshot_index
             self._wal.request_write(self)
         elif self._snapshot_requested and snapshot_index == self._snapshot_index:

@@ -20,12 +20,11 @@ from raftcache.raft import messages as wire
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.replication import replication as transport
 from raftcache.storage import group_log as durable
-from tests.support.raft.harness import GROUP, RaftCluster
+from tests.support.raft.harness import GROUP, TINY_LOG, RaftCluster
 from tests.support.raft.peers import Net, PickleBomb, Relay
 from tests.support.raft.replication import make_divergent
 from tests.support.raft.scenario import (
     SMALL_MESSAGES,
-    TINY_LOG,
     avoided_defect,
     entries_sent,
     wait_for_new_leader,

@@ -49,6 +49,7 @@ def test_follower_that_replayed_first_does_not_stay_ahead(
     fast = next(member for member in c.members.values() if member is not leader)
     with monkeypatch.context() as patch:
         patch.setattr(leader.group, "_apply", lambda: None)
+        patch.setattr(leader.group.transfers, "begin", lambda _: None)  # a transfer can fail
         c.until(lambda: monitor.all_applied_on(fast))
         c.run_for(SLOW_S)
         assert not monitor.all_applied_on(leader)

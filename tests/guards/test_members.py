@@ -13,9 +13,8 @@ from raftcache.raft.log.configuration import Configuration, decode_configuration
 from raftcache.raft.log.log_entries import CONFIGURATION
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.storage import group_log
-from tests.support.raft.harness import GROUP, Member, RaftCluster
+from tests.support.raft.harness import GROUP, TINY_LOG, Member, RaftCluster
 from tests.support.raft.scenario import (
-    TINY_LOG,
     campaign,
     cluster,
     lost_writes,

@@ -10,9 +10,8 @@ from raftcache.cache.ops import Set, Status
 from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import leave_prepared, transactions_settled
-from tests.support.raft.harness import ListMachine, RaftCluster, outcomes
+from tests.support.raft.harness import TINY_LOG, ListMachine, RaftCluster, outcomes
 from tests.support.raft.scenario import (
-    TINY_LOG,
     avoided_defect,
     cluster,
     lost_writes,

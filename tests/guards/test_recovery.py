@@ -14,9 +14,8 @@ from raftcache.raft import messages as wire
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from tests.support.raft.harness import GROUP, Proposal, RaftCluster, outcomes
+from tests.support.raft.harness import GROUP, TINY_LOG, Proposal, RaftCluster, outcomes
 from tests.support.raft.scenario import (
-    TINY_LOG,
     campaign,
     cluster,
     has_violation,

@@ -10,9 +10,8 @@ from raftcache.raft import messages as wire
 from raftcache.raft.compaction.log_trimming import abandon_followers
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions
-from tests.support.raft.harness import Proposal, RaftCluster, outcomes
+from tests.support.raft.harness import TINY_LOG, Proposal, RaftCluster, outcomes
 from tests.support.raft.scenario import (
-    TINY_LOG,
     cluster,
     has_violation,
     lost_after_crash,

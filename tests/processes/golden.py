@@ -222,7 +222,7 @@ def _populate(node: NodeProcess, name: str) -> None:
 
 def _run_scenario(directory: Path) -> dict[str, list[Any]]:
     """Add a second node by snapshot, remove the first, and return the keys of the second."""
-    settings = {"log_retention": "1mb", "idempotency_key_ttl": f"{100 * 365 * 24}h"}
+    settings = {"idempotency_key_ttl": f"{100 * 365 * 24}h"}
     plan = ClusterSpec(nodes=1, groups=GROUPS, port=0, directory=directory, settings=settings)
     with LocalCluster(plan) as cluster:
         cluster.wait_until_ready()

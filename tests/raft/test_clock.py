@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 
 from raftcache.raft import messages as wire
 from raftcache.raft.clock import MAX_READING_MS, GroupClock
-from raftcache.raft.options import RaftOptions
-from tests.support.raft.harness import GROUP
+from tests.support.raft.harness import GROUP, ShortLog
 from tests.support.raft.scenario import without_restart_check
 from tests.support.raft.timestamps import DRIFT, TICK_MS, timestamp_cluster
 
@@ -191,7 +190,7 @@ def test_state_machine_time_never_outruns_real_time(seed: int) -> None:
     rng = random.Random(seed)
     rates = {name: 1 + rng.uniform(-0.02, 0.02) for name in "abc"}
     short = rng.random() < 0.5
-    options = RaftOptions(log_retention_bytes=100 if short else 10**6)
+    options = ShortLog(max_log_bytes=100 if short else 10**6)
     c, monitor = timestamp_cluster(durable=True, seed=seed, rates=rates, options=options)
     for _ in range(rng.randrange(5, 25)):
         leader, names = c.leader, sorted(c.members)

@@ -13,10 +13,7 @@ import pytest
 
 from raftcache.raft import messages as wire
 from raftcache.raft.group import MAX_APPLY_ENTRIES, ProposalOutcome, RaftGroup
-from raftcache.raft.options import RaftOptions
-from tests.support.raft.harness import Proposal, RaftCluster, outcomes
-
-TINY_LOG = RaftOptions(log_retention_bytes=200)
+from tests.support.raft.harness import TINY_LOG, Proposal, RaftCluster, outcomes
 
 
 def test_applied_proposal_returns_state_machine_result() -> None:

@@ -63,7 +63,6 @@ class World:
             real_retention=True,
             secret=None,
             default_timeout=TIMEOUT_S,
-            log_retention=LOG_BYTES,
             max_value_bytes=LOG_BYTES,
             leader_placement="spread",
             near_cache_prefixes=("near:", A, "k:") if busy else ("near:",),

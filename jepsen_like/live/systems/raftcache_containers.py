@@ -30,7 +30,6 @@ from jepsen_like.live.system import ANY_NODE, FaultKind, Link, StartError, Syste
 from jepsen_like.live.systems import usage_probe
 from jepsen_like.live.systems.proxy import free_addresses
 from jepsen_like.live.systems.raftcache_processes import (
-    LOG_RETENTION,
     SMALL_MEMORY,
     TIMEOUT,
     RaftcacheSystem,
@@ -283,7 +282,6 @@ class DockerRaftcache(RaftcacheSystem):
             "groups": self.groups,
             "replication": self._replication,
             "default_timeout": TIMEOUT,
-            "log_retention": LOG_RETENTION,
             **({} if self._durable else {"memory": "true", "data_dir": ""}),
             **(SMALL_MEMORY if self._small_memory else {}),
             **self._extra_settings,

@@ -59,15 +59,12 @@ from raftcache.units import parse_duration_ms
 STATUS_TIMEOUT_S: Final = 0.5
 SMALL_MEMORY: Final = {
     "max_memory": "52mb",
-    "log_retention": "12mb",
     "no_evict_prefixes": KeyKind.PROTECTED.prefix,
 }
 """Settings for eviction tests, in which about 1,000 large values fill one group.
 
 Several minutes of idempotency keys still fit, and the other groups need only the minimum budget.
 """
-LOG_RETENTION: Final = "2mb"
-"""So small that a node that was down for a few seconds must catch up from a snapshot."""
 READONLY_MS: Final = (20, 100, 1000)
 """Values of ``readonly_staleness``, of which each run picks one."""
 TIMEOUT: Final = f"{REQUEST_TIMEOUT_S:g}s"
@@ -171,7 +168,6 @@ class RaftcacheSystem(ProcessSystem):
         del node
         return {
             "default_timeout": TIMEOUT,
-            "log_retention": LOG_RETENTION,
             **(SMALL_MEMORY if self._small_memory else {}),
             **self._extra_settings,
         }

@@ -37,7 +37,6 @@ VARIED: Final[Mapping[str, tuple[Any, ...]]] = {
     "max_memory": (DEFAULT_MEMORY // 4, DEFAULT_MEMORY, 4 * DEFAULT_MEMORY),
     "confirm_max_memory": (0, 0, DEFAULT_MEMORY // 4),
     "no_evict_prefixes": ((), (KeyKind.PROTECTED.prefix,), ("iterations", KeyKind.REGISTER.prefix)),
-    "log_retention": (MB, 64 * MB),
     "election_timeout": (0.3, 0.3, 0.4),
     "max_clock_drift": (0.045, 0.05),
     "max_frame": (64 * MB, 128 * MB),

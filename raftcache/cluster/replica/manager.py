@@ -249,6 +249,8 @@ class ReplicaManager:
         if replica is None or not report.settled or node in assigned:
             return
         raft = replica.raft
+        if report.term > raft.log.term and replica.incoming == node:
+            return  # the new leader is about to continue the move
         if report.term < raft.log.term:  # a later leader may depend on this replica
             self._owner.peers.send(leader, wire.TermNotice(report.id, raft.log.term))
         elif not (raft.proposals and raft.applied_index < raft.commit_index):

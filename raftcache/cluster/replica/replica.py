@@ -446,6 +446,8 @@ class Replica:
             self.machine.cache.tables[0].defragment(256)
         self.proposer.schedule()
         self.split.advance()
+        if self.raft.is_leader:
+            self.raft.followers.expects_learner = self.incoming not in ("", *self.raft.voters)
         self.raft.on_timer()
         self._publish_leader()
         self._update_raft_metrics()
@@ -495,6 +497,12 @@ class Replica:
             may_move = self.id not in self.topology.frozen and self._is_reserved()
             self.raft.reconfiguration.advance(self.target_voters if may_move else None)
         self.proposer.propose_maintenance()
+
+    @property
+    def incoming(self) -> str:
+        """The node that has reserved memory for a new replica of this group, or an empty string."""
+        grant = self._host.budgets.grant(self.id)
+        return "" if grant is None else grant.incoming
 
     def _is_reserved(self) -> bool:
         """Return whether any node that ``target_voters`` adds has reserved memory."""

@@ -2,10 +2,11 @@
 
 The reserve covers the in-memory Raft logs and the *retained* memory: old values that a snapshot or
 backup has yet to read, a snapshot that is being received, and deleted data that is not freed yet.
-The node takes increasingly drastic measures as the reserve fills:
+Spare log entries (see ``log_trimming``) may fill the reserve up to ``HIGH``. They are dropped on
+demand, and do not count as usage. The node takes increasingly drastic measures as usage grows:
 
-1. Above ``LOW``, it drops the log entries that only disconnected replicas need. A replica that is
-   receiving a snapshot discards its old state, and background work is no longer limited.
+1. Toward ``LOW``, a replica that is receiving a snapshot discards its old state. Above it,
+   background work is no longer limited.
 2. It delays writes to the groups that use the reserve, so that the rest lasts until their snapshots
    are complete and their followers have caught up. Like the proposal quota of CockroachDB, this
    prevents an endless series of snapshots. Writes are not delayed for a stalled consumer.
@@ -33,7 +34,9 @@ LOW: Final = 3 / 8
 HIGH: Final = 7 / 8
 """Between these fractions of the reserve, usage may grow only as fast as snapshots progress."""
 LARGE_LOG: Final = 1 / 16
-"""A log above this fraction of the reserve is assumed to serve a lagging replica."""
+"""Required entries above this fraction of the reserve are assumed to serve a lagging replica."""
+FOLLOWER_HEADROOM_BYTES: Final = 40 * 1024 * 1024
+"""A follower that is replaying accepts entries while this much is free. A quorum may need it."""
 MIN_PROGRESS_BYTES_PER_S: Final = 1024 * 1024
 """Slower snapshots, backups and replicas count as stalled, and do not throttle writes.
 
@@ -66,7 +69,6 @@ class MemoryReserve:
         self._replicas, self._deleted = replicas, deleted
         self.limit = reserve_bytes(settings.max_memory)
         self._capacity = capacity_bytes(settings.max_memory)
-        self._retention = settings.log_retention
         self.allocated_bytes: Callable[[], int] | None = None
         """Returns the memory of the process's stored data. If None, only logs are limited."""
         self._abort_backups = abort_backups
@@ -74,6 +76,9 @@ class MemoryReserve:
         """Allocated but unaccounted bytes, measured while nothing is retained."""
         self._allowed = 0.0
         """Usage of the memory reserve, in bytes, above which writes are delayed."""
+        self._was_low = True
+        self._required_indexes: dict[int, int] = {}
+        """Each group's ``required_index`` at the last check."""
         self._rate = 0.0
         """Progress of snapshots, backups and lagging replicas, in bytes per second."""
         self._checked_at = self._released_at = self._resume_at = self._warn_at = runtime.now()
@@ -94,20 +99,23 @@ class MemoryReserve:
         if retained > LOW * self.limit / 2:
             for replica in replicas:
                 replica.raft.snapshots.discard_old_state()
-        target = min(self._retention, int(LOW * self.limit) - retained)
-        used = retained + self._trim(replicas, target, log_trimming.trim_to_limit)
+        target = int(HIGH * self.limit) - retained
+        self._trim(replicas, target, log_trimming.drop_spare)
+        required, caught_up_bytes = self._measure_logs(replicas)
+        used = retained + sum(required.values())
         if used > LOW * self.limit:
             self._runtime.background.hurry()
         if used > self.limit:
             mark("memory reserve exhausted")
             if any(replica.raft.throttled for replica in replicas):
                 self._resume_at = now + BACKOFF_S
-            self._trim(replicas, int(HIGH * self.limit) - retained, log_trimming.abandon_followers)
+            self._trim(replicas, target, log_trimming.abandon_followers)
             if retained > HIGH * self.limit:
                 self._abort_backups()
                 for replica in replicas:
                     replica.raft.state_check.cancel()
-        self._throttle(replicas, used, retained, now)
+        self._pace(replicas, used, caught_up_bytes, now)
+        self._throttle(replicas, required, retained, now)
         self._request_snapshot(replicas)
 
     def _free(self) -> bool:
@@ -129,8 +137,8 @@ class MemoryReserve:
         return max(0, self.allocated_bytes() - expected)
 
     @staticmethod
-    def _trim(replicas: list[Replica], target: int, trim: log_trimming.Trim) -> int:
-        """Trim the largest logs first, which causes fewer snapshots. Return the total size."""
+    def _trim(replicas: list[Replica], target: int, trim: log_trimming.Trim) -> None:
+        """Trim the largest logs first, which causes fewer snapshots."""
         total = sum(replica.raft.log.memory for replica in replicas)
         if total > target:
             for replica in sorted(replicas, key=lambda each: -each.raft.log.memory):
@@ -140,25 +148,45 @@ class MemoryReserve:
                 total -= before - log.memory
                 if total <= target:
                     break
-        return total
 
-    def _throttle(self, replicas: list[Replica], used: int, retained: int, now: float) -> None:
-        """Decide which groups delay writes. ``retained`` is ``used`` without the logs."""
-        low, large = LOW * self.limit, LARGE_LOG * self.limit
-        streamed = trimmed = 0
+    def _measure_logs(self, replicas: list[Replica]) -> tuple[dict[int, int], int]:
+        """Return the memory of each group's required entries, and the progress of lagging replicas.
+
+        Both are in bytes, and assume that the entries of a log have equal sizes.
+        """
+        required, caught_up_bytes = {}, 0
         for replica in replicas:
-            snapshots, log = replica.raft.snapshots, replica.raft.log
-            streamed += snapshots.progress_bytes
-            trimmed += log.trimmed_bytes if log.memory > large else 0
-            snapshots.progress_bytes = log.trimmed_bytes = 0
+            log, index = replica.raft.log, log_trimming.required_index(replica.raft)
+            entry_bytes = log.memory // len(log.entries)
+            # ``Log.trim`` also keeps the entry at ``index`` and its predecessor.
+            required[replica.id] = entry_bytes * (log.last_index - index + 2)
+            if required[replica.id] > LARGE_LOG * self.limit:
+                count = index - self._required_indexes.get(replica.id, index)
+                caught_up_bytes += entry_bytes * max(0, count)
+            self._required_indexes[replica.id] = index
+        return required, caught_up_bytes
+
+    def _pace(self, replicas: list[Replica], used: int, caught_up_bytes: int, now: float) -> None:
+        """Update ``_rate`` and ``_allowed``."""
+        low, streamed = LOW * self.limit, 0
+        for replica in replicas:
+            streamed += replica.raft.snapshots.progress_bytes
+            replica.raft.snapshots.progress_bytes = 0
         elapsed, self._checked_at = now - self._checked_at, now
-        self._rate = self._rate * max(0.0, 1 - elapsed) + streamed + trimmed
+        self._rate = self._rate * max(0.0, 1 - elapsed) + streamed + caught_up_bytes
+        if self._was_low:  # when a replica returns, its spare entries become required all at once
+            self._allowed = used
+        self._was_low = used <= low
         # Snapshots of the whole capacity fit between the two marks. A follower that is catching up
         # must gain on the writes.
-        change = streamed * (HIGH - LOW) * self.limit / self._capacity - trimmed / 4
+        change = streamed * (HIGH - LOW) * self.limit / self._capacity - caught_up_bytes / 4
         self._allowed = min(max(self._allowed + change, low), HIGH * self.limit)
-        if used <= low:
-            self._allowed = low
+
+    def _throttle(
+        self, replicas: list[Replica], required: Mapping[int, int], retained: int, now: float
+    ) -> None:
+        """Decide which groups delay writes."""
+        used = retained + sum(required.values())
         progressing = self._rate >= MIN_PROGRESS_BYTES_PER_S or buggify(
             "writes throttled for a stalled snapshot or replica"
         )
@@ -166,7 +194,7 @@ class MemoryReserve:
         if not delay or now - self._released_at > MAX_DELAY_S:
             delay, self._released_at = False, now
         for replica in replicas:
-            raft = replica.raft
+            raft, lags = replica.raft, required[replica.id] > LARGE_LOG * self.limit
             if raft.snapshots.storing or replica.machine.cache.discarded:
                 # This work cannot be aborted, and depends on no other node. However slow it is,
                 # only delaying writes limits the memory that it retains.
@@ -174,10 +202,14 @@ class MemoryReserve:
                 if throttled and raft.snapshots.storing and not progressing:
                     self._warn_slow_snapshot(replica.id, now)
             elif raft.is_leader:
-                throttled = delay and (_retains(replica) or raft.log.memory > large)
+                throttled = delay and (_retains(replica) or lags)
+            elif raft.fail_stop.stop:
+                # Entries accumulate until the snapshot arrives. Before that, a new leader may
+                # need them acknowledged in order to start the repair.
+                throttled = lags and raft.snapshots.active and used > self.limit
             else:
-                behind = raft.applied_index < raft.commit_index and not raft.fail_stop.stop
-                throttled = delay and behind and raft.log.memory > large
+                behind = lags and raft.applied_index < raft.commit_index
+                throttled = delay and behind and used > self.limit - FOLLOWER_HEADROOM_BYTES
             if throttled:
                 mark("writes throttled to limit log and snapshot memory")
             replica.proposer.throttle(throttled)

@@ -21,6 +21,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -28,7 +29,9 @@ from msgspec.structs import astuple
 
 from raftcache.raft import messages as wire
 from raftcache.raft.interfaces import SnapshotReader
+from raftcache.raft.log.log import free_step
 from raftcache.raft.log.log_entries import SnapshotHeader
+from raftcache.raft.repair.recovery import SKIPPED_TERMS
 from raftcache.raft.replication.replication import check_commands, check_configuration
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.fatal import aborts_on_error
@@ -38,8 +41,6 @@ if TYPE_CHECKING:
 
 RETRY_S: Final = 0.5
 """Delay before the next transfer after a failed or aborted one."""
-LOG_BYTES_PER_SENT_BYTE: Final = 2
-"""Additional log that the leader may retain for a follower, per snapshot byte sent to it."""
 _NEVER: Final = -1e18
 
 _logger = structlog.get_logger()
@@ -108,8 +109,6 @@ class SnapshotTransfer:
         """Number of snapshots of this replica's own state that are being written to disk."""
         self.progress_bytes = 0
         """Bytes read from this replica's snapshots since the node last reset this counter."""
-        self.catch_up_bytes = 0
-        """Extra log retained for followers that have just installed a snapshot."""
         self.peak_bytes = 0
         """Peak state size since the last snapshot to disk began. Set by the memory reserve."""
 
@@ -161,6 +160,7 @@ class SnapshotTransfer:
             self._replication.on_snapshot_ended(node)  # retried shortly
             return
         self.sent += 1
+        self._group.followers[node].position = header.index
         self._outgoing[node] = _Outgoing(header, chunks, self._group.gate.generation)
         _logger.info("snapshot transfer started", group=self._id, peer=node, index=header.index)
         self._runtime.background.run(self._pump)
@@ -234,7 +234,6 @@ class SnapshotTransfer:
                 # The snapshot is installed. The acknowledgment may still be waiting for the
                 # follower's disk.
                 self._replication.on_snapshot_installed(node, out.index)
-                self.catch_up_bytes = max(self.catch_up_bytes, LOG_BYTES_PER_SENT_BYTE * out.sent)
             self.stop(node)
         else:
             out.acknowledged = max(out.acknowledged, message.offset)
@@ -245,15 +244,14 @@ class SnapshotTransfer:
         if self._outgoing.pop(node, None) is not None:
             self._replication.on_snapshot_ended(node)
 
-    def abort_slow(self, log_bytes: int) -> None:
-        """Abort transfers that cannot keep up with the log, which would grow without bound.
+    def abort_slow(self) -> None:
+        """Abort the transfers that retain memory.
 
-        ``log_bytes`` is the log's excess over the limit for a lagging follower. A snapshot of the
-        current state retains nothing, and later entries may need its receiver in order to commit.
+        A snapshot of the current state retains nothing, and later entries may need its receiver in
+        order to commit.
         """
-        min_sent, applied = log_bytes / LOG_BYTES_PER_SENT_BYTE, self._group.applied_index
         for node, out in [*self._outgoing.items()]:
-            if out.sent >= min_sent or out.index >= applied:
+            if out.index >= self._group.applied_index:
                 continue
             mark("slow snapshot transfer aborted")
             self._resume_at = self._runtime.now() + RETRY_S
@@ -420,7 +418,7 @@ class SnapshotTransfer:
             self._set_incoming(None)
 
     def _is_outdated(self, incoming: _Incoming) -> bool:
-        """Return whether ``incoming`` will not be installed, even if the transfer completes."""
+        """Return whether the sender of ``incoming`` is deposed, or the snapshot is redundant."""
         return incoming.first.term < self._log.term or self._is_redundant(incoming.first)
 
     def _expects(self, node: str, message: wire.SnapshotChunk) -> bool:
@@ -494,10 +492,18 @@ class SnapshotTransfer:
             await chunks.aclose()
         if self._incoming is not incoming and not incoming.installing:
             return  # the transfer was replaced or aborted
-        if not stored or self._incoming is not incoming or self._log.term != first.term:
+        if not stored or self._incoming is not incoming or not self._may_install(first.term):
             self._abort(incoming)
             return
         self._replace_state(incoming, header, restored)
+
+    def _may_install(self, term: int) -> bool:
+        """Return whether a complete snapshot that was sent in ``term`` is still valid.
+
+        It holds only committed entries, which every later leader has (Raft section 5.4.3), unless
+        a forced recovery has skipped terms since.
+        """
+        return self._log.term - term < SKIPPED_TERMS // 2 and not self._group.is_leader
 
     @aborts_on_error
     def _replace_state(self, incoming: _Incoming, header: SnapshotHeader, restored: object) -> None:
@@ -513,12 +519,14 @@ class SnapshotTransfer:
             if self._in_log(first):
                 self._group.on_repaired(first.index)
             else:
+                self._runtime.background.run(partial(free_step, self._log.entries))
                 self._log.install(header)
                 self._group.on_installed(first.index)
             size = incoming.received
             _logger.info("snapshot installed", group=self._id, index=first.index, bytes=size)
-        self._replication.on_verified(incoming.leader, first.term, first.index)
-        self._reply(incoming.leader, first, incoming.received, done=True)
+        if first.term == self._log.term:
+            self._replication.on_verified(incoming.leader, first.term, first.index)
+            self._reply(incoming.leader, first, incoming.received, done=True)
 
     def _reject(self, incoming: _Incoming, reason: Exception) -> None:
         _logger.error("snapshot rejected", group=self._id, reason=str(reason) or repr(reason))

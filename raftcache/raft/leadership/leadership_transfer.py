@@ -1,7 +1,8 @@
 """Leadership transfer (Raft dissertation, section 3.10).
 
 The leader rejects proposals until the target has its entire log, and then sends ``TimeoutNow``. A
-leader whose disk is full transfers leadership to a replica with free space.
+leader whose disk is full transfers leadership to a replica with free space. A leader that is
+replaying its log transfers it to a replica that is not (see ``fail_stop``), and never vice versa.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class LeadershipTransfer:
         candidates = [
             follower
             for follower in group.followers.writable_voters()
-            if group.is_responsive(follower.node)
+            if self._successors(follower.node)
         ]
         if candidates and group.followers.quorum_writable:
             self._next_full_disk_attempt_at = (
@@ -73,7 +74,9 @@ class LeadershipTransfer:
         """Return the voters that may take over, restricted to ``target`` if it is given."""
         group = self._group
         found = [n for n in group.other_voters if target in (None, n) and group.is_responsive(n)]
-        return [n for n in found if group.fail_stop.stop or not group.followers[n].stop]
+        if group.fail_stop.stop:
+            return found
+        return [n for n in found if not (group.followers[n].stop or group.followers[n].replaying)]
 
     def advance(self) -> None:
         """Send ``TimeoutNow`` once the target has the entire log, or end the transfer."""

@@ -79,6 +79,10 @@ class ConfigurationTracker:
         """Mark the oldest pending configuration as committed."""
         self.on_committed(self._pending.pop(0)[1])
 
+    def on_applied_through(self, index: int) -> None:
+        while self._pending and self._pending[0][0] <= index:
+            self.on_applied()
+
     def on_committed(self, configuration: Configuration) -> None:
         """Record a committed configuration learned from the log, a snapshot or another replica."""
         if configuration.version > self.committed.version or not self.committed.voters:

@@ -24,8 +24,19 @@ from raftcache.raft.log.log_entries import (
 
 ENTRY_OVERHEAD_BYTES: Final = 176
 """Memory of an entry beyond its command: a tuple, two integers, a ``bytes`` header, a list slot."""
+MAX_TRIM_ENTRIES: Final = 16384
+MAX_TRIM_BYTES: Final = 16 * 1024 * 1024
+"""Limits on what one step frees, because a log can be gigabytes long."""
 _CONFIGURATION: Final = CONFIGURATION[0]
 _SKIP: Final = SKIP[0]
+
+
+def free_step(entries: list[Entry]) -> bool:
+    """Free some entries that no longer belong to a log, and return whether any remain."""
+    size, remaining = 0, max(0, len(entries) - MAX_TRIM_ENTRIES)
+    while size < MAX_TRIM_BYTES and len(entries) > remaining:
+        size += len(entries.pop()[0])
+    return bool(entries)
 
 
 class Log:
@@ -40,11 +51,6 @@ class Log:
         self.last_index = 0
         self.bytes = 0
         """Total size of the commands in ``entries``, in bytes."""
-        self.trimmed_bytes = 0
-        """Bytes trimmed since the last reset, as a measure of lagging replicas' progress.
-
-        It omits entries that were dropped although a connected follower lacks them.
-        """
         self.configurations = ConfigurationTracker()
         self.skips: dict[int, Skip] = {}
         """The ``Skip`` entries in the log, by their own index."""
@@ -130,13 +136,14 @@ class Log:
         }
 
     def trim(self, applied: int, keep_bytes: int, pinned: int | None) -> None:
-        """Drop the oldest entries until at most ``keep_bytes`` of commands remain.
+        """Drop the oldest entries, by one step toward ``keep_bytes`` of commands.
 
         Entries from ``applied - 1`` onward are kept, as are those from ``pinned - 1`` onward, which
         a follower needs next.
         """
         limit = applied - 1 if pinned is None else min(applied, pinned) - 1
-        entries, max_count, excess = self.entries, limit - self.first_index, self.bytes - keep_bytes
+        entries, max_count = self.entries, min(limit - self.first_index, MAX_TRIM_ENTRIES)
+        excess = min(self.bytes - keep_bytes, MAX_TRIM_BYTES)
         count = size = 0
         while size < excess and count < max_count:
             size += len(entries[count][0])
@@ -145,7 +152,6 @@ class Log:
             del entries[:count]
             self.first_index += count
             self.bytes -= size
-            self.trimmed_bytes += size + ENTRY_OVERHEAD_BYTES * count
 
     # -- snapshots (an in-memory log stores none)
 

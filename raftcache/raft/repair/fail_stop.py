@@ -4,7 +4,7 @@ A *stopped* replica applies no entries, serves no reads and takes no snapshots. 
 vote are intact, so it still acknowledges entries and votes, and no acknowledged write depends on
 its repair. It can also win an election, because it may have the longest log. It then rejects
 proposals and transfers leadership as soon as a follower has caught up. A running leader repairs a
-stopped follower with a snapshot.
+stopped follower with a snapshot, and keeps sending it entries, because a quorum may need it.
 
 A replica stops for one of five causes (``messages.StopCause``):
 
@@ -31,7 +31,7 @@ import structlog
 from raftcache.raft.log.apply_record import APPLYING, DIVERGED
 from raftcache.raft.log.log_entries import NO_OP, Skip
 from raftcache.raft.messages import ReplicaStop, StopCause
-from raftcache.raft.replication.progress import REPLICATE, SNAPSHOT, Progress
+from raftcache.raft.replication.progress import REPLICATE, Progress
 from raftcache.runtime.buggify import buggify, mark
 
 if TYPE_CHECKING:
@@ -224,7 +224,7 @@ class FailStop:
         self._group.schedule()
 
     def on_timer(self) -> None:
-        """Repair stopped followers or try to resume."""
+        """Repair stopped followers, try to resume, or give way to a better leader."""
         group, log = self._group, self._log
         self._record.reset_crashes(group.applied_index)
         if self.crash_index <= group.applied_index:
@@ -239,9 +239,9 @@ class FailStop:
             self._resume_if_skipped(self.stop)
         if not group.is_leader:
             return
-        if self.stop is not None:
+        if not group.leader_ready:
             self._transfer_leadership()
-        elif group.leader_ready:
+        else:
             for follower in [*group.followers.values()]:
                 if follower.stop is not None and follower.state is REPLICATE:
                     self._repair(follower, follower.stop)
@@ -251,17 +251,26 @@ class FailStop:
         if buggify("repair delayed"):
             return
         if group.applied_index >= stop.index:
-            follower.state = SNAPSHOT
             group.snapshots.start(follower.node)
         elif self._log.last_index < stop.index and group.accepts_proposals:
             # The snapshot must be newer than any that the follower has stored itself.
             self._append(NO_OP)
 
     def _transfer_leadership(self) -> None:
-        best = max(self._up_to_date_followers(), key=lambda each: _rank(each.stop), default=None)
-        if best is not None and _rank(best.stop) > _rank(self.stop):
-            mark("stopped leader transfers leadership")
-            self._group.transfers.begin(best.node)
+        """Give way to a better replica, because this leader is stopped or replaying its log."""
+        group = self._group
+
+        def rank(stop: ReplicaStop | None, applied_index: int) -> tuple[int, ...]:
+            return *_rank(stop), applied_index >= group.term_start_index
+
+        ranks = {x.node: rank(x.stop, x.applied) for x in self._up_to_date_followers()}
+        best = max(ranks, key=ranks.__getitem__, default=None)
+        if best is not None and ranks[best] > rank(self.stop, group.applied_index):
+            if self.stop is None:
+                mark("replaying leader transfers leadership")
+            else:
+                mark("stopped leader transfers leadership")
+            group.transfers.begin(best)
 
     def _up_to_date_followers(self) -> list[Progress]:
         """Return the responsive voters that have acknowledged the entire log and could lead."""

@@ -13,6 +13,7 @@ from raftcache.raft.pysyncobj.engine import Engine
 NEVER: Final = -1e18
 LIVENESS_HEARTBEATS: Final = 4.0
 """Heartbeat intervals of silence after which a node counts as unresponsive."""
+MAX_UNAPPLIED_ENTRIES: Final = 1000
 
 
 class ProgressState(enum.Enum):
@@ -57,8 +58,10 @@ class Progress:
         self.sent_at = NEVER
         """Time of the last AppendEntries. ``NEVER`` makes the next one due immediately."""
         self.last_reply_at = NEVER
-        self.installed = 0
-        """Index of the last installed snapshot. ``match`` follows once that is durable."""
+        self.position = 0
+        """Index after which the follower is expected to need entries. It affects only retention."""
+        self.applied = 0
+        """The follower's last reported applied index."""
         self.rewound_to = 0
         """Index after which entries were last resent following a rejection."""
         self.rewound_at = NEVER
@@ -73,9 +76,10 @@ class Progress:
         """Highest index sent or optimistically assumed to be replicated (nextIndex - 1)."""
         return self._engine.next_index[self.node] - 1
 
-    def begin_term(self) -> None:
+    def begin_term(self, position: int) -> None:
         """Reset progress after this node was elected. The engine resets ``match`` and ``sent``."""
-        self.acknowledged = self.commit_sent = 0
+        self.acknowledged = self.commit_sent = self.applied = 0
+        self.position = position
         self.deferred = False
         if self.state is REPLICATE:
             self.state = PROBE
@@ -94,6 +98,11 @@ class Progress:
     def is_responsive(self, now: float, heartbeat_s: float) -> bool:
         recent = now - self.last_reply_at < LIVENESS_HEARTBEATS * heartbeat_s
         return recent and self.state is not ProgressState.DISCONNECTED
+
+    @property
+    def replaying(self) -> bool:
+        """Whether the follower has so much of its log left to apply that it could not serve."""
+        return self.match - self.applied > MAX_UNAPPLIED_ENTRIES
 
     @property
     def can_pipeline(self) -> bool:
@@ -117,12 +126,17 @@ class Followers(dict[str, Progress]):
         self.voters: list[Progress] = []
         self._majority = 1
         self.match_all = 0
-        """Highest index that all replicas have persisted, as computed by the leader."""
+        """Index up to which no replica needs entries, as computed by the leader."""
+        self.expects_learner = False
+        """Holds ``match_all``, because an earlier leader may have sent the learner a snapshot."""
 
     def reconfigure(self, voters: Sequence[str], learner: str | None) -> None:
         """Replace the set of followers. Existing followers keep their progress."""
         nodes = [*voters] if learner is None else [*voters, learner]
         followers = {node: self.get(node) or Progress(node, self._engine) for node in nodes}
+        for node in nodes:
+            if node not in self:
+                followers[node].position = self.assumed_position
         self.clear()
         self.update(followers)
         self.voters = [self[node] for node in voters]
@@ -151,7 +165,14 @@ class Followers(dict[str, Progress]):
             if follower.disk_writable and follower.state is not disconnected
         ]
 
-    def update_match_all(self) -> None:
-        """Recompute ``match_all`` on the leader."""
-        matches = [follower.match for follower in self.values()]
-        self.match_all = max(self.match_all, min([self._log.durable_index, *matches]))
+    @property
+    def assumed_position(self) -> int:
+        """The ``position`` of a follower that has not replied in this term."""
+        return max(self.match_all, self._log.first_index)
+
+    def update_match_all(self, applied_index: int) -> None:
+        """Recompute ``match_all`` on the leader, without the followers that need a snapshot."""
+        log = self._log
+        if not self.expects_learner or len(self) > len(self.voters):
+            positions = [x.position for x in self.values() if x.position >= log.first_index]
+            self.match_all = max(self.match_all, min(applied_index, log.durable_index, *positions))

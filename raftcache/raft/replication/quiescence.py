@@ -74,7 +74,7 @@ class Quiescence:
         for each in group.followers.values():
             ready = each.state is REPLICATE and each.healthy and each.disk_writable
             current = each.match == each.commit_sent == last and each.last_reply_at > since
-            if each.congested or not (ready and current):
+            if each.congested or each.replaying or not (ready and current):
                 return False
         return True
 

@@ -11,6 +11,7 @@ follower is sent one, validates incoming messages, and adds these guarantees:
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -114,9 +115,9 @@ class Replication:
             self._resumed = True
 
     def on_snapshot_ended(self, node: str) -> None:
-        """Resume AppendEntries to ``node`` after a snapshot transfer succeeded or failed."""
+        """Probe ``node`` after a snapshot transfer. Its reply shows whether it needs another."""
         follower = self._followers.get(node)
-        if follower is not None and follower.state is SNAPSHOT:
+        if follower is not None and follower.state in (SNAPSHOT, REPLICATE):
             self._probe(follower, follower.sent)
 
     def _probe(self, follower: Progress, index: int) -> None:
@@ -128,7 +129,7 @@ class Replication:
     def begin_term(self) -> None:
         """Initialize the leader state after winning an election."""
         for follower in self._followers.values():
-            follower.begin_term()
+            follower.begin_term(self._followers.assumed_position)
         self.link_delay = LinkDelay(self._group.runtime)
         self._elected_at, self._highest_ack = self._now(), 0
         self._handled_index, self._resumed = self._log.last_index, True
@@ -246,7 +247,7 @@ class Replication:
     # -- leader: handling replies
 
     def on_append_reply(self, node: str, message: wire.AppendReply) -> None:
-        _, term, next_index, success, reset, disk_writable, healthy, stop = astuple(message)
+        _, term, next_index, success, reset, writable, healthy, stop, applied = astuple(message)
         follower = self._followers.get(node)
         if follower is None:
             mark("append reply from non-member ignored")
@@ -255,14 +256,16 @@ class Replication:
             self._election.on_higher_term(term)
             return
         follower.last_reply_at = self._now()
-        follower.disk_writable, follower.healthy = disk_writable, healthy
-        follower.stop = stop
+        follower.disk_writable, follower.healthy = writable, healthy
+        follower.stop, follower.applied = stop, applied
         index = next_index - 1
         if not 0 <= index <= self._log.last_index:
             return
         if success:
             self._engine.acknowledge(node, index)
             follower.acknowledged = max(follower.acknowledged, index)
+            if index > follower.position:
+                follower.position = index
             self._highest_ack = max(self._highest_ack, index)
             self.advance_commit()
             self._thrifty.on_ack(node, index)
@@ -300,11 +303,11 @@ class Replication:
                 self._group.snapshots.start(follower.node)
             else:
                 follower.probe(index)
+                follower.position = index
                 self._send_missing(follower)
 
     def on_snapshot_installed(self, node: str, index: int) -> None:
         """Record that ``node`` has installed a snapshot, not necessarily durably."""
-        self._followers[node].installed = index
         self._engine.resume_after(node, max(self._followers[node].sent, index))
 
     # -- follower: receiving entries
@@ -379,10 +382,17 @@ class Replication:
             )
 
     def _skip_conflicting_term(self, next_index: int) -> int:
-        """Back up over the uncommitted entries of a conflicting term (Raft section 5.3)."""
-        log, index, term = self._log, next_index, self._log.term_at(next_index)
-        while index - 1 > self._group.commit_index and log.term_at(index - 1) == term:
-            index -= 1
+        """Back up over the uncommitted entries of a conflicting term (Raft section 5.3).
+
+        After a restart, the whole log counts as uncommitted. The first attempt therefore stops at
+        ``match_all``, because the leader would send a snapshot in place of earlier entries.
+        """
+        log, match_all, term = self._log, self._followers.match_all, self._log.term_at(next_index)
+        if term is None:
+            return next_index
+        floor = max(self._group.commit_index, match_all if match_all < next_index else 0)
+        term_start = log.first_index + bisect_left(log.entries, term, key=lambda entry: entry[2])
+        index = min(next_index, max(term_start, floor + 1))
         if index < next_index:
             mark("follower backtracked over a conflicting term")
         return index
@@ -445,7 +455,7 @@ class Replication:
     def _reply(self, node: str, next_index: int, *, success: bool, reset: bool = False) -> None:
         term, stop = self._log.term, self._group.fail_stop.stop
         healthy = stop is None and self._group.may_vote and self._group.gate.has_state
-        state = self._log.disk_writable, healthy, stop
+        state = self._log.disk_writable, healthy, stop, self._group.applied_index
         self._send(node, wire.AppendReply(self._id, term, next_index, success, reset, *state))
 
 

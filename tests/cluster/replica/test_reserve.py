@@ -80,7 +80,7 @@ def test_reserve_limits_the_logs_of_all_groups_together() -> None:
     for group in range(4):
         write(stage, 25, group)
     stage.wait(0.1)
-    assert all(MB < log_memory(stage, name) <= reserve.LOW * RESERVE for name in ("n1", "n2"))
+    assert all(MB < log_memory(stage, name) <= reserve.HIGH * RESERVE for name in ("n1", "n2"))
 
 
 def test_reserve_delays_writes_so_that_one_snapshot_suffices() -> None:
@@ -97,6 +97,29 @@ def test_reserve_delays_writes_so_that_one_snapshot_suffices() -> None:
         if leader.followers["n3"].match > leader.log.last_index - 20:
             break
         stage.wait(0.002)
+
+
+def test_spare_entries_give_way_to_retained_values_without_delaying_writes() -> None:
+    stage = make_stage(durable=True)
+    raft = stage.node().replicas[0].raft
+    retain(stage, "n1", RESERVE // 4)
+    stage.cluster.crash("n3", power=False)
+    raft.snapshots.storing += 1
+    for _ in range(80):
+        raft.snapshots.progress_bytes += len(VALUE)
+        write(stage, 1)
+        assert not raft.throttled and log_memory(stage) < RESERVE * 3 // 4
+
+
+def test_stopped_follower_limits_its_log_while_its_snapshots_stall() -> None:
+    stage = make_stage()
+    write(stage, 1)
+    follower = stage.node("n3").hosted[0].raft
+    follower.snapshots._decode_next = lambda: False  # type: ignore[method-assign]
+    follower.fail_stop.discard_state()
+    for _ in range(200):
+        write(stage, 1)
+        assert all(log_memory(stage, name) < RESERVE + MB for name in stage.cluster.names)
 
 
 def start_transfer_with_full_reserve() -> Stage:
@@ -159,7 +182,7 @@ def test_follower_discards_old_state_only_if_snapshot_does_not_fit(
     retain(stage, "n3", retained)
     stage.isolate("n3")
     stage.until(lambda: not stage.node().peers.connected("n3"), 10.0)
-    write(stage, 60)
+    write(stage, 90)
     stage.cluster.network.heal()
     stage.cluster.network.delay("n3", "n1", 0.05)
     follower = stage.node("n3").hosted[0]
@@ -168,7 +191,7 @@ def test_follower_discards_old_state_only_if_snapshot_does_not_fit(
     assert stage.node("n3").status().stopped == ()
     assert stage.read(b"old", "n3").value == b"value"
     stage.until(stage.ready)
-    assert len(follower.machine.cache) == 61 and follower.raft.fail_stop.stops == 0
+    assert len(follower.machine.cache) == 91 and follower.raft.fail_stop.stops == 0
 
 
 def test_follower_without_state_votes_and_is_repaired_by_the_next_leader() -> None:
@@ -177,7 +200,7 @@ def test_follower_without_state_votes_and_is_repaired_by_the_next_leader() -> No
     retain(stage, "n3", RESERVE // 2)
     stage.isolate("n3")
     stage.until(lambda: not stage.node().peers.connected("n3"), 10.0)
-    write(stage, 60)
+    write(stage, 90)
     stage.cluster.network.heal()
     stage.cluster.network.delay("n3", "n1", 0.05)
     follower = stage.node("n3").hosted[0]
@@ -185,7 +208,7 @@ def test_follower_without_state_votes_and_is_repaired_by_the_next_leader() -> No
     stage.cluster.crash("n1", power=False)
     stage.until(lambda: stage.cluster.leader(0) == "n2")
     assert stage.set(b"new", b"value", "n2").status is Status.CREATED
-    stage.until(lambda: len(follower.machine.cache) == 62)
+    stage.until(lambda: len(follower.machine.cache) == 92)
 
 
 @pytest.mark.skipif(not ENABLED, reason="only the C table reports retained values")

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from jepsen_like.simulation.short_logs import limit_log
 from raftcache.cache.ops import Clear, Set
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.watch import watchers
@@ -95,9 +96,10 @@ def test_stream_continues_through_replica_move_without_resync() -> None:
 
 
 def test_stream_bridges_snapshot_with_history_of_leader() -> None:
-    stage = Stage(durable=False, groups=1, log_retention="1mb")
+    stage = Stage(durable=False, groups=1)
     leader, follower = stage.leader(0), stage.followers(0)[0]
     stream = watch(stage, follower, ALL)
+    limit_log(stage.node(leader).replicas[0].raft, 100_000)
     stage.isolate(follower)
     expected = [{b"a": stage.set(b"a", bytes(60_000), leader).version} for _ in range(40)]
     stage.wait(0.1)

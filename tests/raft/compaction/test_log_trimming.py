@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.raft.options import RaftOptions
-from tests.support.raft.harness import RaftCluster
+from raftcache.raft.log import log as log_module
+from tests.support.raft.harness import TINY_LOG, RaftCluster, ShortLog, command
 
-TINY_LOG = RaftOptions(log_retention_bytes=200)
-SHORT_RECENT_LOG = RaftOptions(log_retention_bytes=5_000, log_recent_bytes=100)
+SHORT_RECENT_LOG = ShortLog(max_log_bytes=5_000, log_recent_bytes=100)
 
 
 def fill(c: RaftCluster, name: str, numbers: range) -> None:
@@ -67,3 +66,30 @@ def test_trim_ignores_disconnected_follower() -> None:
     c.crash("c")
     fill(c, "a", range(100))
     c.until(lambda: leader.raft_log.bytes <= 260, limit_s=0.1)
+
+
+def test_restarted_leader_with_a_conflicting_tail_catches_up_from_log() -> None:
+    c = RaftCluster(options=SHORT_RECENT_LOG, durable=True)
+    c.elect("a")
+    fill(c, "a", range(50))
+    c.run_for(0.1)
+    c.isolate("a")
+    c["a"].propose(b"lost", b"lost")
+    c.run_for(0.05)
+    c.crash("a")
+    c.held.clear()
+    fill(c, c.elect("b").name, range(5))
+    c.elect("c")
+    c.start("a")
+    c.converge()
+    assert c["a"].group.snapshots.received == 0
+
+
+@pytest.mark.parametrize(("size", "per_step"), [(1, 16384), (1024**2, 16)])
+def test_long_log_is_freed_in_steps(size: int, per_step: int) -> None:
+    log, entry = log_module.Log(), command(bytes(size - 1))
+    for _ in range(3 * per_step):
+        log.append(entry, 1)
+    log.trim(log.last_index, 0, None)
+    assert (len(log.entries), log.bytes) == (2 * per_step, 2 * per_step * size)
+    assert [log_module.free_step(log.entries) for _ in range(2)] == [True, False]

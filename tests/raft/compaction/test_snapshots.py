@@ -12,13 +12,19 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from raftcache.raft import messages as wire
+from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.log.proposals import ProposalOutcome
-from raftcache.raft.options import RaftOptions
 from raftcache.runtime.background import Background
-from tests.support.raft.harness import GROUP, ListSnapshotReader, Member, RaftCluster, outcomes
+from tests.support.raft.harness import (
+    GROUP,
+    TINY_LOG,
+    ListSnapshotReader,
+    Member,
+    RaftCluster,
+    ShortLog,
+    outcomes,
+)
 from tests.support.raft.snapshots import hold_snapshot, reject_snapshots
-
-TINY_LOG = RaftOptions(log_retention_bytes=200)
 
 
 def make_far_behind(c: RaftCluster, count: int = 100, tail: int = 2) -> tuple[Member, list]:
@@ -171,6 +177,21 @@ def test_new_leader_waits_for_previous_snapshot_install() -> None:
     c.disks["a"].sync_seconds = (0.0002, 0.002)
     c.converge()
     assert c["a"].state == [b"entry-%d" % i for i in range(100)]
+    assert c[other].group.snapshots.sent == 1, "the first leader's snapshot is installed"
+
+
+def test_complete_snapshot_is_not_installed_after_a_forced_recovery() -> None:
+    c = RaftCluster(options=TINY_LOG)
+    leader, _ = make_far_behind(c)
+    hold_snapshot(c, leader)
+    c.disks["a"].sync_seconds = (1.0, 1.0)
+    survivor = c["a"].group
+    c.until(lambda: survivor.snapshots.installing)
+    for name in "bc":
+        c.crash(name)
+    assert survivor.recovery.force_recovery(Configuration(1, ("a", "b")))
+    c.until(lambda: not survivor.snapshots.installing)
+    assert (survivor.snapshots.received, survivor.voters) == (0, ("a", "b"))
 
 
 def test_out_of_order_chunk_is_ignored() -> None:
@@ -254,7 +275,7 @@ def test_follower_receiving_snapshot_counts_as_alive() -> None:
     If the follower were needed for a quorum, the leader would step down and the follower would
     campaign.
     """
-    c = RaftCluster(options=RaftOptions(log_retention_bytes=200, snapshot_window_bytes=64))
+    c = RaftCluster(options=ShortLog(snapshot_window_bytes=64))
     leader, _ = make_far_behind(c, count=300)
     other = "c" if leader.name == "b" else "b"
     c.crash(other)
@@ -286,24 +307,6 @@ def test_transfer_pins_following_log_entries() -> None:
     assert leader.group.snapshots.sent == 1
 
 
-def test_log_growth_is_bounded_during_stalled_transfer() -> None:
-    """The follower is connected but stalled. It receives a newer snapshot once it resumes."""
-    c = RaftCluster(options=TINY_LOG)
-    leader, _ = make_far_behind(c)
-    hold_snapshot(c, leader)
-    to_a = (leader.name, "a")
-    c.held = {to_a}
-    sizes = []
-    for number in range(1500):
-        c.write(leader.name, b"meanwhile-%d" % number)
-        sizes.append(leader.raft_log.bytes)
-    assert max(sizes) < 2 * max(sizes[:500])
-    c.held.clear()
-    c.converge()
-    assert len(c["a"].state) == 1600
-    assert leader.group.snapshots.sent > 1
-
-
 @pytest.mark.slow
 def test_snapshot_is_durable_before_acknowledgment() -> None:
     """Guarantee 4 for snapshots: a power failure must not undo an acknowledged installation."""
@@ -324,28 +327,6 @@ def test_snapshot_is_durable_before_acknowledgment() -> None:
         c.converge()
 
 
-@pytest.mark.parametrize("stalls", [False, True])
-def test_entries_after_snapshot_are_kept_until_follower_stalls(stalls: bool) -> None:
-    c = RaftCluster(options=RaftOptions(log_retention_bytes=200, max_append_bytes=100))
-    leader, _ = make_far_behind(c)
-    hold_all_chunks(c, leader)
-    c.held = {("a", leader.name)}
-    for _ in range(12):  # more than the leader normally keeps for a lagging follower
-        c.write(leader.name, b"x" * 100)
-    c.until(lambda: c["a"].group.snapshots.received == 1)
-    c.held = {(leader.name, "a")}
-    c.until(lambda: not leader.group.snapshots.active)
-    for _ in range(50 if stalls else 0):
-        c.write(leader.name, b"x" * 100)
-    c.run_for(0.1)
-    kept = leader.raft_log.first_index <= leader.group.followers["a"].installed
-    assert kept is not stalls
-    c.held = set()
-    c.converge()
-    assert leader.group.snapshots.sent == 1 + stalls
-    c.until(lambda: not leader.group.snapshots.catch_up_bytes)
-
-
 def test_each_background_step_sends_one_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     c, steps = RaftCluster(options=TINY_LOG), list[Callable[[], object]]()
     leader, _ = make_far_behind(c)
@@ -359,7 +340,7 @@ def test_each_background_step_sends_one_chunk(monkeypatch: pytest.MonkeyPatch) -
 
 def test_snapshots_are_taken_lazily() -> None:
     """Chunks are produced as they are sent, while later entries are applied."""
-    c = RaftCluster(options=RaftOptions(log_retention_bytes=200, snapshot_window_bytes=128))
+    c = RaftCluster(options=ShortLog(snapshot_window_bytes=128))
     leader, _ = make_far_behind(c)
     chunk_sizes: list[int] = []
     snapshot = leader.machine.snapshot
@@ -377,7 +358,7 @@ def test_snapshots_are_taken_lazily() -> None:
 
 
 def test_follower_writes_snapshot_while_it_arrives_and_deletes_an_abandoned_one() -> None:
-    c = RaftCluster(options=RaftOptions(log_retention_bytes=200), durable=True)
+    c = RaftCluster(options=TINY_LOG, durable=True)
     leader, _ = make_far_behind(c)
     hold_all_chunks(c, leader)
     c.held = {(leader.name, "a")}

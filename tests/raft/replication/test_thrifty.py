@@ -12,7 +12,7 @@ from raftcache.raft.replication.thrifty import (
     RACE_INTERVAL_S,
     PeerRanking,
 )
-from tests.support.raft.harness import STEP_S, Member, RaftCluster
+from tests.support.raft.harness import STEP_S, Member, RaftCluster, ShortLog
 
 MAX_DEFER_S = RaftOptions().heartbeat_s / 2
 """Maximum time for which entries are deferred if they commit in the meantime."""
@@ -154,7 +154,7 @@ def test_read_on_deferred_follower_is_not_delayed() -> None:
 
 def test_deferred_entries_are_sent_before_trimming() -> None:
     """Otherwise a healthy follower would need a snapshot."""
-    c = RaftCluster(options=RaftOptions(log_retention_bytes=1000))
+    c = RaftCluster(options=ShortLog(max_log_bytes=1000))
     _, _, other = elect_after_race(c)
     for i in range(20):
         c.write("a", b"%d" % i * 300)

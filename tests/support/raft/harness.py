@@ -22,6 +22,7 @@ from jepsen_like.simulation.env.disk import SimDisk
 from jepsen_like.simulation.env.network import Network as SimNetwork
 from jepsen_like.simulation.env.runtime import SimRuntime
 from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.short_logs import limit_log
 from raftcache.raft import messages as wire
 from raftcache.raft.clock import GroupClock
 from raftcache.raft.group import RaftGroup
@@ -39,6 +40,15 @@ from raftcache.storage.wal import WriteAheadLog
 STEP_S = 0.001
 """Virtual time per network hop in ``run_for``."""
 GROUP = 7
+
+
+class ShortLog(RaftOptions, frozen=True):
+    """Options with a log limit, which stands in for the memory reserve of a node."""
+
+    max_log_bytes: int = 200
+
+
+TINY_LOG = ShortLog()
 
 
 class ListMachine:
@@ -171,6 +181,8 @@ class Member:
         self.machine.on_leadership = self._on_leadership  # type: ignore[method-assign]
         expected = Configuration(0, cluster.voters)
         self.group = RaftGroup(GROUP, expected, cluster.options, self.raft_log, self.machine, self)
+        if isinstance(cluster.options, ShortLog):
+            limit_log(self.group, cluster.options.max_log_bytes)
 
     def delete_replica(self) -> None:
         """Delete the replica, as ``ReplicaManager`` does in a diskless cluster."""

@@ -23,7 +23,6 @@ from tests.support.raft.harness import Proposal, RaftCluster
 
 Test = TypeVar("Test", bound=Callable[..., Any])
 
-TINY_LOG = RaftOptions(log_retention_bytes=200)
 SMALL_MESSAGES = RaftOptions(max_append_bytes=30)
 
 without_restart_check = patch.object(RestartCheck, "begin", lambda self: None)

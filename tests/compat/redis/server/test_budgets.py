@@ -51,7 +51,7 @@ milliseconds.
 """
 MAX_MEMORY_BYTES: Final = 512 * 1024 * 1024
 """Maximum memory growth of the node. ``max_memory_clients``, ``max_queued_bytes`` and
-``log_retention`` account for 50% of it.
+the memory reserve account for 50% of it.
 """
 CLIENTS: Final = 20
 MAX_ARGS: Final = 40_000

@@ -20,12 +20,18 @@ from jepsen_like.simulation.marks import Marks
 from raftcache.raft import messages as wire
 from raftcache.raft.log.log import Log
 from raftcache.raft.log.log_entries import COMMAND
-from raftcache.raft.options import RaftOptions
 from raftcache.raft.replication.progress import PROBE, REPLICATE, SNAPSHOT
 from raftcache.storage.group_log import GroupLog
 from raftcache.storage.wal import WriteAheadLog
 from tests.support.raft.fuzzer.invariants import ID_BYTES, STALENESS_S, Checker
-from tests.support.raft.harness import GROUP, ListMachine, Member, Proposal, RaftCluster
+from tests.support.raft.harness import (
+    GROUP,
+    ListMachine,
+    Member,
+    Proposal,
+    RaftCluster,
+    ShortLog,
+)
 
 READS: Final = ("linearizable", "linearizable", "lease", "bounded")
 EVENTS: Final[dict[str, Callable[[Member], object]]] = {
@@ -79,13 +85,13 @@ class SteppedCluster(RaftCluster):
         durable = rng.random() < 0.8
         self.outdated_node = rng.choice(names) if durable and rng.random() < 0.4 else None
         """The only node that may lose data, if any may be rolled back."""
-        options = RaftOptions(
+        options = ShortLog(
             heartbeat_s=0.08,
             election_timeout_s=0.3,
             # The restart check masks lost promises, so some runs disable it.
             restart_wait_s=math.inf if self.outdated_node else rng.choice((0, 0, 0.5)),
             lease_reads=rng.random() < 0.2,
-            log_retention_bytes=rng.choice((30, 1000, 100_000)),
+            max_log_bytes=rng.choice((30, 1000, 100_000)),
             max_append_bytes=rng.choice((1, 200, 100_000)),
             snapshot_window_bytes=rng.choice((64, 100_000)),
         )

@@ -1,0 +1,32 @@
+"""A log limit far below any memory reserve, so that a few missed entries cause a snapshot."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftcache.raft.compaction.log_trimming import SLACK, drop_spare
+from raftcache.raft.group import RaftGroup
+
+LAG_FACTOR: Final = 4
+"""Multiple of the limit at which a leader abandons even a connected follower."""
+
+
+def limit_log(group: RaftGroup, max_bytes: int) -> None:
+    """Trim the log to ``max_bytes`` after each timer, except for the receivers of snapshots."""
+    on_timer, log = group.on_timer, group.log
+
+    def trim_after_timer() -> None:
+        on_timer()
+        if log.bytes > SLACK * max_bytes:
+            drop_spare(group, max_bytes)
+        if log.bytes > LAG_FACTOR * max_bytes:
+            group.replication.flush_deferred()
+            resuming = [
+                each.position
+                for each in group.followers.values()
+                if each.position > each.match and group.is_responsive(each.node)
+            ]
+            index = min([group.applied_index, *resuming])
+            log.trim(index, max_bytes, group.snapshots.pinned_index)
+
+    group.on_timer = trim_after_timer  # type: ignore[method-assign]
