@@ -48,6 +48,8 @@ def transfer(context: FaultContext, rng: random.Random, seconds: float) -> None:
 def _storm(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Request leadership transfers repeatedly, without waiting for earlier ones to finish."""
     at, gap = 0.0, rng.choice((0.01, 0.05, 0.2))
+    if gap > 0.1:  # new leaders replay their logs for long enough to give way
+        context.boost_buggify("entries applied later", 0.95, seconds)
     while at < seconds:
         context.after(at, lambda: transfer(context, rng, 1.0))
         at += gap * rng.uniform(0.5, 1.5)

@@ -527,6 +527,8 @@ class SnapshotTransfer:
         if first.term == self._log.term:
             self._replication.on_verified(incoming.leader, first.term, first.index)
             self._reply(incoming.leader, first, incoming.received, done=True)
+        else:
+            mark("snapshot outlasted its sender's term")
 
     def _reject(self, incoming: _Incoming, reason: Exception) -> None:
         _logger.error("snapshot rejected", group=self._id, reason=str(reason) or repr(reason))
