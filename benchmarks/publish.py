@@ -46,9 +46,9 @@ def changes(*command: str) -> str:
 
 
 def load_results(path: Path, quick: bool) -> dict[str, Any]:
-    """Return the saved results if they are for this machine, or else empty ones."""
+    """Return the saved results if they are for a machine of this kind, or else empty ones."""
     host = machine.describe()
-    del host["timestamp"], host["load_average_before"]
+    del host["cpu"], host["timestamp"], host["load_average_before"]
     if path.exists():
         saved = json.loads(path.read_text())
         if (saved["machine"], saved["quick"]) == (host, quick):
@@ -98,7 +98,7 @@ def measure_section(name: str, quick: bool) -> dict[str, Any]:
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe(duplex=False)
     process = context.Process(target=section_process, args=(name, quick, theirs))
-    started, dirty = machine.describe()["timestamp"], bool(changes("status", "--porcelain"))
+    host, dirty = machine.describe(), bool(changes("status", "--porcelain"))
     os.sync()
     with machine.CpuMonitor() as cpu:
         process.start()
@@ -113,7 +113,8 @@ def measure_section(name: str, quick: bool) -> dict[str, Any]:
             process.join(STOP_TIMEOUT_S)
             process.kill()
     return {
-        "started": started,
+        "started": host["timestamp"],
+        "cpu": host["cpu"],
         "seconds": cpu.seconds,
         "dirty": dirty,
         "other_cpu": cpu.background_share,
@@ -136,6 +137,7 @@ def measure(args: argparse.Namespace, path: Path) -> None:
         name
         for name in page.SECTIONS
         if "runs" not in sections.get(name, ())
+        or sections[name]["cpu"] != machine.describe()["cpu"]
         or (page.defects(sections[name]) and not args.force)
         or changes("diff", "--name-only", sections[name]["commit"], "HEAD")
     ]

@@ -35,7 +35,8 @@ from raftcache.units import parse_size
 
 GROUPS = {3: 2, 6: 4, 12: 8}
 """The number of groups for each number of nodes."""
-CONNECTIONS_PER_NODE = 64
+CLIENTS = 192
+"""The same for every cluster size, and divisible by every number of targets."""
 KEYS = [f"hot:{number}" for number in range(2400)]
 VALUE = b"v" * 100
 FILLER_BYTES = 1000
@@ -107,7 +108,7 @@ def run_load(cluster: LocalCluster, method: str, routed: bool, seconds: float) -
         (parse_address(urls[node])[1], [requests[key] for key in random.sample(keys, len(keys))])
         for node, keys in targets
     ]
-    return load.generate("http", plan, cluster.pids, CONNECTIONS_PER_NODE * len(urls), seconds)
+    return load.generate("http", plan, cluster.pids, CLIENTS, seconds)
 
 
 def build_parser() -> argparse.ArgumentParser:

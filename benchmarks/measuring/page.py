@@ -164,9 +164,12 @@ _TEXTS = {
         longest time for which any group acknowledged no write, in {rounds} trials of each
         [failure](../concepts/failure-modes.md#leader-failure)."""),
     "scale-out": ("Scale-out", """One cluster grows from 3 to 6 to 12 nodes, and from 2 to 4 to 8
-        groups. Each node has {quota:.0%} of a core, `max_memory = {max_memory}` and {connections}
-        HTTP connections, """ + _ROUNDS + """. *Routed* requests go to a node that can serve them,
-        as those of the Python client do. Capacity is measured with {bytes:,}-byte values."""),
+        groups. Each node has {quota:.0%} of a core and `max_memory = {max_memory}`. There are
+        {clients} HTTP clients, """ + _ROUNDS + """. *Routed* requests go to a node that can serve
+        them, as those of the Python client and of Redis Cluster clients do. Mainly these clients
+        gain from more nodes, because a larger cluster forwards more of the other requests. Three
+        nodes share [one leader](../operate/sizing.md#cpu). Capacity is measured with
+        {bytes:,}-byte values."""),
     "memory": ("Bytes per key", """One replica stores {megabytes} MB of each kind of value, once.
         Keys have 16 bytes. A number without a unit counts the elements, which have 10 bytes.
         *Resident* is the growth of the process, *charged* is what counts toward `max_memory`, and
@@ -261,13 +264,14 @@ class Page:
         origins: dict[str, list[str]] = {}
         for name, section in sections.items():
             origin = f"Commit `{section['commit'][:8]}`, measured on {section['started'][:10]}"
+            origin += f" ({section['cpu']})"
             origins.setdefault(origin, []).append(f"`{name}`")
         other, steal = (max(x[key] for x in sections.values()) for key in ("other_cpu", "steal"))
         return [
             "## Environment",
             _bullets(
                 *(f"{origin} with `make bench`: {', '.join(x)}" for origin, x in origins.items()),
-                "Hardware: {cores} cores ({cpu}), {memory_gib} GiB".format(**results["machine"]),
+                "Hardware: {cores} cores, {memory_gib} GiB".format(**results["machine"]),
                 "Software: Linux {kernel}, Python {python}, ".format(**results["machine"])
                 + software,
                 f"Highest load in a section: other processes {other:.1%}, steal time {steal:.1%}",

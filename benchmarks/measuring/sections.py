@@ -69,9 +69,9 @@ def measure_memory(quick: bool) -> Measured:
 
 
 def measure_scale_out(quick: bool) -> Measured:
-    flags = "--rounds 1 --max-memory 16mb" if quick else "--max-memory 32mb"
+    flags = "--rounds 1 --max-memory 16mb" if quick else ""
     args = scale_out.build_parser().parse_args(["--seconds=1", *flags.split()])
-    sizes = {"connections": scale_out.CONNECTIONS_PER_NODE, "bytes": scale_out.FILLER_BYTES}
+    sizes = {"clients": scale_out.CLIENTS, "bytes": scale_out.FILLER_BYTES}
     return scale_out.measure(args), vars(args) | sizes
 
 

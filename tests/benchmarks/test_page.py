@@ -28,6 +28,7 @@ def results_with_failover(**changes: Any) -> dict[str, Any]:
     section = {
         "commit": "0" * 40,
         "started": "2030-01-02T03:04:05+00:00",
+        "cpu": "test",
         "seconds": 1.0,
         "c_extension": True,
         "dirty": False,
@@ -36,7 +37,7 @@ def results_with_failover(**changes: Any) -> dict[str, Any]:
         "parameters": {"rounds": 3},
         "runs": {"Crash (SIGKILL)": {labels.RAFTCACHE: trials}},
     }
-    host = {"cores": 2, "cpu": "test", "memory_gib": 1, "kernel": "6", "python": "3"}
+    host = {"cores": 2, "memory_gib": 1, "kernel": "6", "python": "3"}
     sections = {"failover": section | changes}
     return {
         "quick": False,
