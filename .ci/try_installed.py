@@ -19,7 +19,7 @@ if not ENABLED:
     sys.exit("expected the C extension, but raftcache runs in pure Python")
 assert resources.files("raftcache.native").joinpath("_core.pyi").is_file()
 assert resources.files("raftcache").joinpath("py.typed").is_file()
-assert resources.files("raftcache.cli").joinpath("raftcache.service").is_file()
+assert resources.files("raftcache.cli").joinpath("raftcache@.service").is_file()
 with LocalCluster(
     ClusterSpec(port=0, memory=True, settings={"near_cache_prefixes": "g"})
 ) as cluster:

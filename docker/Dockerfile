@@ -62,7 +62,7 @@ ENV PATH=/opt/raftcache/bin:$PATH \
 EXPOSE 7000 8000 6379 11211
 STOPSIGNAL SIGTERM
 # The container is healthy when /readyz succeeds: the node's groups have leaders and it has caught
-# up.
-HEALTHCHECK --interval=5s --timeout=3s --start-period=30s CMD ["raftcache", "ready"]
+# up. The start period allows for loading many gigabytes, and ends with the first success.
+HEALTHCHECK --interval=5s --timeout=3s --start-period=1h CMD ["raftcache", "ready"]
 ENTRYPOINT ["raftcache"]
 CMD ["serve"]

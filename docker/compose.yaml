@@ -15,11 +15,6 @@ x-node: &node
   restart: unless-stopped
   # Must exceed recovery_grace plus shutdown_grace.
   stop_grace_period: 45s
-  healthcheck:
-    interval: 5s
-    timeout: 3s
-    retries: 3
-    start_period: 30s
   logging:
     driver: json-file
     options: { max-size: 10m, max-file: "3" }

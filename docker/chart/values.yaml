@@ -17,11 +17,9 @@ settings:
   # Evicts the least recently used keys, except job queues, locks and sessions (docs/concepts/eviction.md).
   policy: cache-lru
 
-# A node uses up to 1.25 x max_memory + max_memory_clients + max_work_bytes (256mb each by default)
-# + 100 MB. The limit adds 668 MB. Raise it with those settings (docs/operate/sizing.md).
-resources:
-  requests: { cpu: 250m, memory: 1600Mi }
-  limits: { memory: 1600Mi }
+# By default, the memory request and limit follow from the settings (docs/operate/sizing.md), and the
+# CPU request is 250m per GB of max_memory, from 250m to 1. Request 1 for a busy node of any size.
+resources: {}
 
 bootstrap:
   # Run `raftcache bootstrap` in a Job during `helm install`. With tools that only run `helm
@@ -33,9 +31,9 @@ persistence:
   # replicas fails at once. If all pods restart together, run `raftcache bootstrap` again, or set
   # settings.fixed_membership.
   enabled: true
-  # Allow for at least four times max_memory, plus headroom. Only the size at installation takes
-  # effect. To enlarge the volumes later, see docs/operate/kubernetes.md.
-  size: 2Gi
+  # Defaults to four times max_memory, plus 1Gi. Only the size at installation takes effect. To
+  # enlarge the volumes later, see docs/operate/kubernetes.md.
+  size: ""
   storageClass: ""
 
 auth:
@@ -109,12 +107,13 @@ securityContext:
 
 # Must exceed recovery_grace plus shutdown_grace plus 5 seconds. Without persistence, a terminating
 # pod may have to transfer its data to other nodes, and recovery_grace defaults to this value minus
-# 20 seconds.
-terminationGracePeriodSeconds: 120
+# 20 seconds. Defaults to 120, plus 60 per GB of max_memory.
+terminationGracePeriodSeconds: null
 fullnameOverride: ""
 podAnnotations: {}
 podLabels: {}
 nodeSelector: {}
 tolerations: []
+# Unless this has a podAntiAffinity, a pod prefers the host with the fewest pods of the release.
 affinity: {}
 priorityClassName: ""

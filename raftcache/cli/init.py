@@ -20,14 +20,14 @@ import typer
 from raftcache.tools import ca
 from raftcache.tools.errors import CommandError
 
-UNIT: Final = Path(__file__).with_name("raftcache.service")
+UNIT: Final = Path(__file__).with_name("raftcache@.service")
 DATA_DIR: Final = Path("/var/lib/raftcache")
-"""The ``StateDirectory`` of the systemd unit."""
+"""The parent of each node's ``StateDirectory``."""
 PROTOCOLS: Final = ("peer", "http", "resp", "memcached")
 MAX_NODES: Final = 99
 _CERTS: Final = "certs"
 
-_Value = str | list[str]
+_Value = str | int | list[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +73,11 @@ class ClusterLayout:
         """Whether the nodes run on the local machine, directly from ``directory``."""
         return self.nodes[0].is_local
 
+    @property
+    def hosts(self) -> dict[str, list[str]]:
+        """The IDs of the nodes on each host."""
+        return {x.host: [y.id for y in self.nodes if y.host == x.host] for x in self.nodes}
+
     def config(self, node: NodeSpec) -> Path:
         return self.directory / node.id / "node.toml"
 
@@ -80,9 +85,14 @@ class ClusterLayout:
         """Return all settings except ``members``, with paths relative to ``node.toml``."""
         from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
 
-        data = self.directory.absolute() / node.id / "data" if self.is_local else DATA_DIR
+        data = (
+            self.config(node).absolute().with_name("data") if self.is_local else DATA_DIR / node.id
+        )
         found: dict[str, _Value] = {"node": node.id, "data_dir": str(data)}
         found |= {"max_memory": self.max_memory, "policy": DEFAULT_POLICY}
+        found["groups"] = groups_for(len(self.nodes))
+        if 1 < len(self.hosts) < len(self.nodes):
+            found["zone"] = node.host
         found["password_file"] = "password"
         if self.names:
             found["allowed_hosts"] = [*self.names]
@@ -117,9 +127,6 @@ class ClusterLayout:
                 "cannot mix loopback and remote addresses; use a host name or address that the"
                 " other nodes can reach"
             )
-        host, count = Counter(node.host for node in self.nodes).most_common(1)[0]
-        if count > 1 and not self.is_local:
-            raise CommandError(f"{host} is listed {count} times; each node needs its own host")
         addresses = Counter(node.address(name) for node in self.nodes for name in PROTOCOLS)
         if duplicates := [address for address, count in addresses.items() if count > 1]:
             raise CommandError(
@@ -171,7 +178,9 @@ class ClusterLayout:
         header = (
             "# See `raftcache serve --help` for all settings. Paths are relative to this file.\n"
         )
-        members = (f"\n[[members]]\n{_format_toml(each.member)}" for each in self.nodes)
+        # The first members become the leaders, so the hosts take turns.
+        nodes = sorted(self.nodes, key=lambda each: each.ports["peer"])
+        members = (f"\n[[members]]\n{_format_toml(each.member)}" for each in nodes)
         return "".join([header, _format_toml(self.settings(node)), *members])
 
     def next_steps(self) -> str:
@@ -189,14 +198,14 @@ class ClusterLayout:
             program, config = "raftcache", f" --config {configs[0]}"
         else:
             lines += [f"Copy {UNIT.name} and each node's directory to its host:", ""]
-            lines += [f"    {node.id} to {node.host}" for node in self.nodes]
+            lines += [f"    {', '.join(ids)} to {host}" for host, ids in self.hosts.items()]
             lines += [
                 "",
                 "On each host, install raftcache in /opt/raftcache and run as root (shown for"
-                f" {first.id}):",
+                f" {first.host}):",
                 "",
             ]
-            lines += [f"    {command}" for command in install_commands(first.id)]
+            lines += [f"    {command}" for command in install_commands(*self.hosts[first.host])]
             program, config = "/opt/raftcache/bin/raftcache", ""
         lines += ["", "Then bootstrap the cluster. Run this once, on any node:", ""]
         lines += [f"    {program} {x}{config}" for x in ("bootstrap", "status --wait 60")] + [""]
@@ -213,17 +222,29 @@ class ClusterLayout:
                 f"Node certificates are valid for {ca.CERT_DAYS} days. Renew them with `raftcache"
                 f" certs node`, using the CA key in {authority}. Nodes do not need that key.",
             ]
+        if len(self.hosts) < 3 and not self.is_local:
+            lines.append("With fewer than three hosts, the failure of one can stop the cluster.")
         return "\n".join(lines)
 
 
-def install_commands(node: str) -> list[str]:
-    """Return the shell commands that install a node's directory as a systemd service."""
+def groups_for(nodes: int) -> int:
+    """Return the number of groups into which a new cluster of identical nodes would split."""
+    from raftcache.cluster.control.splitter import automatic_target
+    from raftcache.config import Settings
+
+    groups, replication = (Settings.model_fields[x].default for x in ("groups", "replication"))
+    return automatic_target(groups, (2**30,) * nodes, replication)
+
+
+def install_commands(*nodes: str) -> list[str]:
+    """Return the shell commands that install the nodes of one host as systemd services."""
+    directories = " ".join(f"/etc/raftcache/{node}" for node in nodes)
     return [
         "useradd --system --user-group --shell /usr/sbin/nologin raftcache",
-        "install -d -o raftcache -m 700 /etc/raftcache",
-        f"install -o raftcache -m 600 {node}/* /etc/raftcache",
+        f"install -d -o raftcache -m 700 /etc/raftcache {directories}",
+        *(f"install -o raftcache -m 600 {node}/* /etc/raftcache/{node}" for node in nodes),
         f"install -m 644 {UNIT.name} /etc/systemd/system",
-        "systemctl enable --now raftcache",
+        "systemctl enable --now " + " ".join(f"raftcache@{node}" for node in nodes),
     ]
 
 
@@ -237,7 +258,7 @@ def _create(path: Path, content: bytes, mode: int) -> None:
         file.write(content)
 
 
-def parse_nodes(hosts: Sequence[str], ports: str) -> list[NodeSpec]:
+def parse_nodes(hosts: Sequence[str], ports: str, per_host: int = 1) -> list[NodeSpec]:
     """Parse ``HOST`` and ``ID=HOST`` arguments. Nodes on the same host get consecutive ports."""
     if not re.fullmatch(r"(\d{1,5}/){3}\d{1,5}", ports):
         raise CommandError(
@@ -245,9 +266,11 @@ def parse_nodes(hosts: Sequence[str], ports: str) -> list[NodeSpec]:
         )
     first = dict(zip(PROTOCOLS, map(int, ports.split("/")), strict=True))
     nodes: list[NodeSpec] = []
-    for number, text in enumerate(hosts, 1):
+    for number, text in enumerate([*hosts] * per_host, 1):
         name, _, host = text.rpartition("=")
-        host = host.removeprefix("[").removesuffix("]")
+        if name and per_host > 1:
+            name += f"-{(number - 1) // len(hosts) + 1}"
+        host = host.removeprefix("[").removesuffix("]").lower()
         port_offset = sum(node.host == host for node in nodes)
         node = NodeSpec(
             name or f"n{number}", host, {x: port + port_offset for x, port in first.items()}
@@ -278,7 +301,8 @@ def init(
         typer.Argument(
             metavar="[HOST]...",
             help="Host name or IP address of each node. Nodes are named n1, n2 and so on; use"
-            " ID=HOST to choose a different ID.",
+            " ID=HOST to choose a different ID. Nodes on the same host get consecutive ports, and"
+            " the host as their zone.",
         ),
     ] = None,
     nodes: Annotated[
@@ -291,6 +315,10 @@ def init(
             show_default="3",
         ),
     ] = None,
+    nodes_per_host: Annotated[
+        int,
+        typer.Option(metavar="N", min=1, max=MAX_NODES, help="Number of nodes for each HOST."),
+    ] = 1,
     directory: Annotated[
         Path, typer.Option("--dir", metavar="DIR", help="Output directory.")
     ] = Path("cluster"),
@@ -326,9 +354,12 @@ def init(
     """
     if hosts and nodes not in (None, len(hosts)):
         raise CommandError(
-            f"--nodes {nodes} does not match the number of hosts ({', '.join(hosts)})"
+            f"--nodes {nodes} does not match the number of hosts ({', '.join(hosts)});"
+            " use --nodes-per-host"
         )
-    planned = parse_nodes(hosts or ["127.0.0.1"] * (nodes or 3), ports)
+    if nodes_per_host > 1 and not hosts:
+        raise CommandError("--nodes-per-host requires hosts; for a local cluster, use --nodes")
+    planned = parse_nodes(hosts or ["127.0.0.1"] * (nodes or 3), ports, nodes_per_host)
     cluster = ClusterLayout(directory, planned, tls, names or (), max_memory)
     try:
         cluster.check()

@@ -43,7 +43,9 @@ def with_connection_options(command: Callable[..., None]) -> Callable[..., None]
             metavar="NAME" if flag == "user" else "FILE",
             envvar=f"RAFTCACHE_{variable}",
             help=text,
-            show_default=f"{NODE_CONFIG_PATH}, if it exists" if flag == "config" else False,
+            show_default=f"{NODE_CONFIG_PATH}, or the first in a subdirectory"
+            if flag == "config"
+            else False,
             rich_help_panel="Connection options",
         )
         name = f"{flag}_option"  # avoid a clash with the commands' ``key`` argument

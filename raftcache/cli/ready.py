@@ -18,8 +18,9 @@ if TYPE_CHECKING:
 HELP: Final = """Check whether the local node is ready. Intended for health checks.
 
 The node's address is read from the environment and from the configuration file: --config,
-RAFTCACHE_CONFIG, or /etc/raftcache/node.toml. If the node requires client certificates, the
-command presents the node's own certificate.
+RAFTCACHE_CONFIG, or /etc/raftcache/node.toml. Without any of them, all nodes in the subdirectories
+of /etc/raftcache are checked. If a node requires client certificates, the command
+presents the node's own certificate.
 
 Exit status: 0 if the node is ready; 1 otherwise, in which case the reason is printed.
 """
@@ -30,8 +31,8 @@ _NODE_CONFIG_PATH: Final = "/etc/raftcache/node.toml"
 class _Settings:
     """A minimal reader that returns the node's settings as strings."""
 
-    def __init__(self, config: str | None) -> None:
-        self._path = config or os.environ.get("RAFTCACHE_CONFIG") or _NODE_CONFIG_PATH
+    def __init__(self, path: str) -> None:
+        self._path = path
         self._file_settings = {}
         if self._path != _NODE_CONFIG_PATH or os.path.exists(self._path):
             import tomllib
@@ -106,11 +107,21 @@ def _wrap_tls(connection: socket.socket, settings: _Settings) -> socket.socket:
     return context.wrap_socket(connection)
 
 
+def _local_configs() -> list[str]:
+    directory, name = os.path.split(_NODE_CONFIG_PATH)
+    if os.path.exists(_NODE_CONFIG_PATH) or not os.path.isdir(directory):
+        return [_NODE_CONFIG_PATH]
+    nested = (os.path.join(directory, node, name) for node in sorted(os.listdir(directory)))
+    return [*filter(os.path.exists, nested)] or [_NODE_CONFIG_PATH]
+
+
 def check(alive: bool = False, config: str | None = None, replicated: bool = False) -> NoReturn:
     """Probe the local node, print the result, and exit with status 0 if it is healthy."""
     path = "/readyz?replicated=true" if replicated else "/healthz" if alive else "/readyz"
+    config = config or os.environ.get("RAFTCACHE_CONFIG")
     try:
-        ok, message = _probe(_Settings(config), path)
+        configs = [config] if config else _local_configs()
+        ok, message = min(_probe(_Settings(each), path) for each in configs)
     except (OSError, ValueError, LookupError, TypeError) as error:
         ok, message = False, f"cannot determine the node's address from its configuration: {error}"
     print(message)

@@ -83,7 +83,8 @@ class SettingsSchema(BaseSettings, Limits):
     zone: Zone = setting(
         "Cluster",
         "Failure domain of this node, such as a rack or data center. The replicas of a group are"
-        " placed in different zones if there are enough zones.",
+        " placed in different zones if there are enough zones. With the form `ZONE/HOST`, they are"
+        " also placed on different hosts within a zone.",
         default=None,
     )
     cluster: Identifier = setting(

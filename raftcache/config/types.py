@@ -257,7 +257,13 @@ Address = Annotated[str, BeforeValidator(_address), ADDRESS]
 OptionalAddress = Annotated[Address | None, ADDRESS]
 Binds = Annotated[str | None, BeforeValidator(_binds), BINDS]
 Addresses = Annotated[str | None, BeforeValidator(_addresses), ADDRESSES]
-Zone = Annotated[str | None, Field(pattern=f"^{IDENTIFIER}$"), ValueSyntax("NAME", NODE.expected)]
+Zone = Annotated[
+    str | None,
+    Field(pattern=r"^([A-Za-z0-9._:-]{0,253}/)?[A-Za-z0-9._:-]{1,253}$"),
+    ValueSyntax(
+        "NAME", "ZONE or ZONE/HOST, in letters, digits, dots, colons, dashes and underscores"
+    ),
+]
 Duration = Annotated[
     float,
     BeforeValidator(_duration),

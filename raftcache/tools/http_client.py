@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import functools
+import glob
 import http.client
 import json
 import os
@@ -184,6 +185,12 @@ def split_addresses(values: Sequence[str] | None, variable: str) -> list[str]:
     return [*filter(None, map(str.strip, os.environ.get(variable, "").split(",")))]
 
 
+def _local_config() -> Path:
+    """Return ``NODE_CONFIG_PATH`` or, without that file, the first one in a subdirectory."""
+    nested = map(Path, sorted(glob.glob(f"{NODE_CONFIG_PATH.parent}/*/{NODE_CONFIG_PATH.name}")))
+    return NODE_CONFIG_PATH if os.path.exists(NODE_CONFIG_PATH) else next(nested, NODE_CONFIG_PATH)
+
+
 def resolve_urls(protocol: str, addresses: Sequence[str], default: str) -> list[str]:
     """Resolve node addresses to URLs, using the local node's configuration if there is one.
 
@@ -202,9 +209,10 @@ def resolve_urls(protocol: str, addresses: Sequence[str], default: str) -> list[
         UsageError: An address or the configuration file is invalid.
     """
     config_path = _getenv("CONFIG")
+    path = Path(config_path or _local_config())
     members: list[str] = []
     try:
-        settings = _read_settings(Path(config_path or NODE_CONFIG_PATH))
+        settings = _read_settings(path)
         _apply_tls_settings(settings)
         members = [*dict.fromkeys(_member_urls(settings, protocol))]
     except FileNotFoundError as error:
@@ -212,9 +220,9 @@ def resolve_urls(protocol: str, addresses: Sequence[str], default: str) -> list[
             raise UsageError(f"{config_path}: {error.strerror}") from None
     except OSError as error:
         if config_path or not addresses:
-            raise UsageError(f"{config_path or NODE_CONFIG_PATH}: {error.strerror}") from None
+            raise UsageError(f"{path}: {error.strerror}") from None
     except (ValueError, LookupError, TypeError, AttributeError) as error:
-        raise UsageError(f"{config_path or NODE_CONFIG_PATH}: {error}") from None
+        raise UsageError(f"{path}: {error}") from None
     known = {url.partition("://")[2]: url for url in members}
     urls = [_normalize_url(known.get(url, url)) for url in addresses or members or [default]]
     if members and set(urls) <= set(members) and configured_password() is None:

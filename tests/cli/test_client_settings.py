@@ -50,6 +50,12 @@ def test_configured_password_is_sent_only_to_members(
     assert configured_password() is None
 
 
+def test_cli_uses_the_first_node_of_a_host(tmp_path: Path) -> None:
+    (tmp_path / "n2").mkdir()
+    (tmp_path / "node.toml").rename(tmp_path / "n2/node.toml")
+    assert http_client.base_urls(None)[0] == "http://10.0.0.2:8001"
+
+
 def test_explicit_config_file_must_exist(environment: dict[str, str]) -> None:
     result = CliRunner().invoke(build("status"), ["status", "--config", "/no/such/file"])
     assert result.exit_code == EXIT_USAGE and "No such file" in result.output

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import shlex
 import subprocess
@@ -14,6 +15,7 @@ import pytest
 import redis
 
 from raftcache.cli import init
+from raftcache.cluster.placement import place_groups
 from raftcache.config import load
 from raftcache.testing.ports import free_ports
 from tests.support.cli.runner import clean_environment, invoke, raftcache
@@ -54,10 +56,35 @@ def test_init_uses_given_node_ids_and_hosts(tmp_path: Path) -> None:
     ]
     assert (n1.peer_listen, b.peer_listen) == (("10.0.0.1", 7001), ("0.0.0.0", 7001))
     assert (n3.data_dir, n3.max_memory, n3.allowed_hosts) == (
-        init.DATA_DIR,
+        init.DATA_DIR / "n3",
         2**30,
         ("lb.example.com",),
     )
+
+
+@pytest.mark.parametrize(
+    ("arguments", "groups"),
+    [
+        ("a A b b fd00::3 [fd00::3]", 2),
+        ("x=a y=b z=c --nodes-per-host 4", 4),
+        ("a a b b c c d d", 8),
+    ],
+)
+def test_init_separates_nodes_that_share_a_host(
+    arguments: str, groups: int, tmp_path: Path
+) -> None:
+    assert run_init(tmp_path, *arguments.split()).exit_code == 0
+    nodes = {x.parent.name: load({}, x) for x in tmp_path.glob("*/node.toml")}
+    assert len({x.data_dir for x in nodes.values()}) == len(nodes)
+    assert len({(x.zone, x.peer_listen) for x in nodes.values()}) == len(nodes)
+    assert {x.groups for x in nodes.values()} == {groups}
+    (members,) = {x.member_ids for x in nodes.values()}
+    zones = [nodes[x].zone for x in members]
+    assert len({*map(zones.count, zones)}) == 1
+    placement = place_groups(groups, members, 3, tuple(map(zones.index, zones)))
+    assert {len({nodes[x].zone for x in voters}) for voters in placement} == {3}
+    assert nodes[placement[0][0]].zone != nodes[placement[1][0]].zone
+    assert {x for voters in placement for x in voters} == nodes.keys()
 
 
 def test_init_does_not_overwrite_files(tmp_path: Path) -> None:
@@ -76,7 +103,8 @@ def test_init_does_not_overwrite_files(tmp_path: Path) -> None:
         ("10.0.0.1:7001", "without a port"),
         ("0.0.0.0", "expected a host name or IP address"),
         ("a b --nodes 3", "--nodes 3 does not match the number of hosts (a, b)"),
-        ("a a", "each node needs its own host"),
+        ("--nodes-per-host 2", "requires hosts"),
+        ("a b c --nodes-per-host 2 --ports 1/2/5/7", "a:2 would be used twice"),
         ("a localhost", "cannot mix loopback and remote addresses"),
         ("x=a x=b", "id x appears more than once"),
         ("../x=a", "letters, digits"),
@@ -130,3 +158,46 @@ def test_init_output_starts_working_cluster(tls: bool, tmp_path: Path) -> None:
         assert redis.from_url(url.replace("PASSWORD", password), **trust).set("a", "b")
         with pytest.raises(redis.AuthenticationError):
             redis.from_url(url, **trust).get("a")
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("tls", [True, False])
+def test_init_cluster_serves_while_a_host_restarts(tls: bool, tmp_path: Path) -> None:
+    hosts, ports = [f"127.0.0.{x}" for x in (11, 12, 13)], free_ports(4)
+    layout = [*hosts, "--nodes-per-host=2", "--tls"] if tls else sorted(hosts * 2)
+    run_init(tmp_path, *layout, "--ports", "/".join(map(str, ports)))
+    zones = {str(x): load({}, x).zone for x in tmp_path.glob("*/node.toml")}
+    options = {"password": (tmp_path / "n1/password").read_text().strip(), "retry": None}
+    options |= {"ssl": tls, "ssl_ca_certs": tmp_path / "certs/ca.crt"}
+    keys = [f"key-{x}" for x in range(20)]
+
+    def start(host: str) -> list[subprocess.Popen[bytes]]:
+        started = []
+        for config in (x for x in zones if zones[x] == host):
+            command = [sys.executable, "-m", "raftcache", "serve", "--config", config]
+            started.append(stack.enter_context(subprocess.Popen(command, env=clean_environment())))
+            stack.callback(started[-1].kill)
+        return started
+
+    def placement() -> list[set[str]]:
+        result = raftcache("status", "--wait=60", "--json", "--config", min(zones))
+        assert result.returncode == 0, result.stdout + result.stderr
+        groups = json.loads(result.stdout)["nodes"]["n1"]["placement"]
+        assert not any(x["shares_zone"] for x in groups)
+        return [{*x["replicas"]} for x in groups]
+
+    with contextlib.ExitStack() as stack:
+        running = {host: start(host) for host in hosts}
+        assert raftcache("bootstrap", "--config", min(zones)).returncode == 0
+        before, count = placement(), 0
+        for number, host in enumerate(hosts):
+            for node in running[host]:
+                node.terminate()
+            with redis.Redis(hosts[number - 1], ports[2] + 1, **options) as client:
+                statuses: set[int | None] = {None}
+                while None in statuses:
+                    statuses, count = {node.poll() for node in running[host]}, count + 1
+                    assert {*map(client.incr, keys)} == {count}
+            assert statuses == {0}
+            start(host)
+            assert placement() == before

@@ -40,13 +40,6 @@ def test_container_limit_exceeds_the_resident_bound(size: int) -> None:
     assert resident_bound(*sizes) == 1.25 * size + 110 * MB < container_limit(*sizes)
 
 
-def test_chart_memory_follows_the_formula() -> None:
-    values = yaml.safe_load((ROOT / "docker/chart/values.yaml").read_text())
-    assert "max_memory_clients" not in values["settings"]
-    memory = {each["memory"] for each in values["resources"].values()}
-    assert memory == {f"{limit_mb(values['settings']['max_memory'])}Mi"}
-
-
 def test_compose_memory_follows_the_formula() -> None:
     services = yaml.safe_load((ROOT / "docker/compose.yaml").read_text())["services"].values()
     nodes = [each for each in services if "RAFTCACHE_MAX_MEMORY" in each.get("environment", {})]
@@ -90,19 +83,3 @@ def test_serve_warns_about_a_low_cgroup_limit(
     with structlog.testing.capture_logs() as events:
         serve._check_memory_limit(Settings.model_construct(max_memory=256 * MB, groups=6))
     assert ["1600 MB" in event["remedy"] for event in events] == [True] * warnings
-
-
-def test_sizing_guide_table_follows_the_formula() -> None:
-    guide = (ROOT / "docs/operate/sizing.md").read_text()
-    rows = re.findall(
-        r"(?m)^\| `(\d+[mg]b)`[^|]*\| ([\d,]+) MB \| ([\d,]+) MB \| ([\d,]+) MB", guide
-    )
-    assert rows
-    for name, *sizes in rows:
-        size = parse_size(name)
-        expected = (
-            capacity_bytes(size) // MB,
-            resident_bound(size, 256 * MB, 256 * MB) // MB,
-            limit_mb(name),
-        )
-        assert sizes == [f"{each:,}" for each in expected]

@@ -61,6 +61,20 @@ def test_ready_prints_failure_reason(
     assert run_check(capsys, config="/no/such/file")[0] == 1
 
 
+def test_ready_checks_every_node_of_the_host(
+    stub: StubFactory,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr(ready, "_NODE_CONFIG_PATH", str(tmp_path / "node.toml"))
+    for node, status in (("n1", 200), ("n4", 503)):
+        bind = stub(status, node.encode()).url.removeprefix("http://")
+        (tmp_path / node).mkdir()
+        (tmp_path / node / "node.toml").write_text(f'http_bind = "{bind}"')
+        assert run_check(capsys) == (status != 200, node)
+
+
 def test_ready_imports_no_heavy_modules(stub: StubFactory) -> None:
     bind = stub(200, b"ready\n").url.removeprefix("http://")
     result = raftcache("ready", RAFTCACHE_HTTP_BIND=bind, PYTHONPROFILEIMPORTTIME="1")

@@ -162,7 +162,11 @@ def test_address_applies_to_members_and_joining_nodes(node: str) -> None:
         ("peer_bind", "7001", "an address such as 10.0.0.1:7001 or [::1]:7001"),
         ("node", "no spaces", "1 to 63 letters, digits, dots, dashes and underscores"),
         ("memory", "perhaps", "true or false"),
-        ("zone", "rack 1", "1 to 63 letters, digits, dots, dashes and underscores"),
+        (
+            "zone",
+            "rack 1",
+            "ZONE or ZONE/HOST, in letters, digits, dots, colons, dashes and underscores",
+        ),
         ("dead_node_timeout", "never", "a duration such as 200ms, 5s, 10m or 1h, at least 0ms"),
         ("address", "10.0.0.4:7001", ADDRESSES),
         ("address", "[::1]:1/[::1]:2/[::1]:3/[::1]:4/[::1]:5", ADDRESSES),

@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from raftcache.config import Settings
+from raftcache.config.memory import container_limit
 from tests.support.deploy.pods import Objects, Pods, emulated_pods, only
 from tests.support.paths import ROOT
 from tests.support.programs import from_conda_forge
@@ -89,7 +90,9 @@ def test_selectors_match_node_pods_but_not_jobs(all_objects: Objects) -> None:
     spread = {
         x["topologyKey"]: x["labelSelector"] for x in pod["spec"]["topologySpreadConstraints"]
     }
+    ((apart,),) = pod["spec"]["affinity"]["podAntiAffinity"].values()
     for selector in (
+        apart["podAffinityTerm"]["labelSelector"]["matchLabels"],
         *(service["spec"]["selector"] for service in services),
         only(all_objects, "PodDisruptionBudget")["spec"]["selector"]["matchLabels"],
         spread["topology.kubernetes.io/zone"]["matchLabels"],
@@ -112,6 +115,43 @@ def test_settings_change_restarts_pods_but_scaling_does_not() -> None:
         return only(render(values), "StatefulSet")["spec"]["template"]
 
     assert pod({"replicaCount": 5}) == pod({}) != pod({"settings": {"policy": "lfu"}})
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(
+    ("settings", "cpu", "disk", "grace_s"),
+    [
+        ({}, "250m", "2Gi", 120),
+        ({"max_memory": "1.5 GiB", "max_value_bytes": "32m"}, "375m", "7Gi", 180),
+        (
+            {"max_memory": 2**33, "max_memory_clients": "1gb", "max_work_bytes": "65536kb"},
+            "1000m",
+            "33Gi",
+            600,
+        ),
+    ],
+)
+def test_resources_follow_the_settings(settings: Any, cpu: str, disk: str, grace_s: int) -> None:
+    objects = render({"settings": settings})
+    node = Settings(**node_config(objects), node="cache-raftcache-0")
+    limit = container_limit(node.max_memory, node.max_memory_clients, node.work.size)
+    memory, spec = {"memory": f"{limit // 2**20}Mi"}, only(objects, "StatefulSet")["spec"]
+    pod = spec["template"]["spec"]
+    assert pod["containers"][0]["resources"] == {
+        "limits": memory,
+        "requests": memory | {"cpu": cpu},
+    }
+    assert pod["terminationGracePeriodSeconds"] == grace_s
+    assert spec["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"] == disk
+
+
+@pytest.mark.e2e
+def test_explicit_resources_and_affinity_replace_the_defaults() -> None:
+    limits, affinity = {"limits": {"cpu": "100m", "memory": "1Gi"}}, {"podAntiAffinity": {}}
+    objects = render({"resources": limits, "affinity": affinity})
+    pod = only(objects, "StatefulSet")["spec"]["template"]["spec"]
+    assert pod["containers"][0]["resources"] == limits | {"requests": {}}
+    assert pod["affinity"] == affinity
 
 
 @pytest.mark.e2e

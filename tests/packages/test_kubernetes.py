@@ -279,13 +279,13 @@ def add_memory_while_a_pod_is_down(release: Release) -> None:
     for number, pod in release.pods().items():
         assert 'max_memory = "1gb"' in pod["metadata"]["annotations"]["raftcache/config"]
         claim = cluster.get(f"pvc data-raftcache-{number}")
-        assert claim["spec"]["resources"]["requests"]["storage"] == "8Gi"
+        assert claim["spec"]["resources"]["requests"]["storage"] == "5Gi"
 
 
 def restart_all_pods(release: Release) -> None:
     release.follow(shell_examples(PAGE, "Restart all pods"), "settings.fixed_membership=true")
     (claim,) = release.cluster.get("statefulset raftcache")["spec"]["volumeClaimTemplates"]
-    assert claim["spec"]["resources"]["requests"]["storage"] == "8Gi"
+    assert claim["spec"]["resources"]["requests"]["storage"] == "5Gi"
     release.status()
 
 

@@ -40,7 +40,7 @@ def analyze(*arguments: str | Path) -> str:
 
 @pytest.mark.e2e
 def test_systemd_unit_is_valid_and_hardened(tmp_path: Path) -> None:
-    unit, text = tmp_path / init.UNIT.name, init.UNIT.read_text()
+    unit, text = tmp_path / "raftcache@n1.service", init.UNIT.read_text()
     unit.write_text(text.replace("/opt/raftcache/bin/raftcache", sys.executable))
     assert unit.name not in analyze("verify", unit)
     analyze("security", "--offline=true", "--threshold=15", unit)  # exposure level 1.5 out of 10
@@ -75,7 +75,7 @@ class SystemdContainer:
 
     def output(self, line: str) -> str:
         result = self.run(line)
-        log = result.returncode and self.run("journalctl --unit raftcache").stdout
+        log = result.returncode and self.run("journalctl --unit 'raftcache@*'").stdout
         assert result.returncode == 0, f"{line}\n{result.stdout}{result.stderr}{log}"
         return result.stdout.strip()
 
@@ -86,7 +86,7 @@ class SystemdContainer:
         match_output(tuple(line for x in examples for line in x.output), output)
 
     def unit_property(self, name: str) -> str:
-        return self.output(f"systemctl show raftcache --value --property {name}")
+        return self.output(f"systemctl show 'raftcache@*' --value --property {name}")
 
 
 @contextlib.contextmanager
@@ -184,7 +184,7 @@ def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> Non
         # ``gcinfo`` makes the script run in a worker process.
         script = ["EVAL", "gcinfo() return redis.call('INCR', KEYS[1])", "1", "restarts"]
         for number, node in enumerate(nodes, 1):
-            node.output("systemctl restart raftcache && raftcache ready")
+            node.output("systemctl restart 'raftcache@*' && raftcache ready")
             cli = f"redis-cli --tls --cacert certs/ca.crt -h 10.0.0.{number} {shlex.join(script)}"
             assert node.output(f"REDISCLI_AUTH=$(cat n1/password) {cli}") == str(number)
         workers = "for x in $(pgrep -f lua.py -u raftcache); do grep filters /proc/$x/status; done"
@@ -193,17 +193,17 @@ def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> Non
         ]
         filters = {int(x) for node in nodes for x in node.output(workers).split()[1::2]}
         assert filters == {int(main) + 1}
-        drop_in = "/etc/systemd/system/raftcache.service.d"
+        drop_in = "/etc/systemd/system/raftcache@.service.d"
         first.output(f"mkdir {drop_in} && printf '[Service]\\nWatchdogSec=5\\n' >{drop_in}/a.conf")
-        first.output("systemctl daemon-reload && systemctl restart raftcache && sleep 7")
+        first.output("systemctl daemon-reload && systemctl restart 'raftcache@*' && sleep 7")
         assert first.unit_property("NRestarts") == "0"
-        first.output("systemctl kill --signal STOP raftcache")
+        first.output("systemctl kill --signal STOP raftcache@n1")
         wait_until(
             lambda: first.unit_property("NRestarts") == "1",
             "the watchdog has restarted the hung node",
         )
         first.output("raftcache status --wait 60")
         assert first.output("raftcache get restarts") == "3"
-        for node in nodes:
-            node.output("systemctl stop raftcache")
-            assert node.unit_property("Result") == "success"
+        for number, node in enumerate(nodes, 1):
+            node.output(f"systemctl stop raftcache@n{number}")
+            assert node.output(f"systemctl show raftcache@n{number} -P Result") == "success"

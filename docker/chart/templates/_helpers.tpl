@@ -50,6 +50,41 @@ app.kubernetes.io/component: node
 {{- if has (.Values.settings.fixed_membership | toString | lower) (list "true" "yes" "on" "1") }}true{{ end }}
 {{- end }}
 
+{{/* Converts a size setting, such as 1.5gb or a number of bytes, to MB. Defaults to 256. */}}
+{{- define "raftcache.megabytes" -}}
+{{- $size := . | default "256mb" | toJson | lower }}
+{{- $unit := get (dict "" 1 "k" 1024 "m" 1048576 "g" 1073741824 "t" 1099511627776) (regexFind "[kmgt]" $size) }}
+{{- divf (mulf (regexFind "[0-9.]+" $size) $unit) 1048576 | ceil | int }}
+{{- end }}
+
+{{- define "raftcache.maxMemory" -}}
+{{ include "raftcache.megabytes" .Values.settings.max_memory }}
+{{- end }}
+
+{{- define "raftcache.gracePeriod" -}}
+{{ .Values.terminationGracePeriodSeconds | default (div (include "raftcache.maxMemory" .) 1024 | mul 60 | add 120) }}
+{{- end }}
+
+{{/*
+A node's resources. The memory is container_limit in raftcache/config/memory.py. An explicit request
+or limit replaces the defaults for that resource, which could contradict it.
+*/}}
+{{- define "raftcache.resources" -}}
+{{- $settings := .Values.settings }}
+{{- $size := include "raftcache.maxMemory" . }}
+{{- $work := $settings.max_value_bytes | default "8mb" | include "raftcache.megabytes" | mul 16 | max (include "raftcache.megabytes" $settings.max_work_bytes) }}
+{{- $memory := add $size (div $size 4) (include "raftcache.megabytes" $settings.max_memory_clients) $work 100 668 | printf "%dMi" }}
+{{- $resources := merge (.Values.resources | default dict | deepCopy) (dict "requests" dict "limits" dict) }}
+{{- if not (or $resources.requests.memory $resources.limits.memory) }}
+{{- $_ := set $resources.requests "memory" $memory }}
+{{- $_ := set $resources.limits "memory" $memory }}
+{{- end }}
+{{- if not (or (hasKey $resources.requests "cpu") $resources.limits.cpu) }}
+{{- $_ := set $resources.requests "cpu" (div (mul $size 250) 1024 | max 250 | min 1000 | printf "%dm") }}
+{{- end }}
+{{- toYaml $resources }}
+{{- end }}
+
 {{/* Configuration file shared by all nodes. Values are rendered as strings, like environment variables. */}}
 {{- define "raftcache.config" -}}
 {{- $name := include "raftcache.fullname" . }}
@@ -67,14 +102,14 @@ app.kubernetes.io/component: node
 {{- else if or .Values.tls.existingSecret (ne .Values.tls.authClients "no") }}
 {{- fail "setting tls.existingSecret or tls.authClients requires tls.enabled=true" }}
 {{- end }}
-{{- $reserved := list "node" "members" "address" "secret" "password" "data_dir" "memory" "leave_on_stop" "peer_bind" "http_bind" "resp_bind" "memcached_bind" }}
+{{- $reserved := list "node" "members" "address" "zone" "secret" "password" "data_dir" "memory" "leave_on_stop" "peer_bind" "http_bind" "resp_bind" "memcached_bind" }}
 {{- range $key, $_ := .Values.settings }}
 {{- if or (hasKey $managed $key) (has $key $reserved) }}
 {{- fail (printf "settings.%s is managed by the chart; use the corresponding option in values.yaml" $key) }}
 {{- end }}
 {{- end }}
 {{- if not (or .Values.persistence.enabled (hasKey .Values.settings "recovery_grace")) }}
-{{- $_ := set $managed "recovery_grace" (printf "%ds" (max 0 (sub .Values.terminationGracePeriodSeconds 20))) }}
+{{- $_ := set $managed "recovery_grace" (printf "%ds" (max 0 (sub (include "raftcache.gracePeriod" .) 20))) }}
 {{- end }}
 {{- $hosts := list (printf "%s.%s" $name .Release.Namespace) (printf "%s.%s.svc" $name .Release.Namespace) (printf ".svc.%s" .Values.clusterDomain) }}
 {{- $extraHosts := .Values.settings.allowed_hosts | default list }}

@@ -1,6 +1,6 @@
 {{- $host := printf "$(RAFTCACHE_NODE).%s" (include "raftcache.podDomain" .) }}
 {{- /* Kubernetes would reject a change to an immutable field only after Helm has applied other objects. */}}
-{{- $size := .Values.persistence.size }}
+{{- $size := .Values.persistence.size | default (divf (include "raftcache.maxMemory" .) 256 | ceil | add1 | printf "%dGi") }}
 {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
 {{- if deepEqual .spec.selector.matchLabels (include "raftcache.selectorLabels" $ | fromYaml) }}
 {{- if ne .metadata.name (include "raftcache.fullname" $) }}
@@ -47,10 +47,19 @@ spec:
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       {{- include "raftcache.podSpec" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      {{- with .Values.affinity }}
-      affinity: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      terminationGracePeriodSeconds: {{ include "raftcache.gracePeriod" . }}
+      affinity:
+        {{- with .Values.affinity }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- if not (hasKey .Values.affinity "podAntiAffinity") }}
+        # On hosts without a zone label, the scheduler ignores both ScheduleAnyway constraints.
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {{- include "raftcache.selectorLabels" . | nindent 20 }}
+        {{- end }}
       topologySpreadConstraints:
         {{- range $key, $policy := dict "topology.kubernetes.io/zone" .Values.topologySpread.zone "kubernetes.io/hostname" .Values.topologySpread.hostname }}
         - topologyKey: {{ $key }}
@@ -67,19 +76,24 @@ spec:
             - name: RAFTCACHE_ADDRESS
               value: {{ $host }}:7000/{{ $host }}:8000/{{ $host }}:6379/{{ $host }}:11211
             # Kubernetes 1.35 and later copy the zone label from the host. Otherwise this is empty.
-            - name: RAFTCACHE_ZONE
+            - name: HOST_ZONE
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
+            - name: HOST_NAME
+              valueFrom:
+                fieldRef: { fieldPath: spec.nodeName }
+            - name: RAFTCACHE_ZONE
+              value: $(HOST_ZONE)/$(HOST_NAME)
           ports:
             - { name: peer, containerPort: 7000 }
             - { name: http, containerPort: 8000 }
             - { name: resp, containerPort: 6379 }
             - { name: memcached, containerPort: 11211 }
-          # A node loads its data before it starts listening, which can take a long time.
+          # A node loads its data before it starts listening, so allow 6 hours.
           startupProbe:
             {{- include "raftcache.probe" (list . "/healthz") | nindent 12 }}
             periodSeconds: 2
-            failureThreshold: 900
+            failureThreshold: 10800
           livenessProbe:
             {{- include "raftcache.probe" (list . "/healthz") | nindent 12 }}
             failureThreshold: 6
@@ -90,7 +104,7 @@ spec:
             # Give the Service time to stop routing new connections to this pod.
             preStop:
               exec: { command: [sleep, "5"] }
-          resources: {{- toYaml .Values.resources | nindent 12 }}
+          resources: {{- include "raftcache.resources" . | nindent 12 }}
           volumeMounts:
             - { name: settings, mountPath: /etc/raftcache, readOnly: true }
             {{- if .Values.persistence.enabled }}

@@ -104,7 +104,7 @@ class Pods:
             if "valueFrom" in each:
                 field = each["valueFrom"]["fieldRef"]["fieldPath"]
                 # labels are not emulated
-                found[each["name"]] = pod if field == "metadata.name" else ""
+                found[each["name"]] = {"metadata.name": pod, "spec.nodeName": "host"}.get(field, "")
             else:
                 found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda x: found[x[1]], each["value"])
         return found
