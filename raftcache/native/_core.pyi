@@ -241,6 +241,7 @@ class Table:
     misses: int
     version: int
     cleared: int
+    expected: int
     seed: int
     ghosts: Ghosts
     near_prefixes: tuple[bytes, ...]
@@ -321,7 +322,7 @@ class Table:
     def expire(self, limit: int, /) -> None: ...
     def next_deadline(self) -> int: ...
     def add(
-        self, key: bytes, entry: table.Entry, pinned: bool, queue: int, mark: int, /
+        self, key: bytes, fields: table.EntryFields, pinned: bool, queue: int, mark: int, /
     ) -> None: ...
     def freeze(self) -> Frozen: ...
 

@@ -500,6 +500,7 @@ class SnapshotReader:
             each.version = started_us
         table = cache.table
         table.time_ms, table.version = head.time_ms, head.version
+        table.expected = head.entries + head.pinned
         if table.policy == "lfu":
             table.age = head.split
 
@@ -511,14 +512,14 @@ class SnapshotReader:
         unclassified, older = head.before[pinned], 0 if pinned else head.condemned + head.before[2]
         first = unclassified + older + (head.split if table.policy == "s3fifo" else head.entries)
         """Index of the first entry in S3-FIFO's main queue."""
-        for index, (key, entry, mark) in enumerate(entries_in(astuple(columns)), added):
+        for index, (key, fields, mark) in enumerate(entries_in(astuple(columns)), added):
             if index < unclassified:
                 queue = UNCLASSIFIED
             elif index < unclassified + older:
                 queue = CONDEMNED if index < unclassified + head.condemned else OLDER
             else:
                 queue = int(not pinned and index >= first)
-            table.add(key, entry, pinned, queue, mark)
+            table.add(key, fields, pinned, queue, mark)
         self._added[pinned] += len(columns.keys)
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from heapq import heapify, heappop, heappush
 from io import BytesIO
-from itertools import chain, islice, repeat
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcache.cache.databases import database_of
@@ -79,6 +79,8 @@ class Entry(NamedTuple):
     """The fencing token if it differs from ``version``, otherwise 0 (see ``cache.ops``)."""
 
 
+EntryFields = tuple[Value, int, int, int, int, int]
+"""An ``Entry`` or a plain tuple, which is much faster to create."""
 Chunks = tuple[tuple[int, bytes], ...]
 """(Offset, bytes) writes to a value, applied in order. Gaps are filled with zeros."""
 
@@ -241,6 +243,11 @@ class Table:
         self._access_generations: dict[bytes, int] = {}
         self._sorted: dict[bool, list[IndexItem]] = {False: [], True: []} if indexed else {}
         """The ordered index, by ``hashed``."""
+        self.expected = 0
+        """Number of entries that a snapshot has yet to ``add``.
+
+        Until it is 0, the C table's ordered index is unsorted, so call only ``add`` and ``drop``.
+        """
         self.evicted: list[bytes] | None = None
         """If not None, collects the keys of the policy's victims."""
         self.on_eviction: Callable[[bytes], int] | None = None
@@ -370,6 +377,7 @@ class Table:
         return (len(span), size * len(span) // count, pinned * len(span) // count), sample
 
     def _index(self, key: bytes) -> None:
+        self.expected = max(0, self.expected - 1)
         for hashed, items in self._sorted.items():
             insort(items, index_item(key, hashed, self.seed))
 
@@ -695,14 +703,14 @@ class Table:
         """Return a point-in-time view that later changes do not affect."""
         return Frozen(self)
 
-    def add(self, key: bytes, entry: Entry, pinned: bool, queue: int, mark: int) -> None:
+    def add(self, key: bytes, fields: EntryFields, pinned: bool, queue: int, mark: int) -> None:
         """Add the next entry of a snapshot, or raise ``ValueError`` if it is invalid.
 
         ``queue`` is 0, 1 for S3-FIFO's main queue, ``OLDER``, ``UNCLASSIFIED`` or ``CONDEMNED``.
         """
         if key in self.entries:
             raise ValueError("duplicate key")
-        self.entries[key] = _packed(entry)
+        entry = self.entries[key] = _packed(new_entry(fields))
         self._count(key, 1)
         self._index(key)
         cost = self.cost(key)
@@ -733,12 +741,13 @@ else:
     AnyTable, AnyFrozen = Table, Frozen
 
 
-def entries_in(columns: Columns) -> Iterator[tuple[bytes, Entry, int]]:
-    """Yield (key, entry, mark). Raise ``ValueError`` if the columns differ in length."""
+def entries_in(columns: Columns) -> Iterator[tuple[bytes, EntryFields, int]]:
+    """Yield (key, fields, mark). Raise ``ValueError`` if the columns differ in length."""
     keys, values, versions, deadlines, marks, *others = columns
-    sparse = [map(dict(each).get, range(len(keys)), repeat(0)) for each in others]
-    entries = map(new_entry, zip(values, versions, deadlines, *sparse, strict=True))
-    return zip(keys, entries, marks or repeat(0, len(keys)), strict=True)
+    zeros = [0] * len(keys)
+    sparse = [map(dict(each).get, range(len(keys)), zeros) if each else zeros for each in others]
+    entries = zip(values, versions, deadlines, *sparse, strict=True)
+    return zip(keys, entries, marks or zeros, strict=True)
 
 
 def rows(table: AnyTable) -> Iterator[tuple[bytes, Entry]]:
@@ -750,8 +759,8 @@ def rows_in(frozen: AnyFrozen) -> Iterator[tuple[bytes, Entry]]:
     """Like ``rows``, for a point-in-time view."""
     for pinned in (False, True):
         while (columns := frozen.read(pinned, 1024, 2**20))[0]:
-            for key, entry, _ in entries_in(columns):
-                yield key, entry
+            for key, fields, _ in entries_in(columns):
+                yield key, new_entry(fields)
 
 
 DEFAULT_TABLE: Final[type[AnyTable]] = core.Table if ENABLED else Table

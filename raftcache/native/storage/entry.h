@@ -150,10 +150,17 @@ static inline int has_key(Entry *entry, Span key)
     return entry->key_bytes == key.length && memcmp(key_of(entry), key.data, key.length) == 0;
 }
 
-/* Compare the entry's key with ``key``, like ``memcmp``. */
+/* Compare the entry's key with ``key``, like ``memcmp``. Most keys differ early, which saves the call. */
 static inline int compare_key(Entry *entry, Span key)
 {
-    int order = memcmp(key_of(entry), key.data, Py_MIN(entry->key_bytes, key.length));
+    size_t length = Py_MIN(entry->key_bytes, key.length);
+    for (size_t end = 8; end <= 16 && end <= length; end += 8) {
+        uint64_t own, other;
+        memcpy(&own, key_of(entry) + end - 8, 8), memcpy(&other, key.data + end - 8, 8);
+        if (own != other)
+            return __builtin_bswap64(own) < __builtin_bswap64(other) ? -1 : 1;
+    }
+    int order = memcmp(key_of(entry), key.data, length);
     return order != 0 ? order : (entry->key_bytes > key.length) - (entry->key_bytes < key.length);
 }
 

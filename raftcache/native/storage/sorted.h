@@ -2,7 +2,10 @@
  *
  * Each order is a B+ tree of height 2, like the lists of Python's ``sortedcontainers``: an array of pages, each of
  * which is an array of items. Arrays are reallocated to fit their contents, so the memory per key hardly depends on the
- * order of insertions and removals. A removal cannot fail. */
+ * order of insertions and removals. A removal cannot fail.
+ *
+ * Cache misses dominate an insertion into a page. While a snapshot is loading (``Table.expected``), items are therefore
+ * appended, and a page is sorted only before it splits. The snapshot's last entries sort the remaining pages. */
 
 #pragma once
 
@@ -13,6 +16,8 @@
 #define SCAN_HASH_BITS 28
 /* The capacity of an array is a multiple of this number. */
 #define CAPACITY_STEP 16
+/* Near the end of a snapshot, one page of each order is sorted per this many entries. */
+#define ENTRIES_PER_SORT 32
 
 /* Items are sorted by rank, and then by the key of the entry at ``address``. */
 typedef struct __attribute__((packed, may_alias)) {
@@ -29,6 +34,8 @@ typedef struct {
     uint8_t *items;
     /* A copy of the first item, which saves a cache miss. No page is empty. */
     SortedItem first;
+    /* Number of items at the end that are not sorted yet. */
+    uint16_t appended;
     uint32_t count;
     /* Zero in hash order. */
     Sizes sizes;
@@ -37,6 +44,8 @@ typedef struct {
 typedef struct {
     SortedPage *pages;
     size_t count;
+    /* Number of leading pages to which items are appended. */
+    size_t deferred;
     int hashed;
     /* ``Table.seed``, in hash order. */
     Seed seed;
@@ -46,6 +55,7 @@ typedef struct {
     /* Indexed by ``hashed``. */
     SortedList lists[2];
     int enabled;
+    int64_t expected;
 } SortedIndex;
 
 /* In key order, the rank is the database, so only its low byte is stored. */
@@ -56,8 +66,12 @@ static inline size_t item_width(const SortedList *list)
 
 static inline SortedItem load_item(const SortedList *list, const uint8_t *stored)
 {
-    const SortedItem *item = (const SortedItem *)stored;
-    return (SortedItem){item->address, list->hashed ? item->rank : stored[offsetof(SortedItem, rank)]};
+    /* Compilers read the bit field byte by byte. */
+    uint32_t low;
+    uint16_t high;
+    memcpy(&low, stored, sizeof low), memcpy(&high, stored + sizeof low, sizeof high);
+    uint32_t rank = list->hashed ? ((const SortedItem *)stored)->rank : stored[offsetof(SortedItem, rank)];
+    return (SortedItem){(uint64_t)high << 32 | low, rank};
 }
 
 static inline Entry *entry_of_page(const SortedList *list, const SortedPage *page, size_t offset)
@@ -96,6 +110,13 @@ static inline SortedItem item_for(const SortedList *list, Entry *entry)
     return (SortedItem){(uintptr_t)entry, rank};
 }
 
+/* Prefetch a key's length and first bytes, which often are in different cache lines. */
+static inline void prefetch_key(const Entry *entry)
+{
+    __builtin_prefetch(&entry->key_bytes);
+    __builtin_prefetch(entry->data + 15);
+}
+
 /* Count the items that precede (``rank``, ``key``), or equal it if ``inclusive``. They are ``width`` bytes apart.
  *
  * Cache misses dominate a binary search, so every third step prefetches the 7 candidates of the next three. */
@@ -108,7 +129,7 @@ static inline size_t count_before(const SortedList *list, const uint8_t *items, 
         if (bit == top || bit % 3 == 2)
             for (size_t i = before + stride; i <= Py_MIN(count, before + 7 * stride); i += stride) {
                 const uint8_t *stored = items + (i - 1) * width;
-                __builtin_prefetch(list->hashed ? stored : entry_in(load_item(list, stored).address)->data);
+                list->hashed ? __builtin_prefetch(stored) : prefetch_key(entry_in(load_item(list, stored).address));
             }
         if (next > count)
             continue;
@@ -119,11 +140,17 @@ static inline size_t count_before(const SortedList *list, const uint8_t *items, 
     return before;
 }
 
-/* Return the page in which (``rank``, ``key``) belongs, and set its ``offset``. The list must not be empty. */
-static SortedPage *sorted_find(const SortedList *list, uint64_t rank, Span key, size_t *offset)
+/* Return the page in which (``rank``, ``key``) belongs. The list must not be empty. */
+static SortedPage *find_page(const SortedList *list, uint64_t rank, Span key)
 {
     size_t before = count_before(list, (uint8_t *)&list->pages->first, list->count, sizeof(SortedPage), rank, key, 1);
-    SortedPage *page = &list->pages[before - (before > 0)];
+    return &list->pages[before - (before > 0)];
+}
+
+/* Like ``find_page``, and set the ``offset`` in that page. */
+static SortedPage *sorted_find(const SortedList *list, uint64_t rank, Span key, size_t *offset)
+{
+    SortedPage *page = find_page(list, rank, key);
     *offset = count_before(list, page->items, page->count, item_width(list), rank, key, 0);
     return page;
 }
@@ -188,24 +215,56 @@ static void merge_page(SortedList *list, size_t number)
     }
 }
 
+static inline int item_precedes(SortedItem item, SortedItem other)
+{
+    if (item.rank != other.rank)
+        return item.rank < other.rank;
+    return compare_key(entry_in(item.address), key_span(entry_in(other.address))) < 0;
+}
+
+/* Move the appended items to their places, by binary insertion. */
+static void sort_page(const SortedList *list, SortedPage *page)
+{
+    size_t width = item_width(list);
+    for (size_t i = 0; !list->hashed && page->appended > 0 && i < page->count; i++)
+        prefetch_key(entry_of_page(list, page, i));
+    for (; page->appended > 0; page->appended--) {
+        size_t sorted = page->count - page->appended, offset = 0;
+        SortedItem item = load_item(list, page->items + sorted * width);
+        if (item_precedes(load_item(list, page->items + (sorted - 1) * width), item))
+            continue;
+        for (size_t left = sorted, half; (half = left / 2) > 0; left -= half)
+            offset += half * item_precedes(load_item(list, page->items + (offset + half - 1) * width), item);
+        memmove(page->items + (offset + 1) * width, page->items + offset * width, (sorted - offset) * width);
+        memcpy(page->items + offset * width, &item, width);
+    }
+    page->first = load_item(list, page->items);
+}
+
 static int insert_item(SortedList *list, Entry *entry)
 {
     SortedItem item = item_for(list, entry);
     if (list->count == 0)
         return insert_page(list, 0, &item, 1, sizes_of(list, entry));
-    size_t offset;
-    SortedPage *page = sorted_find(list, item.rank, key_span(entry), &offset);
+    SortedPage *page = find_page(list, item.rank, key_span(entry));
+    size_t number = (size_t)(page - list->pages), offset = page->count;
+    int deferred = number < list->deferred;
+    if (!deferred)
+        offset = count_before(list, page->items, page->count, item_width(list), item.rank, key_span(entry), 0);
     if (!splice_page(list, page, offset, 0, &item, 1))
         return 0;
+    page->appended += deferred;
     add_sizes(&page->sizes, sizes_of(list, entry), 1);
     if (page->count <= knobs.page_items)
         return 1;
+    sort_page(list, page);
     /* If memory does not suffice for the split, the next insertion repeats it. */
-    size_t number = (size_t)(page - list->pages), kept = page->count / 2, moved = page->count - kept;
+    size_t kept = page->count / 2, moved = page->count - kept;
     Sizes sizes = sizes_in(list, page, kept, page->count);
     if (insert_page(list, number + 1, page->items + kept * item_width(list), moved, sizes)) {
         splice_page(list, &list->pages[number], kept, moved, "", 0);
         add_sizes(&list->pages[number].sizes, sizes, -1);
+        list->deferred += deferred;
     }
     return 1;
 }
@@ -223,15 +282,30 @@ static void remove_item(SortedList *list, Entry *entry)
     merge_page(list, number);
 }
 
+/* Defer as many pages as the ``expected`` further entries can sort. */
+static void expect_entries(SortedIndex *index, int64_t expected)
+{
+    index->expected = expected;
+    for (SortedList *list = index->lists; list < index->lists + 2; list++) {
+        size_t deferred = Py_MIN(list->count, (size_t)expected / ENTRIES_PER_SORT);
+        for (size_t number = deferred; number < list->deferred; number++)
+            sort_page(list, &list->pages[number]);
+        list->deferred = deferred;
+    }
+}
+
 /* Add an entry whose key is absent. If out of memory, change nothing and return false. */
 static int sorted_add(SortedIndex *index, Entry *entry)
 {
     if (!index->enabled)
         return 1;
+    if (index->expected > 0)
+        expect_entries(index, index->expected - 1);
     if (!insert_item(&index->lists[0], entry))
         return 0;
     if (insert_item(&index->lists[1], entry))
         return 1;
+    expect_entries(index, 0);
     remove_item(&index->lists[0], entry);
     return 0;
 }

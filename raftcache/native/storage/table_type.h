@@ -569,7 +569,11 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     int pinned = args[2] == Py_True, max_mark = 0;
     long number = PyLong_AsLong(args[3]);
     long long mark = PyLong_AsLongLong(args[4]);
-    if (PyErr_Occurred() || !as_storable_key(args[0], &key) || !as_content(args[1], &content))
+    if (PyErr_Occurred() || !as_storable_key(args[0], &key))
+        return NULL;
+    uint64_t hash = index_hash(&table->index, key);
+    __builtin_prefetch(&table->index.current.slots[hash & table->index.current.mask]);
+    if (!as_content(args[1], &content))
         return NULL;
     int queue_id = number < 0 || number > 4 ? 0 : QUEUE_OF[number], unclassified = queue_id == UNCLASSIFIED;
     Queue *queue = &table->queues[unclassified ? UNCLASSIFIED + pinned : pinned ? PINNED : queue_id];
@@ -587,7 +591,6 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
         return PyErr_Format(PyExc_ValueError, "%s has one queue", policies[table->policy]);
     if (mark < 0 || mark > max_mark)
         return PyErr_Format(PyExc_ValueError, "invalid mark for policy %s: %lld", policies[table->policy], mark);
-    uint64_t hash = index_hash(&table->index, key);
     if (index_find(&table->index, hash, key) != NULL)
         return PyErr_Format(PyExc_ValueError, "duplicate key");
     DeadlineHeap *deadlines = &table->deadlines[table->policy_generation ^ unclassified][pinned | condemned];
@@ -684,6 +687,7 @@ static PyMemberDef table_members[] = {
     INT64_MEMBER(misses, 0),
     INT64_MEMBER(creations, READONLY),
     INT64_MEMBER(used, READONLY),
+    {"expected", T_LONGLONG, offsetof(Table, sorted.expected), 0, NULL},
     {"version", T_ULONGLONG, offsetof(Table, version), 0, NULL},
     {"cleared", T_ULONGLONG, offsetof(Table, cleared), 0, NULL},
     {"ghosts", T_OBJECT, offsetof(Table, ghosts), 0, NULL},

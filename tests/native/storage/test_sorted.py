@@ -64,6 +64,29 @@ def test_index_equals_python_specification() -> None:
 
 
 @pytest.mark.usefixtures("small_pages")
+@pytest.mark.parametrize("order", ["ascending", "descending", "random"])
+@pytest.mark.parametrize("count", [1, 40, 3000])
+def test_loaded_index_equals_python_specification(order: str, count: int) -> None:
+    rng = Random(1)
+    names = (bytes(rng.choices(b"\0a\xff", (1, 9, 1), k=rng.randrange(24))) for _ in range(count))
+    keys = sorted({rng.choice(PREFIXES[::15]) + x for x in names}, reverse=order == "descending")
+    if order == "random":
+        rng.shuffle(keys)
+    native, python = tables = core.Table("lru", Ghosts()), Table("lru", Ghosts())
+    for table in tables:
+        table.expected = len(keys)
+        for key in keys:
+            table.add(key, Entry(key, 1), len(key) == 9, 0, 0)
+        assert table.expected == 0
+        assert_indexed(table)
+        for key in keys[::3]:
+            table.remove(key)
+        assert_indexed(table)
+    span = (0, b"a"), (15, b"\xff\xff"), 20, 12
+    assert native.survey(*span) == python.survey(*span)
+
+
+@pytest.mark.usefixtures("small_pages")
 def test_index_stays_consistent_when_allocations_fail() -> None:
     hooks = pytest.importorskip("_testcapi")
     rng, table, failures = Random(1), core.Table("random", Ghosts()), 0
