@@ -59,8 +59,7 @@ class LargeCluster(RaftcacheSystem):
         self.resident_bound = resident_bound(max_memory, *limits)
         self.container_limit = container_limit(max_memory, *limits)
         self.figures = Figures()
-        self.log_bytes: Counter[str] = Counter()
-        """The current memory of each node's Raft logs."""
+        self.latest: dict[str, probe.Sample] = {}
         self._offsets: Counter[Path] = Counter()
 
     def settings_for_test(self, node: str) -> dict[str, object]:
@@ -84,7 +83,7 @@ class LargeCluster(RaftcacheSystem):
             for sample in map(probe.Sample._make, self._new_lines(self._samples_file(node), b"[")):
                 figures.stall = max(figures.stall, (sample.stall_s, f"{node}: {sample.location}"))
                 figures.resident_bytes = max(figures.resident_bytes, sample.resident_bytes)
-                self.log_bytes[node] = sample.log_bytes
+                self.latest[node] = sample
             for line in self._new_lines(self.log_file(node), b"{"):
                 if line["event"] == "snapshot transfer started":
                     figures.transfers += 1

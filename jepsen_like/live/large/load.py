@@ -98,6 +98,7 @@ class Load:
                 self._due += count / keys_per_s
                 yield self._due, rng.choices(keys, k=count)
 
+        self._due = time.monotonic()
         await self._run(schedule(), values)
 
     async def _run(self, schedule: Iterator[tuple[float, list[int]]], values: Values) -> None:

@@ -34,6 +34,8 @@ class Sample(NamedTuple):
     """The peak since the previous sample."""
     log_bytes: int
     """Memory of the node's Raft logs."""
+    votes: bool
+    """Whether no replica waits for its restart check."""
 
 
 class _Probe:
@@ -51,8 +53,13 @@ class _Probe:
     def tick(self) -> None:
         self._longest = max(self._longest, (time.thread_time() - self._ticked_at, self._location))
         if time.monotonic() - self._sampled_at >= SAMPLE_S:
-            log_bytes = sum(each.raft.log.memory for each in self._node.replicas.values())
-            sample = Sample(*self._longest, proc_bytes("self/status", "VmHWM"), log_bytes)
+            groups = [each.raft for each in self._node.replicas.values()]
+            sample = Sample(
+                *self._longest,
+                proc_bytes("self/status", "VmHWM"),
+                sum(each.log.memory for each in groups),
+                not any(each.restart_check.waiting for each in groups),
+            )
             Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM
             print(json.dumps(sample), file=self._output, flush=True)
             self._longest, self._sampled_at = (0.0, ""), time.monotonic()

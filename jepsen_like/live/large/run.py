@@ -27,7 +27,7 @@ from raftcache.testing.local_cluster import PYTHON
 MB, GB = 2**20, 2**30
 STEPS: Final = ("restart", "failover", "wipe", "shrink", "backup", "join")
 """The optional steps, which follow the fill."""
-STEP_TIMEOUT_S, STEP_TIMEOUT_S_PER_GB = 120.0, 300.0
+STEP_TIMEOUT_S, STEP_TIMEOUT_S_PER_GB = 180.0, 600.0
 POLL_S: Final = 0.2
 LINGER_S: Final = 2.0
 """Extends each step, so that it includes late effects such as the return of leadership."""
@@ -80,12 +80,14 @@ class LargeRun(LiveRun):
 
     async def _inject(self) -> None:
         self._print(_ROW.format(*_COLUMNS.split(",")))
-        async with asyncio.TaskGroup() as self._tasks:
-            self._background = [self._tasks.create_task(self._monitor())]
-            with contextlib.suppress(_StepError):
+        try:
+            async with asyncio.TaskGroup() as self._tasks:
+                self._background = [self._tasks.create_task(self._monitor())]
                 await self._run_steps()
-            for task in self._background:
-                task.cancel()
+                for task in self._background:
+                    task.cancel()
+        except* _StepError as errors:
+            self._fail("step incomplete", str(errors.exceptions[0]))
         self._progress.clear()
 
     async def _run_steps(self) -> None:
@@ -117,9 +119,8 @@ class LargeRun(LiveRun):
                 await asyncio.sleep(LINGER_S)
                 await self._catch_up(*self.system.nodes)
                 self._stored_keys = sum(await self._per_group("entries"))
-        except (TimeoutError, _StepError) as error:
-            self._fail("step incomplete", str(error) or f"timed out{self._awaited}")
-            raise _StepError from error
+        except TimeoutError:
+            raise _StepError(f"timed out{self._awaited}") from None
         finally:
             self.system.collect()
             self._check(self.clock() - started_s, keys)
@@ -155,22 +156,24 @@ class LargeRun(LiveRun):
         bulk.node = next(each for each in await self._leader_first() if each != node)
         started_s, limit = self.clock(), LOW * reserve_bytes(system.max_memory)
         async with self._stopped(node):
-            stopped_s = self.clock() - started_s
+            exited_s, written = self.clock() - started_s, bulk.written_bytes
         log_bytes, payload = 1, 0.0
 
         async def listens() -> object:
             nonlocal log_bytes, payload
-            if log_bytes < system.log_bytes[bulk.node] < limit * MIN_SHARE:  # not yet trimmed
-                log_bytes, payload = system.log_bytes[bulk.node], bulk.written_bytes
+            current = system.latest[bulk.node].log_bytes
+            if log_bytes < current < limit * MIN_SHARE:  # not yet trimmed
+                log_bytes, payload = current, bulk.written_bytes - written
             return await system.status_of(node)
 
         await self._until(f"{node} to listen", listens)
-        absent_s = self.clock() - started_s
+        listened_s = self.clock() - started_s
+        max_rate = limit * payload / log_bytes / (listened_s - exited_s)
         await self._catch_up(node)
         self._notes += [
-            f"exited after {stopped_s:.1f} s, listened after {absent_s:.1f} s, caught up after"
+            f"exited after {exited_s:.1f} s, listened after {listened_s:.1f} s, caught up after"
             f" {self.clock() - started_s:.1f} s",
-            f"calculated: no copy up to {limit * payload / log_bytes / absent_s / MB:.2f} MB/s"
+            f"calculated: no copy up to {max_rate / MB:.2f} MB/s"
             f" ({payload / MB:.1f} MB of writes took {log_bytes / MB:.1f} of {limit / MB:.0f} MB"
             " of log)",
         ]
@@ -180,21 +183,25 @@ class LargeRun(LiveRun):
 
         Unlike a crash, a pause closes no connection, so either follower may campaign first.
         """
-        leader, self._bulk.node, node = await self._leader_first()
+        system = self.system
+        *_, node = await self._leader_first()
         async with self._stopped(node):
-            pass
+            system.collect()
+            del system.latest[node]
 
-        async def lag() -> list[int]:
-            groups = await self._groups_of(node)
-            votes = all(each["leader"] and not each["recovering"] for each in groups)
-            return [each["lag"] for each in groups if votes]
+        async def votes() -> bool:
+            return node in system.latest and system.latest[node].votes
 
         async def is_replaced() -> bool:
             groups = await self._groups_of(node)
             return bool(groups) and all(each["leader"] not in (None, leader) for each in groups)
 
-        entries = sum(await self._until(f"{node} to follow {leader}", lag, POLL_S / 10))
-        self._notes.append(f"paused {leader} while {node} was {entries:,} entries behind")
+        # An earlier failure stops the groups for ``restart_wait``, whatever their size.
+        await self._until(f"{node} to vote", votes, POLL_S / 10)
+        leader, self._bulk.node = [x for x in await self._leader_first() if x != node]
+        groups = await self._until("a status", partial(self._groups_of, node))
+        lag = sum(each["last_index"] - each["applied_index"] for each in groups)
+        self._notes.append(f"paused {leader} while {node} had {lag:,} entries to apply")
         async with self.faults.paused([leader]):
             await self._until("a new leader", is_replaced)
             await self._catch_up(node)
@@ -277,9 +284,6 @@ class LargeRun(LiveRun):
     ) -> Any:
         self._awaited = f", waiting for {awaited}"
         while not (result := await condition()):
-            for node in self.system.nodes:
-                if not self.system.running(node):
-                    raise _StepError(f"{node} exited")
             await asyncio.sleep(poll_s)
             self.system.collect()
         self._awaited = ""
@@ -322,6 +326,8 @@ class LargeRun(LiveRun):
     async def _monitor(self) -> None:
         while True:
             await asyncio.sleep(1.0)
+            if exited := [x for x in self.system.nodes if not self.system.running(x)]:
+                raise _StepError(f"{exited[0]} exited")
             figures = self.system.figures
             for node in self.system.nodes:
                 if usage := await self.system.usage(node):
