@@ -160,7 +160,6 @@ NATIVE_KNOBS: Final[dict[str, tuple[int, ...]]] = {
     "rehash_step": (4,),
     "snapshot_free_step": (1,),
     "move_only_sparse": (0,),
-    "release_step_bytes": (1_024,),
     "leaf_bytes": (16, 64),
     "fanout": (4,),
     "tree_free_bytes": (0,),

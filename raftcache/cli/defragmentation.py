@@ -2,13 +2,12 @@
 
 When the sizes of the stored values change, a few remaining old values keep mostly empty pages
 resident. Entries and the nodes of collections are in slabs, and are moved out of the sparsest ones
-(``native/base/slabs.h``). Values above 4 KB come from ``malloc``. They cannot be moved, but glibc
-can release the pages between them.
+(``native/base/slabs.h``). Values above 4 KB and log entries cannot be moved, but the pages between
+them are released (``native/base/extents.h``).
 """
 
 from __future__ import annotations
 
-import ctypes
 from functools import partial
 from typing import Final
 
@@ -28,9 +27,7 @@ RETRY_S: Final = 0.5
 """Delay after a pass that snapshots prevented from reclaiming enough memory."""
 RELEASED_SLABS: Final = 32
 """Maximum number of empty 64 KB slabs that one step returns to the operating system."""
-TRIM_EFFORT: Final = 0.05
-"""Maximum fraction of time spent in ``malloc_trim``, which cannot be divided into steps."""
-TRIM_INTERVAL_S: Final = 0.1
+RESIDENT_CHECK_INTERVAL_S: Final = 0.1
 
 
 def _release_slabs() -> bool:
@@ -46,10 +43,9 @@ class Defragmenter:
         self._capacity = capacity_bytes(node.settings.max_memory)
         self._pending: list[AnyTable] = []
         """The key tables that the current defragmentation pass has yet to finish."""
-        self._retry_at = self._trim_at = self._runtime.now()
-        self._malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-        self._min_other_bytes = 0
-        """The lowest resident memory, excluding stored data, since the last ``malloc_trim``."""
+        self._retry_at = self._check_at = self._runtime.now()
+        self._max_resident = node.settings.max_memory + PROCESS_BYTES * 0.9
+        """Below this, free extents stay resident, so that they are reused without page faults."""
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
@@ -57,16 +53,19 @@ class Defragmenter:
         waste = core.fragmented_bytes()
         if waste >= self._threshold and now >= self._retry_at and not self._pending:
             for replica in self._node.replica_manager.replicas.values():
-                self._pending += *replica.machine.cache.tables, *replica.machine.sessions.tables
+                self._pending += replica.machine.tables
             core.drain_slabs(True)
             background.run(partial(self._defragment, waste))
         if waste > 2 * self._threshold and core.allocated_bytes() > self._capacity:
             background.hurry()
         if core.release_slabs(0):
             background.run(_release_slabs)
-        if now >= self._trim_at:
-            self._trim_at = now + TRIM_INTERVAL_S
-            self._trim_malloc()
+        if core.release_huge():
+            background.run(core.release_huge)
+        if now >= self._check_at:
+            self._check_at = now + RESIDENT_CHECK_INTERVAL_S
+            if (resident_bytes() or 0) > self._max_resident:
+                background.run(self._release_extents)
 
     def _defragment(self, waste: int) -> bool:
         """Continue a pass that began with ``waste`` unused bytes."""
@@ -78,21 +77,5 @@ class Defragmenter:
                 self._retry_at = self._runtime.now() + RETRY_S
         return bool(self._pending)
 
-    def _trim_malloc(self) -> None:
-        """Call ``malloc_trim`` if resident memory is high and has grown more than the stored data.
-
-        Otherwise, the free pages are kept, so that large requests reuse them without page faults.
-        """
-        started_at = self._runtime.now()
-        if self._malloc_trim is None:
-            return
-        resident = resident_bytes() or 0
-        other = resident - core.allocated_bytes()
-        self._min_other_bytes = min(self._min_other_bytes, other)
-        if (
-            resident > self._node.settings.max_memory + PROCESS_BYTES * 0.9
-            and other > self._min_other_bytes + 2 * self._threshold
-        ):
-            self._malloc_trim(0)
-            self._min_other_bytes = (resident_bytes() or 0) - core.allocated_bytes()
-            self._trim_at = started_at + (self._runtime.now() - started_at) / TRIM_EFFORT
+    def _release_extents(self) -> bool:
+        return core.release_extents(self._threshold)

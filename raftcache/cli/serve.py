@@ -151,6 +151,7 @@ def _serve(
 
     from raftcache.cli.process import run
     from raftcache.compat.install import install
+    from raftcache.native import core
     from raftcache.raft.log.log_entries import CorruptDataError
     from raftcache.runtime import logs as log
     from raftcache.runtime.cluster_version import ReleaseError
@@ -162,6 +163,7 @@ def _serve(
         structlog.get_logger().warning(warning)
     settings = _apply_open_file_limit(settings)
     _check_memory_limit(settings)
+    core.install_allocator()
     try:
         uvloop.run(run(settings, install))
     except (OSError, StorageError, CorruptDataError, ReleaseError) as error:

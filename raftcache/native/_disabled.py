@@ -33,7 +33,11 @@ def decode_entry(payload: bytes | memoryview, batches: object, /) -> None:
     """Return None, which leaves every log entry to the Python decoder."""
 
 
-def free_elements(limit: int, /) -> bool:
+def install_allocator() -> bool:
+    return False
+
+
+def free_dropped(limit: int, /) -> bool:
     return False
 
 

@@ -74,7 +74,10 @@ static PyMethodDef functions[] = {
     {"fragmented_bytes", fragmented_bytes, METH_NOARGS, NULL},
     {"drain_slabs", drain_slabs, METH_O, NULL},
     {"release_slabs", release_slabs, METH_O, NULL},
-    {"free_elements", free_elements, METH_O, NULL},
+    {"install_allocator", install_allocator, METH_NOARGS, NULL},
+    {"release_extents", release_extents, METH_O, NULL},
+    {"release_huge", release_huge, METH_NOARGS, NULL},
+    {"free_dropped", free_dropped, METH_O, NULL},
     {"expand", expand, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

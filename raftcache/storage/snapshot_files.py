@@ -66,7 +66,7 @@ class SnapshotFiles:
         self._runtime = runtime
         self._directory = directory
         self.storing: set[int] = set()
-        """Indexes of the snapshots that are being written."""
+        """Indexes of the snapshots that are being written, or deleted unused."""
 
     def _path(self, index: int) -> str:
         return f"{self._directory}/{SNAPSHOTS.name(index)}"
@@ -95,8 +95,7 @@ class SnapshotFiles:
             source = chunks if isinstance(chunks, AsyncIterable) else _Chunks(self._runtime, chunks)
             return await self._write(path, header, source)
         except (OSError, EOFError, MemoryError):
-            with contextlib.suppress(OSError):
-                self._runtime.disk.delete(path)
+            await self._delete_in_thread(header.index)
             raise
         finally:
             self.storing.discard(header.index)
@@ -122,8 +121,17 @@ class SnapshotFiles:
     def delete(self, index: int) -> None:
         """Delete the snapshot at ``index`` unless it is being written. Errors are ignored."""
         if index not in self.storing:
+            self.storing.add(index)
+            self._delete_in_thread(index).add_done_callback(lambda _: self.storing.discard(index))
+
+    def _delete_in_thread(self, index: int) -> asyncio.Future[None]:
+        """The caller keeps ``index`` in ``storing``, so that the file is not written meanwhile."""
+
+        def delete() -> None:
             with contextlib.suppress(OSError):
-                self._runtime.disk.delete(self._path(index))
+                self._runtime.disk.delete_large(self._path(index))
+
+        return self._runtime.in_thread(delete)
 
     def delete_unreferenced(self, names: Iterable[str], newest: int) -> None:
         """Delete snapshots newer than ``newest``, the last one that the WAL references.

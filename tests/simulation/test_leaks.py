@@ -30,7 +30,7 @@ from raftcache.cache.keyspace.table import Table, rows
 from raftcache.cache.ops import AcquireLease, Clear, Configure, Delete, LogCommand, Set
 from raftcache.cluster.messages import ScriptUpdate
 from raftcache.cluster.request_context import RequestContext
-from raftcache.native import ENABLED, core
+from raftcache.native import ENABLED
 from tests.support.cluster.stage import Stage
 from tests.support.jepsen.census import Holding, census, reachable
 from tests.support.native.memory import live_blocks
@@ -71,7 +71,7 @@ RETAINED = {
     "State that outlives keys and has its own limit": """
         VoteReceipts.* WriteReceipts.* RefreshLeases.table Participant.outcomes
         Table.removals Table._databases Table._expiring Table._deadlines Table._sorted *.queues
-        Ghosts.hashes _SourceCache.sources ScriptStore._referenced ServiceNames.*
+        Ghosts.table _SourceCache.sources ScriptStore._referenced ServiceNames.*
         AllowedHosts.known DispatchWindow._rankings
     """,
     "Users, and recent failed logins": """
@@ -289,15 +289,11 @@ def test_failed_snapshot_releases_memory_without_gc() -> None:
 @pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_incremental_table_free_releases_deadlines() -> None:
     gc.collect()
-    before, previous = live_blocks(), core.set_knob("release_step_bytes", 1024)
-    try:
-        machine = Machine()
-        ops = [Set(b"%d" % number, b"v", 100_000) for number in range(1000)]
-        machine.apply(LogCommand(1, (), (*ops, Clear())))
-        while machine.cache.discarded:
-            machine.cache.reclaim(100)
-    finally:
-        core.set_knob("release_step_bytes", previous)
+    before, machine = live_blocks(), Machine()
+    ops = [Set(b"%d" % number, b"v", 100_000) for number in range(1000)]
+    machine.apply(LogCommand(1, (), (*ops, Clear())))
+    while machine.cache.discarded:
+        machine.cache.reclaim(100)
     del machine
     gc.collect()
     assert live_blocks() == before

@@ -40,9 +40,8 @@ import msgspec
 from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine.horizons import MARGIN_US, MIN_GAP_US, Horizons
 from raftcache.cache.engine.registry import OPERATIONS
-from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry
+from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry, Ghosts
 from raftcache.cache.ops import (
     INT64_MAX,
     NOT_APPLIED,

@@ -67,7 +67,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, islice
 from typing import Annotated, Any, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -77,7 +77,6 @@ from raftcache.cache.engine.horizons import Horizons
 from raftcache.cache.engine.participant import Participant, PreparedTransaction
 from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.engine.vote_receipts import VoteReceipt
-from raftcache.cache.keyspace.eviction import Ghosts
 from raftcache.cache.keyspace.refresh_leases import RefreshLease
 from raftcache.cache.keyspace.ring import FULL_ARC, Arc
 from raftcache.cache.keyspace.store import Cache, EvictionRule
@@ -178,7 +177,7 @@ def write(state: MachineState) -> Iterator[bytes]:
     cache, table = state.cache, state.cache.tables[0]
     configured_rule = state.settings.policy, state.settings.no_evict_prefixes
     frozen = table.freeze()
-    ghosts = [*table.ghosts.hashes] if table.policy == "s3fifo" else []
+    ghosts = table.ghosts.freeze()
     sessions = [each.freeze() for each in state.sessions.tables]
     head = _Header(
         state.settings,
@@ -186,7 +185,7 @@ def write(state: MachineState) -> Iterator[bytes]:
         table.version,
         frozen.entries,
         frozen.split,
-        len(ghosts),
+        len(table.ghosts),
         [(len(each), each.version) for each in state.sessions.tables],
         cache.clock_origin_ms,
         frozen.pinned,
@@ -219,8 +218,8 @@ def write(state: MachineState) -> Iterator[bytes]:
         for kind in (ENTRIES, PINNED):
             while (columns := frozen.read(kind == PINNED, FRAME_ENTRIES, _FRAME_BYTES))[0]:
                 yield kind, (columns[0], (yield from _elements(columns[1])), *columns[2:])
-        for start in range(0, len(ghosts), FRAME_ENTRIES):
-            yield GHOSTS, ghosts[start : start + FRAME_ENTRIES]
+        while hashes := [*islice(ghosts, FRAME_ENTRIES)]:
+            yield GHOSTS, hashes
         for index, each in enumerate(sessions):
             while (columns := each.read(False, _FRAME_SESSIONS, _FRAME_BYTES))[0]:
                 yield SESSIONS, (index, *columns[:3])
@@ -333,7 +332,6 @@ class SnapshotReader:
         """Indexes of the values in the next frame that are inline forms."""
         self._collections: dict[int, Collection] = {}
         """Collections from ``ELEMENTS`` frames, by their placeholder's index in the next frame."""
-        self._ghosts: list[int] = []
         self._sessions = Sessions(table_type)
         self._participant = Participant()
         self._outgoing: SnapshotReader | None = None
@@ -355,8 +353,7 @@ class SnapshotReader:
             raise SnapshotError("snapshot is corrupt or truncated")
         with _as_snapshot_error():
             table, sessions = self._cache.table, self._sessions
-            table.ghosts = Ghosts(self._ghosts)
-            counts = (*self._added, len(self._ghosts), [*map(len, sessions.tables)])
+            counts = (*self._added, len(table.ghosts), [*map(len, sessions.tables)])
             expected = (head.entries, head.pinned, head.ghosts, [n for n, _ in head.sessions])
             if counts != expected:
                 raise SnapshotError(
@@ -449,7 +446,8 @@ class SnapshotReader:
                 self._outgoing = SnapshotReader(self._valid_settings, type(self._cache.table))
             self._outgoing.add(_decode(payload, bytes))
         elif kind == GHOSTS:
-            self._ghosts += _decode(payload, list[int])
+            for key_hash in _decode(payload, list[int]):
+                self._cache.table.ghosts.append(key_hash)
         elif kind == SESSIONS:
             index, names, records, times = _decode(payload, _SessionColumns)
             for name, record, until_ms in zip(names, records, times, strict=True):

@@ -223,16 +223,18 @@ class Machine:
     def free(self, other: Machine) -> None:
         """Free the memory of ``other`` incrementally."""
         self.cache.discarded += other.cache.discarded
-        for table in other.cache.tables:
-            self.cache.discarded += table, table.ghosts
-        self.cache.discarded += other.sessions.tables
+        self.cache.discarded += other.tables
+
+    @property
+    def tables(self) -> tuple[AnyTable, ...]:
+        """The tables of entries, sessions and ghosts."""
+        ghosts = [x.ghosts.table for x in self.cache.tables if x.ghosts.table is not None]
+        return *self.cache.tables, *self.sessions.tables, *ghosts
 
     def reclaim(self, limit: int) -> bool:
-        """Like ``Cache.reclaim``, but also free old sessions and shrink the table."""
-        return (
-            self.cache.reclaim(limit)
-            or any(table.reclaim(limit) for table in self.sessions.tables)
-            or self.cache.tables[0].shrink(limit)
+        """Like ``Cache.reclaim``, but for all ``tables``, which it also shrinks."""
+        return self.cache.reclaim(limit) or any(
+            table.reclaim(limit) or table.shrink(limit) for table in self.tables
         )
 
     @property

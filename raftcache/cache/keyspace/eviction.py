@@ -14,12 +14,15 @@ from __future__ import annotations
 
 import enum
 from collections import OrderedDict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from heapq import heapify, heappop, heappush
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from raftcache.cache.types.hashing import hash_of
 from raftcache.cache.types.meter import charge
+
+if TYPE_CHECKING:
+    from raftcache.cache.keyspace.table import Ghosts
 
 LFU_MAX_COUNT: Final = 16
 """Cap on an access count above the last evicted one, so that once-popular keys are evicted."""
@@ -53,35 +56,6 @@ class PolicyTable(Protocol):
     def deadline(self, key: bytes) -> int:
         """Return the expiration time in group clock milliseconds, or 0 for none."""
         ...
-
-
-BUDGET_PER_GHOST: Final = 1536
-"""Bytes of the memory budget per ghost, which uses about 10% of this, outside the budget."""
-MIN_GHOSTS: Final = 1024
-
-
-class Ghosts:
-    """The ghost queue of S3-FIFO: hashes of recently evicted keys, oldest first."""
-
-    def __init__(self, hashes: Iterable[int] = ()) -> None:
-        self.hashes = OrderedDict[int, None].fromkeys(hashes)
-
-    def add(self, key_hash: int, entries: int, budget: int) -> None:
-        """Add a hash, and drop the oldest beyond the limits that ``entries`` and ``budget`` set."""
-        limit = min(entries, max(MIN_GHOSTS, budget // BUDGET_PER_GHOST))
-        while len(self.hashes) >= limit:
-            self.hashes.popitem(last=False)
-        self.hashes[key_hash] = None
-
-    def remove(self, key_hash: int) -> bool:
-        """Remove a key hash and return whether it was present."""
-        return self.hashes.pop(key_hash, self) is None
-
-    def drop(self, limit: int) -> bool:
-        """Free hashes for as long as ``limit`` entries would take. Return whether any remain."""
-        for _ in range(min(limit // 8 + 1, len(self.hashes))):
-            self.hashes.popitem()
-        return len(self.hashes) > 0
 
 
 class Lru:

@@ -16,10 +16,10 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final, Protocol, cast
+from typing import Final, cast
 
 from raftcache.cache.keyspace.divided import SWEEP_BYTES, SWEEP_KEYS, DividedTable
-from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, ORDERS, RULES, EvictionScope, Ghosts
+from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, ORDERS, RULES, EvictionScope
 from raftcache.cache.keyspace.hash_slots import ColocationRules
 from raftcache.cache.keyspace.notifications import Event, notifications_enabled
 from raftcache.cache.keyspace.protection import LOCK_PREFIX, ProtectedKeys, protected_keys
@@ -32,6 +32,7 @@ from raftcache.cache.keyspace.table import (
     AnyTable,
     Edit,
     Entry,
+    Ghosts,
     size_of,
 )
 from raftcache.cache.ops import MAX_RAISED_VERSION, Configure, Evict, Result, Scan, Stage, Status
@@ -77,14 +78,6 @@ _CHANGE_BUCKETS: Final = 4096
 _CACHE: Final = EvictionScope.CACHE  # faster than looking up the member on every write
 
 
-class IncrementallyFreed(Protocol):
-    """An object that can be too large to free at once."""
-
-    def drop(self, limit: int) -> bool | None:
-        """Free about ``limit`` items. Return whether any remain, or None if snapshots need them."""
-        ...
-
-
 def _is_queue(entry: Entry) -> bool:
     return type(entry.value) is not bytes and bool(entry.value.queue)
 
@@ -105,10 +98,10 @@ class Cache:
         """The Unix time at which the group clock was 0."""
         self.max_clock_origin_ms = 0
         """The latest that this time can be by the wall clocks, or 0 if they agree with it."""
-        self.discarded: deque[IncrementallyFreed] = deque()
-        """Discarded objects whose memory ``reclaim`` has not freed yet."""
+        self.discarded: deque[AnyTable] = deque()
+        """Discarded tables whose memory ``reclaim`` has not freed yet."""
         self._blocked = 0
-        """Number of consecutive objects in ``discarded`` that had to wait for a snapshot."""
+        """Number of consecutive tables in ``discarded`` that had to wait for a snapshot."""
         self.refresh_leases = RefreshLeases()
         self.users = b""
         """The encoded ACL user table (``cluster.metadata.users``), in group 0 only."""
@@ -346,7 +339,7 @@ class Cache:
         for table in tables:
             if keep_locks:
                 self._take_locks(table)
-            self.discarded += table, table.ghosts
+            self.discarded.append(table)
 
     def _take_locks(self, table: AnyTable) -> None:
         """Move the locks out of a flushed table, with their versions and fencing tokens."""
@@ -423,7 +416,7 @@ class Cache:
         more = self.table.reclaim(limit)
         if not self.discarded:
             return more
-        # Visit a fixed fraction of the objects, so that frequent flushes cannot outpace this.
+        # Visit a fixed fraction of the tables, so that frequent flushes cannot outpace this.
         count = 1 + len(self.discarded) // 8
         for _ in range(count):
             first = self.discarded.popleft()
@@ -545,7 +538,6 @@ class Cache:
 
     def switch_rule(self, rule: EvictionRule) -> None:
         """Start using ``rule``. No entry may be unclassified."""
-        self.discarded.append(self.table.ghosts)
         self.table.change_policy(RULES[rule[0]][0])
         self._set_rule(rule)
 

@@ -20,7 +20,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcache.cache.databases import database_of
-from raftcache.cache.keyspace.eviction import ORDERS, Ghosts, Lfu, Queue
+from raftcache.cache.keyspace.eviction import ORDERS, Lfu, Queue
 from raftcache.cache.types.collection import Value, length_of
 from raftcache.cache.types.hashing import hash_of
 from raftcache.cache.types.meter import charge
@@ -190,6 +190,49 @@ class Frozen:
             if size <= 0:
                 break
         return columns
+
+
+BUDGET_PER_GHOST: Final = 1536
+"""Bytes of the memory budget per ghost, which uses about 6% of this, outside the budget."""
+MIN_GHOSTS: Final = 1024
+MAX_DROPPED_GHOSTS: Final = 4
+"""Limits the work of one eviction after the budget or the number of entries has fallen."""
+_GHOST: Final = Entry(b"", 0)
+
+
+class Ghosts:
+    """The ghost queue of S3-FIFO: hashes of recently evicted keys, oldest first.
+
+    They are the keys of a table, because a ``dict`` is resized and copied in a single step.
+    """
+
+    def __init__(self) -> None:
+        self.table: AnyTable | None = None
+
+    def __len__(self) -> int:
+        return len(self.table or ())
+
+    def append(self, key_hash: int) -> None:
+        if self.table is None:
+            self.table = DEFAULT_TABLE("lru", Ghosts(), indexed=False)
+        self.table.store(b"%x" % key_hash, _GHOST, False, True)
+
+    def add(self, key_hash: int, entries: int, budget: int) -> None:
+        """Add a hash, and drop the oldest beyond the limits that ``entries`` and ``budget`` set."""
+        if table := self.table:
+            limit = min(entries, max(MIN_GHOSTS, budget // BUDGET_PER_GHOST))
+            kept = max(limit - 1, len(table) - MAX_DROPPED_GHOSTS)
+            while len(table) > kept and (oldest := table.oldest()):
+                table.forget(oldest[0])
+        self.append(key_hash)
+
+    def remove(self, key_hash: int) -> bool:
+        """Remove a key hash and return whether it was present."""
+        return self.table is not None and self.table.remove(b"%x" % key_hash)
+
+    def freeze(self) -> Iterator[int]:
+        """Return the current hashes, which later changes do not affect."""
+        return (int(key, 16) for key, _ in (rows(self.table) if self.table else ()))
 
 
 class Table:
@@ -528,8 +571,8 @@ class Table:
                 return
         self.order.remove(key)
 
-    def drop(self, limit: int) -> bool:
-        """Free about ``limit`` entries of a discarded table, and return whether to call again."""
+    def drop(self, limit: int) -> bool | None:
+        """Free about ``limit`` entries. Return whether any remain, or None if in a snapshot."""
         for key in [*islice(self.entries, limit)]:
             self.remove(key)
         return len(self.entries) > 0

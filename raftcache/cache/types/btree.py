@@ -427,5 +427,5 @@ def _chunks(
 
 
 def free_dropped(limit: int) -> bool:
-    """Free about ``limit`` entries' worth of unreferenced C trees. Return whether any remain."""
-    return core.free_elements(limit)
+    """Free about ``limit`` entries of dropped C trees and tables. Return whether any remain."""
+    return core.free_dropped(limit)

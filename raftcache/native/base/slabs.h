@@ -3,28 +3,24 @@
  * A general-purpose allocator cannot reuse the memory of small values for large ones, or the reverse, as long as a few
  * of the old values remain. This one can, because its users move the blocks out of sparse slabs (``storage/defragment.h``).
  *
- * An arena is an aligned mapping that is divided into slabs. Its first slab holds the descriptors of the others. Each
- * slab in use holds blocks of one size class. Blocks are aligned to 8 bytes. Larger blocks come from ``malloc``, as do
- * all blocks under AddressSanitizer. */
+ * An arena is divided into slabs. Its first slab holds the descriptors of the others. Each slab in use holds blocks of
+ * one size class. Blocks are aligned to 8 bytes. Larger blocks come from ``raw_malloc``, as do all blocks under
+ * AddressSanitizer. */
 
 #pragma once
 
-#include "alloc.h"
+#include "arenas.h"
 #include "tunables.h"
-#include <sys/mman.h>
 
 #define SLAB_SHIFT 16
 #define SLAB_BYTES ((size_t)1 << SLAB_SHIFT)
-#define ARENA_SHIFT 26
-#define ARENA_BYTES ((size_t)1 << ARENA_SHIFT)
-#define ADDRESS_BITS 48
 #define MAX_SLAB_BLOCK_BYTES 5120
 #define MAX_SIZE_CLASSES 160
 /* Number of empty slabs whose memory is kept for reuse. */
 #define SPARE_SLABS 32
 /* Number of occupancy levels by which defragmentation ranks slabs, to find the emptiest ones. */
 #define OCCUPANCY_STEPS 8
-/* Size of the header in front of a block from ``malloc``, which stores the block's size. */
+/* Size of the header in front of a block from ``raw_malloc``, which stores the block's size. */
 #define LARGE_HEADER_BYTES 16
 /* Typical memory that each entry uses in the indexes, an eviction queue and an expiration heap. */
 #define INDEXED_BYTES 60
@@ -58,8 +54,7 @@ static struct {
     size_t other_bytes, entries;
 } heap;
 
-/* Bitmap of the addresses at which arenas are mapped. Only the few pages of it that are written become resident. */
-static uint8_t arena_bits[(size_t)1 << (ADDRESS_BITS - ARENA_SHIFT - 3)];
+static ArenaSet slab_arenas;
 
 /* Define the size classes: multiples of 8 bytes up to 256, of 16 up to 1 KB, and then the sizes that fill a slab. */
 static void init_size_classes(void)
@@ -78,7 +73,7 @@ static void init_size_classes(void)
 static inline Slab *slab_of(const void *block)
 {
     uintptr_t address = (uintptr_t)block, arena = address >> ARENA_SHIFT;
-    if (arena >> 3 >= sizeof arena_bits || !(arena_bits[arena >> 3] >> (arena & 7) & 1))
+    if (!in_arena(slab_arenas, block))
         return NULL;
     return (Slab *)(arena << ARENA_SHIFT) + (address % ARENA_BYTES >> SLAB_SHIFT);
 }
@@ -106,23 +101,10 @@ static inline void unlink_slab(Slab *slab)
 /* Map a new arena, and add its slabs to the list of unused slabs. Returns false if out of memory. */
 static int add_arena(void)
 {
-    char *mapped = mmap(NULL, 2 * ARENA_BYTES, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    if (mapped == MAP_FAILED)
-        return 0;
-    /* Mappings are placed from the top down, so the upper choice lets consecutive arenas be adjacent. */
-    size_t before = ARENA_BYTES - (uintptr_t)mapped % ARENA_BYTES;
-    uintptr_t arena = (uintptr_t)(mapped + before) >> ARENA_SHIFT;
-    if (arena >> 3 >= sizeof arena_bits) {
-        munmap(mapped, 2 * ARENA_BYTES);
-        return 0;
-    }
-    munmap(mapped, before);
-    if (before < ARENA_BYTES)
-        munmap(mapped + before + ARENA_BYTES, ARENA_BYTES - before);
-    arena_bits[arena >> 3] |= (uint8_t)(1 << (arena & 7));
-    for (size_t i = ARENA_BYTES / SLAB_BYTES - 1; i > 0; i--)
-        push_slab(&heap.released, (Slab *)(mapped + before) + i);
-    return 1;
+    Slab *slabs = (Slab *)map_arena(slab_arenas);
+    for (size_t i = ARENA_BYTES / SLAB_BYTES - 1; slabs != NULL && i > 0; i--)
+        push_slab(&heap.released, slabs + i);
+    return slabs != NULL;
 }
 
 /* Add an empty slab to a size class. Returns NULL if out of memory. */

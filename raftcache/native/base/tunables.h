@@ -40,8 +40,6 @@
     KNOB(move_only_sparse, 1, 0, 0) \
     /* Blocks of finished snapshots to free each time an entry is stored. */ \
     KNOB(snapshot_free_step, 16, 1, 0) \
-    /* Bytes of a large allocation to release per step. Releasing 64 MB takes 30 ms. */ \
-    KNOB(release_step_bytes, 1024 * 1024, 1, 0) \
     /* B+ tree leaf size, children per branch, and bytes freed right away with a tree (``storage/btree.h``). */ \
     KNOB(leaf_bytes, 1024, 16, 0) \
     KNOB(fanout, FANOUT, 4, 0) \

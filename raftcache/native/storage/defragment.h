@@ -6,6 +6,7 @@
 
 #pragma once
 
+#include "../base/extents.h"
 #include "packed.h"
 
 /* Cost of reading or moving one block during defragmentation. The unit is the cost of visiting one hash table slot. */
@@ -111,9 +112,10 @@ static PyObject *table_shrink(Table *table, PyObject *argument)
     for (int number = 0; number < 4; number++) {
         DeadlineHeap *deadlines = &table->deadlines[number / 2][number % 2];
         HeapItem *items;
+        uint32_t removed = Py_MIN(deadlines->capacity / 2, RELEASE_STEP_BYTES / sizeof *items);
         if (deadlines->capacity > 8 && deadlines->count < deadlines->capacity / 3
-            && (items = raw_realloc(deadlines->items, deadlines->capacity / 2 * sizeof *items)) != NULL)
-            deadlines->items = items, deadlines->capacity /= 2;
+            && (items = raw_realloc(deadlines->items, (deadlines->capacity - removed) * sizeof *items)) != NULL)
+            deadlines->items = items, deadlines->capacity -= removed, limit = 0;
     }
     return PyBool_FromLong(limit <= 0);
 }

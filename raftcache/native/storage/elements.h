@@ -450,13 +450,3 @@ static PyTypeObject ElementsType = {
     .tp_members = elements_members,
     .tp_as_sequence = &elements_as_sequence,
 };
-
-/* See ``btree.free_dropped``. */
-static PyObject *free_elements(PyObject *module, PyObject *object)
-{
-    int64_t limit = PyLong_AsLongLong(object);
-    if (PyErr_Occurred())
-        return NULL;
-    free_dead_for(limit);
-    return PyBool_FromLong(dead_branches != NULL);
-}

@@ -19,7 +19,7 @@ typedef struct FrozenChunk FrozenChunk;
 typedef struct Chunk {
     struct Chunk *previous, *next;
     Queue *queue;
-    /* This chunk's record in the latest snapshot, or NULL if no snapshot needs it. */
+    /* List of this chunk's records in the snapshots that need it. */
     FrozenChunk *frozen;
     uint32_t id;
     /* Slots in [first, end) are in use, and ``live`` of them hold an entry. */
@@ -37,6 +37,8 @@ struct Queue {
 struct FrozenChunk {
     /* The live chunk while it is unmodified, then NULL. */
     Chunk *chunk;
+    /* The next record in the list of ``chunk``. */
+    FrozenChunk *older;
     /* Saved copy of ``count`` slots, or NULL if the allocation failed. */
     uint64_t *slots;
     uint32_t count;
@@ -76,7 +78,7 @@ static inline uint64_t make_slot(Entry *entry, unsigned mark)
     return (uint64_t)(uintptr_t)entry | (uint64_t)mark << MARK_SHIFT;
 }
 
-/* Save a chunk's slots for the snapshot in progress, before they are modified. */
+/* Save a chunk's slots for the newest snapshot that needs them, before they are modified. */
 static void save_slots(Chunk *chunk)
 {
     FrozenChunk *frozen = chunk->frozen;
@@ -84,12 +86,12 @@ static void save_slots(Chunk *chunk)
     frozen->count = chunk->end;
     if ((frozen->slots = raw_malloc(size)) != NULL)
         memcpy(frozen->slots, chunk->slots, size);
-    frozen->chunk = NULL, chunk->frozen = NULL;
+    frozen->chunk = NULL, chunk->frozen = frozen->older;
 }
 
 static inline void copy_on_write(Chunk *chunk)
 {
-    if (chunk->frozen != NULL)
+    while (chunk->frozen != NULL)
         save_slots(chunk);
 }
 

@@ -47,9 +47,8 @@ static int freeze_queues(ChunkCursor *cursor, Queue *const *queues, const int64_
     cursor->chunks = raw_calloc(chunks + 1, sizeof(FrozenChunk));
     for (int number = 0; cursor->chunks != NULL && number < count; number++)
         for (Chunk *chunk = queues[number]->first; chunk != NULL; chunk = chunk->next) {
-            copy_on_write(chunk); /* a chunk can refer to only one snapshot */
+            cursor->chunks[cursor->count] = (FrozenChunk){chunk, chunk->frozen, .mark = marks[number]};
             chunk->frozen = &cursor->chunks[cursor->count++];
-            *chunk->frozen = (FrozenChunk){.chunk = chunk, .mark = marks[number]};
         }
     return cursor->chunks != NULL;
 }
@@ -89,6 +88,17 @@ static PyObject *table_freeze(Table *table, PyObject *unused)
     return PyErr_NoMemory();
 }
 
+static void release_chunk(FrozenChunk *frozen)
+{
+    if (frozen->chunk != NULL) {
+        FrozenChunk **link = &frozen->chunk->frozen;
+        while (*link != frozen)
+            link = &(*link)->older;
+        *link = frozen->older;
+    }
+    raw_free(frozen->slots);
+}
+
 /* Close a snapshot and free its copies of the queues. ``free_retained`` frees its entries later. */
 static void release_snapshot(Frozen *frozen)
 {
@@ -96,11 +106,8 @@ static void release_snapshot(Frozen *frozen)
         return;
     for (int pinned = 0; pinned < 2; pinned++) {
         ChunkCursor *cursor = &frozen->cursors[pinned];
-        for (size_t i = 0; i < cursor->count; i++) {
-            if (cursor->chunks[i].chunk != NULL)
-                cursor->chunks[i].chunk->frozen = NULL;
-            raw_free(cursor->chunks[i].slots);
-        }
+        for (size_t i = cursor->next; i < cursor->count; i++)
+            release_chunk(&cursor->chunks[i]);
         raw_free(cursor->chunks);
         *cursor = (ChunkCursor){0};
     }
@@ -138,10 +145,7 @@ static Entry *frozen_next(Frozen *frozen, int pinned, int64_t *mark)
                 return entry_at(slot);
             }
         }
-        if (chunk->chunk != NULL)
-            chunk->chunk->frozen = NULL, chunk->chunk = NULL;
-        raw_free(chunk->slots);
-        chunk->slots = NULL;
+        release_chunk(chunk);
     }
     if (other_cursor->next == other_cursor->count)
         release_snapshot(frozen); /* release now, since deallocation may come much later */

@@ -39,17 +39,12 @@ typedef struct Snapshot {
     uint32_t count, capacity;
 } Snapshot;
 
-typedef struct {
-    void *data;
-    size_t bytes;
-} LargeAllocation;
-
 /* Progress of a defragmentation pass: an index slot, and a position in its collection. */
 typedef struct {
     size_t slot, part, rank;
 } DefragmentCursor;
 
-typedef struct {
+typedef struct Table {
     PyObject_HEAD
     Index index;
     SortedIndex sorted;
@@ -89,9 +84,8 @@ typedef struct {
     uint32_t snapshot_count;
     /* Newest snapshot that is open or still retains blocks. */
     Snapshot *snapshots;
-    /* Index and heap allocations that ``drop`` releases incrementally. */
-    LargeAllocation retired[6];
-    int is_retired;
+    /* The next one in ``dead_tables``. */
+    struct Table *next_dead;
     DefragmentCursor defragmented;
     /* Whether a change is suspended in ``charge_table``. */
     int is_suspended;

@@ -60,39 +60,71 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     return (PyObject *)table;
 }
 
-static void free_queue(Queue *queue)
+/* Free about ``limit`` entries without updating the hash table and the heaps. Returns whether more can be freed. */
+static int free_entries(Table *table, int64_t limit)
 {
-    for (Chunk *chunk = queue->first, *next; chunk != NULL; chunk = next) {
-        next = chunk->next;
-        for (uint16_t i = chunk->first; i < chunk->end; i++)
-            if (chunk->slots[i] != 0)
-                free_block(entry_at(chunk->slots[i]));
-        raw_free(chunk);
+    int left = sorted_drop(&table->sorted, limit);
+    for (int number = 0; number < ALL_QUEUES; number++) {
+        Queue *queue = &table->queues[number];
+        for (Chunk *chunk; limit > 0 && (chunk = queue->first) != NULL; free_chunk(&table->order, chunk)) {
+            for (uint16_t i = chunk->first; i < chunk->end; i++)
+                if (chunk->slots[i] != 0)
+                    dispose_block(table->snapshots, entry_at(chunk->slots[i]));
+            limit -= chunk->live;
+            queue->live -= chunk->live;
+        }
+        left |= queue->first != NULL;
     }
+    return free_retained(table, limit) || left;
 }
 
-static void table_dealloc(Table *table)
+static void free_index_and_heaps(Table *table)
 {
-    /* No snapshot is open, since it would hold a reference to the table. */
-    for (int number = 0; number < ALL_QUEUES; number++)
-        free_queue(&table->queues[number]);
-    free_retained(table, INT64_MAX);
+    index_free(&table->index);
     for (int number = 0; number < 4; number++)
         raw_free(table->deadlines[number / 2][number % 2].items);
+    memset(table->deadlines, 0, sizeof table->deadlines);
+}
+
+/* Unreferenced tables that still have entries, such as that of a partly received snapshot. */
+static Table *dead_tables;
+
+static void free_table(Table *table, int64_t limit)
+{
+    if (free_entries(table, limit)) {
+        table->next_dead = dead_tables, dead_tables = table;
+        return;
+    }
     raw_free(table->order.by_id);
     raw_free(table->order.spare);
     raw_free(table->chunks);
-    index_free(&table->index);
-    sorted_drop(&table->sorted, INT64_MAX);
-    for (int i = 0; i < 6; i++)
-        raw_free(table->retired[i].data);
+    Py_TYPE(table)->tp_free((PyObject *)table);
+}
+
+/* No snapshot is open, since it would hold a reference to the table. Only a server calls ``free_dropped`` regularly. */
+static void table_dealloc(Table *table)
+{
+    free_index_and_heaps(table);
     Py_XDECREF(table->ghosts);
     Py_XDECREF(table->evicted);
     Py_XDECREF(table->on_eviction);
     Py_XDECREF(table->near_prefixes);
     Py_XDECREF(table->changed);
     Py_XDECREF(table->events);
-    Py_TYPE(table)->tp_free((PyObject *)table);
+    free_table(table, extents.installed ? CHUNK_SLOTS : INT64_MAX);
+}
+
+/* See ``btree.free_dropped``. */
+static PyObject *free_dropped(PyObject *module, PyObject *argument)
+{
+    int64_t limit = PyLong_AsLongLong(argument);
+    if (PyErr_Occurred())
+        return NULL;
+    Table *table = dead_tables;
+    if (table != NULL)
+        dead_tables = table->next_dead, free_table(table, limit);
+    free_dead_for(limit);
+    return PyBool_FromLong(dead_tables != NULL || dead_branches != NULL);
 }
 
 static Py_ssize_t table_length(Table *table)
@@ -316,36 +348,6 @@ static PyObject *table_record_removal(Table *table, PyObject *const *args, Py_ss
     return Py_NewRef(Py_None);
 }
 
-/* Detach the index and the heaps of a discarded table for ``release_step``. Returns false if out of memory. */
-static int retire(Table *table)
-{
-    Index empty;
-    if (!index_init(&empty, table->index.seed))
-        return 0;
-    const Slots *slots[] = {&table->index.current, &table->index.old};
-    for (int i = 0; i < 2; i++)
-        table->retired[i] = (LargeAllocation){slots[i]->slots, (slots[i]->mask + 1) * sizeof(Slot)};
-    for (int i = 0; i < 4; i++) {
-        DeadlineHeap *deadlines = &table->deadlines[i / 2][i % 2];
-        table->retired[2 + i] = (LargeAllocation){deadlines->items, deadlines->capacity * sizeof(HeapItem)};
-    }
-    memset(table->deadlines, 0, sizeof table->deadlines);
-    table->index = empty, table->is_retired = 1;
-    return 1;
-}
-
-/* Release up to ``knobs.release_step_bytes`` of an allocation. Returns whether any of it remains. */
-static int release_step(LargeAllocation *allocation)
-{
-    void *rest = NULL;
-    if (allocation->bytes > knobs.release_step_bytes)
-        rest = raw_realloc(allocation->data, allocation->bytes -= knobs.release_step_bytes);
-    if (rest == NULL)
-        raw_free(allocation->data);
-    allocation->data = rest;
-    return rest != NULL;
-}
-
 static PyObject *table_drop(Table *table, PyObject *argument)
 {
     int64_t limit = PyLong_AsLongLong(argument);
@@ -353,23 +355,14 @@ static PyObject *table_drop(Table *table, PyObject *argument)
         return NULL;
     if (table->is_suspended) /* an abandoned change uses its entries until it has unwound */
         return Py_NewRef(Py_None);
-    if (!table->is_retired && !retire(table))
-        return PyErr_NoMemory();
-    int left = sorted_drop(&table->sorted, limit);
-    for (int number = 0; number < ALL_QUEUES; number++) {
-        Queue *queue = &table->queues[number];
-        for (Chunk *chunk; limit > 0 && (chunk = queue->first) != NULL; free_chunk(&table->order, chunk)) {
-            for (uint16_t i = chunk->first; i < chunk->end; i++)
-                if (chunk->slots[i] != 0)
-                    dispose_block(table->snapshots, entry_at(chunk->slots[i]));
-            limit -= chunk->live;
-            queue->live -= chunk->live;
-        }
-        left |= queue->first != NULL;
+    if (table->index.count > 0) {
+        Index empty;
+        if (!index_init(&empty, table->index.seed))
+            return PyErr_NoMemory();
+        free_index_and_heaps(table);
+        table->index = empty;
     }
-    left |= free_retained(table, limit);
-    for (int i = 0; !left && i < 6; i++)
-        left = table->retired[i].data != NULL && release_step(&table->retired[i]);
+    int left = free_entries(table, limit);
     return !left && table->snapshots != NULL ? Py_NewRef(Py_None) : PyBool_FromLong(left);
 }
 

@@ -38,7 +38,7 @@ def order(machine: Machine) -> Any:
     """Return the state of the eviction policy."""
     table = machine.cache.table
     frozen = table.freeze()
-    ghosts = [*table.ghosts.hashes] if table.policy == "s3fifo" else []
+    ghosts = [*table.ghosts.freeze()]
     return frozen.split, frozen.read(False, 10**6, 2**40)[4], ghosts
 
 

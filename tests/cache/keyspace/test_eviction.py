@@ -15,6 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.store import ENTRY_BYTES
+from raftcache.cache.keyspace.table import MAX_DROPPED_GHOSTS, Ghosts
 from raftcache.cache.ops import Configure, Delete, Get, Incr, LogCommand, Set
 from tests.support.cache.access_trace import load_trace, machine_hits, reference_hits, served_hits
 from tests.support.cache.snapshots import restore_machine
@@ -131,7 +132,7 @@ class S3FifoModel:
         while self.small:
             key = self.small.pop(0)
             if self.freq[key] <= 1:
-                while len(self.ghost) >= len(self.costs):
+                for _ in range(min(len(self.ghost) - len(self.costs) + 1, MAX_DROPPED_GHOSTS)):
                     self.ghost.pop(0)
                 self.ghost.append(key)
                 del self.freq[key], self.costs[key]
@@ -299,3 +300,13 @@ def test_random_policy_ignores_reads() -> None:
     before = snapshot_of(machine)
     machine.apply(LogCommand(0, (b"a",), (Get(b"a"),)))
     assert snapshot_of(machine) == before
+
+
+def test_ghosts_shrink_gradually_without_affecting_a_snapshot() -> None:
+    ghosts = Ghosts()
+    for number in range(100):
+        ghosts.add(number, entries=100, budget=0)
+    frozen = ghosts.freeze()
+    ghosts.add(100, entries=1, budget=0)
+    assert [*ghosts.freeze()] == [*range(MAX_DROPPED_GHOSTS, 101)]
+    assert [*frozen] == [*range(100)]

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftcache.cache.keyspace.eviction import Ghosts
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Entry, Table
+from raftcache.cache.keyspace.table import DEFAULT_TABLE, Entry, Ghosts, Table
 from raftcache.cluster.replica.touches import (
     MAX_MESSAGE_BYTES,
     MAX_TOUCHES_PER_ENTRY,

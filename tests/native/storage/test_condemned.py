@@ -15,7 +15,7 @@ from raftcache.cache.ops import LogCommand, Set, Status
 from raftcache.native import core
 
 PINNED_WRITES = """
-from raftcache.cache.keyspace.eviction import Ghosts
+from raftcache.cache.keyspace.table import Ghosts
 from raftcache.cache.keyspace.table import Entry
 from raftcache.native import core
 

@@ -97,6 +97,17 @@ def test_older_snapshot_keeps_entries_that_a_newer_one_has_read() -> None:
     assert older.read(False, 200, 10**6)[1] == [bytes(10)] * 100
 
 
+@pytest.mark.parametrize("closed", range(3))
+def test_concurrent_snapshots_share_the_queue_until_it_changes(closed: int) -> None:
+    machine = strings(KEYS, 10)
+    blocks = core.count_blocks()
+    views = [machine.cache.table.freeze() for _ in range(3)]
+    assert core.count_blocks() - blocks < 10
+    del views[closed]
+    machine.apply(LogCommand(1, (), tuple(map(Delete, KEYS[:5000]))))
+    assert [view.read(False, len(KEYS), 2**20)[0] for view in views] == [KEYS, KEYS]
+
+
 def test_shrink_releases_the_index_and_heap_without_insertions() -> None:
     tracemalloc.start()
     try:

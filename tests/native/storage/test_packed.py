@@ -10,8 +10,7 @@ from random import Random
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.keyspace.eviction import Ghosts
-from raftcache.cache.keyspace.table import Entry, Table, rows_in
+from raftcache.cache.keyspace.table import Entry, Ghosts, Table, rows_in
 from raftcache.cache.ops import Expire, Get, LogCommand, Set
 from raftcache.cache.types import packed
 from raftcache.cache.types.collection import TYPES, Collection

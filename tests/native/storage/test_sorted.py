@@ -10,8 +10,7 @@ from random import Random
 import pytest
 
 from raftcache.cache.databases import PREFIXES
-from raftcache.cache.keyspace.eviction import Ghosts
-from raftcache.cache.keyspace.table import AnyTable, Entry, Table, index_item, rows
+from raftcache.cache.keyspace.table import AnyTable, Entry, Ghosts, Table, index_item, rows
 from raftcache.native import core
 
 ENTRY = Entry(b"", 1)

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from raftcache.cache.engine.fiber import in_steps
-from raftcache.cache.keyspace.eviction import ORDERS, Ghosts
-from raftcache.cache.keyspace.table import AnyTable, Edit, Entry, Table, rows
+from raftcache.cache.keyspace.eviction import ORDERS
+from raftcache.cache.keyspace.table import AnyTable, Edit, Entry, Ghosts, Table, rows
 from raftcache.native import core
 
 KEYS = tuple(b"%05d" % number for number in range(3000))

@@ -17,7 +17,7 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLI
 def audit(event, args):
     if event in ("open", "os.listdir") and str(args[0]).startswith(("/proc/", "/sys/")):
         raise FileNotFoundError(args[0])
-    if event == "ctypes.dlsym" and args[1] in ("prctl", "mallopt", "malloc_trim"):
+    if event == "ctypes.dlsym" and args[1] in ("prctl", "mallopt"):
         raise AttributeError(args[1])
     if event == "resource.setrlimit" and args[1][0] > 10_240:
         raise ValueError("current limit exceeds maximum limit")

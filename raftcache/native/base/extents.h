@@ -1,0 +1,314 @@
+/* A server's replacement for ``malloc`` behind ``PyMem_RawMalloc``, which returns memory to the system in steps.
+ *
+ * It holds the Python objects above 512 bytes, such as long values and log entries, and the indexes of the tables.
+ * glibc can release the pages between such blocks only all at once, in ``malloc_trim`` or when the top of its heap is
+ * freed, which takes 0.14 s per GB.
+ *
+ * An arena is divided into *extents*. Free neighbors are merged, and are kept in bins by size, as in TLSF (Masmano et
+ * al., 2004). *Huge* blocks still come from ``malloc``, which maps each one separately. They are freed by shrinking. */
+
+#pragma once
+
+#include "arenas.h"
+#include <pthread.h>
+#include <sched.h>
+#include <stddef.h>
+
+#if defined(__linux__) && !defined(__SANITIZE_ADDRESS__)
+#include <malloc.h>
+#define HAS_EXTENTS 1
+#else
+#define malloc_usable_size(block) 0
+#define HAS_EXTENTS 0
+#endif
+
+/* Must match ``MALLOC_THRESHOLD_BYTES`` in ``cli/serve.py``. */
+#define HUGE_BYTES ((size_t)8 << 20)
+/* Memory that one step releases, in less than 1 ms. */
+#define RELEASE_STEP_BYTES ((size_t)1 << 20)
+/* Each power of two is divided into ``1 << BIN_SHIFT`` bins. */
+#define BIN_SHIFT 5
+#define BINS (ARENA_SHIFT << BIN_SHIFT)
+#define BIN_PROBES 4
+
+/* A member or the head of a circular list. */
+typedef struct Ring {
+    struct Ring *next, *previous;
+} Ring;
+
+typedef struct {
+    /* Sizes are multiples of 16 and include the header. ``previous_bytes`` is 0 at the start of an arena. */
+    uint32_t previous_bytes, bytes : 31, is_free : 1;
+    /* The header ends here. The other fields exist only while the extent is free. */
+    Ring in_bin, in_dirty;
+    /* No whole page beyond this offset is resident. */
+    size_t dirty_bytes;
+} Extent;
+
+#define EXTENT_HEADER_BYTES offsetof(Extent, in_bin)
+
+static ArenaSet extent_arenas;
+static struct {
+    char installed, locked;
+    size_t page_bytes;
+    /* The free extents that have pages to release, oldest first, and the size of these pages. */
+    Ring dirty;
+    size_t releasable_bytes;
+    /* List of the freed huge blocks, linked through their first word. */
+    void **huge;
+    /* Bitmap of the bins that are not empty. */
+    uint64_t occupied[BINS / 64];
+    Ring bins[BINS];
+} extents;
+
+/* Almost all callers hold the GIL, so contention is rare. */
+static inline void lock_extents(void)
+{
+    while (__atomic_test_and_set(&extents.locked, __ATOMIC_ACQUIRE))
+        sched_yield();
+}
+
+static inline void unlock_extents(void)
+{
+    __atomic_clear(&extents.locked, __ATOMIC_RELEASE);
+}
+
+static inline void ring_insert(Ring *previous, Ring *member)
+{
+    *member = (Ring){previous->next, previous};
+    member->next->previous = member, previous->next = member;
+}
+
+static inline void ring_remove(Ring *member)
+{
+    member->previous->next = member->next, member->next->previous = member->previous;
+}
+
+static inline Extent *extent_at(void *address, ptrdiff_t offset)
+{
+    return (Extent *)((char *)address + offset);
+}
+
+static inline Extent *extent_of(void *block)
+{
+    return extent_at(block, -(ptrdiff_t)EXTENT_HEADER_BYTES);
+}
+
+static inline size_t extent_bytes_for(size_t block_bytes)
+{
+    return (Py_MAX(block_bytes + EXTENT_HEADER_BYTES, sizeof(Extent)) + 15) / 16 * 16;
+}
+
+static inline size_t bin_of(size_t bytes)
+{
+    size_t shift = (size_t)(63 - BIN_SHIFT - __builtin_clzll(bytes));
+    return (shift << BIN_SHIFT) + (bytes >> shift);
+}
+
+static inline uintptr_t first_free_page(const Extent *extent)
+{
+    return ((uintptr_t)(extent + 1) + extents.page_bytes - 1) & -extents.page_bytes;
+}
+
+static inline size_t releasable_in(const Extent *extent)
+{
+    uintptr_t start = first_free_page(extent), end = ((uintptr_t)extent + extent->dirty_bytes) & -extents.page_bytes;
+    return end > start ? end - start : 0;
+}
+
+static inline void set_extent(Extent *extent, size_t bytes, int is_free)
+{
+    extent->bytes = (uint32_t)bytes, extent->is_free = is_free != 0;
+    extent_at(extent, bytes)->previous_bytes = (uint32_t)bytes;
+}
+
+/* The page in which ``dirty_bytes`` ends counts as resident, as does that of the extent's own fields. */
+static inline void add_free_extent(Extent *extent, size_t bytes, size_t dirty_bytes)
+{
+    set_extent(extent, bytes, 1);
+    dirty_bytes = Py_MAX(dirty_bytes, sizeof(Extent));
+    dirty_bytes += -((uintptr_t)extent + dirty_bytes) & (extents.page_bytes - 1);
+    extent->dirty_bytes = Py_MIN(dirty_bytes, bytes);
+    size_t bin = bin_of(bytes), releasable = releasable_in(extent);
+    ring_insert(&extents.bins[bin], &extent->in_bin);
+    extents.occupied[bin / 64] |= (uint64_t)1 << bin % 64;
+    if (releasable > 0)
+        ring_insert(extents.dirty.previous, &extent->in_dirty), extents.releasable_bytes += releasable;
+}
+
+static inline void remove_free_extent(Extent *extent)
+{
+    size_t bin = bin_of(extent->bytes), releasable = releasable_in(extent);
+    if (extent->in_bin.next == extent->in_bin.previous)
+        extents.occupied[bin / 64] &= ~((uint64_t)1 << bin % 64);
+    ring_remove(&extent->in_bin);
+    if (releasable > 0)
+        ring_remove(&extent->in_dirty), extents.releasable_bytes -= releasable;
+}
+
+/* Return one of the smallest free extents that have at least ``bytes``, or NULL if out of memory. */
+static inline Extent *find_extent(size_t bytes)
+{
+    size_t bin = bin_of(bytes);
+    Ring *member = extents.bins[bin].next;
+    for (int i = 0; i < BIN_PROBES && member != &extents.bins[bin]; i++, member = member->next)
+        if (extent_of(member)->bytes >= bytes)
+            return extent_of(member);
+    for (bin++; bin < BINS; bin = (bin | 63) + 1) {
+        uint64_t occupied = extents.occupied[bin / 64] >> bin % 64;
+        if (occupied != 0)
+            return extent_of(extents.bins[bin + __builtin_ctzll(occupied)].next);
+    }
+    char *arena = map_arena(extent_arenas);
+    if (arena == NULL)
+        return NULL;
+    /* The zeros at the end of the arena act as an extent in use. */
+    add_free_extent(extent_of(arena + 16), ARENA_BYTES - 64, 0);
+    return extent_of(arena + 16);
+}
+
+/* Use ``bytes`` of the ``available`` ones at ``extent``, and free the rest. */
+static inline void split_extent(Extent *extent, size_t bytes, size_t available, size_t dirty_bytes)
+{
+    if (available - bytes < sizeof(Extent))
+        bytes = available;
+    set_extent(extent, bytes, 0);
+    if (bytes < available)
+        add_free_extent(extent_at(extent, bytes), available - bytes, Py_MAX(dirty_bytes, bytes) - bytes);
+}
+
+/* Add the next extent to one in use if it is free, and return the ``dirty_bytes`` of the result. */
+static inline size_t absorb_next(Extent *extent)
+{
+    size_t bytes = extent->bytes;
+    Extent *next = extent_at(extent, bytes);
+    if (!next->is_free)
+        return bytes;
+    remove_free_extent(next);
+    extent->bytes += next->bytes;
+    return bytes + next->dirty_bytes;
+}
+
+/* Release ``bytes`` of the freed huge blocks. Each huge allocation does so for its size, so they cannot accumulate. */
+static void shrink_huge(size_t bytes)
+{
+    lock_extents();
+    for (void **block, **rest; bytes > 0 && (block = extents.huge) != NULL;) {
+        size_t size = malloc_usable_size(block);
+        if (size > bytes && size - bytes > RELEASE_STEP_BYTES && (rest = realloc(block, size - bytes)) != NULL)
+            extents.huge = rest;
+        else
+            extents.huge = *block, free(block);
+        bytes -= Py_MIN(bytes, size);
+    }
+    unlock_extents();
+}
+
+static void *extent_malloc(void *context, size_t bytes)
+{
+    if (bytes >= HUGE_BYTES)
+        return shrink_huge(bytes), malloc(bytes);
+    bytes = extent_bytes_for(bytes);
+    lock_extents();
+    Extent *extent = find_extent(bytes);
+    if (extent != NULL) {
+        remove_free_extent(extent);
+        split_extent(extent, bytes, extent->bytes, extent->dirty_bytes);
+    }
+    unlock_extents();
+    return extent != NULL ? (char *)extent + EXTENT_HEADER_BYTES : malloc(bytes);
+}
+
+/* Python has checked the product for overflow. */
+static void *extent_calloc(void *context, size_t count, size_t bytes)
+{
+    if ((bytes *= count) >= HUGE_BYTES)
+        return shrink_huge(bytes), calloc(1, bytes);
+    void *block = extent_malloc(context, bytes);
+    return block == NULL ? NULL : memset(block, 0, bytes);
+}
+
+static void extent_free(void *context, void *block)
+{
+    if (block == NULL)
+        return;
+    lock_extents();
+    if (in_arena(extent_arenas, block)) {
+        Extent *extent = extent_of(block), *previous = extent_at(extent, -(ptrdiff_t)extent->previous_bytes);
+        size_t dirty_bytes = absorb_next(extent), before = previous->is_free ? previous->bytes : 0;
+        if (before > 0)
+            remove_free_extent(previous);
+        add_free_extent(before > 0 ? previous : extent, before + extent->bytes, before + dirty_bytes);
+    } else if (malloc_usable_size(block) >= HUGE_BYTES)
+        *(void **)block = extents.huge, extents.huge = block;
+    else
+        free(block);
+    unlock_extents();
+}
+
+static void *extent_realloc(void *context, void *block, size_t bytes)
+{
+    if (block == NULL)
+        return extent_malloc(context, bytes);
+    if (!in_arena(extent_arenas, block)) {
+        shrink_huge(bytes - Py_MIN(bytes, malloc_usable_size(block)));
+        return realloc(block, Py_MAX(bytes, 1));
+    }
+    lock_extents();
+    Extent *extent = extent_of(block), *next = extent_at(extent, extent->bytes);
+    size_t needed = extent_bytes_for(bytes), available = extent->bytes + (next->is_free ? next->bytes : 0);
+    int in_place = needed <= available && bytes < HUGE_BYTES;
+    if (in_place)
+        split_extent(extent, needed, available, absorb_next(extent));
+    unlock_extents();
+    void *resized = in_place ? block : extent_malloc(context, bytes);
+    if (!in_place && resized != NULL) {
+        memcpy(resized, block, Py_MIN(bytes, extent->bytes - EXTENT_HEADER_BYTES));
+        extent_free(context, block);
+    }
+    return resized;
+}
+
+/* ``install_allocator()``: use extents from now on, unless ``tracemalloc`` or Python's debug hooks are active. Call it
+ * before creating an event loop, because uvloop's fork handler allocates and must run after this one. */
+static PyObject *install_allocator(PyObject *module, PyObject *unused)
+{
+    PyMemAllocatorEx allocator;
+    PyMem_GetAllocator(PYMEM_DOMAIN_RAW, &allocator);
+    if (HAS_EXTENTS && !extents.installed && allocator.ctx == NULL) {
+        extents.installed = 1, extents.page_bytes = (size_t)sysconf(_SC_PAGESIZE);
+        extents.dirty = (Ring){&extents.dirty, &extents.dirty};
+        for (Ring *bin = extents.bins; bin < extents.bins + BINS; bin++)
+            *bin = (Ring){bin, bin};
+        pthread_atfork(lock_extents, unlock_extents, unlock_extents);
+        allocator = (PyMemAllocatorEx){NULL, extent_malloc, extent_calloc, extent_realloc, extent_free};
+        PyMem_SetAllocator(PYMEM_DOMAIN_RAW, &allocator);
+    }
+    return PyBool_FromLong(extents.installed);
+}
+
+/* ``release_huge()``: do one step of releasing the freed huge blocks, and return whether more remain. */
+static PyObject *release_huge(PyObject *module, PyObject *unused)
+{
+    shrink_huge(RELEASE_STEP_BYTES);
+    return PyBool_FromLong(extents.huge != NULL);
+}
+
+/* ``release_extents(spare)``: do one step of releasing free pages. Returns whether more than ``spare`` bytes remain. */
+static PyObject *release_extents(PyObject *module, PyObject *argument)
+{
+    size_t spare = PyLong_AsSize_t(argument);
+    lock_extents();
+    for (size_t left = RELEASE_STEP_BYTES; left > 0 && extents.releasable_bytes > spare;) {
+        Extent *extent = extent_at(extents.dirty.next, -(ptrdiff_t)offsetof(Extent, in_dirty));
+        size_t releasable = releasable_in(extent), bytes = Py_MIN(releasable, left);
+        uintptr_t start = first_free_page(extent) + releasable - bytes;
+        madvise((void *)start, bytes, MADV_DONTNEED);
+        extent->dirty_bytes = start - (uintptr_t)extent;
+        extents.releasable_bytes -= bytes, left -= bytes;
+        if (bytes == releasable)
+            ring_remove(&extent->in_dirty);
+    }
+    unlock_extents();
+    return PyErr_Occurred() ? NULL : PyBool_FromLong(extents.releasable_bytes > spare);
+}
