@@ -20,6 +20,7 @@ from raftcache.cache.ops import Result, Status
 ISOLATION_DELAYS_S: Final = (0.0, 0.001, 0.002, 0.005, 0.02, 0.3)
 """Possible delays between an election and the isolation of the new leader."""
 MAX_AMNESIA_S: Final = 2.5
+MAX_REPLAY_S: Final = 1.0
 MAX_INTERRUPTIONS: Final = 3
 """Maximum number of snapshot transfers that one ``snapshot`` fault interrupts."""
 
@@ -48,11 +49,19 @@ def transfer(context: FaultContext, rng: random.Random, seconds: float) -> None:
 def _storm(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Request leadership transfers repeatedly, without waiting for earlier ones to finish."""
     at, gap = 0.0, rng.choice((0.01, 0.05, 0.2))
-    if gap > 0.1:  # new leaders replay their logs for long enough to give way
-        context.boost_buggify("entries applied later", 0.95, seconds)
+    if gap > 0.02 and (node := context.cluster.nodes.get(context.victim(rng))):
+        _delay_applying(context, node, min(seconds, MAX_REPLAY_S))
     while at < seconds:
         context.after(at, lambda: transfer(context, rng, 1.0))
         at += gap * rng.uniform(0.5, 1.5)
+
+
+def _delay_applying(context: FaultContext, node: SimNode, seconds: float) -> None:
+    """Let the replicas of ``node`` fall behind their logs, as during a long replay."""
+    context.log(f"{node.name} applies no entries for {seconds:.2f} s")
+    for replica in node.hosted.values():
+        replica.raft._apply_paused = True
+        node.runtime.call_later(seconds, replica.raft._resume_apply)
 
 
 def _depose(context: FaultContext, rng: random.Random, seconds: float) -> None:

@@ -87,6 +87,7 @@ def test_next_leader_continues_with_a_copied_learner(
         hosted = stage.node("n6").hosted
         stage.until(lambda: any(x.raft.snapshots.received for x in hosted.values()), 30.0)
         (learner,) = (each.raft for each in hosted.values())
+        patch.setattr(Reconfiguration, "advance", lambda *_: None)  # the next order is late
         if change == "crash":
             stage.cluster.crash(stage.leader(learner.id), power=False)
         else:
