@@ -313,6 +313,8 @@ class LastingRun(LiveRun):
 
     async def _observe(self, fault: str, seconds: float, probes: list[asyncio.Task[float]]) -> str:
         redundancy = ""
+        if fault == "dead-zone":
+            await self._remove_dead_zone()
         if fault.startswith("dead"):
             if self.plan.soak:
                 await asyncio.sleep(seconds)  # until ``dead_node_timeout``
@@ -326,6 +328,20 @@ class LastingRun(LiveRun):
         resumed_s = max(await asyncio.gather(*probes))
         service = "did not resume" if resumed_s == math.inf else f"resumed after {resumed_s:.1f} s"
         return f"service {service}, slowest request {self._slowest_s:.1f} s{redundancy}"
+
+    async def _remove_dead_zone(self) -> None:
+        """Remove each dead node once the cluster reports that it is waiting for that."""
+
+        async def follow_advice() -> bool:
+            reason = (await self.system.status() or {}).get("rebalance_blocked_reason") or ""
+            node = reason.partition("remove-node ")[2]
+            if node and await self.system.remove(node) is None:
+                dead.discard(node)
+            return not dead
+
+        dead = {*self.system.zones} - {*self.system.nodes}
+        if not await self._wait_for(follow_advice):
+            self.violation("dead zone not reported", ", ".join(sorted(dead)))
 
     def _elapsed_s(self) -> float:
         return self.clock() - self._onset_s

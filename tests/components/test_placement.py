@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from itertools import combinations
+from itertools import combinations, product
 from random import Random
 
 from raftcache.cluster.control.decommission import rejection_reason
@@ -89,6 +89,10 @@ def pairs_in_one_zone(cluster: ClusterState, voters: Iterable[str]) -> int:
     return sum(first == second for first, second in combinations(zones, 2))
 
 
+def loses_distinct_zones(cluster: ClusterState, old: Iterable[str], new: Iterable[str]) -> bool:
+    return pairs_in_one_zone(cluster, new) > pairs_in_one_zone(cluster, old) == 0
+
+
 def check_move(cluster: ClusterState, move: ReplicaMove) -> None:
     nodes, before, after = cluster.nodes, cluster.placement[move.group], move.voters
     assert move.group not in cluster.leaderless
@@ -104,6 +108,8 @@ def check_move(cluster: ClusterState, move: ReplicaMove) -> None:
     groups = [move.group, *(i for i, x in enumerate(cluster.placement) if move.target in x)]
     assert target.up and not (target.leaving or target.draining)
     assert sum(cluster.pinned[group] for group in groups) <= target.memory_bytes
+    if source and not (source.leaving or source.draining):
+        assert not loses_distinct_zones(cluster, before, after)
     replaces = source and not source.up and any(node.joining for node in nodes.values())
     if drains or replaces or (source and (source.leaving or source.lost)):
         return  # the remaining rules do not delay a repair or a removal
@@ -133,14 +139,16 @@ def test_plan_is_safe_and_ends_complete_or_with_a_reason() -> None:
     run_cases(case, 500)
 
 
-def test_replica_stays_on_dead_node_only_if_no_node_can_hold_its_protected_keys() -> None:
+def test_replica_stays_on_dead_node_only_for_protected_keys_or_distinct_zones() -> None:
     def case(rng: Random) -> None:
         cluster = apply_plan(degraded_cluster(rng))[0]
         nodes, placement = cluster.nodes, cluster.placement
         eligible = {x for x in staying(cluster) if nodes[x].up and not nodes[x].draining}
         for group, voters in enumerate(placement):
-            if group not in cluster.leaderless and any(nodes[name].lost for name in voters):
-                for name in eligible.difference(voters):
+            for old, name in product(voters, eligible.difference(voters)):
+                new = {*voters, name} - {old}
+                waits = loses_distinct_zones(cluster, voters, new) and not nodes[old].leaving
+                if nodes[old].lost and not waits and group not in cluster.leaderless:
                     pinned = sum(cluster.pinned[i] for i, x in enumerate(placement) if name in x)
                     assert pinned + cluster.pinned[group] > nodes[name].memory_bytes
 

@@ -21,11 +21,12 @@ An unsafe change affects clients only after two or three more faults, so the rul
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.waivers import waive
 from raftcache.cache.keyspace import ring
+from raftcache.cluster.topology import Topology
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes
 from raftcache.raft.log.configuration import Configuration
@@ -236,7 +237,8 @@ class MembershipChecker:
     def convergence_problems(self) -> list[str]:
         """Describe each unfinished membership change, wrong placement and wrong memory budget.
 
-        Permanently lost nodes may remain members if the others are too few or lack the capacity.
+        Permanently lost nodes may remain members if the others are too few, lack the capacity, or
+        are in the wrong zones.
         """
         cluster = self._cluster
         controller = cluster.nodes.get(cluster.leader(0) or "")
@@ -252,7 +254,8 @@ class MembershipChecker:
         if lost := cluster.lost_nodes.intersection(topology.listed):
             # A member that may hold the newest ACL user table stays until an operator removes it.
             kept = {*controller.controller.awaited_members()}.intersection(staying)
-            if lost <= kept.difference(*topology.placement):
+            kept = kept.difference(*topology.placement)
+            if lost <= kept | _awaited_for_zones(topology, {*staying}, lost):
                 return []
             blocked = len({*staying} - cluster.lost_nodes) < replication or "no capacity" in str(
                 plan.rebalance_blocked_reason
@@ -400,7 +403,29 @@ def _early_join_problems(controller: SimNode, name: str) -> Iterator[str]:
         usable = [x for x in voters if x in reports.live(group) and reports.nodes[x].disk_writable]
         if name not in voters and 2 * len(usable) > len(voters):
             for voter in sorted({*voters} - {*reports.nodes}):
-                yield f"{name} becomes ready before it replaces {voter} in group {group}"
+                if _may_replace(topology, voters, voter, name):
+                    yield f"{name} becomes ready before it replaces {voter} in group {group}"
+
+
+def _may_replace(topology: Topology, voters: Sequence[str], old: str, new: str) -> bool:
+    """Return whether the zones permit an automatic replacement."""
+    zones = {name: x.profile.zone or (name,) for name, x in topology.listed.items()}
+    used = {zones.get(name) for name in voters}
+    return len(used) < len(voters) or zones[new] not in used - {zones.get(old)}
+
+
+def _awaited_for_zones(topology: Topology, staying: set[str], lost: set[str]) -> set[str]:
+    """Return the lost voters that no node may replace, and the spare nodes of their dead zones."""
+    zones = {name: x.profile.zone for name, x in topology.listed.items()}
+    hosts, live = {x for voters in topology.placement for x in voters}, staying - lost
+    dead_zones = {zones[x] for x in lost & hosts} - {"", *(zones[x] for x in live)}
+    replaceable = {
+        old
+        for voters in topology.placement
+        for old in lost.intersection(voters)
+        if any(_may_replace(topology, voters, old, new) for new in live.difference(voters))
+    }
+    return {x for x in lost & staying if x in hosts or zones[x] in dead_zones} - replaceable
 
 
 def _memory(settings: Settings) -> int:

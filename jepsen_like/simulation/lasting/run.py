@@ -48,6 +48,7 @@ DELAYS_S: Final = (0.03, 0.065, 0.1, 0.2, 0.2)
 """Possible delays in each direction."""
 ROUND_TRIPS: Final = 5
 """The documented minimum of ``election_timeout``."""
+ZONES: Final = "abc"
 MAX_MEMORY: Final = 2 * 1024 * 1024
 VALUE_BYTES: Final = (10, 100, 1_000, 4_000, 10_000, 20_000)
 FILL_INTERVAL_S: Final = 0.5
@@ -131,7 +132,7 @@ class LastingRun:
         for disk in cluster.disks.values():
             disk.buffers_writes = options.event != "none" or options.lasting == "all-disks-slow"
         if rng.random() < 0.3 or options.lasting == "dead-zone":
-            cluster.zones = dict(zip(cluster.names, cycle("abc")))
+            cluster.zones = dict(zip(cluster.names, cycle(ZONES)))
         self._invariants = InvariantChecker(cluster)
         self._target = _Target(cluster)
         load = ClientLoad(rate=6.0, attempt_s=REPLY_TIMEOUT_S)
@@ -299,10 +300,14 @@ class LastingRun:
             if name not in cluster.member_list():
                 self._violation("healthy node removed", f"{name} is not a member")
         usable = [name for name in self._target.nodes if not has_failed_disk(cluster, name)]
+        possible = len(usable)
+        if cluster.zones and cluster.replication == len(ZONES):
+            possible = len({cluster.zones[name] for name in usable})
+            self._check_zones(is_outage=possible < len(ZONES))
         for group in range(cluster.slots.groups):
             voters = cluster.committed(group).voters
             intact = [name for name in voters if name in usable and cluster.has_data(name, group)]
-            if len(intact) < min(cluster.replication, len(usable)):
+            if len(intact) < min(cluster.replication, possible):
                 self._symptom("no repair", f"group {group} is only on {intact}", REPAIR_S)
             term = max((x.raft.log.term for _, x in cluster.replicas(group)), default=0)
             leader = term, cluster.leader(group)
@@ -310,6 +315,16 @@ class LastingRun:
                 self._leaders[group] = leader
                 details = f"group {group} is led by {leader[1]} in term {term}"
                 self._symptom("unstable leadership", details, REPAIR_S)
+
+    def _check_zones(self, *, is_outage: bool) -> None:
+        """Check that each group stays in all zones, and that a zone's outage removes no member."""
+        cluster = self.cluster
+        for group in range(cluster.slots.groups):
+            voters = cluster.committed(group).voters
+            if {cluster.zones[name] for name in voters} != {*ZONES}:
+                self._violation("zone given up", f"group {group} is on {voters}")
+        if is_outage and (removed := cluster.lost_nodes.difference(cluster.member_list())):
+            self._violation("zone given up", f"{min(removed)} is not a member")
 
     @property
     def _stable_at(self) -> float:

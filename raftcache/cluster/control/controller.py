@@ -13,6 +13,10 @@ A new member is *joining*, and not ready, until no move can restore more redunda
 replicas of unreachable members are replaced without waiting for ``dead_node_timeout``. The list
 records this state, so that it survives a restart of the new member or of the controller.
 
+The nodes of a zone return from an outage one by one, and the first must not evict keys to replace
+the others. ``dead_node_timeout`` therefore starts again when a zone returns. For the same reason, a
+failed zone that has replicas keeps all its members: a removed one would return as a joining node.
+
 The controller also divides each node's memory among its groups (see ``budgets``). A lower
 ``max_memory`` takes effect only once a majority of the members is configured with it, or the
 operator confirms it with ``confirm_max_memory`` (see ``agreement``).
@@ -110,6 +114,8 @@ class Controller:
         self._reports_seen = 0
         self._last_join_at = 0.0
         self._unwritable_since: dict[str, float] = {}
+        self._zone_up_since: dict[str, float] = {}
+        """Since when each zone has had a connected node with a writable disk, if it has one."""
         self._moves: Rebalancer | None = None
         self._accepted: RemoveReply | None = None
         """The reply to the last accepted removal, whose estimate precedes its evictions."""
@@ -139,6 +145,11 @@ class Controller:
             node: self._unwritable_since.get(node, self._runtime.now())
             for node, report in self._reports.nodes.items()
             if not report.disk_writable
+        }
+        self._zone_up_since = {
+            zone: self._zone_up_since.get(zone, self._runtime.now())
+            for report in self._reports.nodes.values()
+            if (zone := report.profile.zone) and report.disk_writable
         }
         if not self._is_active:
             self._moves = None
@@ -230,6 +241,8 @@ class Controller:
             if members != before or before != self._logged:
                 self._propose(members)
         plan = self._moves.plan(movable, moves, self.plan.order, now)
+        if plan.rebalance_blocked_reason not in (None, self.plan.rebalance_blocked_reason):
+            _log.warning("rebalancing is blocked", reason=plan.rebalance_blocked_reason)
         if any(each.move or each.rebalance_blocked_reason for each in (plan, self.plan)):
             broadcast(self._peers, plan)
             self.on_plan(self._topology.node, plan)
@@ -313,12 +326,14 @@ class Controller:
             return members
         needed = {*planner.hosted(topology.placement), *(each.learner for each in reports)}
         needed.update(self.awaited_members())
+        awaited_zones = {self._zone(x) for x in needed if x} - {"", *self._zone_up_since}
         kept, removed = [*members.members], members.removed
         for entry in members.members:
             node = entry.profile.id
             # Keep a dead node unless there are more members than the replication factor.
             spare = sum(not each.remove_up_to for each in kept) > members.replication
-            if node not in needed and (entry.remove_up_to or (spare and self._is_lost(node))):
+            dead = self._is_lost(node) and entry.profile.zone not in awaited_zones
+            if node not in needed and (entry.remove_up_to or (spare and dead)):
                 mark("node removed")
                 kept.remove(entry)
                 if entry.remove_up_to:  # a dead node may rejoin
@@ -391,12 +406,20 @@ class Controller:
         since_s = self._runtime.now() - self._reached_at.get(node, -inf)
         return min(self._peers.disconnected_s(node), since_s)
 
+    def _zone(self, node: str) -> str:
+        entry = self._topology.listed.get(node)
+        return "" if entry is None else entry.profile.zone
+
+    def _has_timed_out(self, node: str, outage_s: float) -> bool:
+        zone_up_s = self._runtime.now() - self._zone_up_since.get(self._zone(node), -inf)
+        return min(outage_s, zone_up_s) > self._agreement.dead_node_timeout_s
+
     def _is_lost(self, node: str) -> bool:
-        return self._unreachable_s(node) > self._agreement.dead_node_timeout_s
+        return self._has_timed_out(node, self._unreachable_s(node))
 
     def _has_lost_disk(self, node: str) -> bool:
         now = self._runtime.now()
-        return now - self._unwritable_since.get(node, now) > self._agreement.dead_node_timeout_s
+        return self._has_timed_out(node, now - self._unwritable_since.get(node, now))
 
     def _situation(self) -> ClusterState:
         topology, reports = self._topology, self._reports
@@ -408,7 +431,7 @@ class Controller:
             alive = alive and lifecycle is not Lifecycle.STOPPING
             nodes[name] = NodeState(
                 max(self._planned_memory(name), self.budgets.allocation.memory_limit),
-                "" if entry is None else entry.profile.zone,
+                self._zone(name),
                 up=alive and report is not None and report.disk_writable,
                 leaving=entry is None or entry.remove_up_to > 0,
                 lost=self._is_lost(name) or self._has_lost_disk(name),

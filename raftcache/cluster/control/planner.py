@@ -18,6 +18,9 @@ plans again, so no partial progress is stored. Moves have these goals, in order 
 Only step 2 may reduce a group below the replication factor. Nothing moves to an unreachable node,
 or to a node that has no capacity for the protected keys. A cache is normally full, so steps 1 to 4
 evict other keys as needed.
+
+A group whose zones are distinct gives up a zone only for a leaving or draining node. Otherwise, the
+outage of a zone would evict keys, and the group could still not tolerate the loss of another zone.
 """
 
 from __future__ import annotations
@@ -161,6 +164,14 @@ def blocked_reason(cluster: ClusterState) -> str | None:
                 f"the other nodes have no capacity for the protected keys of group {group}:"
                 " add a node, raise max_memory, or delete protected keys"
             )
+        if lost and _Planner(cluster).lacks_zone(group, name := lost[0]):
+            full = nodes[name].disk_full
+            return (
+                f"{name} {'cannot write to its disk' if full else 'is unreachable'}, and replacing"
+                f" it would put two replicas of group {group} in one zone:"
+                f" {'free disk space' if full else 'restart it'}, add a node in its zone or a new"
+                f" one, or run raftcache remove-node {name}"
+            )
         if not unavailable:  # after a restart, nothing moves until every group has had a leader
             return f"group {min(cluster.leaderless, default=group)} is waiting for a leader"
         spare = [name for name in unavailable if name not in voters]
@@ -224,6 +235,11 @@ class _Planner:
         moves = self._replacements(group, None)
         return bool(moves) and not any(map(self._fits_pinned, moves))
 
+    def lacks_zone(self, group: int, source: str) -> bool:
+        """Return whether nodes could replace ``source``, but only in the group's other zones."""
+        moves = [*filter(self._fits_pinned, self._replacements(group, source))]
+        return bool(moves) and not any(map(self._keeps_zones, moves))
+
     def apply(self, move: ReplicaMove) -> None:
         """Update the planner's model of the replica placement as if ``move`` had completed."""
         self._count(move.group, -1)
@@ -251,6 +267,16 @@ class _Planner:
     def _zone_conflicts(self, voters: Iterable[str]) -> int:
         return zone_conflicts(self._nodes[node].zone for node in voters)
 
+    def _keeps_zones(self, move: ReplicaMove) -> bool:
+        """Return whether distinct zones stay distinct, or need not because the source departs."""
+        assert move.source is not None
+        source = self._nodes[move.source]
+        if source.leaving or source.draining or not self._zone_conflicts(move.voters):
+            return True
+        voters = self._placement[move.group]
+        is_moving = len(voters) > self._target_replicas  # the last voter is then the new one
+        return self._zone_conflicts(voters[:-1] if is_moving else voters) > 0
+
     def _others_up(self, group: int, source: str | None) -> bool:
         """Return whether the other voters are up, as a temporary voter can raise the quorum."""
         return all(self._nodes[node].up for node in self._placement[group] if node != source)
@@ -271,7 +297,7 @@ class _Planner:
     def _fix_replica_counts(self) -> Iterator[ReplicaMove]:
         for group in self._groups:
             if len(self._placement[group]) > self._target_replicas:
-                yield self._move(group, None, self._replica_to_remove(self._placement[group]))
+                yield self._move(group, None, self._replica_to_remove(group))
         incomplete = [x for x in self._groups if len(self._placement[x]) < self._target_replicas]
         # A group of two needs both voters, so it gets its third replica before another group gets a
         # second.
@@ -302,19 +328,20 @@ class _Planner:
                 yield from filter(self._fits_pinned, moves)
                 yield self._move(group, None, (*unavailable, *draining)[0])
 
-    def _replica_to_remove(self, voters: Voters) -> str:
-        def rank(name: str) -> tuple[bool, bool, bool, int, float]:
-            node, rest = self._nodes[name], [other for other in voters if other != name]
+    def _replica_to_remove(self, group: int) -> str:
+        def rank(name: str) -> tuple[bool, bool, bool, bool, int, float]:
+            node, move = self._nodes[name], self._move(group, None, name)
             departing = node.leaving or node.lost
             return (
+                self._keeps_zones(move) and self._is_possible(move),
                 departing,
                 not node.up,
                 node.draining,
-                -self._zone_conflicts(rest),
+                -self._zone_conflicts(move.voters),
                 self._load(name),
             )
 
-        return max(reversed(voters), key=rank)
+        return max(reversed(self._placement[group]), key=rank)
 
     def _vacate(self) -> Iterator[ReplicaMove]:
         replacing = any(self._nodes[name].joining for name in self._targets)
@@ -327,7 +354,7 @@ class _Planner:
             for group in self._groups:
                 if name in self._placement[group]:
                     moves = self._replacements(group, name)
-                    yield from filter(self._may_repair, moves)
+                    yield from filter(self._may_repair, filter(self._keeps_zones, moves))
 
     def _may_repair(self, move: ReplicaMove) -> bool:
         """Return whether the protected keys fit, and any eviction is warranted.
@@ -356,7 +383,7 @@ class _Planner:
         for group in self._groups:
             voters = self._placement[group]
             if (before := self._zone_conflicts(voters)) > 0:
-                source = self._replica_to_remove(voters)
+                source = self._replica_to_remove(group)
                 for move in self._replacements(group, source):
                     improves = self._zone_conflicts(move.voters) < before
                     if improves and self._others_up(group, source) and self._may_repair(move):

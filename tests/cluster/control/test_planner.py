@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from raftcache.cluster.control.planner import (
@@ -75,16 +77,50 @@ def test_plan_keeps_replicas_on_unreachable_node_until_dead() -> None:
     assert hosted(after.placement) == {"n1": 8, "n3": 8, "n4": 8}
 
 
-@pytest.mark.parametrize("zone", "ac")
-def test_plan_replaces_unreachable_node_with_joining_node_of_any_zone(zone: str) -> None:
-    cluster = with_nodes(
-        new_cluster(3),
-        n1=NodeState(240 * MB, "a"),
-        n2=NodeState(240 * MB, "b"),
-        n3=NodeState(240 * MB, "c", up=False),
-        n4=NodeState(240 * MB, zone, joining=True),
-    )
-    assert hosted(apply_plan(cluster)[0].placement) == {"n1": 6, "n2": 6, "n4": 6}
+def zoned(zones: str, voters: int = 3, **states: dict[str, Any]) -> ClusterState:
+    """Return one group on the first nodes. Each letter is a node's zone, and a space is none."""
+    nodes = {
+        name: NodeState(MB, zone.strip(), **states.get(name, {}))
+        for name, zone in zip(names(len(zones)), zones, strict=True)
+    }
+    return ClusterState([names(voters)], nodes, voters, [0])
+
+
+DOWN = {"up": False}
+LOST = {"up": False, "lost": True}
+
+
+@pytest.mark.parametrize(
+    ("cluster", "target"),
+    [
+        pytest.param(zoned("abcb", n1=LOST), None, id="dead zone"),
+        pytest.param(zoned("abcb", n1=LOST | {"disk_full": True}), None, id="failed disk"),
+        pytest.param(zoned("abcba", n1=LOST, n5=DOWN), None, id="later timeout"),
+        pytest.param(zoned("abcb", n1=LOST, n4={"joining": True}), None, id="join in used zone"),
+        pytest.param(zoned("abcdeb", 5, n1=LOST), None, id="five zones"),
+        pytest.param(zoned(" bcb", n1=LOST), None, id="never started"),
+        pytest.param(zoned("abca", n1=DOWN, n4={"joining": True}), "n4", id="join in own zone"),
+        pytest.param(zoned("abcba", n1=LOST), "n5", id="own zone"),
+        pytest.param(zoned("abcbd", n1=LOST), "n5", id="fourth zone"),
+        pytest.param(zoned("abcb", n1=LOST | {"leaving": True}), "n4", id="removal"),
+        pytest.param(zoned("abcb", n1={"draining": True}, n3=DOWN), "n4", id="drain"),
+        pytest.param(zoned("abbb", n1=LOST), "n4", id="two zones"),
+        pytest.param(zoned("abbccb", 5, n1=LOST), "n6", id="five replicas in three zones"),
+        pytest.param(zoned("    ", n1=LOST), "n4", id="no zones"),
+    ],
+)
+def test_repair_keeps_distinct_zones(cluster: ClusterState, target: str | None) -> None:
+    after, moves = apply_plan(cluster)
+    assert [(x.source, x.target) for x in moves] == ([("n1", target)] if target else [])
+    assert str(blocked_reason(after)).endswith("remove-node n1") == (target is None)
+
+
+@pytest.mark.parametrize(("zones", "removed"), [("abcb", {"n2", "n4"}), ("abbc", {"n1"})])
+@pytest.mark.parametrize("state", [DOWN, LOST])
+def test_failure_during_a_move_keeps_distinct_zones(
+    zones: str, removed: set[str], state: dict[str, Any]
+) -> None:
+    assert next(plan(with_voters(zoned(zones, n1=state), 0, names(4)))).source in removed
 
 
 def test_plan_adds_fifth_replica_while_a_voter_is_unreachable() -> None:

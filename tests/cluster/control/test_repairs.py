@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from raftcache.cache.keyspace import store
 from raftcache.cache.ops import Delete, Get, Set, Status
-from raftcache.cluster.control import rebalance
+from raftcache.cluster.control import controller, rebalance
 from raftcache.cluster.control.planner import ClusterState, NodeState
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.config.memory import capacity_bytes
@@ -120,15 +120,102 @@ def test_repair_waits_until_the_protected_keys_fit(policy: str) -> None:
     assert {stage.read(key).status for key in keys[6:]} == {Status.OK}
 
 
+class ZoneOutage(FullCache):
+    """Two full groups in three zones, of which ``c`` has been down for ``dead_node_timeout``."""
+
+    def __init__(self, zones: str = "aabbcc", **options: Any) -> None:
+        by_node = {f"n{number}": zone for number, zone in enumerate(zones, 1)}
+        super().__init__(len(zones), groups=2, zones=by_node, **options)
+        self.fill()
+        self.before = self.summary()
+        self.dead = [name for name, zone in by_node.items() if zone == "c"]
+        for name in self.dead:
+            self.cluster.lose_permanently(name, power=False)
+            self.wait(0.5)
+        self.wait(3)
+
+    def summary(self) -> tuple[int, list[set[str]], set[str]]:
+        topology = self.node().topology
+        return self.stored_bytes(), [*map(set, topology.placement)], {*topology.listed}
+
+    def is_waiting(self) -> bool:
+        return "in one zone" in str(self.node().status().rebalance_blocked_reason)
+
+    def shared_zones(self) -> int:
+        return sum(x.shares_zone for x in self.node().status().placement)
+
+
 @pytest.mark.slow
-def test_dead_zone_is_replaced_and_used_again_when_it_returns() -> None:
-    zones = {f"n{number}": zone for number, zone in enumerate("aabbcc", 1)}
-    stage = FullCache(6, zones=zones).fill()
-    for name in ("n5", "n6"):
-        stage.cluster.lose_permanently(name, power=False)
-    stage.write_until(lambda: stage.is_replicated("n5", "n6"))
+@pytest.mark.parametrize("zones", ["aabbcc", "aabbccc"])
+def test_zone_outage_and_staggered_return_change_nothing(zones: str) -> None:
+    with capture_logs() as logs:
+        stage = ZoneOutage(zones)
+    assert 1 <= [x["event"] for x in logs].count("rebalancing is blocked") <= 2
+    assert stage.is_waiting() and stage.summary() == stage.before
+    for name in stage.dead:
+        stage.cluster.revive(name, empty=True)
+        stage.wait(1.5 / (len(stage.dead) - 1))
+    stage.until(lambda: not stage.node().status().under_replicated)
+    assert not stage.is_waiting() and stage.summary() == stage.before
+
+
+@pytest.mark.slow
+def test_dead_zone_is_awaited_after_a_full_restart() -> None:
+    stage = ZoneOutage(durable=True, restart_wait=0.5)
+    running = [*stage.cluster.nodes]
+    for name in running:
+        stage.cluster.crash(name, power=False)
+    for name in running:
+        stage.cluster.start(name)
+    stage.wait(5)
+    assert stage.is_waiting() and stage.summary() == stage.before
+
+
+@pytest.mark.slow
+def test_node_that_stays_dead_is_replaced_within_its_returned_zone() -> None:
+    stage = ZoneOutage()
     stage.cluster.revive("n5", empty=True)
-    stage.write_until(lambda: not any(x.shares_zone for x in stage.node().status().placement))
+    stage.write_until(lambda: "n6" not in stage.cluster.member_list())
+    assert stage.is_replicated("n6") and not stage.shared_zones()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("departure", ["removal", "shutdown"])
+def test_replica_moves_within_its_zone_while_another_zone_is_dead(
+    departure: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(controller, "ABSENT_S", 1.0)
+    stage = ZoneOutage()
+    stage.delay_links(0.02)  # the controller sees the intermediate voters
+    if departure == "removal":
+        stage.remove("n3")
+    else:
+        stage.cluster.stop("n3", 10.0, stage.cluster.lost_nodes.add)
+    stage.write_until(lambda: stage.is_replicated("n3") and stage.is_waiting())
+    assert not stage.shared_zones()
+
+
+@pytest.mark.slow
+def test_removal_overrides_the_wait_for_one_node_until_a_third_zone_exists() -> None:
+    stage = ZoneOutage()
+    stage.remove("n5")
+    stage.write_until(lambda: "n5" not in stage.cluster.member_list())
+    assert stage.is_waiting() and stage.shared_zones() == 1
+    stage.cluster.zones["n6"] = "d"
+    stage.cluster.revive("n6", empty=True)
+    stage.write_until(lambda: not stage.shared_zones())
+
+
+@pytest.mark.slow
+def test_new_node_ends_the_wait_only_in_an_unused_zone() -> None:
+    stage = ZoneOutage()
+    stage.cluster.zones |= {"n7": "a", "n8": "c"}
+    stage.cluster.join("n7")
+    stage.wait(2)
+    assert stage.is_waiting() and stage.node("n7").not_ready_reason() is None
+    stage.cluster.join("n8")
+    stage.write_until(lambda: stage.is_replicated(*stage.dead))
+    assert not stage.shared_zones()
 
 
 @pytest.mark.slow
