@@ -18,6 +18,7 @@ import pytest
 
 from jepsen_like.live import command as live_command
 from jepsen_like.live import failover_command, lasting_command
+from jepsen_like.live.large import command as large_command
 from jepsen_like.mutants import command as mutants_command
 from jepsen_like.simulation import command as sim_command
 from jepsen_like.simulation import same_trace
@@ -48,6 +49,7 @@ def test_harness_commands_have_valid_flags() -> None:
         "run": live_command,
         "failover": failover_command,
         "lasting": lasting_command,
+        "large": large_command,
         "mutants": mutants_command,
         "spec": spec_command,
     }
