@@ -426,6 +426,7 @@ class Node:
             )
         await self.peers.start(*self.settings.peer_listen)
         self._credentials.start()
+        self.dispatcher.emit(NodeEvent.START)
         self._on_timer()
 
     def close(self) -> None:

@@ -22,6 +22,8 @@ _Method = TypeVar("_Method", bound=Callable[..., Message | None])
 
 
 class NodeEvent(enum.Enum):
+    START = enum.auto()
+    """Occurs once the node has loaded its data, which can take minutes, and can reach its peers."""
     TIMER = enum.auto()
     """Occurs every half heartbeat, or every heartbeat on an idle node. Handlers must be cheap."""
     CONTROL = enum.auto()

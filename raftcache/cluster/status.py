@@ -80,7 +80,7 @@ class StatusReporter:
         self._topology = node.topology
         self._replicas = node.replicas
         self._clock = node.clock
-        self._started_at = node.runtime.now()
+        self._started_at = math.inf
         self._was_ready = False
         self._reconnecting_until = -math.inf
         self._last_serving: dict[int, tuple[int, float]] = {}
@@ -88,6 +88,10 @@ class StatusReporter:
         self._logged_terms: dict[int, int] = {}
         """The term of each group's last logged leader, until its loss is logged."""
         self._logged_ready = False
+
+    @handles(NodeEvent.START)
+    def on_start(self) -> None:
+        self._started_at = self._node.runtime.now()
 
     @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:

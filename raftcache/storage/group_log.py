@@ -86,6 +86,8 @@ class GroupLog(Log):
         self._replaces_old_log = False
         """Whether this log replaces one that was discarded at startup."""
         self._paged: PagedRecords | None = None
+        self._unread = 0
+        """An upper bound on the number of paged-out entries, which saves searching a long log."""
         self._snapshots = SnapshotFiles(runtime, directory)
         self._snapshot_index = 0
         """Index of the newest durable snapshot, even if the WAL does not reference it yet."""
@@ -174,7 +176,8 @@ class GroupLog(Log):
         """Initialize this log from replay. An unsynced record counts as a write in progress."""
         end = recovered.end
         self.entries = recovered.entries
-        if any(entry[0] is PAGED_OUT for entry in self.entries):
+        self._unread = sum(entry[0] is PAGED_OUT for entry in self.entries)
+        if self._unread:
             self._paged = recovered.paged
         self.first_index = recovered.entries[0][1] if recovered.entries else 0
         self.bytes = sum([len(entry[0]) for entry in recovered.entries])
@@ -213,6 +216,9 @@ class GroupLog(Log):
             if self.term_at(entry[1]) == entry[2] and self.entries[position][0] is PAGED_OUT:
                 self.entries[position] = entry
                 self.bytes += len(entry[0]) - len(PAGED_OUT)
+                self._unread -= 1
+        if not self._unread:
+            self._paged = None
         assert self.entries[index - self.first_index][0] is not PAGED_OUT
 
     def _has_paged_entries(self) -> bool:

@@ -28,6 +28,7 @@ from raftcache.storage.format import (
     BlockPayload,
     LogRecord,
     SegmentStart,
+    block_bytes,
     decode_payload,
     encoded_records,
     has_intact_block_after,
@@ -36,7 +37,7 @@ from raftcache.storage.format import (
     read_block,
     read_blocks,
 )
-from raftcache.storage.segments import Segment, segment_path, truncate
+from raftcache.storage.segments import SEGMENT_BYTES, Segment, segment_path, truncate
 
 _log = structlog.get_logger()
 
@@ -142,8 +143,8 @@ class _Replay:
         self._result = ReplayResult()
         self._replayed_bytes = 0
 
-    def _read(self, number: int) -> bytes:
-        return self._disk.read(segment_path(self._directory, number))
+    def _read(self, number: int, size: int = -1) -> bytes:
+        return self._disk.read(segment_path(self._directory, number), 0, size)
 
     def _read_start(self, number: int, data: bytes) -> SegmentStart | None:
         """Return the header of a segment, or None if its first block is not intact."""
@@ -166,9 +167,12 @@ class _Replay:
                 if number < expected:
                     break  # ``expected`` is missing; ``result`` checks whether it is needed
                 continue  # a write to this segment failed, and the WAL skipped it
-            data = self._read(number)
-            start = self._read_start(number, data)
+            # A long WAL exceeds the page cache, so avoid reading all of it twice.
+            size = block_bytes(self._read(number, HEADER_BYTES))
+            head = self._read(number, size if size < SEGMENT_BYTES else -1)  # ``size`` may be wrong
+            start = self._read_start(number, head)
             if start is None:
+                data = self._read(number)
                 if expected is not None or has_intact_block_after(data, 0, number, 0, self._seed):
                     raise self._corrupt(number, 0)
                 unused = number  # a spare segment, or its first write was torn

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.raft.log.log_entries import COMMAND, PAGED_OUT
+from raftcache.runtime.disk import Disk
 from raftcache.storage import paging
 from raftcache.storage.group_log import GroupLog
 from tests.support.raft.harness import RaftCluster
@@ -39,6 +40,23 @@ def test_paged_entries_of_several_groups_are_read_back_after_truncation() -> Non
     assert sum(log.bytes for log in logs) < 5000
     assert [read_back(log) for log in logs] == expected
     assert [log.bytes for log in logs] == [sum(map(len, each)) for each in expected]
+    assert not any(log._paged for log in logs), "each snapshot would search the whole log"
+
+
+def test_restart_reads_the_wal_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    host = StorageHost()
+    fill(host.open(), *VALUES)
+    host.run()
+    path, read, sizes = host.wal.segments.retained[0].path, Disk.read, []
+
+    def counted(disk: Disk, name: str, *span: int) -> bytes:
+        data = read(disk, name, *span)
+        sizes.append(len(data) if name == path else 0)
+        return data
+
+    monkeypatch.setattr(Disk, "read", counted)
+    host.restart()
+    assert sum(sizes) < 1.5 * max(sizes)
 
 
 def test_snapshot_drops_the_paged_entries_that_it_covers() -> None:

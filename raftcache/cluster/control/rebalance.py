@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice
-from math import ceil
 from typing import Final, NamedTuple
 
 import structlog
@@ -65,8 +64,10 @@ class Rebalancer:
         self._cached: _CachedPlan | None = None
         self._series: _Series | None = None
         self._order: MoveOrder | None = None
-        self._copied = self._excess = 0
-        """The highest percentage that an attempt of ``_order`` copied, and the bytes to evict."""
+        self._copied: tuple[int, ...] = ()
+        """The highest ``learner_progress`` for ``_order``, so repeating a copy is not progress."""
+        self._excess = 0
+        """The bytes to evict before ``_order`` may begin."""
         self._progress_at = self._retry_at = 0.0
         self._deferred: dict[tuple[int, str | None], str] = {}
         """The reason for each stalled move, by group and target."""
@@ -113,7 +114,7 @@ class Rebalancer:
             move.group, self._topology.configurations[move.group].version, move.voters
         )
         if order != self._order:
-            self._order, self._copied, self._progress_at = order, 0, now
+            self._order, self._copied, self._progress_at = order, (), now
             if move.target is not None:
                 _log.info(
                     "moving replica",
@@ -130,8 +131,8 @@ class Rebalancer:
         )
         may_begin = started or move.target is None or self._has_reserved_memory(move)
         excess = 0 if may_begin else self._bytes_over_budget(move)
-        # Writes change the estimate of the copied bytes slightly, which is not progress.
-        copied = ceil(100 * status.copied_bytes / max(1, status.bytes))
+        _, report = self._reports.leader_report(move.group) or (None, None)
+        copied = report.learner_progress if report and report.learner == move.target else ()
         if copied > self._copied or excess < self._excess:
             self._progress_at = now
         self._copied, self._excess = max(self._copied, copied), excess

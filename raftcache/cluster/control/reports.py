@@ -332,13 +332,15 @@ def _state(replica: Replica) -> tuple[object, ...]:
 def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
     raft, stats, settings = replica.raft, replica.machine.stats, replica.machine.settings
     learner, copied = raft.reconfiguration.learner, 0
+    progress: tuple[int, ...] = ()
     if learner is not None:
         sent = raft.snapshots.sent_bytes(learner)
         snapshot_bytes = max(1, stats.bytes - stats.entries * (ENTRY_BYTES - SNAPSHOT_ENTRY_BYTES))
         if sent is not None:
             copied = stats.bytes * min(sent, snapshot_bytes) // snapshot_bytes
-        elif raft.followers[learner].match:
-            copied = stats.bytes
+            progress = (raft.log.term, 0, sent) if sent else ()
+        elif match := raft.followers[learner].match:
+            copied, progress = stats.bytes, (raft.log.term, 1, match - raft.log.last_index)
     return GroupReport(
         replica.id,
         raft.log.term,
@@ -358,4 +360,5 @@ def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
         replica.arc,
         replica.split.progress,
         stats.entries,
+        progress,
     )

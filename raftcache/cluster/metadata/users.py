@@ -135,7 +135,7 @@ class UserStore:
         self.current = False
         """Whether the lease was valid at the last ``check_lease``."""
         self._grace_s = STARTUP_GRACE_S + peers.slack_s
-        self.starting_until = self._now() + self._grace_s
+        self.starting_until = math.inf
         self.on_change: Callable[[], None] = lambda: None
         """Called when ``table`` or ``current`` changes."""
         self._valid_until = -math.inf
@@ -204,6 +204,10 @@ class UserStore:
     def _resume_waiting(self) -> None:
         waiting, self._waiting = self._waiting, []
         for_each(waiting, lambda each: self.when_current(*each) or each[1]())
+
+    @handles(NodeEvent.START)
+    def on_start(self) -> None:
+        self.starting_until = self._now() + self._grace_s
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:

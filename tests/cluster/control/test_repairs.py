@@ -312,6 +312,30 @@ def test_changing_sizes_do_not_redirect_a_move() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("phase", ["snapshot", "snapshot beyond the estimate", "log"])
+def test_slow_move_is_not_stalled(phase: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rebalance, "STALL_TIMEOUT_S", 2.0)
+    stage = FullCache(3, groups=1, durable=True, dead_node_timeout=600.0).fill()
+    stage.cluster.join("n4")
+    stage.wait(1.0)
+    stage.remove("n3")
+    stage.until(lambda: 0 in stage.node("n4").hosted)
+    stage.node("n4").peers.groups[0] = lambda *_: None
+    raft = stage.node(stage.leader(0)).replicas[0].raft
+    stage.until(lambda: raft.reconfiguration.learner == "n4")
+    sent: dict[str, int] = {}
+    monkeypatch.setattr(raft.snapshots, "sent_bytes", sent.get)
+    for step in range(1, 5):
+        if phase == "log":
+            raft.engine.match_index["n4"] = raft.log.last_index - 10 + step
+        else:
+            sent["n4"] = step if phase == "snapshot" else 2 * CAPACITY + step
+        stage.wait(1.0)
+        assert stage.node().controller.plan.rebalance_blocked_reason is None
+    stage.until(lambda: stage.node().controller.plan.rebalance_blocked_reason is not None)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["link", "full disk", "nearly full disk", "no replies"])
 def test_repair_avoids_a_target_that_cannot_receive_the_replica(
     fault: str, monkeypatch: pytest.MonkeyPatch
