@@ -399,7 +399,7 @@ class StatusReporter:
         voters, leader_report = topology.placement[group], reports.leader_report(group)
         zones = (topology.members[node].zone for node in voters if node in topology.members)
         leader = None if leader_report is None else leader_report.leader
-        found = Placement(group, voters, leader, reports.size_of(group), zone_conflicts(zones) > 0)
+        found = Placement(group, voters, leader, reports.size_of(group), any(zone_conflicts(zones)))
         known: Configure | GroupReport
         if (replica := self._replicas.get(group)) is not None:
             known, table = replica.machine.settings, replica.machine.cache.table

@@ -21,11 +21,12 @@ from tests.components.cases import run_cases
 from tests.support.cluster.planner import MAX_MOVES, apply_plan, names, with_voters
 
 MEMORY = 1000
+HOSTS = (("/1", "/2", "/3"), ("a/1", "a/2", "a/3"), ("a/1", "a/2", "a/3", "b/4", "b/5", "c/6"))
 
 
 def empty_cluster(rng: Random, *, equal_nodes: bool = False) -> ClusterState:
     """Return live nodes, of which some are leaving, and groups with too few or too many voters."""
-    zones = "" if equal_nodes else rng.choice(("", ("", "a", "b"), "ab", "abc", "aabcd"))
+    zones = "" if equal_nodes else rng.choice(("", ("", "a", "b"), "ab", "abc", "aabcd", *HOSTS))
     scales = (1,) if equal_nodes else rng.choice(((1,), (0.5, 1, 1, 1.05, 4)))
     nodes = {
         name: NodeState(
@@ -84,13 +85,15 @@ def replica_count(cluster: ClusterState) -> int:
     return min(cluster.replication, len(staying(cluster)))
 
 
-def pairs_in_one_zone(cluster: ClusterState, voters: Iterable[str]) -> int:
-    zones = filter(None, (cluster.nodes[name].zone for name in voters))
-    return sum(first == second for first, second in combinations(zones, 2))
+def pairs_in_one_zone(cluster: ClusterState, voters: Iterable[str]) -> tuple[int, int]:
+    """Return the pairs on one host, and those in one zone."""
+    pairs = [*combinations((cluster.nodes[name].zone.split("/") for name in voters), 2)]
+    return sum(x == y != [""] for x, y in pairs), sum(x[0] == y[0] != "" for x, y in pairs)
 
 
 def loses_distinct_zones(cluster: ClusterState, old: Iterable[str], new: Iterable[str]) -> bool:
-    return pairs_in_one_zone(cluster, new) > pairs_in_one_zone(cluster, old) == 0
+    levels = zip(pairs_in_one_zone(cluster, old), pairs_in_one_zone(cluster, new), strict=True)
+    return any(after > before == 0 for before, after in levels)
 
 
 def check_move(cluster: ClusterState, move: ReplicaMove) -> None:

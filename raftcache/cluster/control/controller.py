@@ -149,7 +149,8 @@ class Controller:
         self._zone_up_since = {
             zone: self._zone_up_since.get(zone, self._runtime.now())
             for report in self._reports.nodes.values()
-            if (zone := report.profile.zone) and report.disk_writable
+            for zone in planner.zone_levels(report.profile.zone)
+            if zone and report.disk_writable
         }
         if not self._is_active:
             self._moves = None
@@ -326,13 +327,15 @@ class Controller:
             return members
         needed = {*planner.hosted(topology.placement), *(each.learner for each in reports)}
         needed.update(self.awaited_members())
-        awaited_zones = {self._zone(x) for x in needed if x} - {"", *self._zone_up_since}
+        awaited_zones = {y for x in needed if x for y in planner.zone_levels(self._zone(x))}
+        awaited_zones -= {"", *self._zone_up_since}
         kept, removed = [*members.members], members.removed
         for entry in members.members:
             node = entry.profile.id
             # Keep a dead node unless there are more members than the replication factor.
             spare = sum(not each.remove_up_to for each in kept) > members.replication
-            dead = self._is_lost(node) and entry.profile.zone not in awaited_zones
+            zones = planner.zone_levels(entry.profile.zone)
+            dead = self._is_lost(node) and awaited_zones.isdisjoint(zones)
             if node not in needed and (entry.remove_up_to or (spare and dead)):
                 mark("node removed")
                 kept.remove(entry)
@@ -411,7 +414,8 @@ class Controller:
         return "" if entry is None else entry.profile.zone
 
     def _has_timed_out(self, node: str, outage_s: float) -> bool:
-        zone_up_s = self._runtime.now() - self._zone_up_since.get(self._zone(node), -inf)
+        zones = planner.zone_levels(self._zone(node))
+        zone_up_s = self._runtime.now() - max(self._zone_up_since.get(x, -inf) for x in zones)
         return min(outage_s, zone_up_s) > self._agreement.dead_node_timeout_s
 
     def _is_lost(self, node: str) -> bool:

@@ -9,7 +9,7 @@ plans again, so no partial progress is stored. Moves have these goals, in order 
    replicas.
 3. Move replicas off leaving or dead nodes. While a node is joining, move them off all unreachable
    nodes, because it is presumably their replacement.
-4. Separate two replicas in the same zone.
+4. Separate two replicas on the same host, and then in the same zone.
 5. Balance memory. A replica moves from the node with the least memory per slot to a node that has
    more memory per slot even after the move. Replicas on unreachable nodes move first, because that
    also restores redundancy.
@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, combinations
 from typing import Final, NamedTuple
 
 Voters = tuple[str, ...]
@@ -141,9 +141,15 @@ def hosted(placement: Iterable[Voters]) -> Counter[str]:
     return Counter(chain.from_iterable(placement))
 
 
-def zone_conflicts(zones: Iterable[str]) -> int:
-    """Return the number of pairs of replicas that share a zone, given the zone of each replica."""
-    return sum(count * (count - 1) // 2 for count in Counter(filter(None, zones)).values())
+def zone_levels(zone: str) -> tuple[str, str]:
+    """Return the failure domains in ``ZONE/HOST``, host first. A plain zone is both."""
+    return zone, zone.partition("/")[0]
+
+
+def zone_conflicts(zones: Iterable[str]) -> list[int]:
+    """Return the number of pairs of replicas that share a failure domain, for each level."""
+    levels = zip(*map(zone_levels, zones), strict=True)
+    return [sum(x == y for x, y in combinations(filter(None, level), 2)) for level in levels]
 
 
 def blocked_reason(cluster: ClusterState) -> str | None:
@@ -264,18 +270,19 @@ class _Planner:
     def _load(self, node: str, extra: int = 0) -> float:
         return (self._hosted[node] + extra) / self._nodes[node].memory_bytes
 
-    def _zone_conflicts(self, voters: Iterable[str]) -> int:
+    def _zone_conflicts(self, voters: Iterable[str]) -> list[int]:
         return zone_conflicts(self._nodes[node].zone for node in voters)
 
     def _keeps_zones(self, move: ReplicaMove) -> bool:
         """Return whether distinct zones stay distinct, or need not because the source departs."""
         assert move.source is not None
         source = self._nodes[move.source]
-        if source.leaving or source.draining or not self._zone_conflicts(move.voters):
+        if source.leaving or source.draining:
             return True
         voters = self._placement[move.group]
         is_moving = len(voters) > self._target_replicas  # the last voter is then the new one
-        return self._zone_conflicts(voters[:-1] if is_moving else voters) > 0
+        before = self._zone_conflicts(voters[:-1] if is_moving else voters)
+        return all(before[level] for level, x in enumerate(self._zone_conflicts(move.voters)) if x)
 
     def _others_up(self, group: int, source: str | None) -> bool:
         """Return whether the other voters are up, as a temporary voter can raise the quorum."""
@@ -288,7 +295,7 @@ class _Planner:
         moves = [self._move(group, node, source) for node in targets]
         return sorted(moves, key=self._cost)
 
-    def _cost(self, move: ReplicaMove) -> tuple[int, bool, bool]:
+    def _cost(self, move: ReplicaMove) -> tuple[list[int], bool, bool]:
         crowded = not self._fits_pinned(move, CROWDED)
         return self._zone_conflicts(move.voters), crowded, not self._fits(move)
 
@@ -329,7 +336,7 @@ class _Planner:
                 yield self._move(group, None, (*unavailable, *draining)[0])
 
     def _replica_to_remove(self, group: int) -> str:
-        def rank(name: str) -> tuple[bool, bool, bool, bool, int, float]:
+        def rank(name: str) -> tuple[bool, bool, bool, bool, list[int], float]:
             node, move = self._nodes[name], self._move(group, None, name)
             departing = node.leaving or node.lost
             return (
@@ -337,7 +344,7 @@ class _Planner:
                 departing,
                 not node.up,
                 node.draining,
-                -self._zone_conflicts(move.voters),
+                [-x for x in self._zone_conflicts(move.voters)],
                 self._load(name),
             )
 
@@ -382,7 +389,7 @@ class _Planner:
     def _spread_zones(self) -> Iterator[ReplicaMove]:
         for group in self._groups:
             voters = self._placement[group]
-            if (before := self._zone_conflicts(voters)) > 0:
+            if any(before := self._zone_conflicts(voters)):
                 source = self._replica_to_remove(group)
                 for move in self._replacements(group, source):
                     improves = self._zone_conflicts(move.voters) < before
@@ -393,9 +400,13 @@ class _Planner:
         # Even out the zones first. Later, each remaining move might put two replicas in one zone.
         nodes, weight, memory = self._nodes, Counter[str](), Counter[str]()
         for name, node in nodes.items():
-            weight[node.zone] += self._hosted[name]
-            memory[node.zone] += node.memory_bytes
-        zone_load = {name: weight[x.zone] / memory[x.zone] for name, x in nodes.items()}
+            for zone in zone_levels(node.zone):
+                weight[zone] += self._hosted[name]
+                memory[zone] += node.memory_bytes
+        zone_load = {
+            name: sum(weight[x] / memory[x] for x in zone_levels(node.zone))
+            for name, node in nodes.items()
+        }
         targets = sorted(self._targets, key=lambda x: (self._load(x, 1), zone_load[x]))
         for source in sorted(nodes, key=lambda x: (nodes[x].up, -zone_load[x], -self._load(x))):
             for target in targets:

@@ -220,3 +220,17 @@ def test_plan_balances_slots_if_groups_are_unequal() -> None:
     cluster = new_cluster(6, 3)._replace(placement=[names(3)] * 3, weights=[1, 2, 1])
     first, large, last = map(set, apply_plan(cluster)[0].placement)
     assert not large & (first | last)
+
+
+@pytest.mark.parametrize(
+    "hosts", ["/1 /2 /3", "a/1 a/2 a/3", "a/1 a/2 b/3", "a/1 a/2 b/3 b/4 c/5 c/6"]
+)
+@pytest.mark.parametrize(("count", "groups"), [(6, 2), (12, 4), (12, 8)])
+def test_plan_separates_hosts_and_uses_all_nodes(hosts: str, count: int, groups: int) -> None:
+    zones = dict(zip(names(count), sorted((hosts.split() * count)[:count]), strict=True))
+    nodes = {name: NodeState(240 * MB, zone) for name, zone in zones.items()}
+    placement = apply_plan(with_nodes(new_cluster(3, groups), **nodes))[0].placement
+    for voters in placement:
+        assert len({zones[x] for x in voters}) == 3
+        assert {zones[x][0] for x in voters} == {x[0] for x in zones.values()}
+    assert {*hosted(placement).values()} == {3 * groups // count}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import count, permutations
 from typing import Any
 
@@ -123,12 +123,12 @@ def test_repair_waits_until_the_protected_keys_fit(policy: str) -> None:
 class ZoneOutage(FullCache):
     """Two full groups in three zones, of which ``c`` has been down for ``dead_node_timeout``."""
 
-    def __init__(self, zones: str = "aabbcc", **options: Any) -> None:
+    def __init__(self, zones: Sequence[str] = "aabbcc", **options: Any) -> None:
         by_node = {f"n{number}": zone for number, zone in enumerate(zones, 1)}
         super().__init__(len(zones), groups=2, zones=by_node, **options)
         self.fill()
         self.before = self.summary()
-        self.dead = [name for name, zone in by_node.items() if zone == "c"]
+        self.dead = [name for name, zone in by_node.items() if "c" in zone]
         for name in self.dead:
             self.cluster.lose_permanently(name, power=False)
             self.wait(0.5)
@@ -146,8 +146,16 @@ class ZoneOutage(FullCache):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("zones", ["aabbcc", "aabbccc"])
-def test_zone_outage_and_staggered_return_change_nothing(zones: str) -> None:
+@pytest.mark.parametrize(
+    "zones",
+    [
+        "aabbcc",
+        "aabbccc",
+        [f"z/{x}" for x in "aabbcc"],
+        [f"{x}/{n}" for n, x in enumerate("aabbccc")],
+    ],
+)
+def test_zone_outage_and_staggered_return_change_nothing(zones: Sequence[str]) -> None:
     with capture_logs() as logs:
         stage = ZoneOutage(zones)
     assert 1 <= [x["event"] for x in logs].count("rebalancing is blocked") <= 2
