@@ -556,6 +556,7 @@ class RaftGroup:
         self.commit(index)
         self.applied_index = self.installed_index = index
         self.engine.on_snapshot()
+        self.log.drop_unread(index)
         self.log.compact(index)
         self.fail_stop.on_installed(index)
 
@@ -580,9 +581,4 @@ class RaftGroup:
         self.snapshots.close()
         self.state_check.cancel()
         self.log.close()
-        self.runtime.background.run(self._free_log)
-
-    def _free_log(self) -> bool:
-        first_index = self.log.first_index
-        self.log.trim(self.log.last_index, 0, None)
-        return self.log.first_index > first_index
+        self.runtime.background.run(partial(self.log.trim, self.log.last_index, 0, None))

@@ -18,7 +18,6 @@ import contextlib
 import sys
 from collections.abc import AsyncIterable, Iterable
 from functools import partial
-from itertools import islice
 from typing import Final
 
 import structlog
@@ -243,11 +242,12 @@ class GroupLog(Log):
         self._count_backlog()
         self._wal.request_write(self)
 
-    def trim(self, applied: int, keep_bytes: int, pinned: int | None) -> None:
+    def trim(self, applied: int, keep_bytes: int, pinned: int | None) -> bool:
         """Trim the log like ``Log.trim``, but keep entries that are not yet durable."""
-        super().trim(min(applied, self.durable_index), keep_bytes, pinned)
+        full_step = super().trim(min(applied, self.durable_index), keep_bytes, pinned)
         if self._paged is not None and self.first_index >= self._paged.last_index:
             self._paged = None
+        return full_step
 
     def install(self, header: SnapshotHeader) -> None:
         super().install(header)
@@ -392,17 +392,17 @@ class GroupLog(Log):
         if index > self._snapshot_index and not self._closed:
             self._snapshots.delete(index)
 
+    def drop_unread(self, snapshot_index: int) -> None:
+        if self._paged is not None and snapshot_index > self.first_index:
+            self.entry_at(snapshot_index)
+            self._runtime.background.run(partial(free_step, self.entries))
+            self.entries = self.entries_after(snapshot_index - 2)
+            self.first_index = snapshot_index - 1
+            self.bytes = sum([len(entry[0]) for entry in self.entries])
+
     def compact(self, snapshot_index: int) -> None:
         mark("log compaction started")
         if snapshot_index > self._snapshot_index:
-            covered = islice(self.entries, 1, max(0, snapshot_index + 1 - self.first_index))
-            if self._paged is not None and any(entry[0] is PAGED_OUT for entry in covered):
-                # A repaired replica has not read these entries, and their segments can be deleted.
-                self.entry_at(snapshot_index)
-                self._runtime.background.run(partial(free_step, self.entries))
-                self.entries = self.entries_after(snapshot_index - 2)
-                self.first_index = snapshot_index - 1
-                self.bytes = sum([len(entry[0]) for entry in self.entries])
             self._snapshot_index = snapshot_index
             self._wal.request_write(self)
         elif self._snapshot_requested and snapshot_index == self._snapshot_index:

@@ -59,7 +59,7 @@ def test_restart_reads_the_wal_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sum(sizes) < 1.5 * max(sizes)
 
 
-def test_snapshot_drops_the_paged_entries_that_it_covers() -> None:
+def test_repair_drops_the_paged_entries_that_it_covers() -> None:
     host = StorageHost()
     log = host.open()
     for value in VALUES:
@@ -67,6 +67,7 @@ def test_snapshot_drops_the_paged_entries_that_it_covers() -> None:
         host.run()
     header, log = snapshot_at(log, 30), host.restart()
     assert commands(log)[28] is PAGED_OUT
+    log.drop_unread(30)
     host.store(log, header, b"the state")
     host.run()
     assert log.first_index == 29 and commands(log)[1] == VALUES[29]

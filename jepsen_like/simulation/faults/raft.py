@@ -60,8 +60,8 @@ def _delay_applying(context: FaultContext, node: SimNode, seconds: float) -> Non
     """Let the replicas of ``node`` fall behind their logs, as during a long replay."""
     context.log(f"{node.name} applies no entries for {seconds:.2f} s")
     for replica in node.hosted.values():
-        replica.raft._apply_paused = True
-        node.runtime.call_later(seconds, replica.raft._resume_apply)
+        replica.raft._apply_paused = True  # noqa: SLF001
+        node.runtime.call_later(seconds, replica.raft._resume_apply)  # noqa: SLF001
 
 
 def _depose(context: FaultContext, rng: random.Random, seconds: float) -> None:

@@ -144,7 +144,8 @@ class MemoryReserve:
             for replica in sorted(replicas, key=lambda each: -each.raft.log.memory):
                 log, before = replica.raft.log, replica.raft.log.memory
                 keep = log.bytes * max(0, before - (total - target)) // max(1, before)
-                trim(replica.raft, keep)
+                if trim(replica.raft, keep):
+                    break  # its next step may suffice
                 total -= before - log.memory
                 if total <= target:
                     break
@@ -206,7 +207,7 @@ class MemoryReserve:
             elif raft.fail_stop.stop:
                 # Entries accumulate until the snapshot arrives. Before that, a new leader may
                 # need them acknowledged in order to start the repair.
-                throttled = lags and raft.snapshots.active and used > self.limit
+                throttled = lags and raft.snapshots.active and used > HIGH * self.limit
             else:
                 behind = lags and raft.applied_index < raft.commit_index
                 throttled = delay and behind and used > self.limit - FOLLOWER_HEADROOM_BYTES

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 SLACK: Final = 1.25
 """The in-memory log is trimmed only when it exceeds its target size by this factor."""
 
-Trim = Callable[["RaftGroup", int], None]
-"""A function that trims a group's log by one step, toward a size in bytes."""
+Trim = Callable[["RaftGroup", int], bool]
+"""A function that trims a group's log toward a size in bytes, like ``Log.trim``."""
 
 
 def trim(group: RaftGroup) -> None:
@@ -39,7 +39,7 @@ def trim(group: RaftGroup) -> None:
         log.trim(group.applied_index, 0, group.snapshots.pinned_index)
     if log.bytes > recent_bytes * SLACK:
         if group.is_leader:
-            followers.update_match_all(group.applied_index)
+            followers.update_match_all(group.applied_index, group.term_start_index)
         log.trim(required_index(group), recent_bytes, followers.match_all)
 
 
@@ -53,12 +53,12 @@ def required_index(group: RaftGroup) -> int:
     return min(index, group.snapshots.pinned_index or index)
 
 
-def drop_spare(group: RaftGroup, max_bytes: int) -> None:
-    group.log.trim(required_index(group), max_bytes, None)
+def drop_spare(group: RaftGroup, max_bytes: int) -> bool:
+    return group.log.trim(required_index(group), max_bytes, None)
 
 
-def abandon_followers(group: RaftGroup, max_bytes: int) -> None:
+def abandon_followers(group: RaftGroup, max_bytes: int) -> bool:
     """Abort the group's snapshot transfers, and drop applied entries even if they are required."""
     group.snapshots.abort_slow()
     group.replication.flush_deferred()
-    group.log.trim(group.applied_index, max_bytes, None)
+    return group.log.trim(group.applied_index, max_bytes, None)

@@ -87,9 +87,10 @@ class LeadershipTransfer:
         if not group.is_leader or timed_out or not successors:
             self.active = False
         elif not self._timeout_now_sent:
-            target = max(successors, key=lambda node: group.followers[node].match)
-            if group.followers[target].match == group.log.last_index:
+            followers = (group.followers[node] for node in successors)
+            target = max(followers, key=lambda each: (each.match, each.applied))
+            if target.match == group.log.last_index:
                 # Release the lease first, because the next leader may be elected at any moment.
                 group.reads.release_lease()
-                group.network.send(target, wire.TimeoutNow(group.id, group.log.term))
+                group.network.send(target.node, wire.TimeoutNow(group.id, group.log.term))
                 self._timeout_now_sent = True

@@ -135,11 +135,11 @@ class Log:
             skip_index: skip for skip_index, skip in self.skips.items() if skip_index < index
         }
 
-    def trim(self, applied: int, keep_bytes: int, pinned: int | None) -> None:
+    def trim(self, applied: int, keep_bytes: int, pinned: int | None) -> bool:
         """Drop the oldest entries, by one step toward ``keep_bytes`` of commands.
 
         Entries from ``applied - 1`` onward are kept, as are those from ``pinned - 1`` onward, which
-        a follower needs next.
+        a follower needs next. Return whether the step was full, so that another may follow.
         """
         limit = applied - 1 if pinned is None else min(applied, pinned) - 1
         entries, max_count = self.entries, min(limit - self.first_index, MAX_TRIM_ENTRIES)
@@ -152,6 +152,7 @@ class Log:
             del entries[:count]
             self.first_index += count
             self.bytes -= size
+        return count == MAX_TRIM_ENTRIES or size >= MAX_TRIM_BYTES
 
     # -- snapshots (an in-memory log stores none)
 
@@ -192,6 +193,9 @@ class Log:
 
     def delete_unused_snapshot(self, index: int) -> None:
         """Delete the stored snapshot at ``index``, unless it is the log's current snapshot."""
+
+    def drop_unread(self, snapshot_index: int) -> None:
+        """Drop the ``PAGED_OUT`` entries that a repair has skipped, before ``compact``."""
 
     def compact(self, snapshot_index: int) -> None:
         """Compact the log up to a stored snapshot. 0 means that none could be taken yet."""

@@ -61,7 +61,7 @@ class Progress:
         self.position = 0
         """Index after which the follower is expected to need entries. It affects only retention."""
         self.applied = 0
-        """The follower's last reported applied index."""
+        """The follower's last reported applied index, or 0 if it has not replied in this term."""
         self.rewound_to = 0
         """Index after which entries were last resent following a rejection."""
         self.rewound_at = NEVER
@@ -170,9 +170,13 @@ class Followers(dict[str, Progress]):
         """The ``position`` of a follower that has not replied in this term."""
         return max(self.match_all, self._log.first_index)
 
-    def update_match_all(self, applied_index: int) -> None:
+    def update_match_all(self, applied_index: int, term_start_index: int) -> None:
         """Recompute ``match_all`` on the leader, without the followers that need a snapshot."""
         log = self._log
+        for each in self.values():
+            # Until it replies, a follower may have any entry of the earlier terms.
+            if not each.applied and each.position < log.first_index < term_start_index:
+                each.position = log.first_index
         if not self.expects_learner or len(self) > len(self.voters):
             positions = [x.position for x in self.values() if x.position >= log.first_index]
             self.match_all = max(self.match_all, min(applied_index, log.durable_index, *positions))

@@ -128,8 +128,9 @@ class Replication:
 
     def begin_term(self) -> None:
         """Initialize the leader state after winning an election."""
+        self._followers.match_all = position = self._followers.assumed_position
         for follower in self._followers.values():
-            follower.begin_term(self._followers.assumed_position)
+            follower.begin_term(position)
         self.link_delay = LinkDelay(self._group.runtime)
         self._elected_at, self._highest_ack = self._now(), 0
         self._handled_index, self._resumed = self._log.last_index, True
@@ -411,7 +412,8 @@ class Replication:
     def _reject(self, node: str, next_index: int) -> None:
         """Reject an append, requesting entries from ``next_index`` onward."""
         self._last_ack = None  # ensures that the next acknowledgment is not suppressed
-        self._reply(node, next_index, success=False, reset=True)
+        # A snapshot that is being installed may close the gap, so do not request another.
+        self._reply(node, next_index, success=False, reset=not self._group.snapshots.installing)
 
     def _acknowledge(self, node: str, term: int, next_index: int) -> None:
         """Acknowledge the durable entries below ``next_index``, suppressing rapid repeats."""

@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.cache.ops import Status
 from raftcache.native import ENABLED
+from raftcache.raft.log import log
 from raftcache.raft.reconfiguration import Reconfiguration
 from tests.support.cluster.stage import Stage
 
@@ -71,17 +72,44 @@ def test_next_leader_continues_after_a_completed_snapshot() -> None:
     assert follower.snapshots.received == 1
 
 
-@pytest.mark.parametrize("groups", [1, 2])
+def test_failed_leader_is_not_charged_for_the_lag_of_another_replica() -> None:
+    stage = make_stage(size=5, replication=5)
+    disconnect(stage, "n5")
+    write(stage, 12)
+    disconnect(stage, "n1")
+    write(stage, 4, "n2")
+    stage.cluster.network.heal()
+    stage.until(stage.ready)
+    assert [stage.node(x).hosted[0].raft.snapshots.received for x in ("n1", "n5")] == [0, 1]
+
+
+def test_full_reserve_abandons_only_the_longest_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log, "MAX_TRIM_BYTES", MB // 3)  # to scale with a 3 GB node
+    stage = make_stage(groups=2)
+    stage.lead(1, "n1")
+    replicas = stage.node("n3").replicas.values()
+    with monkeypatch.context() as patch:
+        for replica in replicas:
+            patch.setattr(replica.proposer, "throttle", lambda _: None)
+            patch.setattr(replica.raft, "throttled", True)
+        write(stage, 2, group=1)
+        write(stage, 15, group=0)
+    stage.wait(1.0)
+    assert [replica.raft.snapshots.received for replica in replicas] == [1, 0]
+
+
 @pytest.mark.parametrize("change", ["transfer", "crash"])
 def test_next_leader_continues_with_a_copied_learner(
-    change: str, groups: int, monkeypatch: pytest.MonkeyPatch
+    change: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage = make_stage(groups, size=5, replication=5, dead_node_timeout=600.0)
-    for group in range(groups):
-        write(stage, 3, group=group)
+    """A crash ends balancing, so that case has a repair instead."""
+    stage = make_stage(size=5, replication=5) if change == "crash" else make_stage(groups=4)
+    for group in stage.node().replicas:
+        write(stage, 2, group=group)
+    if change == "crash":
+        stage.cluster.crash("n5", power=False)
     with monkeypatch.context() as patch:
         patch.setattr(Reconfiguration, "_step", lambda *_: None)
-        stage.cluster.crash("n5", power=False)
         stage.cluster.join("n6")
         stage.until(lambda: "n6" in stage.cluster.nodes)
         hosted = stage.node("n6").hosted
@@ -91,7 +119,7 @@ def test_next_leader_continues_with_a_copied_learner(
         if change == "crash":
             stage.cluster.crash(stage.leader(learner.id), power=False)
         else:
-            stage.node(stage.leader(learner.id)).replicas[learner.id].raft.transfers.begin("n4")
-        write(stage, 6, "n4", learner.id)
+            stage.node(stage.leader(learner.id)).replicas[learner.id].raft.transfers.begin(None)
+        write(stage, 6, "n6", learner.id)
     stage.until(lambda: learner.is_voter or learner.closed, 30.0)
     assert (learner.closed, learner.snapshots.received) == (False, 1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.raft.log import log as log_module
+from raftcache.raft.options import RaftOptions
 from tests.support.raft.harness import TINY_LOG, RaftCluster, ShortLog, command
 
 SHORT_RECENT_LOG = ShortLog(max_log_bytes=5_000, log_recent_bytes=100)
@@ -80,6 +81,29 @@ def test_restarted_leader_with_a_conflicting_tail_catches_up_from_log() -> None:
     c.held.clear()
     fill(c, c.elect("b").name, range(5))
     c.elect("c")
+    c.start("a")
+    c.converge()
+    assert c["a"].group.snapshots.received == 0
+
+
+def test_conflicting_tail_needs_no_snapshot_after_a_restart_of_all_nodes() -> None:
+    c = RaftCluster(durable=True, options=RaftOptions(restart_wait_s=0.2))
+    c.elect("a")
+    fill(c, "a", range(9))
+    for name in "bc":
+        c[name].raft_log.request_snapshot()
+    c.until(lambda: all(c[name].raft_log.has_snapshot_of(2) for name in "bc"))
+    c.isolate("a")
+    c["a"].propose(b"lost", b"lost")
+    c.run_for(0.05)
+    c.crash("a")
+    c.held.clear()
+    c.elect()
+    for name in "bc":
+        c.crash(name)
+    for name in "bc":
+        c.start(name)
+    c.elect()
     c.start("a")
     c.converge()
     assert c["a"].group.snapshots.received == 0
