@@ -42,7 +42,8 @@ Each layer uses only those listed after it, which ``make lint`` checks.
     ``meter.h`` measures their CPU cost.
   - ``wal_writer.h``: the thread that writes the WAL (``runtime.threads``).
 
-- ``base/``: allocation, spans, hash functions, MessagePack, and limits that the simulator tunes.
+- ``base/``: the allocators (``slabs.h`` and ``extents.h``), spans, hash functions, MessagePack, and
+  limits that the simulator tunes.
 """
 
 from __future__ import annotations

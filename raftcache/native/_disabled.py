@@ -33,6 +33,10 @@ def decode_entry(payload: bytes | memoryview, batches: object, /) -> None:
     """Return None, which leaves every log entry to the Python decoder."""
 
 
+def untracked(items: tuple[bytes, int, int], /) -> tuple[bytes, int, int]:
+    return items
+
+
 def install_allocator() -> bool:
     return False
 

@@ -68,6 +68,7 @@ static PyMethodDef functions[] = {
     {"count_bits", count_bits, METH_VARARGS, NULL},
     {"hash_of", hash_of, METH_VARARGS, NULL},
     {"crc64", crc64, METH_VARARGS, NULL},
+    {"untracked", untracked, METH_O, NULL},
     {"count_blocks", count_blocks, METH_NOARGS, NULL},
     {"allocated_bytes", allocated_bytes, METH_NOARGS, NULL},
     {"slab_block_bytes", slab_block_bytes, METH_NOARGS, NULL},

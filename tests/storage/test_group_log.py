@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import subprocess
 import sys
@@ -25,6 +26,7 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from jepsen_like.simulation.env.runtime import SimRuntime
+from raftcache.native import ENABLED
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.log.log_entries import CorruptDataError, SnapshotHeader
 from raftcache.raft.member_list import BootstrapConfig
@@ -489,6 +491,31 @@ def test_crash_at_any_step_of_compaction_loses_nothing() -> None:
             break
         steps += 1
     assert steps >= 8 and found_new >= 1
+
+
+@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
+def test_entries_are_hidden_from_the_garbage_collector() -> None:
+    log = StorageHost().open()
+    fill(log, b"a")
+    assert not gc.is_tracked(log.entries[-1])
+
+
+def test_unused_snapshot_is_deleted_in_a_thread_and_not_rewritten_meanwhile() -> None:
+    machine = StorageHost()
+    log = machine.open()
+    fill(log, *[b"%d" % i for i in range(20)])
+    machine.run()
+    names = machine.runtime.disk.list(DIRECTORY)
+
+    async def store_twice() -> None:
+        assert await log.store_snapshot(snapshot_at(log, 5), [b"state"])
+        log.delete_unused_snapshot(5)
+        assert not await log.store_snapshot(snapshot_at(log, 5), [b"state"])
+
+    task = machine.runtime.spawn(store_twice(), "store")
+    machine.run(1.0)
+    task.result()
+    assert machine.runtime.disk.list(DIRECTORY) == names and not log.storing_snapshot
 
 
 def test_old_snapshot_is_kept_until_new_record_is_synced() -> None:

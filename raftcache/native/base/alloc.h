@@ -37,6 +37,14 @@ static inline void raw_free(void *block)
 #pragma GCC poison PyMem_RawMalloc PyMem_RawCalloc PyMem_RawRealloc PyMem_RawFree
 #pragma GCC poison PyMem_Malloc PyMem_Calloc PyMem_Realloc PyMem_Free
 
+/* ``untracked(items)``: hide a tuple without containers from the garbage collector, and return it. */
+static PyObject *untracked(PyObject *module, PyObject *items)
+{
+    if (PyTuple_CheckExact(items))
+        PyObject_GC_UnTrack(items);
+    return Py_NewRef(items);
+}
+
 static PyObject *count_blocks(PyObject *module, PyObject *unused)
 {
     return PyLong_FromSsize_t(live_blocks);

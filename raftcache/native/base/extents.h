@@ -22,6 +22,8 @@
 #define HAS_EXTENTS 0
 #endif
 
+/* Blocks up to this size are mostly the buffers of a request, for which ``malloc`` is 50 ns faster. */
+#define TINY_BYTES 512
 /* Must match ``MALLOC_THRESHOLD_BYTES`` in ``cli/serve.py``. */
 #define HUGE_BYTES ((size_t)8 << 20)
 /* Memory that one step releases, in less than 1 ms. */
@@ -206,6 +208,8 @@ static void shrink_huge(size_t bytes)
 
 static void *extent_malloc(void *context, size_t bytes)
 {
+    if (bytes <= TINY_BYTES)
+        return malloc(Py_MAX(bytes, 1));
     if (bytes >= HUGE_BYTES)
         return shrink_huge(bytes), malloc(bytes);
     bytes = extent_bytes_for(bytes);
@@ -230,43 +234,47 @@ static void *extent_calloc(void *context, size_t count, size_t bytes)
 
 static void extent_free(void *context, void *block)
 {
-    if (block == NULL)
+    int is_extent = in_arena(extent_arenas, block);
+    if (!is_extent && malloc_usable_size(block) < HUGE_BYTES) {
+        free(block);
         return;
+    }
     lock_extents();
-    if (in_arena(extent_arenas, block)) {
+    if (is_extent) {
         Extent *extent = extent_of(block), *previous = extent_at(extent, -(ptrdiff_t)extent->previous_bytes);
         size_t dirty_bytes = absorb_next(extent), before = previous->is_free ? previous->bytes : 0;
         if (before > 0)
             remove_free_extent(previous);
         add_free_extent(before > 0 ? previous : extent, before + extent->bytes, before + dirty_bytes);
-    } else if (malloc_usable_size(block) >= HUGE_BYTES)
+    } else
         *(void **)block = extents.huge, extents.huge = block;
-    else
-        free(block);
     unlock_extents();
+}
+
+/* Returns false if the extent would have to move. */
+static int resize_extent(Extent *extent, size_t bytes)
+{
+    lock_extents();
+    Extent *next = extent_at(extent, extent->bytes);
+    size_t available = extent->bytes + (next->is_free ? next->bytes : 0);
+    if (bytes <= available)
+        split_extent(extent, bytes, available, absorb_next(extent));
+    unlock_extents();
+    return bytes <= available;
 }
 
 static void *extent_realloc(void *context, void *block, size_t bytes)
 {
-    if (block == NULL)
-        return extent_malloc(context, bytes);
-    if (!in_arena(extent_arenas, block)) {
-        shrink_huge(bytes - Py_MIN(bytes, malloc_usable_size(block)));
-        return realloc(block, Py_MAX(bytes, 1));
-    }
-    lock_extents();
-    Extent *extent = extent_of(block), *next = extent_at(extent, extent->bytes);
-    size_t needed = extent_bytes_for(bytes), available = extent->bytes + (next->is_free ? next->bytes : 0);
-    int in_place = needed <= available && bytes < HUGE_BYTES;
-    if (in_place)
-        split_extent(extent, needed, available, absorb_next(extent));
-    unlock_extents();
-    void *resized = in_place ? block : extent_malloc(context, bytes);
-    if (!in_place && resized != NULL) {
-        memcpy(resized, block, Py_MIN(bytes, extent->bytes - EXTENT_HEADER_BYTES));
-        extent_free(context, block);
-    }
-    return resized;
+    int is_extent = in_arena(extent_arenas, block);
+    if (is_extent && bytes < HUGE_BYTES && resize_extent(extent_of(block), extent_bytes_for(bytes)))
+        return block;
+    size_t kept = Py_MIN(bytes, is_extent ? extent_of(block)->bytes - EXTENT_HEADER_BYTES : malloc_usable_size(block));
+    if (!is_extent && bytes >= HUGE_BYTES)
+        return shrink_huge(bytes - kept), realloc(block, bytes);
+    void *moved = extent_malloc(context, bytes);
+    if (moved != NULL && block != NULL)
+        memcpy(moved, block, kept), extent_free(context, block);
+    return moved;
 }
 
 /* ``install_allocator()``: use extents from now on, unless ``tracemalloc`` or Python's debug hooks are active. Call it

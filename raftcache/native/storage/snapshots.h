@@ -38,13 +38,9 @@ static int queues_of(Table *table, Queue **queues, int64_t *marks)
 }
 
 /* List the chunks of ``queues`` in ``cursor``, and make them copy-on-write. Returns false if out of memory. */
-static int freeze_queues(ChunkCursor *cursor, Queue *const *queues, const int64_t *marks, int count)
+static int freeze_queues(const Table *table, ChunkCursor *cursor, Queue *const *queues, const int64_t *marks, int count)
 {
-    size_t chunks = 0;
-    for (int number = 0; number < count; number++)
-        for (Chunk *chunk = queues[number]->first; chunk != NULL; chunk = chunk->next)
-            chunks++;
-    cursor->chunks = raw_calloc(chunks + 1, sizeof(FrozenChunk));
+    cursor->chunks = raw_malloc(table->order.ids * sizeof(FrozenChunk));
     for (int number = 0; cursor->chunks != NULL && number < count; number++)
         for (Chunk *chunk = queues[number]->first; chunk != NULL; chunk = chunk->next) {
             cursor->chunks[cursor->count] = (FrozenChunk){chunk, chunk->frozen, .mark = marks[number]};
@@ -81,8 +77,8 @@ static PyObject *table_freeze(Table *table, PyObject *unused)
     frozen->unclassified_count[1] = (Py_ssize_t)all[UNCLASSIFIED_PINNED].live;
     frozen->length[1] = frozen->unclassified_count[1] + (Py_ssize_t)all[PINNED].live;
     frozen->length[0] = (Py_ssize_t)table->index.count - frozen->length[1];
-    if (freeze_queues(&frozen->cursors[0], queues, marks, count)
-        && freeze_queues(&frozen->cursors[1], pinned, marks, 2))
+    if (freeze_queues(table, &frozen->cursors[0], queues, marks, count)
+        && freeze_queues(table, &frozen->cursors[1], pinned, marks, 2))
         return (PyObject *)frozen;
     Py_DECREF(frozen);
     return PyErr_NoMemory();

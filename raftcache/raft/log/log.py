@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, Callable, Iterable
 from typing import Final
 
+from raftcache.native import core
 from raftcache.raft.log.apply_record import ApplyRecord
 from raftcache.raft.log.configuration import ConfigurationTracker, decode_configuration
 from raftcache.raft.log.log_entries import (
@@ -115,7 +116,8 @@ class Log:
             self.durable_index = index
         if not self.entries:
             self.first_index = index
-        self.entries.append((command, index, term))
+        # While trimming balances appending, no collection runs, and the next would visit them all.
+        self.entries.append(core.untracked((command, index, term)))
         self.bytes += len(command)
         if command[0] == _CONFIGURATION:
             self.configurations.on_appended(index, command)
