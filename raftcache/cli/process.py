@@ -139,7 +139,7 @@ async def _run(settings: Settings, install: Callable[[Node, FrontEnds], object])
         await stop.wait()
         if fatal_errors:
             raise fatal_errors[0]
-        systemd.stopping()
+        systemd.stopping(settings.recovery_grace + settings.shutdown_grace)
         stop.clear()
         await node.graceful_stop.wait_until_safe(stop)
         _log.info("stopping")

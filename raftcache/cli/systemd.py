@@ -22,6 +22,7 @@ STALL_TIMEOUT_S: Final = 5.0
 """Much longer than it takes to connect to running nodes and elect leaders."""
 STARTUP_INTERVAL_S: Final = 0.1
 WATCHDOG_INTERVAL_S: Final = 1.0
+EXIT_TIMEOUT_S: Final = 20.0
 MAX_STATUS_CHARS: Final = 1000
 """systemd drops messages larger than 4,096 bytes."""
 
@@ -48,10 +49,11 @@ class SystemdNotifier:
             self._stall_deadline = self._runtime.now() + STALL_TIMEOUT_S
             self._poll()
 
-    def stopping(self) -> None:
-        """Report the start of the shutdown. ``TimeoutStopSec`` now replaces the watchdog."""
+    def stopping(self, grace_s: float) -> None:
+        """Report a shutdown that waits up to ``grace_s``. A timeout now replaces the watchdog."""
         self.close()
-        self._send("STOPPING=1", "STATUS=stopping")
+        timeout_us = round((grace_s + EXIT_TIMEOUT_S) * 1e6)
+        self._send("STOPPING=1", "STATUS=stopping", f"EXTEND_TIMEOUT_USEC={timeout_us}")
 
     def close(self) -> None:
         if self._timer is not None:

@@ -148,7 +148,8 @@ class SettingsSchema(BaseSettings, Limits):
         "Cluster",
         "Maximum time that a node delays its shutdown to protect data. With `memory`, it waits"
         " until the other replicas of each group form a majority. With `leave_on_stop`, it waits"
-        " until its replicas have moved. A second signal ends the wait.",
+        " until its replicas have moved. A second signal ends the wait. Unless it is set, it is"
+        " 30 s per 256 MB of `max_memory`, and at least 30 s.",
         default=30.0,
         ge=0,
     )

@@ -45,6 +45,8 @@ class Settings(SettingsSchema):
 
     def model_post_init(self, context: object, /) -> None:
         self._derive("default_timeout", self.default_timeout + REQUEST_SLACKS * self.slack_s)
+        scale = max(1, self.max_memory // Settings.model_fields["max_memory"].default)
+        self._derive("recovery_grace", scale * self.recovery_grace)
         super().model_post_init(context)
         # A lease ends well before an election timeout, even with clock drift.
         self._derive("lease_duration", min(MAX_LEASE_S, 0.75 * _lease_bound_s(self)))

@@ -78,8 +78,8 @@ def test_systemd_start_completes_while_waiting_for_peers(manager: socket.socket)
     assert "READY=1" not in lines
     assert lines[-1].startswith("STATUS=not ready: the others READY=1 are missing")
     assert "READY=1" in harness.advance(2)
-    harness.notifier.stopping()
-    assert harness.advance(10) == ["STOPPING=1", "STATUS=stopping"]
+    harness.notifier.stopping(100.0)
+    assert harness.advance(10) == ["STOPPING=1", "STATUS=stopping", "EXTEND_TIMEOUT_USEC=120000000"]
 
 
 @pytest.mark.slow

@@ -277,6 +277,11 @@ def test_max_frame_fits_largest_size_limit(limit: str) -> None:
     assert load_settings(**flags).max_frame >= 1025 * 1024**2
 
 
+def test_recovery_grace_grows_with_max_memory_unless_it_is_set() -> None:
+    assert [load_settings(max_memory=x).recovery_grace for x in ("64mb", "3gb")] == [30, 360]
+    assert load_settings(max_memory="3gb", recovery_grace="5s").recovery_grace == 5
+
+
 def test_max_timeout_is_at_least_default_timeout() -> None:
     assert load_settings(default_timeout="2m").max_timeout == 120
 
