@@ -91,6 +91,7 @@ TESTERS: Final[Mapping[str, Focus]] = {
             "cluster.watch",
             "cluster.replica.near_leases",
             "cluster.replica.near_holders",
+            "cluster.replica.backpressure",
             "cache.engine.sessions",
             "compat.redis.pubsub.changefeed",
             "compat.redis.server.commands.tracking",

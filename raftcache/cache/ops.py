@@ -852,6 +852,9 @@ class Stage(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_default
     events: tuple[tuple[str, bytes], ...] = ()
 
 
+TXN_BYTES: Final = 16
+
+
 class Prepare(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     """Request a vote on the slice ``part`` in two-phase commit (``cache.engine.participant``)."""
 
@@ -1019,7 +1022,10 @@ REVOKED: Final = Result(Status.UNAVAILABLE, number=Cause.REVOKED)
 """Result of an operation whose authorization ended before it started."""
 REVOKED_REASON: Final = "The user's permissions have changed or cannot be confirmed"
 BLOCKED: Final = Result(Status.UNAVAILABLE, number=Cause.BLOCKED)
-"""Result of an operation that timed out behind a locked key or a near cache lease."""
+"""Result of an operation that timed out behind a locked key, a near cache lease or eviction.
+
+As a vote, it is a no vote after which the transaction is retried until its deadline.
+"""
 ARC_SPLIT: Final = Result(Status.UNAVAILABLE, number=Cause.ARC_SPLIT)
 """Result of an operation that was submitted to an arc that has split. The slot map has advanced."""
 PIPELINE_FULL: Final = Result(Status.LIMIT_EXCEEDED, number=Cause.PIPELINE_FULL)

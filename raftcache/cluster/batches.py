@@ -221,7 +221,7 @@ class Batch(msgspec.Struct, eq=False):
     recalled: bool = False
     """Whether the current attempt must end early (see ``routing.revocation``)."""
     blocked: bool = False
-    """Whether the batch was resubmitted because of a locked key or a near cache lease."""
+    """Whether the batch has waited for a locked key, a near cache lease or eviction."""
     waiting_since: float = 0.0
     """When the batch began to wait for locked keys, or 0."""
     finished: bool = False

@@ -328,5 +328,5 @@ def test_near_eviction_copies_a_bounded_size_of_keys() -> None:
         machine.cache.table.add(key, Entry(b"", 1), False, CONDEMNED, 0)
     replica, leases = Mock(machine=machine, applying=False, id=0), Mock()
     leases.held.return_value = ()
-    NearEvictor(replica, leases, submit, float).advance()
+    NearEvictor(replica, leases, Mock(is_overrun=False), submit, float).advance()
     assert submit.called and sum(map(len, leases.held.call_args.args[0])) < MB

@@ -18,5 +18,6 @@
 - ``at_most_once``: no write is applied more often than clients submitted it.
 - ``monotonic_time``: the Unix time that all nodes share never decreases noticeably on any node.
 - ``divergence``: state digests differ only after injected corruption, which is repaired.
+- ``memory_bound``: writes do not outrun the eviction of near keys.
 - ``usage``: the sizes in the usage report match the tables.
 """

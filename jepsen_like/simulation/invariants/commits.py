@@ -18,8 +18,7 @@ from typing import Any
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.shadow import Change
 from raftcache.cache.keyspace.table import Entry
-from raftcache.cache.ops import Decide, Forget, Prepare
-from raftcache.cluster.txn.coordinator import TXN_BYTES
+from raftcache.cache.ops import TXN_BYTES, Decide, Forget, Prepare
 
 
 @dataclass(slots=True)

@@ -8,6 +8,7 @@ suspended, reconnect, or never acknowledge. Its reads must be linearizable. In a
 - No copy of a key is granted while a write to that key is in flight.
 
 With little memory, each holder also fills a group with near keys, so that its copies are evicted.
+Bursts of other keys then cause backpressure (see ``invariants.memory_bound``).
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ import raftcache
 from jepsen_like.clients.connection import PipelinedConnection
 from jepsen_like.clients.target import OutcomeUnknown
 from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.simulation.invariants.memory_bound import MemoryBound
 from jepsen_like.simulation.invariants.shadow import AppliedEntry
 from jepsen_like.simulation.workloads.writes import NEAR_PREFIX
 from raftcache.cache.command_batch import Results
@@ -69,6 +71,8 @@ CLOCK_BOOTTIME: Final = 7
 """The ID of Linux's clock that keeps running during a suspend."""
 FILL: Final = "redis.call('SETRANGE', KEYS[1], ARGV[1], '1') redis.call('EXPIRE', KEYS[1], 60)"
 FILLER_BYTES: Final = (2_000, 60_000, 100_000)
+BURST_WRITES: Final = 12
+BURST_VALUE_BYTES: Final = 20_000
 MAX_READS_WITHOUT_HIT: Final = 60
 """Number of lease requests after which at least one read must have been a near cache hit.
 
@@ -140,7 +144,7 @@ class NearWorkload:
         ]
         self._late = rng.choice((0.1, 0.3))
         """Probability that a near cache client processes a response or a revocation late."""
-        self._checker.entry_listeners.append(self._on_entry)
+        self._checker.entry_listeners += self._on_entry, MemoryBound(run.scheduler).on_entry
 
     def start(self) -> None:
         for holder in self.holders:
@@ -277,6 +281,21 @@ class NearWorkload:
                 await client.get(held)
                 writes = (client.command("EVAL", FILL, 1, key, size) for key in large)
                 await asyncio.gather(*writes, return_exceptions=True)
+                if not self._writers.calm and rng.random() < 0.3:
+                    size = min(limit, BURST_VALUE_BYTES)
+                    burst = [self._add(client, tag, size) for _ in range(BURST_WRITES)]
+                    await asyncio.gather(*burst, return_exceptions=True)
+
+    async def _add(self, client: raftcache.AsyncClient, tag: str, size: int) -> None:
+        """Add a key that no client can hold, on any ``WritePath``."""
+        key, draw = f"burst{{{tag}}}{self._random.randrange(1000)}", self._random.randrange(3)
+        if draw:  # a second key is often in another group
+            keys = [key, f"burst{self._random.randrange(1000)}"][:draw]
+            await client.command(
+                "EVAL", f"redis.call('EXISTS', KEYS[#KEYS]) {FILL}", draw, *keys, size
+            )
+        else:
+            await client.set(key, "1" * size, ttl=60)
 
     async def _disturb(self, holder: _Holder) -> None:
         fault = self._random.choice(("pause", "configure", *2 * ["suspend", "reconnect"]))

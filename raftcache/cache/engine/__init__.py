@@ -3,6 +3,7 @@
 - ``state_machine``: ``Machine``, which applies log entries and serves reads.
 - ``registry``: the declared properties of each operation.
 - ``written_keys``: the keys that an operation may change.
+- ``growth``: the evictable bytes that an operation adds.
 - ``cost``: estimates of the time to apply operations, used to limit the size of a log entry.
 - ``sessions``: cached results of earlier writes, for idempotent retries.
 - ``horizons``: the dates of writes whose results were dropped.

@@ -59,6 +59,7 @@ class WorkEstimator:
                 self.copied += self._length(op.key)
         if type(op) is Move:
             self._edited[op.to] = self._length(op.key)
+            self.copied += self._edited[op.to] if op.copy else 0
         return work + (ENTRY_WORK if spec.work is None else spec.work(op, self._length))
 
     def _estimate_compound(self, op: Any) -> int:

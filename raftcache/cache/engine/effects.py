@@ -155,7 +155,7 @@ def build_changes(cache: Cache, op: Effects) -> Changes | None:
             if not change.step:
                 changes[change.key] = None
                 continue
-            changes[change.key] = _build(cache, op, change)
+            changes[change.key] = build_entry(cache, op, change)
             if change.kind:
                 work += SPLICE_WORK * sum(map(len, change.splices))
             elif change.edits:
@@ -166,7 +166,7 @@ def build_changes(cache: Cache, op: Effects) -> Changes | None:
     return changes
 
 
-def _build(cache: Cache, op: Effects, change: Change) -> Entry | Edit:
+def build_entry(cache: Cache, op: Effects, change: Change) -> Entry | Edit:
     """Return the new entry for a change other than a deletion. Raise if it is malformed."""
     table, key, source, token = cache.table, change.key, change.source, change.token
     if token > op.version:

@@ -497,7 +497,7 @@ class Cache:
             table.budget = budget
 
     def evict(self, op: Evict, locked: Collection[object]) -> None:
-        for key in op.keys:
+        for key in paced(op.keys):
             entry = self.table.get(key)
             if entry is None or entry.version > op.version:
                 continue

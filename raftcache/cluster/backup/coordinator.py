@@ -26,12 +26,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftcache.cache.keyspace.ring import arc_of, groups_for
+from raftcache.cache.ops import TXN_BYTES
 from raftcache.cluster.backup.snapshots import FrozenGroups
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep, broadcast, payload
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
-from raftcache.cluster.txn.coordinator import TXN_BYTES, votes_of
+from raftcache.cluster.txn.coordinator import votes_of
 from raftcache.config.limits import Limits
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import mark

@@ -12,7 +12,7 @@
 - ``lock_table``: requests that wait for keys locked by a cross-group transaction.
 - ``near_leases``: leases on the copies of keys in clients' near caches, and the writes that wait
   for them. ``near_holders``: the connections of these clients. ``near_eviction``: evicts their
-  keys.
+  keys. ``backpressure``: the writes that wait for that eviction.
 - ``touches``: records which keys were read, for eviction.
 - ``demand``: the group's demand for memory, and the writes that wait for a larger budget.
 - ``idle_times``: estimates how long the group's keys have not been used.

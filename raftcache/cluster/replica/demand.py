@@ -106,6 +106,7 @@ class DemandTracker:
         """Number of bytes that may be written before the memory demand is checked again."""
         self.holding = False
         """Whether writes are waiting for a larger memory budget."""
+        self._would_fail = False
         self.report_below = 0
         """Memory usage below which a new status report is due."""
         self._admitted = 0
@@ -135,6 +136,15 @@ class DemandTracker:
         """The largest memory budget that the group can be granted, in bytes."""
         return self._budgets.limit(self._group)[0]
 
+    @property
+    def holds_all(self) -> bool:
+        """Whether every write waits for a larger budget.
+
+        The memory may have to come from another group's near keys. A wait that only avoids
+        evictions is then left to ``backpressure``, which exempts deletions and protected keys.
+        """
+        return self.holding and (self._would_fail or not self._machine().cache.evicts_near_keys)
+
     def _sample(self) -> IdleTimes:
         if self._idle_times is None:
             self._idle_times = IdleTimes(self._machine().cache, self._now())
@@ -159,11 +169,17 @@ class DemandTracker:
         growth += self._machine().cache.headroom_for(growth)
         if growth <= self.credit and not min_budget:
             self.credit -= growth
+        elif self.holding and not (self.holds_all or min_budget or exact) and self._fits(growth):
+            mark("write overtakes those that wait for a larger memory budget")
         elif self._must_wait(_Request(growth + self._admitted, largest, min_budget, exact)):
             self._admitted = 0
             return False
         self._admitted += growth
         return True
+
+    def _fits(self, growth: int) -> bool:
+        machine, pending = self._machine(), growth + self._admitted + sum(self._in_flight)
+        return usage(machine)[1] + pending <= machine.settings.budget_bytes
 
     def on_propose(self, touched: Sequence[bytes]) -> None:
         """Record that a log entry was proposed. ``touched`` lists the recently read keys in it."""
@@ -192,6 +208,7 @@ class DemandTracker:
             if not budget or demand.needed > budget < budgets.expected_budget(self._group, demand):
                 self._request, self._requested_at = request, now
                 would_fail = not budget or demand.exact or demand.required > budget
+                self._would_fail = would_fail or request.min_budget > 0 or free < 0
                 self.holding = self._may_wait(budget, now, would_fail)
                 if earlier is None or (self.holding and request != earlier):
                     budgets.report_soon()

@@ -10,6 +10,7 @@ from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
 from raftcache.cache.ops import Configure
 from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, Batch
+from raftcache.cluster.replica.backpressure import Backpressure
 from raftcache.cluster.replica.demand import BudgetSource, DemandTracker
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.lock_table import LockTable
@@ -139,6 +140,7 @@ class ReplicaState(Protocol):
     locks: LockTable
     leases: NearLeases
     evictor: NearEvictor
+    backpressure: Backpressure
     demand: DemandTracker
     evaluator: Evaluator
     applying: bool

@@ -56,13 +56,19 @@ class LockTable:
         """The batches that wait for keys, each with the IDs of the transactions that block it."""
         self._unsplit: set[Batch] = set()
         """The waiting batches that were not split, although only some of their keys are locked."""
-        self._draining = False
+        self._gates: set[bytes] = set()
+
+    def set_gate(self, gate: bytes, *, closed: bool) -> None:
+        """Close or open a *gate*: a holder for ``hold`` that is not a transaction."""
+        if closed:
+            self._gates.add(gate)
+        elif gate in self._gates:
+            self._gates.remove(gate)
+            self.release()
 
     def set_draining(self, draining: bool) -> None:
         """Set whether votes that would lock more keys must wait."""
-        if draining != self._draining:
-            self._draining = draining
-            self.release()
+        self.set_gate(_SPLIT, closed=draining)
 
     def _holders(self) -> set[bytes]:
         """Return all transactions that have locked keys or are about to."""
@@ -131,7 +137,7 @@ class LockTable:
         """Return the parts of ``batches`` that can be proposed now, and record their locks."""
         admitted: list[Batch] = []
         for batch in batches:
-            if self._draining and _only_adds_locks(batch):
+            if _SPLIT in self._gates and _only_adds_locks(batch):
                 self.hold(batch, {_SPLIT})
                 continue
             unlocked = self.without_locked(batch)
@@ -156,8 +162,7 @@ class LockTable:
         if not self.waiting:
             return
         held, waiting, self.waiting = self._holders(), self.waiting, []
-        if self._draining:
-            held.add(_SPLIT)
+        held |= self._gates
         for batch, holders in waiting:
             if held.isdisjoint(holders) or (split and batch in self._unsplit):
                 self._unsplit.discard(batch)

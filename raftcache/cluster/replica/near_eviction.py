@@ -3,8 +3,7 @@
 Near keys share the policy's order and protection rules with all other keys. The table only
 *condemns* a near victim (see ``cache.keyspace.table.CONDEMNED``), and the leader then deletes it
 with an ``Evict``. Each log entry ends by selecting victims until ``Cache.headroom`` is free. The
-leader starts when condemned keys fill 1/4 of the headroom. Above 1/2, eviction *lags*, and writes
-to unprotected near keys wait. The other half is for the remaining writes, which never wait for it.
+leader starts when condemned keys fill 1/4 of the headroom.
 
 **Safety.** A condemned key keeps its value and version, so its copies stay valid. Only ``Evict``
 evicts it, and that passes ``NearLeases`` like any write, also after an election or a split. The
@@ -17,8 +16,8 @@ at most one lease, and reads cannot save its keys. Locked keys are passed over, 
 keys get a second chance, but only for ``MAX_FRUITLESS_STEPS`` in a row.
 
 **Memory.** Condemned keys do not count against the budget, so they never cause a rejection. A group
-exceeds its budget only by condemned keys: if a burst is larger than the rest of the headroom, and
-only until they are deleted. Near keys cannot prolong this, because their writes wait.
+exceeds its budget only by condemned keys, which ``backpressure`` limits. Writes to protected keys
+are exempt from that, so steps are ``OVERRUN_FACTOR`` times larger if those outpace eviction.
 
 **Order.** The leader does not see the hits in a near cache, so it touches a held victim instead of
 deleting it. Clients do not report the copies that they drop, so held keys could displace all
@@ -35,6 +34,7 @@ from raftcache.cache.command_batch import CommandBatch, Results
 from raftcache.cache.ops import Evict
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.replica.backpressure import Backpressure
 from raftcache.cluster.replica.near_leases import COPY_BYTES, MAX_REVOKED_BYTES, Grantor, NearLeases
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import mark
@@ -42,6 +42,8 @@ from raftcache.runtime.buggify import mark
 MAX_KEYS: Final = 1024
 MAX_KEY_BYTES: Final = 256 * 1024
 """Limits of one *step*, which is one ``Evict``."""
+OVERRUN_FACTOR: Final = 16
+"""Lets a step delete about as many small keys as a full log entry can condemn."""
 MAX_LOCKED_KEYS: Final = 4096
 """Number of locked keys that a step can pass over."""
 MAX_FRUITLESS_STEPS: Final = 32
@@ -56,53 +58,61 @@ class NearEvictor:
         self,
         replica: Grantor,
         leases: NearLeases,
+        backpressure: Backpressure,
         submit: Callable[[Batch], None],
         now: Callable[[], float],
     ) -> None:
         self._replica, self._leases, self._submit, self._now = replica, leases, submit, now
+        self._backpressure = backpressure
         self._pending = False
+        self._step_bytes = 0
         self._fruitless, self._fruitless_since = 0, 0.0
 
     def advance(self) -> None:
-        """Start a step if one is due, and report to the leases whether eviction lags."""
+        """Start a step if one is due, and update the backpressure."""
         if self._replica.applying:
             return
         cache = self._replica.machine.cache
         backlog = cache.table.condemned_bytes
         if not backlog:
-            self._leases.set_eviction_lags(False)
+            self._backpressure.update(0)
             self._fruitless = 0
             return
         locks = self._replica.machine.participant.locks
         # Less than the headroom is free if the state machine has yet to select more victims.
-        room = max(0, min(cache.headroom, cache.table.budget - cache.table.used))
-        if locks and backlog > room // 4:
+        free = max(0, min(cache.headroom, cache.table.budget - cache.table.used))
+        if locks and backlog > free // 4:
             backlog -= sum(cost for key, cost in self._candidates() if key in locks)
-        self._leases.set_eviction_lags(backlog > room // 2)
-        if backlog <= room // 4:
+        self._backpressure.update(cache.table.condemned_bytes - backlog)
+        if backlog <= free // 4:
             self._fruitless = 0
         elif not self._pending:
-            victims = [each for each in self._candidates() if each[0] not in locks]
+            factor = OVERRUN_FACTOR if self._backpressure.is_overrun else 1
+            victims = [each for each in self._candidates(factor) if each[0] not in locks]
             if victims:
                 batch = Batch(self._replica.id, BatchKind.WRITE, self._on_ended)
-                batch.ops, self._pending = CommandBatch([self._step(victims[:MAX_KEYS])]), True
+                step = self._step(victims[: factor * MAX_KEYS], factor * MAX_KEY_BYTES)
+                self._step_bytes = sum(map(dict(victims).__getitem__, step.keys))
+                batch.ops, self._pending = CommandBatch([step]), True
                 self._submit(batch)
 
-    def _candidates(self) -> list[tuple[bytes, int]]:
+    def _candidates(self, factor: int = 1) -> list[tuple[bytes, int]]:
         """Return enough condemned keys for a step, with their costs. Each key is a copy."""
         table, locks = self._replica.machine.cache.table, self._replica.machine.participant.locks
-        for limit in (MAX_KEYS // 64, MAX_KEYS // 8):
+        for limit in (factor * MAX_KEYS // 64, factor * MAX_KEYS // 8):
             found = table.condemned(limit)
-            if sum(len(key) for key, _ in found if key not in locks) > MAX_KEY_BYTES:
+            if sum(len(key) for key, _ in found if key not in locks) > factor * MAX_KEY_BYTES:
                 return found
-        return table.condemned(MAX_KEYS + min(len(locks), MAX_LOCKED_KEYS))
+        return table.condemned(factor * MAX_KEYS + min(len(locks), MAX_LOCKED_KEYS))
 
-    def _on_ended(self, _batch: Batch, _outcome: ProposalOutcome, _results: Results) -> None:
+    def _on_ended(self, _batch: Batch, _outcome: ProposalOutcome, results: Results) -> None:
+        if results and not results.locked:
+            self._backpressure.ceiling -= self._step_bytes // 2
         self._pending = False
 
-    def _step(self, victims: list[tuple[bytes, int]]) -> Evict:
+    def _step(self, victims: list[tuple[bytes, int]], max_bytes: int) -> Evict:
         cache, leases, now = self._replica.machine.cache, self._leases, self._now()
-        free, held = self._partition(victims)
+        free, held = self._partition(victims, max_bytes)
         held_bytes = sum(held.values())
         if not self._fruitless:
             self._fruitless_since = now
@@ -120,7 +130,7 @@ class NearEvictor:
         return Evict((*free,), cache.table.version, (*held,))
 
     def _partition(
-        self, victims: list[tuple[bytes, int]]
+        self, victims: list[tuple[bytes, int]], max_bytes: int
     ) -> tuple[dict[bytes, int], dict[bytes, int]]:
         """Return the costs of the victims that fit into one step: the free and the held ones."""
         in_near_caches = self._leases.held(key for key, _ in victims)
@@ -129,7 +139,7 @@ class NearEvictor:
         for key, cost in victims:
             size += len(key)
             revoked += COPY_BYTES + len(key) if key in in_near_caches else 0
-            if (free or held) and (size > MAX_KEY_BYTES or revoked > MAX_REVOKED_BYTES):
+            if (free or held) and (size > max_bytes or revoked > MAX_REVOKED_BYTES):
                 break
             (held if key in in_near_caches else free)[key] = cost
         return free, held

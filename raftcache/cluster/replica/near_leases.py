@@ -27,7 +27,7 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results, find_prefixed_writes
 from raftcache.cache.engine.written_keys import ALL_KEYS, written_keys
 from raftcache.cache.errors import KeyLockedError
-from raftcache.cache.ops import AcquireLease, Configure, Effects, Eval, Evict, Result, Status
+from raftcache.cache.ops import AcquireLease, Configure, Effects, Eval, Result, Status
 from raftcache.cache.result_views import LeaseGrant
 from raftcache.cluster.batches import Batch, sub_batch
 from raftcache.cluster.messages import RevocationAck, RevokeCopies
@@ -106,14 +106,12 @@ class _LeaseSession:
 class _DelayedWrite:
     """The waiting writes to a set of keys. Grants stop, so that readers cannot starve them."""
 
-    __slots__ = ("expires_at", "keys", "name", "needs_space", "sessions", "since", "unwritten")
+    __slots__ = ("expires_at", "keys", "name", "sessions", "since", "unwritten")
 
     def __init__(self, name: str, keys: Keys, now: float) -> None:
         self.name, self.keys, self.since = name, keys, now
         self.sessions: Sequence[_LeaseSession] = ()
         """The near cache clients whose acknowledgments the writes are waiting for."""
-        self.needs_space = False
-        """Whether the writes also wait while eviction lags."""
         self.unwritten: set[bytes | None] = set()
         """The keys whose delayed writes have not been proposed yet."""
         self.expires_at = now
@@ -150,7 +148,6 @@ class NearLeases:
         self._in_flight: deque[tuple[int, Keys]] = deque()
         """The log index and cacheable keys of each unapplied write."""
         self._next_sweep_at = 0.0
-        self._eviction_lags = False
 
     def update(self) -> None:
         """Adapt to a change of the replica's role, term or settings."""
@@ -160,7 +157,6 @@ class NearLeases:
             self._term, self._elected_at = term, self._runtime.now()
             self.sessions, self.bytes = {}, 0
             self._in_flight.clear()
-            self._eviction_lags = False
             self._delayed, self._delayed_by_name, self._delayed_by_key = {}, {}, {}
             waiting, self._waiting = self._waiting, []
             for_each(waiting, lambda each: each[0].end_attempt(ProposalOutcome.NOT_APPLIED))
@@ -281,13 +277,11 @@ class NearLeases:
             return batch
         count, now = len(ops), self._runtime.now()
         lengths = batch.pipeline_lengths()
-        # The commands of an ``Effects`` have passed ``check_changes``.
-        may_grow = type(ops[0]) not in (Effects, Evict)
         free: list[int] = []
         delayed: list[_DelayedWrite] = []
         for start, stop in pairwise((0, *accumulate(lengths)) if lengths else range(count + 1)):
             keys = frozenset(key for index in range(start, stop) for key in written.get(index, ()))
-            if keys and (write := self._revoke(keys, now, may_grow=may_grow)) is not None:
+            if keys and (write := self._revoke(keys, now)) is not None:
                 delayed.append(write)
             else:
                 free += range(start, stop)
@@ -360,8 +354,6 @@ class NearLeases:
         return write is not None and self._blocks(write, self._runtime.now())
 
     def _blocks(self, write: _DelayedWrite, now: float) -> bool:
-        if write.needs_space and self._eviction_lags:
-            return True
         return self._is_new_leader(now) or any(x.blocks(write.keys, now) for x in write.sessions)
 
     @property
@@ -390,28 +382,17 @@ class NearLeases:
                 found |= wanted & session.revoked
         return found
 
-    def set_eviction_lags(self, lags: bool) -> None:
-        """Set whether writes to unprotected keys must wait."""
-        if self._eviction_lags and not lags:
-            self._runtime.tick.schedule(DISPATCH, self._resume)
-        self._eviction_lags = lags
-
-    def _needs_space(self, keys: Keys) -> bool:
-        protected = self._replica.machine.cache.protected
-        return any(key is not None and key not in protected for key in keys)
-
     # -- revocations
 
-    def _revoke(self, keys: Keys, now: float, *, may_grow: bool = True) -> _DelayedWrite | None:
+    def _revoke(self, keys: Keys, now: float) -> _DelayedWrite | None:
         """Revoke ``keys`` and return the delayed write, or None if it need not wait."""
         blocking = self.revoke_copies(keys, now)
-        needs_space = self._eviction_lags and may_grow and self._needs_space(keys)
-        if not blocking and not self._is_new_leader(now) and not needs_space:
+        if not blocking and not self._is_new_leader(now):
             return None
         for session in blocking:
             session.delays_write = True
         write = self._delay(keys, now)
-        write.sessions, write.needs_space = blocking, needs_space
+        write.sessions = blocking
         return write
 
     def revoke_copies(self, keys: Keys, now: float) -> list[_LeaseSession]:

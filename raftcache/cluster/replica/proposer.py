@@ -37,6 +37,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import Batch, can_be_declined, sub_batch
 from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.replica.backpressure import EVICTION, WritePath
 from raftcache.cluster.replica.demand import entry_overhead
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
 from raftcache.cluster.replica.settings_writer import SettingsWriter
@@ -188,7 +189,7 @@ class Proposer:
             return self._propose_split_step()
         if self._settings_writer.due and not evaluator.started:
             return self._propose_settings()
-        if replica.demand.holding and not evaluator.started:
+        if replica.demand.holds_all and not evaluator.started:
             return WaitReason.MEMORY_BUDGET
         if evaluator.active and (evaluator.started or not (self._plain_next and self.has_queue)):
             return self._evaluate()
@@ -221,6 +222,8 @@ class Proposer:
         """Dequeue the next entry's batches. The first ``evaluated`` have had a memory check."""
         self._plain_next = False
         batches, growth = self._next_entry()
+        if self._replica.machine.cache.evicts_near_keys:
+            batches, growth = self._within_room(batches, growth)
         if len(batches) > evaluated and not self._has_memory(batches, growth):
             self._requeue(batches[evaluated:])
             batches = batches[:evaluated]
@@ -259,6 +262,7 @@ class Proposer:
             replica.leases.on_propose(ops)
         self._in_flight.dispatch(pipelined=replica.raft.replication.link_delay.is_slow)
         replica.demand.on_propose(touched)
+        replica.backpressure.on_propose()
         replica.raft.propose(entry, ops, applied)
 
     def _entry_ended(
@@ -284,6 +288,7 @@ class Proposer:
             metrics.not_applied += operations
         self._in_flight.end(single=operations == 1)
         replica.demand.on_entry_ended()
+        replica.backpressure.on_entry_ended()
         table = replica.machine.cache.table
         used = table.used + replica.machine.cache.headroom
         if used < replica.demand.report_below:
@@ -403,14 +408,40 @@ class Proposer:
 
     # -- admission
 
+    def _within_room(self, batches: list[Batch], growth: int) -> tuple[list[Batch], int]:
+        """Hold back the writes that must wait for eviction. Return the rest and their memory."""
+        backpressure = self._replica.backpressure
+        if growth < backpressure.room:
+            backpressure.charge(WritePath.PLAIN, growth)
+            return batches, growth
+        admitted = []
+        for batch in batches:
+            if (part := backpressure.admit(batch)) is not None:
+                admitted.append(part)
+            else:
+                self._hold_for_eviction(batch)
+        if admitted != batches:
+            growth = sum(each.size + ENTRY_BYTES * len(each.ops) for each in admitted)
+        return admitted, growth
+
+    def _hold_for_eviction(self, batch: Batch) -> None:
+        while batch.parent is not None:  # the rest of it may have other clients' deletions
+            batch = batch.parent
+            batch.mark_waiting()
+            if (part := self._replica.backpressure.admit(batch)) is not None:
+                self.submit(part)
+                return
+        batch.blocked = True
+        self._replica.locks.hold(batch, {EVICTION})
+
     def _has_memory(self, batches: Sequence[Batch], growth: int) -> bool:
         """Return whether ``growth`` bytes can be added without waiting for a larger budget."""
         demand = self._replica.demand
         if growth <= demand.credit:
-            return not demand.holding and demand.admit(growth)
+            return not demand.holds_all and demand.admit(growth)
         largest = max(batch.size // max(1, len(batch.ops)) for batch in batches)
         exact = any(x.ops.heavy and _must_not_evict(x.ops[0]) for x in batches)
-        return not demand.holding and demand.admit(growth, largest, exact=exact)
+        return not demand.holds_all and demand.admit(growth, largest, exact=exact)
 
     def _admit(self, batches: list[Batch]) -> list[Batch]:
         replica = self._replica
@@ -591,7 +622,7 @@ class Proposer:
     @property
     def idle(self) -> bool:
         """Whether no log entry is in flight or about to be proposed."""
-        queued = self.has_queue and not self._replica.demand.holding
+        queued = self.has_queue and not self._replica.demand.holds_all
         return not (queued or self._in_flight.in_flight or self._settings_writer.due)
 
     # -- time and key versions

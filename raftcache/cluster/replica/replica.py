@@ -19,6 +19,7 @@ from raftcache.cache.ops import Detach, Result, Status, TwoPhaseCommit
 from raftcache.cluster.batches import MUTATING_KINDS, READ_KINDS, Batch
 from raftcache.cluster.dispatch import CONTROL_INTERVAL_S
 from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.replica.backpressure import Backpressure
 from raftcache.cluster.replica.demand import DemandTracker
 from raftcache.cluster.replica.downtime import Downtime
 from raftcache.cluster.replica.evaluator import BUSY_S, Evaluator
@@ -129,14 +130,17 @@ class Replica:
             runtime.now,
             host.budgets,
             lambda: self.machine,
-            self.proposer.schedule,
+            self._on_budget_wait_ended,
             host.peers.slack_s,
         )
         self.locks = LockTable(runtime, lambda: self.machine, self._on_unlocked)
         self.leases = NearLeases(
             self, host.holders, self._on_unlocked, options.raft.max_clock_drift
         )
-        self.evictor = NearEvictor(self, self.leases, self.proposer.submit, runtime.now)
+        self.backpressure = Backpressure(self, runtime.now)
+        self.evictor = NearEvictor(
+            self, self.leases, self.backpressure, self.proposer.submit, runtime.now
+        )
         self.evaluator = Evaluator()  # ``ReplicaManager.add`` replaces it
         expected = host.topology.configurations[group]
         self.raft = RaftGroup(group, expected, options.raft, log, self, host.peers)
@@ -417,6 +421,7 @@ class Replica:
             self.proposer.reject_waiting()
             self.locks.expire_waiters(force=True)
         elif self.raft.leader_ready:
+            self.backpressure.ceiling = self.machine.stats.bytes  # a reduction may be in progress
             self.split.advance()
         self.proposer.schedule()
         self._host.on_group_change(self.id)
@@ -518,6 +523,10 @@ class Replica:
             if grant is not None and grant.revision > self.machine.settings.budget_revision:
                 self.update_settings()
             self.demand.recheck()
+
+    def _on_budget_wait_ended(self) -> None:
+        self.evictor.advance()
+        self.proposer.schedule()
 
     def update_settings(self) -> bool:
         """On the leader, schedule an update of outdated settings. Return whether one is due."""

@@ -25,6 +25,8 @@ from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE, reply_limit_for
 from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.ops import (
     ARC_SPLIT,
+    BLOCKED,
+    TXN_BYTES,
     Atomic,
     Decide,
     Forget,
@@ -72,6 +74,8 @@ MAX_SLACK_S: Final = 60.0
 """The voting deadline and the timeouts grow by this many times ``slack_s``, up to the maximum."""
 LOCK_RETRY_DELAY_S: Final = 0.01
 """Delay before retrying a transaction whose keys are still locked after it waited for them."""
+BLOCKED_RETRY_S: Final = 0.05
+"""Delay after a ``BLOCKED`` vote (see ``replica.backpressure``)."""
 READ_ATTEMPTS: Final = 4
 """Lock-free attempts at a multi-group read before it falls back to two-phase commit."""
 STEP_TIMEOUT_S: Final = 5.0
@@ -92,7 +96,6 @@ KEYS_PER_S: Final = 4096
 """Assumed rate at which a large transaction's keys are processed, used to extend the timeout."""
 MAX_EXTRA_S: Final = 105.0
 """Maximum extension of ``LIFETIME_MS``. The total must stay below ``MAX_AHEAD_MS``."""
-TXN_BYTES: Final = 16
 
 _PAST: Final = -1
 """The voting deadline for a group whose clock is unknown. It votes no and reports its clock.
@@ -453,9 +456,13 @@ class Coordinator:
         runtime = self._owner.runtime
         while self._slots is self._owner.slots:
             started = runtime.now()
-            if (result := await self._attempt(sequential)) is not None:
+            result = await self._attempt(sequential)
+            has_time = runtime.now() + 2 * BLOCKED_RETRY_S < self._context.deadline
+            if result == BLOCKED and has_time and self._on_end is None:  # or the sequencer retries
+                await sleep(runtime, BLOCKED_RETRY_S)
+            elif result is not None:
                 return result
-            if not sequential:
+            elif not sequential:
                 sequential = True  # wait for the locks in each group
             elif 1000 * (runtime.now() - started) > RECOVER_MS:
                 # Recovery may have aborted this slow attempt, and would abort the next one too.

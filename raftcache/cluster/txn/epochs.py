@@ -19,6 +19,7 @@ from raftcache.cache.engine.apply import MAX_FLAGS
 from raftcache.cache.engine.participant import all_keys, locks_of
 from raftcache.cache.engine.registry import keys_used, needs_evaluation
 from raftcache.cache.ops import (
+    BLOCKED,
     MAX_TTL_MS,
     Append,
     Atomic,
@@ -168,6 +169,8 @@ class Epoch(Coordinator):
     async def _conclude(self, votes: Sequence[Result], commit: bool, sequential: bool) -> Result:
         """Return the result of the only attempt. The sequencer retries the members."""
         mark("votes on a transaction epoch received")
+        if BLOCKED in votes:
+            return Result(Status.LOCKED)  # only some of the members may have to wait
         if not commit:
             causes = (vote.status for vote in votes if vote.status not in _TRANSIENT)
             status = next(causes, Status.ABORTED)

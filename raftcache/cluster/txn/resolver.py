@@ -30,7 +30,7 @@ from typing import Any, Final, Protocol
 
 from raftcache.cache.command_batch import Results
 from raftcache.cache.engine.vote_receipts import VoteReceipt, decode_retained, decode_vote_receipts
-from raftcache.cache.ops import Atomic, Fence, Idempotent, Result, Status
+from raftcache.cache.ops import TXN_BYTES, Atomic, Fence, Idempotent, Result, Status
 from raftcache.cache.result_views import FenceResult
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.dispatch import NodeEvent, handles
@@ -38,7 +38,7 @@ from raftcache.cluster.messages import Ticket
 from raftcache.cluster.request_context import DEADLINE_TOLERANCE_S, EXPIRY_MARGIN_S, RequestContext
 from raftcache.cluster.slots import UNSPLIT, SlotMap
 from raftcache.cluster.topology import Topology
-from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, TXN_BYTES, Transactions
+from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions
 from raftcache.cluster.txn.epochs import Member
 from raftcache.cluster.txn.evaluator import final_result, possible_groups
 from raftcache.cluster.txn.manifests import Manifest, decode_manifest

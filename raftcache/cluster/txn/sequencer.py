@@ -21,7 +21,17 @@ from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.engine.written_keys import written_keys
-from raftcache.cache.ops import POSTPONED, REVOKED, Atomic, Get, Idempotent, Inspect, Result, Status
+from raftcache.cache.ops import (
+    BLOCKED,
+    POSTPONED,
+    REVOKED,
+    Atomic,
+    Get,
+    Idempotent,
+    Inspect,
+    Result,
+    Status,
+)
 from raftcache.cluster.batches import DECLINED, Batch, FinishCallback, size_of
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.request_context import (
@@ -30,7 +40,12 @@ from raftcache.cluster.request_context import (
     expiry_margin_s,
 )
 from raftcache.cluster.slots import SlotMap
-from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S, Transactions, split_result
+from raftcache.cluster.txn.coordinator import (
+    BLOCKED_RETRY_S,
+    STEP_TIMEOUT_S,
+    Transactions,
+    split_result,
+)
 from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, needs_all_groups
 from raftcache.cluster.txn.manifests import ForwardedRuns, Run
@@ -124,7 +139,7 @@ class _Pipeline:
         self.running = 0
         """Number of transactions at the start of ``members`` that are being executed."""
         self.since = now
-        """Monotonic time at which the pipeline's next transaction began to wait."""
+        """Monotonic time at which the pipeline's next transaction began to wait, or may start."""
 
 
 class _Commit:
@@ -289,7 +304,7 @@ class Sequencer:
                 self._complete(pipeline, [_LOCKED] * len(pipeline.members))
             elif submission.reply_bytes > self._router.limits.max_response_bytes:
                 self._complete(pipeline, [POSTPONED] * len(pipeline.members))
-            elif collecting or pipeline.members[0].parts is None:
+            elif now >= pipeline.since and (collecting or pipeline.members[0].parts is None):
                 waiting.append(pipeline)
         if waiting:
             self._start(waiting, now)
@@ -523,6 +538,10 @@ class Sequencer:
         if commit.forwarded.fenced:
             mark("commit rejected by a fence")
             results = ()
+        retry_at, first = self._runtime.now() + BLOCKED_RETRY_S, commit.pipelines[0]
+        has_time = retry_at + BLOCKED_RETRY_S < first.submission.expires_at
+        if results and results[0] == BLOCKED and has_time:
+            first.since, first.members[0].may_wait, results = retry_at, True, ()
         if not results or results[0].status is not Status.UNKNOWN:
             commit.decided_at = self._runtime.now()
         for pipeline in commit.pipelines:

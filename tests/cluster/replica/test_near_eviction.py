@@ -3,29 +3,36 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.engine.records import StringRecord
 from raftcache.cache.keyspace.table import AnyTable
 from raftcache.cache.ops import (
+    BLOCKED,
     AcquireLease,
     Atomic,
     Clear,
     ConfigOverride,
+    Delete,
     Get,
+    Idempotent,
     Prepare,
     Restore,
     Result,
+    Rewrite,
     Set,
     Status,
 )
+from raftcache.cluster.replica import near_eviction, proposer
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.request_context import RequestContext
+from raftcache.cluster.txn import sequencer
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
@@ -33,7 +40,16 @@ from tests.support.resp.simulated_client import Client
 LEASE_S = 2.0
 PROMPT_S = 0.1
 VALUE = bytes(5_000)
+SET = "return redis.call('SET', KEYS[1], ARGV[1])"
+DELETE = "return redis.call('DEL', unpack(KEYS))"
+Commands = Sequence[tuple[bytes | str, ...]]
 _numbers = itertools.count()
+
+
+@pytest.fixture
+def no_second_chance(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep held keys from displacing the other keys of a test."""
+    monkeypatch.setattr(near_eviction, "MAX_FRUITLESS_STEPS", 0)
 
 
 class Scene(Stage):
@@ -68,11 +84,11 @@ class Scene(Stage):
             assert {each.status for each in self.batch(ops)} == {Status.CREATED}
         return keys
 
-    def hold(self, keys: Iterable[bytes], holder: int = 0) -> int:
+    def hold(self, keys: Iterable[bytes], holder: int = 0, group: int = 0) -> int:
         """Request copies, and return how many were granted."""
         node, results = self.node(), list[Result]()
         ops = [AcquireLease(key, f"{holder:032x}.n1", "n1", f"user{holder}") for key in keys]
-        node.submit(RequestContext(node.now() + 5), ops, results.extend, group=0)
+        node.submit(RequestContext(node.now() + 5), ops, results.extend, group=group)
         self.until(lambda: bool(results))
         return sum(bool(each.parts) for each in results)
 
@@ -81,6 +97,39 @@ class Scene(Stage):
 
     def within_budget(self) -> bool:
         return self.replica.machine.stats.bytes <= self.table.budget
+
+    def peak_until(self, done: Callable[[], bool]) -> float:
+        """Return the highest ratio of the stored bytes to the budget."""
+        machine, ratios = self.replica.machine, list[float]()
+
+        def sample() -> bool:
+            ratios.append(machine.stats.bytes / machine.settings.budget_bytes)
+            return done()
+
+        self.until(sample)
+        return max(ratios)
+
+    def check_waits(self, waiting: list[Commands], prompt: list[Commands], via: str) -> None:
+        """Send each pipeline on its own connection, all in one tick, while eviction lags."""
+        first, pipelines = Client(self, via), waiting + prompt
+        clients = [first.another() for _ in pipelines]
+        for client, commands in zip(clients, waiting, strict=False):
+            client.send(*commands)
+        for _ in range(2):
+            pairs, started = (
+                [*zip(clients[len(waiting) :], prompt, strict=True)],
+                self.scheduler.now,
+            )
+            for client, commands in pairs:
+                client.send(*commands)
+            for client, commands in pairs:
+                assert not any(x.startswith(b"-") for x in client.replies(len(commands)))
+                assert self.scheduler.now - started < 2 * PROMPT_S, commands
+            self.wait(0.4)
+        for client, commands in zip(clients, waiting, strict=False):
+            assert client.unread.count(b"\r\n") < len(commands), commands
+        for client, commands in zip(clients, waiting, strict=False):
+            assert not any(x.startswith(b"-") for x in client.replies(len(commands)))
 
     def lag(self) -> tuple[list[bytes], float]:
         """Make eviction wait for a holder. Return its keys and the end of its lease."""
@@ -145,38 +194,159 @@ def test_held_key_is_evicted_only_after_its_lease(event: str, native: bool) -> N
 
 
 @also_busy
-def test_only_unprotected_near_keys_wait_while_eviction_lags() -> None:
-    scene = Scene()
-    scene.set(b"session:source", b"v")
-    _, until = scene.lag()
-    writes: list[list[tuple[str, ...]]] = [
-        [("SET", "near:a", "v")],
+@pytest.mark.parametrize("via", ["n1", "n2"])
+@pytest.mark.usefixtures("no_second_chance")
+def test_only_writes_with_growth_wait_while_eviction_lags(via: str) -> None:
+    scene = Scene(native=via == "n1")
+    keys = scene.fill(0.9)
+    assert scene.hold(keys) == len(keys)
+    scene.wait(0.3)  # for the touches of these reads
+    Client(scene, via).pipeline(
+        *(("SET", key, "1") for key in ("session:s", "session:t", "near:x1", "near:x2", "n")),
+        ("HSET", "near:hash", "a", "1", "b", "2"),
+        ("SET", "session:large", bytes(scene.table.budget // 3)),
+    )
+    waiting: list[Commands] = [
+        [("SET", "a", "v")],
         [("APPEND", "near:b", "v")],
-        [("HSET", "near:c", "f", "v")],
-        [("MSET", "other", "v", "near:d", "v")],
+        [("HSET", "c", "f", "v")],
+        [("MSET", "session:d", "v", "d", "v")],
         [("MULTI",), ("SADD", "near:e", "v"), ("EXEC",)],
-        [("EVAL", "return redis.call('SET', 'near:f', 'v')", "0")],
-        [("COPY", "session:source", "near:g")],
+        [("EVAL", SET, "1", "f", "v")],
+        [("COPY", "session:s", "g")],
+        [("RENAME", "session:t", "h")],
+        [("RPUSH", "i", "v"), ("EXPIRE", "i", "100")],
+        [("INCR", "j")],
+        [("SET", "first", "v"), ("DEL", "first")],
+        [("SADD", "second", "v"), ("SREM", "second", "v")],
     ]
-    other, node = Client(scene, "n2"), scene.node()
-    clients = [other.another() for _ in writes]
-    for client, commands in zip(clients, writes, strict=True):
-        client.send(*commands)
-    page = msgspec.msgpack.encode([StringRecord(key=b"near:h", value=b"v", expires_ms=0, flags=0)])
-    restore = node.write(RequestContext(node.now() + 5), Restore(b"near:h", page, evict=True))
-    rounds = 0
-    while scene.scheduler.now < until - 0.5:
-        for key in ("session:a", "lock:a", "near:keep:a", "django:@session:a"):
-            started = scene.scheduler.now
-            replies = other.pipeline(("SET", key, VALUE), ("SET", "page", VALUE), ("HLEN", "h"))
-            assert replies[:2] == [b"+OK\r\n"] * 2 and scene.scheduler.now - started < PROMPT_S
-        assert {each.unread for each in clients} <= {b"", b"+OK\r\n+QUEUED\r\n"}
-        assert not restore.done()
-        scene.wait(0.2)
-        rounds += 1
-    for client, commands in zip(clients, writes, strict=True):
-        assert not any(reply.startswith(b"-") for reply in client.replies(len(commands)))
-    assert scene.result(restore).status is Status.OK and rounds > 2
+    prompt: list[Commands] = [
+        *([("SET", key, VALUE)] for key in ("lock:a", "near:keep:a", "django:@session:a")),
+        *([(name, "near:x1")] for name in ("GETDEL", "DEL", "UNLINK")),
+        [("DELIFEQ", "near:x2", "1")],
+        [("DEL", "near:x3", "near:x4")],
+        [("EXPIRE", "near:x5", "0")],
+        [("HDEL", "near:hash", "a")],
+        [("MULTI",), ("DEL", "near:x6"), ("HSET", "session:h", "f", "v"), ("EXEC",)],
+        [("EVAL", DELETE, "1", "near:x7")],
+        [("RPUSH", "jobs", "a", "b"), ("LPOP", "jobs")],
+        [("INCR", "n"), ("SET", "n", "5"), ("EXPIRE", "n", "100")],
+    ]
+    scene.check_waits(waiting, prompt, via)
+    assert not scene.present([b"first", b"second"])
+
+
+def test_operations_of_other_protocols_follow_the_backpressure() -> None:
+    scene = Scene()
+    scene.lag()
+    node = scene.node("n2")
+    page = msgspec.msgpack.encode([StringRecord(key=b"a", value=b"v", expires_ms=0, flags=0)])
+    adding = Restore(b"a", page, evict=True), Idempotent(b"s", 1, Set(b"b", b"v"))
+    deleting = Rewrite(b"near:c", stale=True), Idempotent(b"t", 1, Delete(b"near:d"))
+    futures = [node.write(RequestContext(node.now() + 5), op) for op in (*adding, *deleting)]
+    assert scene.write(Set(b"e", b"v"), "n2", timeout_s=0.5) == BLOCKED
+    assert [each.done() for each in futures] == [False, False, True, True]
+    assert [scene.result(each).status for each in futures[:2]] == [Status.OK, Status.CREATED]
+    assert b"e" not in scene.table
+
+
+def test_deletion_overtakes_more_waiting_writes_than_fit_into_an_entry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    scene = Scene()
+    scene.lag()
+    monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", 4 * ENTRY_WORK)
+    scene.check_waits([[("SET", f"a{n}", "v") for n in range(9)]], [[("DEL", "b")]], "n2")
+
+
+@pytest.mark.usefixtures("no_second_chance")
+@pytest.mark.parametrize("sequenced", [True, False])
+def test_waiting_transactions_hold_no_locks_and_delay_no_deletion(
+    sequenced: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sequencer, "suits_sequencer", lambda _: sequenced)
+    scene = Scene(groups=2)
+    here, there = (f"{{{scene.key_of(group).decode()}}}" for group in range(2))
+    keys = scene.fill(2.5, f"near:{here}".encode())
+    scene.hold(keys)
+    scene.wait(0.3)  # for the touches of these reads
+    Client(scene, "n1").pipeline(
+        ("HSET", f"{here}h", "a", "1", "b", "2"),
+        ("SET", f"session:{here}", bytes(scene.table.budget // 3)),
+    )
+    waiting: list[Commands] = [
+        [("MSET", f"{here}a", "v", f"{there}a", "v")],
+        [("MULTI",), ("SADD", f"{here}b", "v"), ("DEL", f"{there}b"), ("EXEC",)],
+        [("EVAL", f"redis.call('DEL', KEYS[2]) {SET}", "2", f"{here}c", f"{there}c", "v")],
+    ]
+    prompt: list[Commands] = [
+        [("DEL", f"{there}a")],
+        [("DEL", f"{here}a", f"{there}b")],
+        [("MULTI",), ("HDEL", f"{here}h", "a"), ("DEL", f"{there}d"), ("EXEC",)],
+        [("EVAL", DELETE, "2", f"{here}e", f"{there}e")],
+        [("MSET", f"session:{here}f", "v", f"session:{there}f", "v")],
+    ]
+    node, ops = scene.node(), [Set(f"{tag}g".encode(), b"v") for tag in (here, there)]
+    batch = node.batch(RequestContext(node.now() + 5), ops, atomic=True)
+    scene.check_waits(waiting, prompt, "n2")
+    assert {each.status for each in scene.result(batch)} == {Status.CREATED}
+
+
+def test_deletion_does_not_wait_for_the_near_keys_of_another_group() -> None:
+    scene = Scene(groups=2)
+    here, there = (f"{{{scene.key_of(group).decode()}}}" for group in range(2))
+    keys = scene.fill(2.5, f"near:{there}".encode())
+    scene.wait(10)
+    scene.hold(keys, group=1)
+    Client(scene, "n2").send(*(("SET", f"{here}{n}", VALUE) for n in range(40)))
+    scene.wait(0.5)
+    assert scene.replica.demand.holding
+    prompt: list[Commands] = [[("DEL", f"{here}a")], [("SET", f"session:{here}", "v")]]
+    scene.check_waits([[("SET", f"{here}b", VALUE)]], prompt, "n2")
+
+
+@pytest.mark.parametrize(
+    ("policy", "new_leader"),
+    [
+        ("cache-lru", False),
+        ("allkeys-lfu", True),
+        ("cache-s3fifo", True),
+        ("cache-random", False),
+        ("volatile-ttl", False),
+    ],
+)
+def test_burst_stays_within_the_bound(policy: str, new_leader: bool) -> None:
+    scene = Scene(policy=policy)
+    scene.hold(scene.fill(0.9, ttl_ms=10**6))
+    if new_leader:
+        scene.lead(0, "n3")
+    plain, evaluated = Client(scene, "n2"), Client(scene, "n1")
+    plain.send(*(("SET", f"a{n}", VALUE, "EX", "9999") for n in range(60)))
+    evaluated.send(("HDEL", "h", "f"), *(("SET", f"b{n}", VALUE, "EX", "9999") for n in range(60)))
+    assert scene.peak_until(lambda: (plain.unread + evaluated.unread).count(b"+OK") == 120) < 1.1
+
+
+def test_writers_share_the_room_while_the_budget_shrinks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(near_eviction, "MAX_KEYS", 1)
+    scene = Scene()
+    scene.fill(1.0)
+    limit, machine = scene.table.budget * 3 // 4, scene.replica.machine
+    scene.submit(ConfigOverride(memory_limit=limit), 0)
+    scene.until(lambda: scene.table.budget <= limit)
+    for name in ("SET", "SADD"):
+        Client(scene, "n1").send(*((name, f"near:{name}{n}", VALUE) for n in range(100)))
+    assert scene.peak_until(lambda: machine.stats.bytes < 1.1 * limit) < 1.1 * 4 / 3
+    assert scene.present([b"near:SET3", b"near:SADD3"]) == 2
+    assert not scene.present([b"near:SET50", b"near:SADD50"])
+
+
+def test_eviction_keeps_pace_with_protected_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(near_eviction, "MAX_KEYS", 1)
+    scene = Scene()
+    scene.fill(1.0)
+    for number in range(14):
+        scene.set(b"session:%d" % number, 6 * VALUE)
+        assert scene.replica.machine.stats.bytes < 1.2 * scene.table.budget
 
 
 @also_busy

@@ -343,9 +343,11 @@ def test_only_strings_and_missing_keys_with_the_prefix_are_granted(stage: Stage)
     assert stage.submit(unknown_node, 0).parts == ()
 
 
+@also_busy
 def test_new_leader_delays_only_writes_to_cacheable_keys() -> None:
     stage = start()
-    stage.lead(0, "n2")
+    node = stage.node()
+    stage.result(node.balancer.transfer(0, "n2", node.now() + 1))  # balancing does not undo this
     assert duration(stage, lambda: stage.set(new_key(stage, 0, "a").encode(), b"v")) < PROMPT_S
     assert 0.3 < duration(stage, lambda: stage.set(new_key(stage).encode(), b"v")) < LEASE_S + 0.1
     assert duration(stage, lambda: stage.set(new_key(stage).encode(), b"v")) < PROMPT_S

@@ -82,8 +82,8 @@ OUT_OF_MEMORY: Final = "OOM command not allowed when used memory > 'maxmemory'."
 
 UNAVAILABLE: Final = "CLUSTERDOWN No leader accepted the command; it was not applied"
 BLOCKED_ERROR: Final = (
-    "CLUSTERDOWN Timed out waiting for a locked key or a near cache lease; the command was not"
-    " applied"
+    "CLUSTERDOWN Timed out waiting for a locked key, a near cache lease or eviction; the command"
+    " was not applied"
 )
 REVOKED_ERROR: Final = f"CLUSTERDOWN {REVOKED_REASON}; the command was not applied"
 

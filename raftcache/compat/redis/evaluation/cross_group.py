@@ -30,6 +30,7 @@ from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
     LIMITS,
     POSTPONED,
+    TXN_BYTES,
     Atomic,
     Effects,
     Export,
@@ -49,7 +50,6 @@ from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.txn import coordinator
 from raftcache.cluster.txn.coordinator import (
     INDETERMINATE,
-    TXN_BYTES,
     Ballot,
     Coordinator,
     Transactions,

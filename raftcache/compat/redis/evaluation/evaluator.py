@@ -67,6 +67,7 @@ from raftcache.cluster.batches import (
 )
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica import lock_table
+from raftcache.cluster.replica.backpressure import WritePath
 from raftcache.cluster.replica.demand import entry_overhead
 from raftcache.cluster.replica.evaluator import BUSY_S, Evaluator
 from raftcache.cluster.replica.receipts import OMITTED, encode_replies
@@ -75,6 +76,7 @@ from raftcache.compat.redis.evaluation.large_replies import ReplyBuilder
 from raftcache.compat.redis.evaluation.overlay import (
     Overlay,
     Savepoint,
+    Undo,
     evaluate_prepare,
     overlay_on,
 )
@@ -100,6 +102,8 @@ MAX_HELD_BYTES: Final = 1024 * 1024
 REST_FRACTION: Final = 0.5
 """Duration of a rest, relative to the preceding evaluation."""
 
+_NO_ROOM: Final = "eviction lags"
+"""The lock for which a pipeline waits under backpressure."""
 _LOCKED: Final = Result(Status.LOCKED)
 _CROSS_GROUP: Final = Result(Status.CROSS_GROUP)
 _INVALID: Final = Result(Status.INVALID)
@@ -298,6 +302,8 @@ class CommandEvaluator(Evaluator):
         self._first_budgets: dict[bool, int] = {}
         """The budget when operations began to wait for memory. The key is True for ``Prepare``."""
         self._evaluation: _Evaluation | None = None
+        self._room: float | None = None
+        """The room at the start of the evaluation, or None once each write is charged."""
         self._isolated = 0
         """Upcoming evaluations limited to one command, to find one that could not be logged."""
         self.waiters: Waiters | None = None
@@ -424,7 +430,8 @@ class CommandEvaluator(Evaluator):
 
         If an operation changes a key that a client may still have cached, the wrapper rolls the
         operation back and raises ``KeyLockedError``. The caller must evaluate the operation again
-        once ``NearLeases.blocks`` returns False for the error's ``key``.
+        once ``NearLeases.blocks`` returns False for the error's ``key``. The wrapper applies the
+        group's ``Backpressure`` in the same way.
         """
         if not self._leader.machine.settings.near_cache_prefixes:
             return overlay.evaluate
@@ -433,9 +440,23 @@ class CommandEvaluator(Evaluator):
 
     def _evaluate_checked(self, overlay: Overlay, op: Any) -> Result:
         leases = self._leader.leases
+        if self._is_room_scarce(overlay):
+            return overlay.evaluate_checked(op, partial(self._check, overlay), overlay.evaluate)
         if type(op) in SINGLE_KEY and not op.key.startswith(leases.prefixes):
             return overlay.evaluate(op)
         return overlay.evaluate_checked(op, leases.check_changes, overlay.evaluate)
+
+    def _is_room_scarce(self, overlay: Overlay) -> bool:
+        """Return whether the changes may have used up the room, and charge them the first time."""
+        if self._room is not None and overlay.changed_bytes >= self._room:
+            self._room = None
+            self._leader.backpressure.charge(WritePath.EVALUATED, overlay.unpinned_growth())
+        return self._room is None
+
+    def _check(self, overlay: Overlay, undo: Undo) -> None:
+        self._leader.leases.check_changes(undo)
+        if not self._leader.backpressure.take(WritePath.EVALUATED, overlay.unpinned_growth(undo)):
+            raise KeyLockedError(_NO_ROOM)
 
     def _is_full(self, evaluation: _Evaluation, work: int) -> bool:
         return evaluation.operations > 0 and (
@@ -449,6 +470,7 @@ class CommandEvaluator(Evaluator):
 
     def _evaluate_pipelines(self, evaluation: _Evaluation) -> None:
         overlay = self._overlay(evaluation)
+        self._room = self._leader.backpressure.room
         # Operations that arrive from now on must not take effect at the overlay's earlier time.
         queue, self._runnable = self._runnable, deque()
         slow_op: Op | None = None
@@ -493,6 +515,9 @@ class CommandEvaluator(Evaluator):
                 op for x in evaluation.pipelines for op in x.submission.ops[x.applied : x.evaluated]
             )
             if self._admit(overlay, ops, prepare=False):
+                if overlay.cache.evicts_near_keys and not self._is_room_scarce(overlay):
+                    growth = overlay.growth(self._leader.demand.credit)
+                    self._leader.backpressure.charge(WritePath.EVALUATED, growth)
                 evaluation.effects = self._stage(evaluation, overlay.effects())
             else:
                 evaluation.needs_memory = True
@@ -628,7 +653,7 @@ class CommandEvaluator(Evaluator):
             if isinstance(error, ReservedError):
                 pipeline.reservation = error.is_held
             pipeline.lock, pipeline.slow = error.key, type(error) is TrialExpiredError
-            if light is not None:
+            if light is not None and error.key is not _NO_ROOM:  # they may never fit together
                 index = light[0]
                 overlay.roll_back(light[1])
         except CrossGroupError:
@@ -936,6 +961,7 @@ class CommandEvaluator(Evaluator):
                 pipeline.lock in locks
                 or (pipeline.reservation is not None and pipeline.reservation())
                 or self._leader.leases.blocks(pipeline.lock)
+                or (pipeline.lock is _NO_ROOM and self._leader.backpressure.lags)
             ):
                 self.blocked.append(pipeline)
             else:

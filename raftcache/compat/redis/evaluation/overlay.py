@@ -108,6 +108,7 @@ class _Pending(msgspec.Struct, frozen=True, gc=False):
 
 
 _DELETED: Final = _Pending(None)
+Undo = dict[bytes, _Pending | None]
 
 
 class Savepoint(msgspec.Struct):
@@ -115,7 +116,7 @@ class Savepoint(msgspec.Struct):
 
     outer: Savepoint | None
     counters: tuple[int, ...]
-    undo: dict[bytes, _Pending | None]
+    undo: Undo
     """The previous state of each key that changed while this was the latest savepoint."""
 
 
@@ -274,6 +275,25 @@ class Overlay(Transaction):
         return max(0, growth)
 
     @property
+    def changed_bytes(self) -> int:
+        """Memory of all changed entries, which is an upper bound for their growth."""
+        return self._total_cost
+
+    def unpinned_growth(self, undo: Undo | None = None) -> int:
+        """Return the growth (see ``cache.engine.growth``) since ``undo``, or of all changes."""
+        growth = 0
+        for key in checkpointed(self._pending if undo is None else undo):
+            before = None if undo is None else undo[key]
+            growth += self._unpinned(key, self._pending[key]) - self._unpinned(key, before)
+        return max(0, growth)
+
+    def _unpinned(self, key: bytes, pending: _Pending | None) -> int:
+        entry = self._stored[key] if pending is None else pending.entry
+        if entry is None or self.cache.is_pinned(key, entry):
+            return 0
+        return self.cache.cost(key, size_of(entry)) if pending is None else pending.cost
+
+    @property
     def keys_used(self) -> int:
         """Number of keys that the operations have read or written."""
         return len(self._stored)
@@ -396,7 +416,7 @@ class Overlay(Transaction):
         return self._evaluate_atomically(op, self.deferred)
 
     def evaluate_checked(
-        self, op: Any, check: Callable[[Iterable[bytes]], None], evaluate: Callable[[Any], Result]
+        self, op: Any, check: Callable[[Undo], None], evaluate: Callable[[Any], Result]
     ) -> Result:
         """Evaluate ``op``, but roll back if ``check`` raises ``KeyLockedError`` for its writes."""
         savepoint = self.savepoint()
@@ -670,7 +690,7 @@ class Overlay(Transaction):
             return self._pending[key].cost < self._usage(key, before)[0]
         return False
 
-    def _admit_changes(self, undo: dict[bytes, _Pending | None]) -> bool:
+    def _admit_changes(self, undo: Undo) -> bool:
         """Return whether the changes of a finished operation fit in memory."""
         if self._is_memory_ample(0):
             return True

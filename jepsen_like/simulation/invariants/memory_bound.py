@@ -1,0 +1,56 @@
+"""Checker that writes do not outrun the eviction of near keys.
+
+Pinned writes and budget reductions may put a group far above its budget. Until it is back within
+it, the other entries may exceed the space that they last had by only 1/10 of the budget, one write
+per path, and what cross-group transactions hold.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+
+from jepsen_like.simulation.env.scheduler import Scheduler
+from jepsen_like.simulation.invariants.shadow import AppliedEntry
+from raftcache.cache.keyspace.table import size_of
+from raftcache.cache.ops import Effects
+from raftcache.cluster.replica.backpressure import WritePath
+
+
+@dataclass
+class _Peaks:
+    """The highest values since a group was last within its budget."""
+
+    rule: object = None
+    space: int = 0
+    write: int = 0
+    transactions: int = 0
+
+
+class MemoryBound:
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._peaks = defaultdict[int, _Peaks](_Peaks)
+
+    def on_entry(self, applied: AppliedEntry) -> None:
+        machine, peaks = applied.machine, self._peaks[applied.group]
+        cache, table, stored = machine.cache, machine.cache.table, machine.stats.bytes
+        rule = cache.rule, cache.arc, cache.evicts_near_keys, cache.changing_policy
+        pinned, space = table.pinned_bytes, table.budget
+        if stored <= space or rule != peaks.rule or cache.changing_policy or not space:
+            peaks = self._peaks[applied.group] = _Peaks(rule)
+            space = max(space, stored)
+        peaks.space = max(peaks.space, space + space // 10 - pinned)
+        for op, _, change in applied.operations:
+            costs = [cache.cost(key, size_of(x)) for key, x in (change or {}).items() if x]
+            # An ``Effects`` combines many writes.
+            peaks.write = max(peaks.write, 0, *costs if type(op) is Effects else [sum(costs)])
+        locks = machine.participant.locks
+        locked = (
+            sum(cost for key, cost in table.condemned(len(table)) if key in locks) if locks else 0
+        )
+        peaks.transactions = max(peaks.transactions, locked + machine.participant.bytes)
+        limit = pinned + peaks.space + len(WritePath) * peaks.write + peaks.transactions
+        if stored > limit:
+            details = f"group {applied.group} stores {stored} bytes, at most {limit} are allowed"
+            self._scheduler.violation("writes outrun eviction", details)
