@@ -32,6 +32,7 @@ up. A loss for which there is evidence starts a ``recovery`` instead, which has 
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -68,7 +69,9 @@ class RestartCheck:
         self._elapsed_s = 0.0
         self._replied_s: dict[str, float] = {}
         """``_elapsed_s`` at each peer's last reply."""
-        self._opened_at = self._ticked_at = self._now()
+        self._opened_at = math.inf
+        """Time of the first timer, which follows the loading of all replicas."""
+        self._ticked_at = self._now()
         self._queried_at = -1e18
 
     def begin(self) -> None:
@@ -155,7 +158,7 @@ class RestartCheck:
             _logger.info(
                 "waiting for peers after restart", group=self._group.id, peers=self._missing()
             )
-        self._ticked_at = now
+        self._opened_at, self._ticked_at = min(self._opened_at, now), now
         cutoff_s = self._elapsed_s - options.restart_wait_s - self._network.slack_s
         # A sole voter cannot campaign earlier, and members that it has forgotten may yet connect.
         if self.waiting and (voters or now >= self._opened_at + options.election_timeout_s):
