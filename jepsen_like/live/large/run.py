@@ -199,12 +199,20 @@ class LargeRun(LiveRun):
         # An earlier failure stops the groups for ``restart_wait``, whatever their size.
         await self._until(f"{node} to vote", votes, POLL_S / 10)
         leader, self._bulk.node = [x for x in await self._leader_first() if x != node]
+        written = self._bulk.written_keys
+
+        async def has_written() -> bool:
+            return self._bulk.written_keys > written
+
+        await self._until(f"a connection to leave {leader}", has_written, POLL_S / 10)
         groups = await self._until("a status", partial(self._groups_of, node))
         lag = sum(each["last_index"] - each["applied_index"] for each in groups)
         self._notes.append(f"paused {leader} while {node} had {lag:,} entries to apply")
         async with self.faults.paused([leader]):
+            paused_s = self.clock()
             await self._until("a new leader", is_replaced)
             await self._catch_up(node)
+        self._notes.append(f"{node} caught up {self.clock() - paused_s:.1f} s later")
 
     async def _wipe(self) -> None:
         """Change the leader just after a wiped follower has received its copies.
