@@ -20,7 +20,7 @@ from jepsen_like.live.run import LiveRun
 from jepsen_like.live.systems.raftcache_processes import format_address
 from jepsen_like.live.verdict.outcome import RunPlan
 from jepsen_like.report.progress import ProgressLine
-from raftcache.cluster.replica.reserve import LOW
+from raftcache.cluster.replica.reserve import HIGH
 from raftcache.config.memory import capacity_bytes, reserve_bytes
 from raftcache.testing.local_cluster import PYTHON
 
@@ -154,7 +154,7 @@ class LargeRun(LiveRun):
     async def _restart(self, node: str) -> None:
         system, bulk = self.system, self._bulk
         bulk.node = next(each for each in await self._leader_first() if each != node)
-        started_s, limit = self.clock(), LOW * reserve_bytes(system.max_memory)
+        started_s, limit = self.clock(), HIGH * reserve_bytes(system.max_memory)
         async with self._stopped(node):
             exited_s, written = self.clock() - started_s, bulk.written_bytes
         log_bytes, payload = 1, 0.0
