@@ -44,9 +44,8 @@ def growth_of(cache: Cache, op: Any) -> int:
             old = get(op.key) or Entry(b"", 0)
             new = Entry(old.value, 0, op.ttl_ms or op.at_ms)
             return _cost(cache, op.key, new) if cache.is_pinned(op.key, old) else 0
-        case Move():
-            old = get(op.key) or Entry(b"", 0)
-            return _replace(cache, op.to, old) if op.copy or cache.is_pinned(op.key, old) else 0
+        case Move():  # even for a rename, because an unapplied write may recreate the source
+            return _replace(cache, op.to, get(op.key) or Entry(b"", 0))
         case Restore():
             keys = [key for key in keys_used(op) if key not in cache.protected]
             return len(op.value) + cache.table.entry_bytes * len(keys) if keys else 0

@@ -31,8 +31,8 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.engine.growth import growth_of
 from raftcache.cache.keyspace.store import HEADROOM_DIVISOR
-from raftcache.cache.ops import BLOCKED, TXN_BYTES, Effects, Prepare, TwoPhaseCommit
-from raftcache.cluster.batches import Batch, sub_batch
+from raftcache.cache.ops import BLOCKED, TXN_BYTES, Effects, Move, Prepare, TwoPhaseCommit
+from raftcache.cluster.batches import Batch, size_of, sub_batch
 from raftcache.cluster.replica.demand import DemandTracker
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.lock_table import LockTable
@@ -62,8 +62,10 @@ class _Leader(Protocol):
 class Backpressure:
     """The leader's account of a group's room."""
 
-    def __init__(self, replica: _Leader, now: Callable[[], float]) -> None:
-        self._replica, self._now = replica, now
+    def __init__(
+        self, replica: _Leader, now: Callable[[], float], resume: Callable[[], None]
+    ) -> None:
+        self._replica, self._now, self._resume = replica, now, resume
         self.lags = False
         self.ceiling = 0
         self._locked_bytes = 0
@@ -135,10 +137,10 @@ class Backpressure:
         if self._free() >= quantum:
             since = -inf if self.lags else self._now() - RECENT_S
             self._refused_at = {path: at for path, at in self._refused_at.items() if at > since}
-            self._quanta, self.lags = dict.fromkeys(self._refused_at, quantum), False
-            replica.locks.set_gate(EVICTION, closed=False)
-            if replica.evaluator.blocked:
-                replica.evaluator.release()
+            self._quanta = dict.fromkeys(self._refused_at, quantum)
+            if self.lags:
+                self.lags = False
+                self._resume()
 
     # -- batches
 
@@ -149,11 +151,15 @@ class Backpressure:
             return batch
         if isinstance(ops[0], TwoPhaseCommit):
             return self._admit_votes(batch)
-        lengths, free = batch.pipeline_lengths(), list[int]()
+        lengths, free, largest = batch.pipeline_lengths(), list[int](), 0
         for start, stop in pairwise((0, *accumulate(lengths)) if lengths else range(len(ops) + 1)):
             for index in range(start, stop):
-                if not self.take(WritePath.PLAIN, growth_of(cache, ops[index])):
+                growth = growth_of(cache, op := ops[index])
+                if growth and type(op) is Move:  # the batch may have written its source
+                    growth = max(growth, largest)
+                if not self.take(WritePath.PLAIN, growth):
                     break
+                largest = max(largest, size_of(op))
                 free.append(index)
         if len(free) == len(ops):
             return batch

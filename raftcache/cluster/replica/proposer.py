@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from functools import partial
+from math import inf
 from operator import attrgetter
 from typing import Final
 
@@ -27,6 +28,7 @@ from raftcache.cache.ops import (
     BoundClockOrigin,
     Effects,
     Idempotent,
+    Move,
     Op,
     Prepare,
     Restore,
@@ -411,7 +413,7 @@ class Proposer:
     def _within_room(self, batches: list[Batch], growth: int) -> tuple[list[Batch], int]:
         """Hold back the writes that must wait for eviction. Return the rest and their memory."""
         backpressure = self._replica.backpressure
-        if growth < backpressure.room:
+        if growth < backpressure.room and not any(map(_has_move, batches)):
             backpressure.charge(WritePath.PLAIN, growth)
             return batches, growth
         admitted = []
@@ -433,6 +435,16 @@ class Proposer:
                 return
         batch.blocked = True
         self._replica.locks.hold(batch, {EVICTION})
+
+    def on_room(self) -> None:
+        """Resume the writes that wait for eviction: the oldest first, whatever their size."""
+        self._replica.locks.set_gate(EVICTION, closed=False)
+        self._small += [batch for batch in self._large if batch.waiting_since]
+        self._large[:] = [batch for batch in self._large if not batch.waiting_since]
+        self._small.sort(key=lambda batch: batch.waiting_since or inf)
+        self._large_next = False
+        if self._replica.evaluator.blocked:
+            self._replica.evaluator.release()
 
     def _has_memory(self, batches: Sequence[Batch], growth: int) -> bool:
         """Return whether ``growth`` bytes can be added without waiting for a larger budget."""
@@ -697,6 +709,10 @@ def _must_not_evict(op: Op) -> bool:
     """Return whether ``op`` fails if memory is full, instead of evicting keys."""
     inner = op.op if type(op) is Idempotent else op
     return type(inner) is Restore and not inner.evict
+
+
+def _has_move(batch: Batch) -> bool:
+    return bool(batch.ops.heavy) and Move in map(type, batch.ops)
 
 
 def _count_fitting(ops: CommandBatch, work: WorkEstimator, remaining_work: int) -> tuple[int, int]:

@@ -137,7 +137,7 @@ class Replica:
         self.leases = NearLeases(
             self, host.holders, self._on_unlocked, options.raft.max_clock_drift
         )
-        self.backpressure = Backpressure(self, runtime.now)
+        self.backpressure = Backpressure(self, runtime.now, self.proposer.on_room)
         self.evictor = NearEvictor(
             self, self.leases, self.backpressure, self.proposer.submit, runtime.now
         )

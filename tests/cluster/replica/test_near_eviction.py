@@ -35,6 +35,7 @@ from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn import sequencer
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
+from tests.support.http.simulated_client import PendingRequest, close_requests  # noqa: F401
 from tests.support.resp.simulated_client import Client
 
 LEASE_S = 2.0
@@ -248,6 +249,69 @@ def test_operations_of_other_protocols_follow_the_backpressure() -> None:
     assert [each.done() for each in futures] == [False, False, True, True]
     assert [scene.result(each).status for each in futures[:2]] == [Status.OK, Status.CREATED]
     assert b"e" not in scene.table
+
+
+@pytest.mark.usefixtures("close_requests", "no_second_chance")
+def test_http_deletions_locks_and_flushes_do_not_wait_for_eviction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    scene = Scene()
+    scene.fill(0.9)
+    scene.batch([Set(key, b"v") for key in (b"near:a", b"near:b1", b"near:b2")])
+    monkeypatch.setattr(scene.replica.evictor, "_pending", True)
+    scene.set(b"session:large", bytes(scene.table.budget // 3))
+    waiting = PendingRequest(scene, "n2", "/v1/keys/a", method="PUT", body=b"v")
+    for method, target in (
+        ("DELETE", "/near:a"),
+        ("DELETE", "?prefix=near:b"),
+        ("PUT", "/lock:a?ttl=10"),
+        ("DELETE", "/lock:a"),
+    ):
+        assert PendingRequest(scene, "n2", f"/v1/keys{target}", method=method).status(0.2) < 300
+    assert not (waiting.data or scene.present([b"near:a", b"near:b1", b"lock:a"]))
+    assert Client(scene, "n2").pipeline(("FLUSHALL",)) == [b"+OK\r\n"]
+    assert waiting.status(PROMPT_S) == 201
+
+
+@pytest.mark.usefixtures("no_second_chance")
+@pytest.mark.parametrize("kind", ["rotate", "copy", "unprotect"])
+def test_renames_and_copies_stay_within_the_bound(kind: str) -> None:
+    scene = Scene()
+    scene.hold(scene.fill(0.9))
+    client = Client(scene, "n1")
+    client.pipeline(("SET", "a", VALUE))
+    source = {"rotate": "a", "copy": "b", "unprotect": "session:a"}[kind]
+    commands: list[tuple[bytes | str, ...]] = []
+    for number in range(60):
+        commands += [] if kind == "copy" and number else [("SET", source, VALUE)]
+        commands.append(("COPY" if kind == "copy" else "RENAME", source, f"a{number}"))
+    client.send(*commands)
+    assert scene.peak_until(lambda: client.unread.count(b"\r\n") == len(commands)) < 1.1
+
+
+@pytest.mark.parametrize(
+    ("name", "own", "other"),
+    [("SET", 5000, 900), ("SET", 900, 5000), ("SET", 5000, 5000), ("SADD", 5000, 5000)],
+)
+def test_no_writer_starves_while_eviction_lags(
+    name: str, own: int, other: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(near_eviction, "MAX_KEYS", 1)
+    scene = Scene()
+    scene.fill(1.0)
+    scene.replica.proposer._options = scene.replica.options._replace(large_bytes=1000)
+    sizes = {Client(scene, "n1"): size for size in [other] * 20 + [own]}
+    sent = dict.fromkeys(sizes, 0)
+
+    def write() -> bool:
+        for client, size in sizes.items():
+            if client.unread.count(b"\r\n") == sent[client]:
+                client.send((name, f"near:{next(_numbers)}", bytes(size)))
+                sent[client] += 1
+        return max(sent.values()) == 15
+
+    scene.until(write)
+    assert min(sent.values()) > 7
 
 
 def test_deletion_overtakes_more_waiting_writes_than_fit_into_an_entry(
