@@ -15,6 +15,8 @@ x-node: &node
   restart: unless-stopped
   # Must exceed recovery_grace plus shutdown_grace.
   stop_grace_period: 45s
+  # The image allows an hour, for large nodes.
+  healthcheck: { start_period: 30s }
   logging:
     driver: json-file
     options: { max-size: 10m, max-file: "3" }

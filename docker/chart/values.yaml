@@ -19,6 +19,7 @@ settings:
 
 # By default, the memory request and limit follow from the settings (docs/operate/sizing.md), and the
 # CPU request is 250m per GB of max_memory, from 250m to 1. Request 1 for a busy node of any size.
+# Setting only requests.memory removes the memory limit.
 resources: {}
 
 bootstrap:
@@ -107,7 +108,7 @@ securityContext:
 
 # Must exceed recovery_grace plus shutdown_grace plus 5 seconds. Without persistence, a terminating
 # pod may have to transfer its data to other nodes, and recovery_grace defaults to this value minus
-# 20 seconds. Defaults to 120, plus 60 per GB of max_memory.
+# 20 seconds. Defaults to 120, plus 120 per GB of max_memory.
 terminationGracePeriodSeconds: null
 fullnameOverride: ""
 podAnnotations: {}

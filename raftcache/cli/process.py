@@ -139,7 +139,8 @@ async def _run(settings: Settings, install: Callable[[Node, FrontEnds], object])
         await stop.wait()
         if fatal_errors:
             raise fatal_errors[0]
-        systemd.stopping(settings.recovery_grace + settings.shutdown_grace)
+        hands_over = settings.memory or settings.leave_on_stop
+        systemd.stopping(settings.shutdown_grace + (settings.recovery_grace if hands_over else 0))
         stop.clear()
         await node.graceful_stop.wait_until_safe(stop)
         _log.info("stopping")

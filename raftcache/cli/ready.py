@@ -109,7 +109,7 @@ def _wrap_tls(connection: socket.socket, settings: _Settings) -> socket.socket:
 
 def _local_configs() -> list[str]:
     directory, name = os.path.split(_NODE_CONFIG_PATH)
-    if os.path.exists(_NODE_CONFIG_PATH) or not os.path.isdir(directory):
+    if os.path.exists(_NODE_CONFIG_PATH) or not os.access(directory, os.R_OK):
         return [_NODE_CONFIG_PATH]
     nested = (os.path.join(directory, node, name) for node in sorted(os.listdir(directory)))
     return [*filter(os.path.exists, nested)] or [_NODE_CONFIG_PATH]

@@ -122,12 +122,12 @@ def test_settings_change_restarts_pods_but_scaling_does_not() -> None:
     ("settings", "cpu", "disk", "grace_s"),
     [
         ({}, "250m", "2Gi", 120),
-        ({"max_memory": "1.5 GiB", "max_value_bytes": "32m"}, "375m", "7Gi", 180),
+        ({"max_memory": "1.5 GiB", "max_value_bytes": "32m"}, "375m", "7Gi", 240),
         (
             {"max_memory": 2**33, "max_memory_clients": "1gb", "max_work_bytes": "65536kb"},
             "1000m",
             "33Gi",
-            600,
+            1080,
         ),
     ],
 )

@@ -62,7 +62,8 @@ app.kubernetes.io/component: node
 {{- end }}
 
 {{- define "raftcache.gracePeriod" -}}
-{{ .Values.terminationGracePeriodSeconds | default (div (include "raftcache.maxMemory" .) 1024 | mul 60 | add 120) }}
+{{- $given := .Values.terminationGracePeriodSeconds -}}
+{{ kindIs "invalid" $given | ternary (div (include "raftcache.maxMemory" .) 1024 | mul 120 | add 120) $given }}
 {{- end }}
 
 {{/*

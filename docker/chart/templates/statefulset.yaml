@@ -50,7 +50,7 @@ spec:
       terminationGracePeriodSeconds: {{ include "raftcache.gracePeriod" . }}
       affinity:
         {{- with .Values.affinity }}{{ toYaml . | nindent 8 }}{{ end }}
-        {{- if not (hasKey .Values.affinity "podAntiAffinity") }}
+        {{- if not (hasKey (.Values.affinity | default dict) "podAntiAffinity") }}
         # On hosts without a zone label, the scheduler ignores both ScheduleAnyway constraints.
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:

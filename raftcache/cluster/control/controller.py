@@ -114,8 +114,8 @@ class Controller:
         self._reports_seen = 0
         self._last_join_at = 0.0
         self._unwritable_since: dict[str, float] = {}
-        self._zone_up_since: dict[str, float] = {}
-        """Since when each zone has had a connected node with a writable disk, if it has one."""
+        self._zone_uptimes: dict[str, tuple[float, float]] = {}
+        """The start and end of the period in which each zone has had a usable node."""
         self._moves: Rebalancer | None = None
         self._accepted: RemoveReply | None = None
         """The reply to the last accepted removal, whose estimate precedes its evictions."""
@@ -146,12 +146,7 @@ class Controller:
             for node, report in self._reports.nodes.items()
             if not report.disk_writable
         }
-        self._zone_up_since = {
-            zone: self._zone_up_since.get(zone, self._runtime.now())
-            for report in self._reports.nodes.values()
-            for zone in planner.zone_levels(report.profile.zone)
-            if zone and report.disk_writable
-        }
+        self._track_zones()
         if not self._is_active:
             self._moves = None
             reached = self._reached_at | dict.fromkeys(
@@ -328,7 +323,7 @@ class Controller:
         needed = {*planner.hosted(topology.placement), *(each.learner for each in reports)}
         needed.update(self.awaited_members())
         awaited_zones = {y for x in needed if x for y in planner.zone_levels(self._zone(x))}
-        awaited_zones -= {"", *self._zone_up_since}
+        awaited_zones -= {"", *self._zone_uptimes}
         kept, removed = [*members.members], members.removed
         for entry in members.members:
             node = entry.profile.id
@@ -413,9 +408,21 @@ class Controller:
         entry = self._topology.listed.get(node)
         return "" if entry is None else entry.profile.zone
 
+    def _track_zones(self) -> None:
+        """A brief gap or a new node is not a return, which would postpone the repair of others."""
+        now, max_gap_s = self._runtime.now(), self._agreement.dead_node_timeout_s / 2
+        uptimes = {zone: x for zone, x in self._zone_uptimes.items() if now - x[1] < max_gap_s}
+        for node, report in self._reports.nodes.items():
+            start = now if node in self._topology.listed else -inf
+            for zone in planner.zone_levels(report.profile.zone):
+                if zone and report.disk_writable:
+                    uptimes[zone] = uptimes[zone][0] if zone in uptimes else start, now
+        self._zone_uptimes = uptimes
+
     def _has_timed_out(self, node: str, outage_s: float) -> bool:
         zones = planner.zone_levels(self._zone(node))
-        zone_up_s = self._runtime.now() - max(self._zone_up_since.get(x, -inf) for x in zones)
+        starts = (self._zone_uptimes[x][0] for x in zones if x in self._zone_uptimes)
+        zone_up_s = self._runtime.now() - max(starts, default=-inf)
         return min(outage_s, zone_up_s) > self._agreement.dead_node_timeout_s
 
     def _is_lost(self, node: str) -> bool:

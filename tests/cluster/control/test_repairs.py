@@ -188,6 +188,24 @@ def test_node_that_stays_dead_is_replaced_within_its_returned_zone() -> None:
 
 
 @pytest.mark.slow
+def test_crash_looping_node_does_not_postpone_the_repair_of_its_sibling() -> None:
+    stage = FullCache(6, groups=2, zones={f"n{n}": x for n, x in enumerate("aabbcc", 1)})
+    stage.cluster.lose_permanently("n6", power=False)
+    for _ in range(6):
+        stage.cluster.crash("n5", power=False)
+        stage.wait(0.2)
+        stage.cluster.start("n5")
+        stage.wait(1.5)
+    assert stage.is_replicated("n6")
+
+
+@pytest.mark.parametrize("zones", ["a/1 a/2 b/3 b/4 c/5 c/6", "z/a z/a z/b z/b z/c z/c"])
+def test_bootstrap_separates_replicas_by_zone_or_else_by_host(zones: str) -> None:
+    stage = FullCache(6, groups=2, zones={f"n{n}": x for n, x in enumerate(zones.split(), 1)})
+    assert stage.node().topology.member_list.initial_zones == (0, 0, 2, 2, 4, 4)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("departure", ["removal", "shutdown"])
 def test_replica_moves_within_its_zone_while_another_zone_is_dead(
     departure: str, monkeypatch: pytest.MonkeyPatch
