@@ -13,7 +13,7 @@ from typing import Final
 
 from raftcache.cache.keyspace.table import AnyTable
 from raftcache.cluster.dispatch import NodeEvent, handles
-from raftcache.config.memory import PROCESS_BYTES, capacity_bytes
+from raftcache.config.memory import PROCESS_BYTES, capacity_bytes, reserve_bytes
 from raftcache.native import core
 from raftcache.node import Node
 from raftcache.runtime.process import resident_bytes
@@ -45,7 +45,8 @@ class Defragmenter:
         """The key tables that the current defragmentation pass has yet to finish."""
         self._retry_at = self._check_at = self._runtime.now()
         self._max_resident = node.settings.max_memory + PROCESS_BYTES * 0.9
-        """Below this, free extents stay resident, so that they are reused without page faults."""
+        self._reserve = self._spare = reserve_bytes(node.settings.max_memory)
+        """Below ``_max_resident``, this much of the free extents stays resident for reuse."""
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
@@ -64,7 +65,9 @@ class Defragmenter:
             background.run(core.release_huge)
         if now >= self._check_at:
             self._check_at = now + RESIDENT_CHECK_INTERVAL_S
-            if (resident_bytes() or 0) > self._max_resident:
+            is_short = (resident_bytes() or 0) > self._max_resident
+            self._spare = self._threshold if is_short else self._reserve
+            if self._release_extents():
                 background.run(self._release_extents)
 
     def _defragment(self, waste: int) -> bool:
@@ -78,4 +81,4 @@ class Defragmenter:
         return bool(self._pending)
 
     def _release_extents(self) -> bool:
-        return core.release_extents(self._threshold)
+        return core.release_extents(self._spare)

@@ -62,7 +62,7 @@ typedef struct Table {
     uint32_t chunk_count, chunk_capacity;
     /* LFU: the lowest access count at the last eviction. */
     int64_t age;
-    /* S3-FIFO: hashes of recently evicted keys (``eviction.Ghosts``). */
+    /* S3-FIFO: hashes of recently evicted keys (``table.Ghosts``). */
     PyObject *ghosts;
     /* Tuple of bytes (``Table.near_prefixes``). */
     PyObject *near_prefixes;
