@@ -31,8 +31,8 @@ class IdleTimes:
 
     def __init__(self, cache: Cache, now: float) -> None:
         self._cache = cache
-        self._keys: dict[bytes, tuple[float, int]] = {}
-        """The monotonic time of each key's last use and the key's version, oldest first."""
+        self._keys: dict[bytes, tuple[float, int, bool]] = {}
+        """Each key's last use, its version, and whether this leader saw a use, oldest first."""
         self._inherited = cache.table.version
         """Keys up to this version predate the sampling, so their idle time is unknown."""
         self._started_at = now
@@ -45,7 +45,7 @@ class IdleTimes:
         """Reset the idle time of the sampled keys among ``keys``, which clients have read."""
         self._active_at = now
         for key in filter(self._keys.__contains__, keys):
-            self._keys[key] = now, self._keys.pop(key)[1]
+            self._keys[key] = now, self._keys.pop(key)[1], True
 
     def update(self, now: float) -> None:
         """Add keys to the sample, in proportion to the keys created since the last call."""
@@ -65,7 +65,7 @@ class IdleTimes:
             if key is not None and key not in keys:
                 entry = cache.table.find(key)
                 if entry is not None and not cache.is_pinned(key, entry):
-                    keys[key] = self._active_at, entry.version
+                    keys[key] = self._active_at, entry.version, entry.version > self._inherited
         if len(keys) > MAX_SAMPLES:
             self._check_all()
             if len(keys) > MAX_SAMPLES * 3 // 4:
@@ -81,7 +81,7 @@ class IdleTimes:
             return True
         del self._keys[key]
         if entry is not None and not self._cache.is_pinned(key, entry):
-            self._keys[key] = self._active_at, entry.version
+            self._keys[key] = self._active_at, entry.version, True
         return False
 
     def _check_all(self) -> None:
@@ -94,9 +94,8 @@ class IdleTimes:
         while self._keys:
             key = next(iter(self._keys))
             if self._is_unused(key):
-                used_at, version = self._keys[key]
-                unknown = version <= self._inherited and used_at <= self._started_at
-                return math.inf if unknown else now - used_at
+                used_at, _, is_known = self._keys[key]
+                return now - used_at if is_known else math.inf
         return math.inf
 
     def quantiles(self, now: float) -> tuple[float, ...]:
@@ -108,6 +107,6 @@ class IdleTimes:
         self._check_all()
         if len(self._keys) < min(MIN_SAMPLES, self._cache.table.evictable):
             self._sample(MAX_DRAWS if self._active_at == self._started_at else MAX_DRAWS // 8)
-        times = [now - used_at for used_at, _ in self._keys.values()]
+        times = [now - used_at for used_at, _, _ in self._keys.values()]
         counts = (math.ceil(len(times) * (i + 1) / QUANTILES) for i in range(QUANTILES))
         return tuple(times[count - 1] for count in counts if count)
