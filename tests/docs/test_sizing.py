@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftcache.cli.init import groups_for
+from raftcache.cluster.control.splitter import automatic_target
 from raftcache.config import memory
 from raftcache.config.limits import Limits
 from raftcache.units import parse_size
@@ -56,7 +56,9 @@ def test_allowances_add_up_to_the_constant() -> None:
     assert sum(map(parse_size, allowances)) == memory.OUTSIDE_BOUND_BYTES
 
 
-def test_group_table_matches_init() -> None:
+def test_group_table_matches_the_splitter() -> None:
     nodes, groups, _ = (row[1:] for row in table("Nodes"))
     for counts, expected in zip(nodes, groups, strict=True):
-        assert {groups_for(int(x)) for x in counts.split(" or ")} == {int(expected)}
+        assert {automatic_target(2, (GB,) * int(x), 3) for x in counts.split(" or ")} == {
+            int(expected)
+        }

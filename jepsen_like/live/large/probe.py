@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import runpy
 import signal
 import sys
 import time
@@ -17,7 +18,6 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, NamedTuple, TextIO
 
-from raftcache import cli
 from raftcache.node import Node
 
 TICK_S: Final = 0.01
@@ -81,7 +81,7 @@ def _main(output: TextIO) -> None:
 
     Node.start = start_probed  # type: ignore[method-assign]
     try:
-        cli.main()
+        runpy.run_module("raftcache", run_name="__main__")
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
 
