@@ -90,7 +90,7 @@ class ClusterLayout:
         )
         found: dict[str, _Value] = {"node": node.id, "data_dir": str(data)}
         found |= {"max_memory": self.max_memory, "policy": DEFAULT_POLICY}
-        found["groups"] = groups_for(len(self.nodes))
+        found["groups"] = groups_for(tuple(each.host for each in self.nodes))
         if 1 < len(self.hosts) < len(self.nodes):
             found["zone"] = node.host
         found["password_file"] = "password"
@@ -227,13 +227,13 @@ class ClusterLayout:
         return "\n".join(lines)
 
 
-def groups_for(nodes: int) -> int:
+def groups_for(hosts: tuple[str, ...]) -> int:
     """Return the number of groups into which a new cluster of identical nodes would split."""
     from raftcache.cluster.control.splitter import automatic_target
     from raftcache.config import Settings
 
     groups, replication = (Settings.model_fields[x].default for x in ("groups", "replication"))
-    return automatic_target(groups, (2**30,) * nodes, replication)
+    return automatic_target(groups, (2**30,) * len(hosts), replication, hosts)
 
 
 def install_commands(*nodes: str) -> list[str]:

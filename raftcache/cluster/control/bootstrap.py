@@ -34,7 +34,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from raftcache.cluster.control.planner import zone_levels
+from raftcache.cluster.control.planner import failure_domains
 from raftcache.cluster.control.reports import Reports
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BootstrapQuery, BootstrapReply, ListConfirmed, payload
@@ -269,10 +269,8 @@ class Bootstrap:
         """Return the list of revision 0, from which every member derives the initial placement."""
         replies = self._replies | {self._peers.node: self.reply()}
         profiles = [replies[node].profile for node in self._topology.listed]
-        hosts, zones = zip(*(zone_levels(each.zone) for each in profiles), strict=True)
-        if len({*zones}) < self._topology.member_list.replication:
-            zones = hosts
-        numbers = tuple(zones.index(zone) if zone else n for n, zone in enumerate(zones))
+        zones = [each.zone for each in profiles]
+        numbers = failure_domains(zones, self._topology.member_list.replication)
         return MemberList(groups=majority_groups(profiles), initial_zones=numbers)
 
 

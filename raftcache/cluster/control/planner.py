@@ -146,6 +146,16 @@ def zone_levels(zone: str) -> tuple[str, str]:
     return zone, zone.partition("/")[0]
 
 
+def failure_domains(zones: Sequence[str], replication: int) -> tuple[int, ...]:
+    """Number the nodes by their zones or, if there are too few, by their hosts."""
+    for level in (1, 0):
+        names = [zone_levels(zone)[level] for zone in zones]
+        numbers = tuple(names.index(name) if name else n for n, name in enumerate(names))
+        if len({*numbers}) >= replication:
+            break
+    return numbers
+
+
 def zone_conflicts(zones: Iterable[str]) -> list[int]:
     """Return the number of pairs of replicas that share a failure domain, for each level."""
     levels = zip(*map(zone_levels, zones), strict=True)
@@ -176,7 +186,7 @@ def blocked_reason(cluster: ClusterState) -> str | None:
                 f"{name} {'cannot write to its disk' if full else 'is unreachable'}, and replacing"
                 f" it would put two replicas of group {group} in one zone:"
                 f" {'free disk space' if full else 'restart it'}, add a node in its zone or a new"
-                f" one, or run raftcache remove-node {name}"
+                f" one, or accept evictions and run raftcache remove-node {name}"
             )
         if not unavailable:  # after a restart, nothing moves until every group has had a leader
             return f"group {min(cluster.leaderless, default=group)} is waiting for a leader"

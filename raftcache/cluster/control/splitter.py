@@ -39,6 +39,7 @@ from msgspec.structs import replace
 from raftcache.cache.keyspace.ring import arc_of, parent_of
 from raftcache.cluster.control.agreement import SettingsAgreement
 from raftcache.cluster.control.budgets import Budgets
+from raftcache.cluster.control.planner import failure_domains
 from raftcache.cluster.control.reports import Reports
 from raftcache.cluster.messages import Lifecycle
 from raftcache.cluster.status_schema import SplitStatus
@@ -56,14 +57,22 @@ MEMORY_OVERHEAD: Final = 0.15
 
 
 @lru_cache(maxsize=8)
-def automatic_target(groups: int, memories: tuple[int, ...], replication: int) -> int:
+def automatic_target(
+    groups: int, memories: tuple[int, ...], replication: int, zones: tuple[str, ...] = ()
+) -> int:
     """Return ``groups`` if it suffices for nodes with ``memories``, or else a power of two."""
-    replicas, largest = min(replication, len(memories)), sorted(memories, reverse=True)
-    # A node stores at most one copy of the data, however large it is.
+    replicas = min(replication, len(memories))
+    numbers = failure_domains(zones, replicas)
+    domains = [[x for n, x in enumerate(memories) if numbers[n] == each] for each in {*numbers}]
+    if len(domains) < replicas:
+        domains = [[memory] for memory in memories]
+    # A failure domain stores at most one copy of the data, however large it is.
+    largest = sorted(map(sum, domains), reverse=True)
     capacity = min((sum(largest[n:]) // (replicas - n) for n in range(replicas)), default=0)
     count = 1 << groups.bit_length() - 1
     while capacity and count < MAX_GROUPS:
-        shares = sorted(memory // n for memory in memories for n in range(1, count + 1))
+        offers = (sorted(x // n for x in each for n in range(1, count + 1)) for each in domains)
+        shares = sorted(share for each in offers for share in each[-count:])
         if 100 * count * shares[-count * replicas] > USABLE_PERCENT * capacity:
             break
         count *= 2
@@ -102,8 +111,12 @@ class Splitter:
     def _target(self, *, automatic: bool) -> int:
         members = self._topology.member_list
         minimum = members.requested_groups()
-        memories = tuple(each.memory_bytes for each in members.members if not each.remove_up_to)
-        return automatic_target(minimum, memories, members.replication) if automatic else minimum
+        if not automatic:
+            return minimum
+        staying = [each for each in members.members if not each.remove_up_to]
+        memories = tuple(each.memory_bytes for each in staying)
+        zones = tuple(each.profile.zone for each in staying)
+        return automatic_target(minimum, memories, members.replication, zones)
 
     @property
     def _is_stable(self) -> bool:

@@ -48,6 +48,11 @@ def test_automatic_target_matches_sizing_guide() -> None:
     assert targets == [2, 2, 4, 8, 2, 8, 4, 8, 16]
 
 
+def test_automatic_target_is_limited_by_the_smallest_of_three_zones() -> None:
+    layouts = {"aabbc": 2, "aabc": 2, "aaaabbbbcccc": 4, "aaabb": 8, "abcde": 8}
+    assert {x: automatic_target(2, (2**28,) * len(x), 3, tuple(x)) for x in layouts} == layouts
+
+
 def test_automatic_target_keeps_a_sufficient_count() -> None:
     assert automatic_target(1, (2**28, 2**28, 2**34), 3) == 1
     assert automatic_target(6, (2**28,) * 6, 3) == 6
