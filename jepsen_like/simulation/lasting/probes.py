@@ -182,7 +182,12 @@ class Probe:
         stream.write(parser.protocol.send(events.Request("a", "/v1/leases", extra_headers=headers)))
         while not isinstance(event := await _receive(stream), str):
             _require(not isinstance(event, events.RejectConnection), f"/v1/leases: {event}")
-        response = await self._http(f"GET /v1/keys/{key}?holder={json.loads(event)['holder']}")
+        request = f"GET /v1/keys/{key}?holder={json.loads(event)['holder']}"
+        response = await self._http(request)
+        if b"raftcache-lease" not in response.headers:
+            # After new settings, such as a budget, grants resume once the log is applied.
+            await self._http(f"DELETE /v1/keys/{key}")
+            response = await self._http(request)
         _require(b"raftcache-lease" in response.headers, "no copy was granted")
 
         async def acknowledge() -> None:
