@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from jepsen_like.faults.partitions import CutMode, isolated
 from jepsen_like.simulation.cluster import CLIENTS
-from jepsen_like.simulation.short_logs import limit_log
+from raftcache.raft.compaction.log_trimming import drop_spare
 from tests.sweeps.client import Failure
 from tests.sweeps.world import KEYS, LOG_BYTES, STEP_S, A, B, Effect, World
 
@@ -191,11 +191,11 @@ async def snapshot_installation(world: World) -> None:
     """Cut off the client's node until group 0 has trimmed the entries that the node lacks."""
     world.strike(*Failure)
     world.network.block_all(isolated(world.client.node, world.cluster.names).pairs, CutMode.REFUSE)
-    for node in world.cluster.nodes.values():
-        if 0 in node.hosted:
-            limit_log(node.hosted[0].raft, LOG_BYTES)
     for _ in range(2):
         await world.operator.redis(f"SET {{{A}}}filler {'x' * LOG_BYTES}", f"DEL {{{A}}}filler")
+    for node in world.cluster.nodes.values():
+        if 0 in node.hosted:
+            drop_spare(node.hosted[0].raft, 0)
     await _heal(world)
     await world.until(lambda: world.cluster.counts["snapshots installed"])
 
