@@ -86,6 +86,8 @@ class LeadershipTransfer:
         timed_out = self._now() >= self._deadline or buggify("transfer aborted")
         if not group.is_leader or timed_out or not successors:
             self.active = False
+        elif not group.log.disk_writable and group.commit_index < group.log.last_index:
+            pass  # if another disk cannot store these entries, the next leader could serve no reads
         elif not self._timeout_now_sent:
             followers = (group.followers[node] for node in successors)
             target = max(followers, key=lambda each: (each.match, each.applied))
