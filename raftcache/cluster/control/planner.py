@@ -111,8 +111,13 @@ def plan(cluster: ClusterState) -> Iterator[ReplicaMove]:
 
 def can_restore_redundancy(cluster: ClusterState) -> bool:
     """Return whether a missing replica can be added, or an unavailable one replaced or removed."""
-    moves = _Planner(cluster).repairs()
-    return any(move.source is None or not cluster.nodes[move.source].up for move in moves)
+    unavailable = {name for name, node in cluster.nodes.items() if not node.up}
+    return any(
+        move.source in (None, *unavailable)
+        # A group removes its surplus voter before it replaces another one.
+        or (move.target is None and not unavailable.isdisjoint(move.voters))
+        for move in _Planner(cluster).repairs()
+    )
 
 
 def bytes_to_evict(cluster: ClusterState, moves: Iterable[ReplicaMove]) -> int:

@@ -11,6 +11,7 @@ from raftcache.cluster.control.planner import (
     NodeState,
     ReplicaMove,
     blocked_reason,
+    can_restore_redundancy,
     hosted,
     plan,
 )
@@ -234,3 +235,12 @@ def test_plan_separates_hosts_and_uses_all_nodes(hosts: str, count: int, groups:
         assert len({zones[x] for x in voters}) == 3
         assert {zones[x][0] for x in voters} == {x[0] for x in zones.values()}
     assert {*hosted(placement).values()} == {3 * groups // count}
+
+
+def test_redundancy_can_be_restored_after_a_leaving_surplus_voter_is_removed() -> None:
+    nodes = dict.fromkeys(("n2", "n4"), NodeState(2**20)) | {
+        "n1": NodeState(2**20, up=False),
+        "n3": NodeState(2**20, leaving=True),
+        "n5": NodeState(2**20, joining=True),
+    }
+    assert can_restore_redundancy(ClusterState([("n3", "n1", "n2", "n4")], nodes, 3, [0]))
