@@ -186,7 +186,7 @@ class Probe:
         response = await self._http(request)
         if b"raftcache-lease" not in response.headers:
             # After new settings, such as a budget, grants resume once the log is applied.
-            await self._http(f"DELETE /v1/keys/{key}")
+            await self._http(f"PUT /v1/keys/{key}", "v")
             response = await self._http(request)
         _require(b"raftcache-lease" in response.headers, "no copy was granted")
 
