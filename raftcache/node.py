@@ -348,13 +348,6 @@ class Node:
 
     def _open_replicas(self) -> None:
         membership, topology = self.peers.membership, self.topology
-        version = membership.member_list.cluster_version
-        if not cluster_version.is_supported(version):
-            profiles = (each.profile for each in membership.member_list.members)
-            needed = cluster_version.releases_of(
-                version, (x.release for x in profiles if x.cluster_version >= version)
-            )
-            raise ReleaseError(cluster_version.describe_mismatch(self.name, __version__, needed))
         if membership.cluster_id:
             topology.join(membership.member_list)
         if self.data is not None:
@@ -406,7 +399,6 @@ class Node:
 
         Raises:
             CorruptDataError: The stored data is damaged.
-            ReleaseError: The data requires a different release.
         """
         try:
             self._open_replicas()

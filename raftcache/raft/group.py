@@ -158,7 +158,7 @@ class RaftGroup:
             restored = reader.finish()
         except ValueError as error:
             raise CorruptDataError(
-                f"the snapshot of group {self.id} at index {stored.header.index} is corrupt:"
+                f"the snapshot of group {self.id} at index {stored.header.index} is unreadable:"
                 f" {error}; {CORRUPTION_REMEDY}"
             ) from error
         self.machine.install(restored)

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import MemberList
 
-PROTOCOL_VERSION: Final = 1
+PROTOCOL_VERSION: Final = 2
 """Version of the handshake and framing. The cluster version covers all other changes."""
 LENGTH_BYTES: Final = 4
 HANDSHAKE_FRAME_BYTES: Final = 1024
@@ -35,6 +35,10 @@ Bytes = bytes | bytearray | memoryview
 
 class WireError(Exception):
     """A peer violated the protocol. The connection is closed and the message is logged."""
+
+
+class ProtocolMismatchError(WireError):
+    """A peer uses another ``PROTOCOL_VERSION``."""
 
 
 class GroupMessage(msgspec.Struct, array_like=True, gc=False):
@@ -446,7 +450,7 @@ def decode_hello(body: Bytes) -> Hello:
     try:
         preamble = _preamble_decoder.decode(body)
         if (preamble.magic, preamble.version) != (MAGIC, PROTOCOL_VERSION):
-            raise WireError(
+            raise ProtocolMismatchError(
                 f"unsupported peer protocol {preamble.magic!r} version {preamble.version}: this"
                 f" node requires {MAGIC!r} version {PROTOCOL_VERSION}. Run compatible releases on"
                 " all nodes"

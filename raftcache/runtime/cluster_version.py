@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-RELEASES: Final = {1: "0.1"}
+RELEASES: Final = {2: "0.1"}
 """The first release that supports each cluster version. Version 0 means unknown."""
 CLUSTER_VERSION: Final = max(RELEASES)
 """The highest cluster version that this release supports."""
@@ -36,6 +36,8 @@ def releases_of(cluster_version: int, running: Iterable[str] = ()) -> str:
     """Describe the releases that support a version, or those ``running`` if it is too new."""
     if cluster_version > CLUSTER_VERSION:
         return " or ".join(sorted({*map(_series, running)})) or "a later release"
+    if cluster_version not in RELEASES:
+        return ""
     return " or ".join(
         RELEASES[each] for each in (cluster_version, cluster_version + 1) if each in RELEASES
     )
@@ -43,8 +45,12 @@ def releases_of(cluster_version: int, running: Iterable[str] = ()) -> str:
 
 def describe_mismatch(node: str, release: str, needed: str) -> str:
     """Return the error for an incompatible release. ``needed`` comes from ``releases_of``."""
-    needed = needed or "an earlier release"
-    return f"{node} runs release {_series(release)}, but this cluster requires {needed}"
+    if needed in ("", _series(release)):
+        needed = "a build with another cluster version"
+    return (
+        f"{node} runs release {_series(release)}, but this cluster requires {needed}."
+        f" Install that on {node}"
+    )
 
 
 def _series(release: str) -> str:

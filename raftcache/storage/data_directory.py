@@ -21,26 +21,24 @@ from typing import Final
 import msgspec
 import structlog
 
+from raftcache import __version__
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft.log.apply_record import RECORD_BYTES, ApplyRecord
 from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError
 from raftcache.raft.member_list import BootstrapConfig
+from raftcache.runtime import cluster_version
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime
 from raftcache.storage.format import NumberedFiles
 from raftcache.storage.group_log import GroupLog
-from raftcache.storage.member_file import MemberFile
+from raftcache.storage.member_file import MemberFile, decode_members
 from raftcache.storage.removed_log import RemovedLog
 from raftcache.storage.state_file import LogState, read_state
 from raftcache.storage.wal import WriteAheadLog
 
 MAGIC: Final = "raftcache-data"
-DATA_FORMAT: Final = 2
-"""Version of the data directory format.
-
-It must also change whenever ``cache.keyspace.store.ENTRY_BYTES`` or ``Collection.size`` does,
-because replicas with different per-entry costs would evict different entries.
-"""
+DATA_FORMAT: Final = 3
+"""Version of the files' layout. The cluster version covers the meaning of their entries."""
 
 _IDENTITY: Final = "identity.json"
 _DATA_FILES: Final = ("log", "members", "placement", "scripts", "users")
@@ -90,6 +88,7 @@ class DataDirectory:
             StorageError: The directory is in use, belongs to another node, has an unsupported
                 format, or cannot be read or written.
             CorruptDataError: The data is corrupt.
+            ReleaseError: The data has an unsupported cluster version.
         """
         self._logs: dict[int, GroupLog] = {}
         self._removed: dict[int, RemovedLog] = {}
@@ -101,7 +100,8 @@ class DataDirectory:
         disk = runtime.disk
         try:
             disk.make_directory(path)
-            self._read_identity()  # reject an unsupported format before creating the lock file
+            self._read_identity()  # both checks precede any change, even the lock file
+            self._check_cluster_version(identity.node)
             self._release: Callable[[], None] = disk.lock(f"{path}/lock")
         except BlockingIOError:
             raise StorageError(f"{path}: another process is using this data directory") from None
@@ -155,10 +155,25 @@ class DataDirectory:
         raise StorageError(
             f"{self._path}: unsupported data directory format: {cause}, and this release reads only"
             f" format {DATA_FORMAT}. Nothing was modified. To keep the data, run the version that"
-            " wrote it and copy the keys to a new cluster with `raftcache import`. Otherwise, empty"
-            " the directory or use another data_dir; the node then recovers from the other"
-            " members, if they run this release"
+            " wrote it, and move the keys to a new cluster with `raftcache backup` and `raftcache"
+            " restore`. Otherwise, empty the directory or use another data_dir; the node then"
+            " recovers from the other members, if they run this release"
         )
+
+    def _check_cluster_version(self, node: str) -> None:
+        disk, path = self._runtime.disk, f"{self._path}/members"
+        if "members" not in disk.list(self._path):
+            return
+        listed = decode_members(path, disk.read(path))[1].member_list
+        if not cluster_version.is_supported(version := listed.cluster_version):
+            profiles = (each.profile for each in listed.members)
+            needed = cluster_version.releases_of(
+                version, (x.release for x in profiles if x.cluster_version >= version)
+            )
+            raise cluster_version.ReleaseError(
+                f"{cluster_version.describe_mismatch(node, __version__, needed)}. {self._path} has"
+                f" cluster version {version} and was not modified"
+            )
 
     def _claim(self, identity: DirectoryIdentity) -> IdentityFile:
         """Verify that the directory belongs to this node, or claim it if it is new."""

@@ -35,6 +35,23 @@ _HEADER: Final = struct.Struct("<II")
 _log = structlog.get_logger()
 
 
+def decode_members(path: str, data: bytes) -> tuple[int, MembershipState]:
+    """Return the newest intact version and its content, or raise ``CorruptDataError``."""
+    newest, content = 0, b""
+    for half in (data[:HALF_BYTES], data[HALF_BYTES:]):
+        if len(half) < HALF_BYTES or not half.startswith(MAGIC):
+            continue
+        (checksum,) = _CHECKSUM.unpack_from(half, len(MAGIC))
+        rest = half[len(MAGIC) + _CHECKSUM.size :]
+        version, length = _HEADER.unpack_from(rest)
+        rest = rest[: _HEADER.size + length]
+        if version > newest and crc32(rest) == checksum:
+            newest, content = version, rest[_HEADER.size :]
+    if not newest:
+        raise CorruptDataError(f"{path}: corrupt; {CORRUPTION_REMEDY}")
+    return newest, msgspec.msgpack.decode(content, type=MembershipState)
+
+
 class MemberFile:
     """The ``members`` file in ``directory``, which is created if necessary.
 
@@ -54,7 +71,7 @@ class MemberFile:
             first, offset = self._encode_next()
             disk.replace(path, (bytes(offset) + first).ljust(2 * HALF_BYTES, b"\0"))
         data = disk.read(path)
-        self._read(path, data)
+        self._version, self.state = decode_members(path, data)
         self._file = disk.open(path)
         # The previous process may have left this version only in the page cache. Rewrite it,
         # because repeating a failed fdatasync would not be sufficient.
@@ -64,22 +81,6 @@ class MemberFile:
         self.durable = self.state
         self._writing = self._closed = False
         self._waiting: list[Callable[[], None]] = []
-
-    def _read(self, path: str, data: bytes) -> None:
-        for half in (data[:HALF_BYTES], data[HALF_BYTES:]):
-            if len(half) < HALF_BYTES:
-                break
-            if not half.startswith(MAGIC):
-                continue
-            (checksum,) = _CHECKSUM.unpack_from(half, len(MAGIC))
-            rest = half[len(MAGIC) + _CHECKSUM.size :]
-            version, length = _HEADER.unpack_from(rest)
-            rest = rest[: _HEADER.size + length]
-            if version > self._version and crc32(rest) == checksum:
-                self.state = msgspec.msgpack.decode(rest[_HEADER.size :], type=MembershipState)
-                self._version = version
-        if not self._version:
-            raise CorruptDataError(f"{path}: corrupt; {CORRUPTION_REMEDY}")
 
     def _encode_next(self) -> tuple[bytes, int]:
         """Return the bytes and the file offset of the next write."""

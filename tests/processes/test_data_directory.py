@@ -17,6 +17,7 @@ from raftcache.raft.member_list import BootstrapConfig
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity, StorageError
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status, serve_command
+from tests.support.storage import contents
 
 pytestmark = pytest.mark.integration
 
@@ -87,14 +88,6 @@ def test_corrupt_log_is_rejected_with_path_and_remedy(
     path.write_bytes(data)
     error = startup_error(stopped.nodes[0].config)
     assert f"{path}: corrupt block at offset" in error and "empty the data directory" in error
-
-
-def contents(directory: Path) -> dict[Path, tuple[int, bytes | None]]:
-    """Return the modification time and the bytes of everything in a directory."""
-    return {
-        path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else None)
-        for path in (directory, *directory.rglob("*"))
-    }
 
 
 def extract_pre_release(directory: Path, pattern: str) -> None:

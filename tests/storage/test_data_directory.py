@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
 from typing import Final
 
 import msgspec
 import pytest
 
-from raftcache.raft.member_list import BootstrapConfig
-from raftcache.storage.data_directory import DataDirectory, StorageError
-from tests.support.storage import IDENTITY, NodeStorageHost
+from raftcache.raft.member_list import BootstrapConfig, MemberList
+from raftcache.raft.transport.identity import MembershipState
+from raftcache.runtime.cluster_version import CLUSTER_VERSION, MIN_CLUSTER_VERSION, ReleaseError
+from raftcache.runtime.effects import AsyncioRuntime
+from raftcache.storage.data_directory import DATA_FORMAT, DataDirectory, StorageError
+from tests.support.storage import IDENTITY, NodeStorageHost, contents
 
 IDENTITY_FILE: Final = "/data/identity.json"
 
@@ -68,3 +73,29 @@ def test_wal_without_identity_is_rejected(machine: NodeStorageHost) -> None:
     machine.runtime.process.crash()
     with pytest.raises(StorageError, match=r"identity\.json: missing, .* empty the data directory"):
         DataDirectory(machine.boot(), "/data", IDENTITY)
+
+
+@pytest.mark.parametrize(
+    ("data_format", "version", "error"),
+    [
+        (DATA_FORMAT - 1, CLUSTER_VERSION, "has format .* Nothing was modified. To keep the data"),
+        (DATA_FORMAT + 1, CLUSTER_VERSION, "has format .* Nothing was modified. To keep the data"),
+        (DATA_FORMAT, MIN_CLUSTER_VERSION - 1, "requires .* Install that .* was not modified"),
+        (DATA_FORMAT, CLUSTER_VERSION + 1, "requires a later release. Install .* was not modified"),
+    ],
+)
+async def test_directory_of_another_version_is_rejected_unmodified(
+    data_format: int, version: int, error: str, tmp_path: Path
+) -> None:
+    with closing(AsyncioRuntime()) as runtime:
+        with closing(DataDirectory(runtime, str(tmp_path), IDENTITY)) as data:
+            data.members.write(MembershipState("id", member_list=MemberList(1, (), 1, version)))
+        if data_format != DATA_FORMAT:
+            file = tmp_path / "identity.json"
+            fields = msgspec.json.decode(file.read_bytes()) | {"format": data_format, "new": 0}
+            file.write_bytes(msgspec.json.encode(fields))
+        (tmp_path / "lock").unlink()
+        before = contents(tmp_path)
+        with pytest.raises((StorageError, ReleaseError), match=error):
+            DataDirectory(runtime, str(tmp_path), IDENTITY)
+        assert contents(tmp_path) == before

@@ -1278,14 +1278,6 @@ def test_directory_of_other_node_is_rejected(machine: StorageHost, field: str) -
         DataDirectory(machine.runtime, "/data", identity)
 
 
-def test_unsupported_directory_format_is_rejected_with_remedy(machine: StorageHost) -> None:
-    DataDirectory(machine.runtime, "/data", IDENTITY).close()
-    disk, path = machine.runtime.disk, "/data/identity.json"
-    disk.replace(path, disk.read(path).replace(b'"format":2', b'"format":3,"new_field":0'))
-    with pytest.raises(StorageError, match=r"has format 3, .* reads only format 2\. .* empty the"):
-        DataDirectory(machine.runtime, "/data", IDENTITY)
-
-
 def test_rejected_directory_is_unlocked(machine: StorageHost) -> None:
     DataDirectory(machine.runtime, "/data", IDENTITY).close()
     identity = msgspec.structs.replace(IDENTITY, node="other")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from jepsen_like.simulation.env.disk import SimDisk
@@ -239,3 +240,11 @@ def fail_writes(host: StorageHost, count: int) -> list[OSError]:
         host.runtime.in_thread(fail) if errors else write(file, data, offset)
     )
     return errors
+
+
+def contents(directory: Path) -> dict[Path, tuple[int, bytes | None]]:
+    """Return the modification time and the bytes of everything in a directory."""
+    return {
+        path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else None)
+        for path in (directory, *directory.rglob("*"))
+    }

@@ -1,10 +1,10 @@
 """Encoding and decoding of state machine snapshots.
 
-Equal states produce equal bytes, so replicas can be compared by their snapshots. Format version 1,
+Equal states produce equal bytes, so replicas can be compared by their snapshots. Format version 2,
 with big-endian integers:
 
     magic       19 bytes  "raftcache-snapshot\\n"
-    version      2 bytes  1
+    version      2 bytes  2
     frames, each with
       kind       1 byte
       length     4 bytes  length of the payload
@@ -96,7 +96,7 @@ from raftcache.native import ENABLED, core
 from raftcache.runtime.checksums import crc32
 
 MAGIC: Final = b"raftcache-snapshot\n"
-VERSION: Final = 1
+VERSION: Final = 2
 HEADER, ENTRIES, GHOSTS, SESSIONS, END, PINNED, TRANSACTIONS, MISSING_KEYS, ELEMENTS = range(1, 10)
 USERS: Final = 10
 STAGED: Final = 11
@@ -167,9 +167,9 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     pinned: int
     before: tuple[int, int, int]
     rule: EvictionRule | None
-    condemned: int = 0
-    seed: HashSeed = 0
-    max_clock_origin_ms: _ClockOrigin = 0
+    condemned: int
+    seed: HashSeed
+    max_clock_origin_ms: _ClockOrigin
 
 
 def write(state: MachineState) -> Iterator[bytes]:
@@ -391,7 +391,7 @@ class SnapshotReader:
                 if version != VERSION:
                     raise SnapshotError(
                         f"unsupported snapshot format {version}; this release reads format"
-                        f" {VERSION}"
+                        f" {VERSION}. Run the release that wrote it"
                     )
             return _START_BYTES
         if len(data) < _FRAME_HEAD_BYTES:

@@ -185,7 +185,13 @@ class SecureStream:
         return [rest] if self.authenticated else self.receive(rest)
 
     def _on_hello(self, body: bytes) -> None:
-        hello = wire.decode_hello(body)
+        try:
+            hello = wire.decode_hello(body)
+        except wire.ProtocolMismatchError:
+            if self._session is None and not self._dialing:  # lets the dialer log the cause too
+                anonymous = wire.Hello(wire.MAGIC, wire.PROTOCOL_VERSION, "", "", "", ())
+                self._write(wire.frame(wire.encode_body(anonymous)))
+            raise
         self._check_hello(hello)
         self.node = hello.sender
         if self._session is None:

@@ -119,7 +119,7 @@ class BackupReader:
         if version != VERSION:
             raise BackupError(
                 f"{name} uses format version {version}, but this release supports only version"
-                f" {VERSION}"
+                f" {VERSION}. Nothing was restored. Use the release that created the backup"
             )
         kind, content = self._read_frame(DEFAULT_MAX_FRAME_BYTES)
         if kind != HEADER:

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache import Machine, SnapshotError, SnapshotRestorer
-from raftcache.cache.engine.snapshot import CHUNK_BYTES, FRAME_ENTRIES, MAGIC
+from raftcache.cache.engine.snapshot import CHUNK_BYTES, FRAME_ENTRIES, MAGIC, VERSION
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table, rows
 from raftcache.cache.ops import Delete, Idempotent, Incr, LogCommand, Set
 from tests.support.cache.snapshots import restore_machine
@@ -221,7 +221,7 @@ def test_non_snapshot_data_is_rejected(data: bytes, tail: bytes) -> None:
     for candidate in (
         data,
         MAGIC + data,
-        MAGIC + b"\x00\x01" + data,
+        MAGIC + VERSION.to_bytes(2) + data,
         snapshot_of(Machine()) + b"x" + tail,
     ):
         with pytest.raises(SnapshotError):

@@ -118,7 +118,9 @@ def test_invalid_hello_is_rejected_without_side_effects(
     net.run(0.1)
     assert intruder.closed
     assert reason in reasons(logs)
-    assert not intruder.received, "the node must not reveal its identity"
+    anonymous = wire.frame(hello(cluster="", sender="", receiver="", auth_methods=()))
+    expected = anonymous if "protocol" in reason else b""
+    assert intruder.received == expected, "the node must not reveal its identity"
     assert {name: net.events[name].history for name in net.names} == before
 
 

@@ -260,5 +260,5 @@ def test_node_detects_unsupported_cluster_version(cluster_id: str) -> None:
     assert peer.closed and node.membership.member_list == make_member_list("ab")
     reasons_reported = [str(reason).partition(", ")[2] for reason in net.events["b"].mismatches]
     assert reasons_reported == (
-        ["but this cluster requires 9.8 or 9.9"] if cluster_id == "id" else []
+        ["but this cluster requires 9.8 or 9.9. Install that on b"] if cluster_id == "id" else []
     )
