@@ -241,6 +241,8 @@ class ClusterInfo(msgspec.Struct, array_like=True, gc=False, tag=22):
     id: str
     member_list: MemberList = MemberList()
     confirmed: bool = False
+    moved: dict[str, tuple[str, int]] = {}
+    """Peer addresses of the sender's connected members, if they differ from those in the list."""
 
 
 class LastAcknowledged(GroupMessage, tag=23):

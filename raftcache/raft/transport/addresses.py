@@ -8,11 +8,16 @@ seeds that all restart without data have no other way to find the cluster.
 An address in the ``members`` setting takes precedence over the one in the membership list, because
 nodes may reach each other over different routes. The exception is a node that advertises an
 explicit address (the ``address`` setting).
+
+The list is outdated after nodes have moved, and group 0 cannot update it until its voters have
+connected. Unless a peer has recently reported its address, its possible addresses are therefore
+dialed in turn. Nodes also *relay* the new addresses of their connected peers, so that two nodes
+that are not seeds find each other through a third.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from raftcache.config import split_address
@@ -25,6 +30,7 @@ class _AddressEntry(NamedTuple):
     address: tuple[str, int]
     explicit: bool
     seen_at: float
+    first_hand: bool = False
 
 
 class AddressBook:
@@ -36,6 +42,7 @@ class AddressBook:
         self._listed: dict[str, _AddressEntry] = {}
         self._reported: dict[str, _AddressEntry] = {}
         """Addresses from handshakes, which may be newer than the membership list."""
+        self._relayed: dict[str, tuple[str, int]] = {}
 
     def __iter__(self) -> Iterator[str]:
         return iter({**self._seeds, **self._listed, **self._reported})
@@ -43,11 +50,24 @@ class AddressBook:
     def __contains__(self, node: str) -> bool:
         return node in self._seeds or node in self._listed or node in self._reported
 
-    def __getitem__(self, node: str) -> tuple[str, int]:
+    def candidates(self, node: str) -> list[tuple[str, int]]:
+        """Return the possible addresses of ``node``, the most likely one first."""
         entry = self._reported.get(node) or self._listed.get(node)
         if entry is None or (node in self._seeds and not entry.explicit):
-            return self._seeds[node]
-        return entry.address
+            return [self._seeds[node]]
+        if entry.first_hand:
+            return [entry.address]
+        return [*filter(None, (self._relayed.get(node), entry.address, self._seeds.get(node)))]
+
+    def moved(self, nodes: Iterable[str]) -> dict[str, tuple[str, int]]:
+        """Return the reported addresses of those ``nodes`` that are listed with another one."""
+        known = (node for node in nodes if node in self._reported and node in self._listed)
+        reported = {node: self._reported[node].address for node in known}
+        return {node: x for node, x in reported.items() if x != self._listed[node].address}
+
+    def add_relayed(self, addresses: Mapping[str, tuple[str, int]]) -> None:
+        """Record a peer's ``moved``. Each address is kept until the listed one changes."""
+        self._relayed |= {node: x for node, x in addresses.items() if node in self._listed}
 
     def _entries_from(self, member_list: MemberList, now: float) -> dict[str, _AddressEntry]:
         others = (each.profile for each in member_list.members if each.profile.id != self._node)
@@ -57,7 +77,10 @@ class AddressBook:
         }
 
     def set_member_list(self, member_list: MemberList) -> None:
-        self._listed = self._entries_from(member_list, 0.0)
+        before, self._listed = self._listed, self._entries_from(member_list, 0.0)
+        self._relayed = {
+            node: x for node, x in self._relayed.items() if self._listed.get(node) == before[node]
+        }
 
     def add_unverified_list(self, member_list: MemberList, now: float) -> None:
         """Add an untrusted list's members as guests, to check their cluster IDs."""
@@ -67,7 +90,7 @@ class AddressBook:
         self, node: str, address: tuple[str, int], explicit: bool, now: float
     ) -> None:
         """Record the address that ``node`` reported in its handshake."""
-        self._reported[node] = _AddressEntry(address, explicit, now)
+        self._reported[node] = _AddressEntry(address, explicit, now, first_hand=True)
 
     def expire(self, now: float, connected: Mapping[str, object]) -> None:
         """Forget reported addresses of nodes that were disconnected for ``GUEST_TTL_S``."""

@@ -200,10 +200,11 @@ class Peers:
         self._dialing: set[str] = set()
         """Nodes with an open or scheduled outbound connection."""
         self._backoff: dict[str, float] = {}
+        self._dials: Counter[str] = Counter()
         self.survivor = False
         """Whether this node is the survivor of a forced recovery."""
-        self._logged_failures: dict[str, tuple[str, float]] = {}
-        """Reason and time of the last logged connection failure, by node."""
+        self._logged_failures: dict[str, dict[str, float]] = {}
+        """Times of recently logged connection failures, by node and reason."""
         self._unauthenticated_logged_at: dict[str, float] = {}
         """Keyed by ``PeerAuthError.kind``, which has few values."""
         self._failure_reasons: dict[str, str] = {}
@@ -334,7 +335,10 @@ class Peers:
             self.send(
                 node,
                 wire.ClusterInfo(
-                    membership.cluster_id, membership.member_list, membership.confirmed
+                    membership.cluster_id,
+                    membership.member_list,
+                    membership.confirmed,
+                    self._addresses.moved(self._links),
                 ),
             )
 
@@ -345,6 +349,7 @@ class Peers:
         self.join_cluster(info.id, info.member_list)
         if info.id != self.membership.cluster_id:
             raise WireError(f"peer belongs to another cluster with the same name (ID {info.id})")
+        self._addresses.add_relayed(info.moved)
         if info.confirmed:
             self.membership.confirmed_peers.add(node)
         else:
@@ -406,7 +411,10 @@ class Peers:
         if self._stopped or node in self._links or node not in self._addresses:
             self._dialing.discard(node)
         else:
-            self.runtime.spawn(self._connect(node, *self._addresses[node]), f"dial {node}")
+            addresses = self._addresses.candidates(node)
+            address = addresses[self._dials[node] % len(addresses)]
+            self._dials[node] += 1
+            self.runtime.spawn(self._connect(node, *address), f"dial {node}")
 
     async def _connect(self, node: str, host: str, port: int) -> None:
         try:
@@ -457,9 +465,10 @@ class Peers:
 
     def _warn(self, event: str, node: str, reason: str) -> None:
         now = self.runtime.now()
-        before, at = self._logged_failures.get(node, ("", -REJECTION_LOG_INTERVAL_S))
-        if now - at >= REJECTION_LOG_INTERVAL_S or reason != before:
-            self._logged_failures[node] = (reason, now)
+        logged = self._logged_failures.get(node, {})
+        recent = {x: at for x, at in logged.items() if now - at < REJECTION_LOG_INTERVAL_S}
+        if reason not in recent:
+            self._logged_failures[node] = {**recent, reason: now}
             _logger.warning(event, peer=node, reason=reason)
 
     def on_link_live(self, link: PeerLink) -> None:
@@ -561,6 +570,7 @@ class Peers:
                 self.membership.forget(node)
                 for each in (
                     self._backoff,
+                    self._dials,
                     self._logged_failures,
                     self._failure_reasons,
                     self._disconnected_since,

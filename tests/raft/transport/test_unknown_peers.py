@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -119,6 +120,26 @@ def test_explicit_address_overrides_configured_address(explicit: bool) -> None:
     net.start("b", net.peers["b"].membership.state, host="new", explicit_address=explicit)
     net.run(2.0)
     assert net.peers["a"].connected("b") is explicit
+
+
+@pytest.mark.parametrize("stranger", ["other ID", "other name", "silent"])
+def test_moved_members_connect_despite_strangers_at_old_addresses(
+    stranger: str, logs: list[dict[str, Any]]
+) -> None:
+    net = Net("ab")
+    for name in "ab":
+        if stranger == "silent":
+            net.network.listen(net.runtime(f"old-{name}").process, "", PORT, asyncio.Protocol)
+        else:
+            cluster = "cluster" if stranger == "other ID" else "other"
+            net.start(name, MembershipState("other"), host=f"old-{name}", seeds={}, cluster=cluster)
+    old = (NodeProfile(x, f"old-{x}:{PORT}", f"old-{x}:80", explicit_address=True) for x in "ab")
+    members = MemberList(1, (*map(MemberEntry, old),))
+    for name in "ab":
+        start(net, name, members, explicit_address=True)
+        net.run(10.0)
+    assert connected_to(net, "a") == "b"
+    assert sum(line["event"] == "peer unreachable" for line in logs) == 1
 
 
 @pytest.mark.parametrize(("new", "joins"), [("a", False), ("z", False), ("x1", True)])
