@@ -5,8 +5,8 @@ Keys are partitioned across several Raft groups. Each group replicates a determi
 reads, are linearizable. Eviction and expiration are part of the replicated state.
 
 Applications use ``Client`` or ``AsyncClient``. The "Code layout" page of the documentation
-describes the subpackages and the modules ``node``, ``django``, ``hash_tags``, ``installation``,
-``network_errors`` and ``units``.
+describes the subpackages and the modules ``node``, ``django``, ``credential_format``,
+``hash_tags``, ``installation``, ``network_errors``, ``terminal`` and ``units``.
 
 PYTEST_DONT_REWRITE: pytest would otherwise warn if this package is imported before its plugin.
 """

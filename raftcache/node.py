@@ -83,6 +83,7 @@ from raftcache.cluster.usage.reporter import UsageReporter
 from raftcache.cluster.usage.requests import sample, sample_batch
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
+from raftcache.config.load import blame
 from raftcache.config.memory import capacity_bytes, reserve_bytes
 from raftcache.config.types import LOCK_PREFIX
 from raftcache.native import ENABLED
@@ -340,7 +341,8 @@ class Node:
         file = self.data.members
         peers = Peers(self.runtime, options, self, file.state, file.write_soon, file.when_durable)
         # The new incarnation must be on disk before any other node learns of it.
-        file.write(peers.membership.state)
+        with blame("data_dir", f"write to {self.settings.data_dir}"):
+            file.write(peers.membership.state)
         return peers
 
     def _on_credentials(self, tls: Tls) -> None:

@@ -10,6 +10,7 @@ from typing import Annotated, Final
 import typer
 
 from raftcache.cli.options import UrlsOption
+from raftcache.terminal import echo
 from raftcache.tools import http_client
 from raftcache.tools.errors import CommandError
 
@@ -70,7 +71,7 @@ def backup(
     with _interruptible(), nodes.FailoverClient(http_client.base_urls(url), wait_s) as cluster:
         summary = create.create_backup(cluster, target, progress.BackupProgress(quiet))
         if not quiet:
-            typer.echo(summary, err=storage.is_standard_output(target))
+            echo(summary, err=storage.is_standard_output(target))
 
 
 def restore(
@@ -123,7 +124,7 @@ def restore(
         )
         summary = restore_tool.restore(cluster, source, options, progress.BackupProgress(quiet))
         if not quiet:
-            typer.echo(summary)
+            echo(summary)
 
 
 def verify_backup(
@@ -152,4 +153,4 @@ def verify_backup(
     with _interruptible():
         summary = restore_tool.verify(source, progress.BackupProgress(quiet), max_page_bytes)
         if not quiet:
-            typer.echo(summary)
+            echo(summary)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftcache.terminal import echo
 from raftcache.tools import http_client
 
 if TYPE_CHECKING:
@@ -105,7 +106,7 @@ def bench(
                 f"{summary['p99_ms']:>10.2f}{summary['p999_ms']:>10.2f}{summary['errors']:>8}"
             )
             if report.first_error:
-                print(f"        first error: {report.first_error}")
+                echo(f"        first error: {report.first_error}")
     if as_json:
         print(json.dumps(results, indent=2))
     raise typer.Exit(1 if any(each["errors"] for each in results.values()) else 0)

@@ -8,6 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from raftcache.cli.options import UrlsOption
+from raftcache.terminal import echo
 from raftcache.tools import http_client
 from raftcache.tools.errors import CommandError
 
@@ -50,7 +51,7 @@ def bootstrap(
                 continue
             if response.status == 200:
                 state = "is" if response.json["created"] or shown else "was already"
-                typer.echo(f"Cluster {response.json['cluster_id']} {state} bootstrapped.")
+                echo(f"Cluster {response.json['cluster_id']} {state} bootstrapped.")
                 return
             if response.status not in (409, 503) and not response.outcome_unknown:
                 raise CommandError(response.detail)
@@ -63,6 +64,6 @@ def bootstrap(
             raise http_client.UnavailableError("\n".join([*reasons, timeout_message]))
         for reason in reasons:
             if reason not in shown:
-                typer.echo(reason, err=True)
+                echo(reason, err=True)
         shown = reasons
         time.sleep(RETRY_INTERVAL_S)

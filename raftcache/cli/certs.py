@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from raftcache.cli.command import Command, Group
+from raftcache.terminal import echo
 from raftcache.tools.ca import CA_DAYS, CERT_DAYS, LOOPBACK, CaDirectory
 from raftcache.tools.errors import CommandError
 from raftcache.tools.formatting import pluralize
@@ -46,9 +47,9 @@ def init(directory: _Dir = Path("certs"), days: _Days = CA_DAYS) -> None:
     """
     with _handle_errors():
         CaDirectory(directory).init(days)
-    typer.echo(f"{directory / 'ca.crt'}: CA certificate; distribute it to nodes and clients")
-    typer.echo(f"{directory / 'ca.crl'}: certificate revocation list; distribute it to nodes")
-    typer.echo(f"{directory / 'ca.key'}: CA private key; keep it secret")
+    echo(f"{directory / 'ca.crt'}: CA certificate; distribute it to nodes and clients")
+    echo(f"{directory / 'ca.crl'}: certificate revocation list; distribute it to nodes")
+    echo(f"{directory / 'ca.key'}: CA private key; keep it secret")
 
 
 def node(
@@ -73,7 +74,7 @@ def node(
         certificate, key = CaDirectory(directory).issue(name, node=True, hosts=hosts, days=days)
     names = ", ".join(dict.fromkeys([name, *hosts, *LOOPBACK]))
     validity = pluralize(days, "day")
-    typer.echo(f"{certificate}, {key}: node certificate for {names}; valid for {validity}")
+    echo(f"{certificate}, {key}: node certificate for {names}; valid for {validity}")
 
 
 def client(
@@ -85,7 +86,7 @@ def client(
     with _handle_errors():
         certificate, key = CaDirectory(directory).issue(name, node=False, days=days)
     validity = pluralize(days, "day")
-    typer.echo(f"{certificate}, {key}: client certificate for {name}; valid for {validity}")
+    echo(f"{certificate}, {key}: client certificate for {name}; valid for {validity}")
 
 
 def revoke(
@@ -98,4 +99,4 @@ def revoke(
     with _handle_errors():
         count = CaDirectory(directory).revoke(name)
     revoked = f"revoked {count} certificate{'s' if count > 1 else ''} for {name}"
-    typer.echo(f"{directory / 'ca.crl'}: {revoked}; copy this file to tls_crl_file on every node")
+    echo(f"{directory / 'ca.crl'}: {revoked}; copy this file to tls_crl_file on every node")

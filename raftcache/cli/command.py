@@ -8,6 +8,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup, TyperOption
 
+from raftcache.terminal import echo, printable
 from raftcache.tools.errors import CommandError, UsageError
 
 
@@ -16,10 +17,10 @@ class Command(TyperCommand):
         try:
             return super().invoke(ctx)
         except UsageError as error:
-            raise typer.BadParameter(str(error), ctx) from None
+            raise typer.BadParameter(printable(str(error)), ctx) from None
         except CommandError as error:
             for line in str(error).splitlines():
-                typer.echo(f"raftcache {ctx.find_root().invoked_subcommand}: {line}", err=True)
+                echo(f"raftcache {ctx.find_root().invoked_subcommand}: {line}", err=True)
             raise typer.Exit(error.code) from None
 
     def format_help(self, ctx: Any, formatter: Any) -> None:

@@ -377,6 +377,8 @@ def example_commands(
         password = "$RAFTCACHE_PASSWORD"
         if not os.environ.get("RAFTCACHE_PASSWORD"):
             password = '$(head -1 "$RAFTCACHE_PASSWORD_FILE")'
+        elif "\n" in os.environ["RAFTCACHE_PASSWORD"]:
+            password = "$(printenv RAFTCACHE_PASSWORD | head -1)"
         curl = f'curl -u "default:{password}"'
         redis_cli = f'REDISCLI_AUTH="{password}" redis-cli'
         as_memcached = []  # memcached clients would first have to authenticate with a set command

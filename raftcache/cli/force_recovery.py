@@ -11,6 +11,7 @@ import typer
 
 from raftcache.cli.remove_node import RETRY_TIMEOUT_S, RejectedError, Removal, describe_eviction
 from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views, replica_of
+from raftcache.terminal import echo
 from raftcache.tools import http_client
 from raftcache.tools.formatting import format_list, pluralize
 
@@ -159,10 +160,10 @@ def _tokens(view: ClusterView) -> dict[int, str]:
 
 def _recover_from_node(url: str, tokens: str, *, yes: bool) -> None:
     if not yes:
-        typer.echo(WARNING.format(node=url), err=True)
+        echo(WARNING.format(node=url), err=True)
         typer.confirm("Continue?", abort=True, err=True)
     groups = ", ".join(map(str, _force_recovery(url, tokens=tokens)))
-    typer.echo(f"Recovered groups {groups} from the data on {url}.")
+    echo(f"Recovered groups {groups} from the data on {url}.")
 
 
 def _force_recovery(url: str, **query: str) -> list[int]:
@@ -185,11 +186,11 @@ def _recover_without(url: str, lost: Sequence[str], *, yes: bool) -> None:
             f"every group has a leader; use `raftcache remove-node {' '.join(lost)}` instead"
         )
     for recovery in plan:
-        typer.echo(str(recovery))
+        echo(str(recovery))
     if not yes:
         they, them, their = ("they", "them", "their") if lost[1:] else ("it", "it", "its")
         fields = {"lost": format_list(lost), "they": they, "them": them, "their": their}
-        typer.echo(WARNING_WITHOUT.format(**fields), err=True)
+        echo(WARNING_WITHOUT.format(**fields), err=True)
         typer.confirm("Continue?", abort=True, err=True)
     urls = {
         x["id"]: url if x["self"] else http_client.member_url(x, url) for x in queried["members"]
@@ -198,7 +199,7 @@ def _recover_without(url: str, lost: Sequence[str], *, yes: bool) -> None:
         tokens = ",".join(recovery.token for recovery in plan if recovery.node == node)
         _force_recovery(urls[node], without=",".join(lost), tokens=tokens)
     _remove(Removal([url], lost), queried)
-    typer.echo(
+    echo(
         f"Recovered all groups without {format_list(lost)}. Run `raftcache status` to monitor"
         " rebalancing."
     )
@@ -316,5 +317,5 @@ def _remove(removal: Removal, before: ClusterView) -> None:
             time.sleep(POLL_INTERVAL_S)
         else:
             if removal.bytes_to_evict:
-                typer.echo(describe_eviction(removal.bytes_to_evict))
+                echo(describe_eviction(removal.bytes_to_evict))
             return

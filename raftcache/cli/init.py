@@ -17,6 +17,7 @@ from typing import Annotated, Final
 
 import typer
 
+from raftcache.terminal import echo
 from raftcache.tools import ca
 from raftcache.tools.errors import CommandError
 
@@ -366,4 +367,4 @@ def init(
         cluster.write()
     except OSError as error:
         raise CommandError(f"{error.filename or directory}: {error.strerror}") from None
-    typer.echo(cluster.next_steps())
+    echo(cluster.next_steps())

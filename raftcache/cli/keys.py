@@ -17,6 +17,7 @@ import typer
 
 import raftcache
 from raftcache.cli.options import UrlsOption, with_connection_options
+from raftcache.terminal import echo, printable, printable_key
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE, EXIT_UNKNOWN, EXIT_USAGE
 from raftcache.units import parse_duration
@@ -74,7 +75,7 @@ def get(
     url: UrlsOption = None,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
-    """Print the value of KEY. Strings are printed verbatim, other types as JSON."""
+    """Print the value of KEY. Strings are escaped only on a terminal. Other types are JSON."""
     name = os.fsencode(key)
     with _connect(url, timeout) as client:
         while True:
@@ -86,11 +87,14 @@ def get(
             if kind in _READ_COMMANDS:  # otherwise, the key changed between the two requests
                 command, *rest = _READ_COMMANDS[kind].split()
                 reply = _to_json(_query(client, command, name, *rest))
-                typer.echo(json.dumps(reply, ensure_ascii=False))
+                echo(_dump_json(reply))
                 return
     if entry is None:
         raise typer.Exit(EXIT_FAILURE)
-    sys.stdout.buffer.write(entry.value)
+    value = entry.value
+    if sys.stdout.isatty():
+        value = printable(value.decode(errors="surrogateescape")).encode()
+    sys.stdout.buffer.write(value)
     sys.stdout.buffer.flush()
 
 
@@ -121,6 +125,14 @@ def _to_json(reply: Any) -> Any:
         return reply.decode() if isinstance(reply, bytes) else reply
     except UnicodeDecodeError:
         return {"$base64": base64.b64encode(reply).decode()}
+
+
+def _dump_json(value: Any) -> str:
+    """Return JSON in which only the unprintable characters are escaped."""
+    text = json.dumps(value, ensure_ascii=False)
+    if text.isprintable():
+        return text
+    return "".join(x if x.isprintable() else json.dumps(x)[1:-1] for x in text)
 
 
 def _field_name(name: bytes) -> str:
@@ -156,7 +168,7 @@ def set_(
     seconds, data = None if ttl is None else _duration(ttl, "--ttl"), _read_value(value)
     with _connect(url, timeout) as client:
         version = 0 if if_absent else if_version
-        typer.echo(client.set(os.fsencode(key), data, ttl=seconds, if_version=version))
+        echo(client.set(os.fsencode(key), data, ttl=seconds, if_version=version))
 
 
 def delete(
@@ -186,7 +198,7 @@ def delete(
     with _connect(url, timeout or DEFAULT_TIMEOUT) as client:
         if prefix:
             limit = None if timeout is None else _duration(timeout, "--timeout")
-            typer.echo(client.delete_prefix(os.fsencode(key), timeout=limit))
+            echo(client.delete_prefix(os.fsencode(key), timeout=limit))
         elif not client.delete(os.fsencode(key), if_version=if_version):
             raise typer.Exit(EXIT_FAILURE)
 
@@ -199,7 +211,7 @@ def incr(
 ) -> None:
     """Increment the integer at KEY and print the new value. A missing key counts as 0."""
     with _connect(url, timeout) as client:
-        typer.echo(client.incr(os.fsencode(key), by))
+        echo(client.incr(os.fsencode(key), by))
 
 
 def ttl(key: KeyArgument, url: UrlsOption = None, timeout: TimeoutOption = DEFAULT_TIMEOUT) -> None:
@@ -212,7 +224,7 @@ def ttl(key: KeyArgument, url: UrlsOption = None, timeout: TimeoutOption = DEFAU
             ttl_ms = _query(client, "PTTL", os.fsencode(key))
     if ttl_ms == -2:
         raise typer.Exit(EXIT_FAILURE)
-    typer.echo(NEVER if ttl_ms < 0 else f"{ttl_ms / 1000:.3f}s")
+    echo(NEVER if ttl_ms < 0 else f"{ttl_ms / 1000:.3f}s")
 
 
 def expire(
@@ -236,7 +248,7 @@ def expire(
         version = client.expire(os.fsencode(key), seconds, if_version=if_version)
     if version is None:
         raise typer.Exit(EXIT_FAILURE)
-    typer.echo(version)
+    echo(version)
 
 
 def keys(
@@ -257,16 +269,17 @@ def keys(
     url: UrlsOption = None,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
-    """List keys, one per line, in ascending order of their bytes."""
+    """List keys, one per line, in ascending byte order. On a terminal, they are escaped."""
     found, start = False, os.fsencode(prefix)
     with _connect(url, timeout) as client:
-        for line in _entries(client, start) if values else client.keys(start):
+        escape = printable_key if sys.stdout.isatty() else str
+        for line in _entries(client, start) if values else map(escape, client.keys(start)):
             sys.stdout.buffer.write(line.encode(errors="surrogateescape"))
             sys.stdout.buffer.write(b"\0" if null else b"\n")
             found = True
     sys.stdout.buffer.flush()
     if "*" in prefix and not found:
-        typer.echo(
+        echo(
             "raftcache: no keys found; PREFIX is not a pattern, so * is matched literally", err=True
         )
 
@@ -276,7 +289,7 @@ def _entries(client: raftcache.Client, prefix: bytes) -> Iterator[str]:
     query = {"prefix": prefix, "limit": 1000, "values": "true", "cursor": ""}
     while query["cursor"] is not None:
         page = client.get_json("/v1/keys?" + urlencode(query))
-        yield from (json.dumps(entry, ensure_ascii=False) for entry in page["entries"])
+        yield from map(_dump_json, page["entries"])
         query["cursor"] = page["cursor"]
 
 
@@ -346,7 +359,7 @@ def _fail(error: raftcache.Error) -> NoReturn:
     elif isinstance(error, raftcache.Unreachable):
         lines.append(http_client.NO_CLUSTER_HINT)
     for line in lines:
-        typer.echo(f"raftcache: {line}", err=True)
+        echo(f"raftcache: {line}", err=True)
     if isinstance(error, raftcache.Conflict | raftcache.WrongType) or error.problem == "overflow":
         raise typer.Exit(EXIT_FAILURE)
     if isinstance(error, raftcache.InvalidRequest | raftcache.TooLarge):

@@ -18,6 +18,7 @@ import structlog
 from raftcache.cli.defragmentation import Defragmenter
 from raftcache.cli.systemd import SystemdNotifier
 from raftcache.config import Settings
+from raftcache.config.load import blame
 from raftcache.config.memory import container_limit, effective_max_memory, resident_bound
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED, core
@@ -61,16 +62,24 @@ class ResidentMemory:
 async def _wait_for_dns(settings: Settings, runtime: Runtime, stop: asyncio.Event) -> None:
     """Wait for the node's own DNS records, which Kubernetes creates after the pod has started."""
     deadline, logged_reason = runtime.now() + DNS_TIMEOUT_S, ""
-    binds = (bind for protocol in PROTOCOLS for bind in settings.binds(protocol))
-    for address in (settings.peer_listen, *((x.host, x.port) for x in binds if x.port)):
+    addresses = {
+        (bind.host, bind.port): settings.listen_setting(protocol, bind)
+        for protocol in PROTOCOLS
+        for bind in settings.binds(protocol)
+        if bind.port
+    }
+    for address, setting in {
+        settings.peer_listen: settings.listen_setting("peer"),
+        **addresses,
+    }.items():
         while not stop.is_set():
             try:
                 await runtime.resolve(*address)
                 break
             except OSError as error:
-                reason = describe_address_error(error, *address)
+                reason = f"{setting}: {describe_address_error(error, *address)}"
             if runtime.now() >= deadline:
-                raise OSError(f"cannot resolve the listen address: {reason}")
+                raise OSError(reason)
             if reason != logged_reason:
                 _log.warning("waiting for listen address to resolve", reason=reason)
                 logged_reason = reason
@@ -103,7 +112,8 @@ async def _run(settings: Settings, install: Callable[[Node, FrontEnds], object])
     node.memory_pressure.resident = ResidentMemory(settings, node).measure
     front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
     install(node, front_ends)
-    node.open()
+    with blame("data_dir", f"load {settings.data_dir}"):
+        node.open()
     huge_pages = HugePages(runtime)
     systemd = SystemdNotifier(runtime, node.not_ready_reason, node.reporter.can_become_ready)
     stop = asyncio.Event()
@@ -121,7 +131,9 @@ async def _run(settings: Settings, install: Callable[[Node, FrontEnds], object])
         await _wait_for_dns(settings, runtime, stop)
         if stop.is_set():
             return
-        await node.start()
+        peer_address = settings.peer_bind or settings.me.peer
+        with blame(settings.listen_setting("peer"), f"listen on {peer_address}"):
+            await node.start()
         await front_ends.start()
         _log.info("serving", http=settings.binds("http")[0].address, groups=sorted(node.replicas))
         if not node.native:

@@ -12,6 +12,8 @@ import socket
 import sys
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from raftcache.terminal import echo
+
 if TYPE_CHECKING:
     import typer
 
@@ -124,7 +126,7 @@ def check(alive: bool = False, config: str | None = None, replicated: bool = Fal
         ok, message = min(_probe(_Settings(each), path) for each in configs)
     except (OSError, ValueError, LookupError, TypeError) as error:
         ok, message = False, f"cannot determine the node's address from its configuration: {error}"
-    print(message)
+    echo(message)
     sys.exit(0 if ok else 1)
 
 

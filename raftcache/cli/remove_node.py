@@ -16,6 +16,7 @@ import typer
 
 from raftcache.cli.options import UrlsOption
 from raftcache.cli.status import POLL_INTERVAL_S, ClusterView
+from raftcache.terminal import echo, printable
 from raftcache.tools import formatting, http_client
 from raftcache.tools.errors import CommandError
 from raftcache.tools.formatting import format_list, pluralize
@@ -80,16 +81,16 @@ def remove_node(
             return
     removal.submit(before, allow_under_replication=allow_under_replication)
     for name in removal.names:
-        typer.echo(describe_handoff(before, name, removal.names))
+        echo(describe_handoff(before, name, removal.names))
     if removal.bytes_to_evict is not None:
-        typer.echo(describe_eviction(removal.bytes_to_evict))
+        echo(describe_eviction(removal.bytes_to_evict))
     if not wait_s:
-        typer.echo(
+        echo(
             "Run `raftcache status` to monitor the removal. Do not stop a node while it is listed."
         )
     elif removal.wait(deadline):
         for name in removal.names:
-            typer.echo(f"{name} was removed from the cluster and can now be stopped.")
+            echo(f"{name} was removed from the cluster and can now be stopped.")
     else:
         raise http_client.OutcomeUnknownError(
             f"the removal is still in progress after {wait_s:g} s; do not stop"
@@ -225,11 +226,11 @@ class RemovalProgress:
             return
         self._subject, self._line, self._shown_at = subject, line, time.monotonic()
         if self._terminal and isinstance(subject, int):
-            typer.echo(f"\r{line}\x1b[K", nl=False)
+            print(f"\r{printable(line)}\x1b[K", end="", flush=True)
         else:
             self.clear()
-            typer.echo(line)
+            echo(line)
 
     def clear(self) -> None:
         if self._terminal:
-            typer.echo("\r\x1b[K", nl=False)
+            print("\r\x1b[K", end="", flush=True)

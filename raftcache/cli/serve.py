@@ -166,7 +166,9 @@ def _serve(
     core.install_allocator()
     try:
         uvloop.run(run(settings, install))
-    except (OSError, StorageError, CorruptDataError, ReleaseError) as error:
+    except (StorageError, CorruptDataError) as error:
+        raise CommandError(f"data_dir: {error}") from None
+    except (OSError, ReleaseError) as error:
         # Operational errors, such as an address in use or a failed disk, need no traceback.
         raise CommandError(str(error)) from None
 

@@ -10,6 +10,7 @@ import typer
 
 from raftcache.cli.options import UrlsOption
 from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views
+from raftcache.terminal import echo
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_UNAVAILABLE, CommandError
 
@@ -69,7 +70,7 @@ def skip_entry(
         )
     if not yes:
         effect = PARTIAL if keep_partial else DISCARDED
-        typer.echo(WARNING.format(index=index, group=group, effect=effect))
+        echo(WARNING.format(index=index, group=group, effect=effect))
         typer.confirm("Continue?", abort=True)
     flags = {"keep_partial": str(keep_partial).lower(), "force": str(force).lower()}
     path = f"/v1/cluster/groups/{group}/skip-entry?{urlencode({'index': index, **flags})}"
@@ -107,4 +108,4 @@ def _wait_until_resumed(urls: list[str], group: int, index: int) -> None:
             reason = f"group {group} has not resumed on all nodes yet; check `raftcache status`"
             raise CommandError(reason, EXIT_UNAVAILABLE)
         time.sleep(POLL_INTERVAL_S)
-    typer.echo(f"Skipped entry {index}; group {group} has resumed.")
+    echo(f"Skipped entry {index}; group {group} has resumed.")

@@ -11,13 +11,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftcache.cli.options import UrlsOption
+from raftcache.terminal import echo, printable
 from raftcache.tools import formatting, http_client
 from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE
 from raftcache.tools.formatting import format_list, pluralize
 from raftcache.units import format_bytes
 
 if TYPE_CHECKING:
+    from rich.console import Console
     from rich.table import Table
+    from rich.text import Text
 
 ClusterView = Mapping[str, Any]
 """A node's response to ``GET /v1/cluster``."""
@@ -81,7 +84,7 @@ def status(
     if as_json:
         memory = memory_of(queried, nodes)
         report = {"cluster": queried["cluster"], "memory": memory, "nodes": nodes}
-        typer.echo(json.dumps(report, indent=2))
+        echo(json.dumps(report, indent=2))
     else:
         print_status(queried, nodes, errors)
     raise typer.Exit(code)
@@ -147,9 +150,11 @@ def fetch_member_views(
             response = http_client.request_node(
                 http_client.member_url(member, url), "GET", "/v1/cluster", timeout_s=2
             )
-            found[member["id"]] = response.json if response.status == 200 else None
             if response.status != 200:
-                errors[member["id"]] = f"{response.url}: {response.detail}"
+                raise ValueError(f"{response.url}: {response.detail}")
+            view = found[member["id"]] = response.json
+            if (view.get("cluster"), view.get("node")) != (queried["cluster"], member["id"]):
+                raise ValueError(f"{response.url}: the address belongs to another node")
         except (http_client.UnavailableError, http_client.OutcomeUnknownError, ValueError) as error:
             found[member["id"]] = None
             errors[member["id"]] = str(error)
@@ -169,12 +174,9 @@ def print_status(
     queried: ClusterView, nodes: Mapping[str, ClusterView | None], errors: Mapping[str, str]
 ) -> None:
     """Print the status report. ``errors`` holds the error for each unreachable member."""
-    from rich.console import Console
     from rich.markup import escape  # Rich would parse ``[fd00::1]`` as a style
 
-    console = Console(highlight=False)
-    if not console.is_terminal:
-        console.width = 10_000  # one line per row or message
+    console = new_console(markup=True)
     wide, memory = console.width >= 140, memory_of(queried, nodes)
     console.print(f"Cluster [bold]{queried['cluster']}[/bold], as reported by {queried['node']}\n")
     console.print(members_table(queried, nodes, wide=wide))
@@ -294,6 +296,20 @@ def placement_notes(queried: ClusterView) -> list[str]:
     if queried["rebalance_blocked_reason"]:
         found.append(f"Rebalancing is blocked: {queried['rebalance_blocked_reason']}.")
     return found
+
+
+def new_console(*, markup: bool) -> Console:
+    """Return a console that escapes every string, including the cells of tables."""
+    from rich.console import Console
+
+    class EscapingConsole(Console):
+        def render_str(self, text: str, **options: Any) -> Text:
+            return super().render_str(printable(text), **options)
+
+    console = EscapingConsole(highlight=False, markup=markup, emoji=False)
+    if not console.is_terminal:
+        console.width = 10_000  # one line per row or message
+    return console
 
 
 def new_table(title: str, left: Sequence[str], right: Sequence[str]) -> Table:

@@ -14,7 +14,8 @@ from urllib.parse import urlencode
 import typer
 
 from raftcache.cli.options import UrlsOption
-from raftcache.cli.status import new_table
+from raftcache.cli.status import new_console, new_table
+from raftcache.terminal import echo, printable_key
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_FAILURE, CommandError, UsageError
 from raftcache.tools.formatting import format_list
@@ -48,16 +49,12 @@ def top(
     Exit status: 0 on success; 1 if the report is partial; 2 on a usage error; 3 if no node is
     reachable or the request is denied.
     """
-    from rich.console import Console
-
-    urls, console = http_client.base_urls(url), Console(highlight=False, markup=False, emoji=False)
-    if not console.is_terminal:
-        console.width = 10_000  # one line per row
+    urls, console = http_client.base_urls(url), new_console(markup=False)
     name = _ESCAPE.sub(lambda x: bytes([int(x[1], 16)]) if x[1] else b"\\", os.fsencode(prefix))
     path = f"/v1/usage?{urlencode({'prefix': name, 'limit': limit})}"
     for report in _reports(urls, path):
         if as_json:
-            typer.echo(json.dumps(report, indent=None if watch else 2))
+            echo(json.dumps(report, indent=None if watch else 2))
         else:
             if watch:
                 console.clear()
@@ -84,7 +81,7 @@ def _reports(urls: list[str], path: str) -> Iterator[Any]:
         try:
             yield fetch()
         except CommandError as error:
-            typer.echo(f"Cannot refresh the report: {error}", err=True)
+            echo(f"Cannot refresh the report: {error}", err=True)
 
 
 def _render(report: Mapping[str, Any]) -> Iterator[RenderableType]:
@@ -120,9 +117,5 @@ def _cell(column: str, value: Any, estimated: bool) -> str:
 def _name(row: Mapping[str, Any], field: str) -> str:
     """Return a name without any character that could control the terminal."""
     name = row[field].encode() if field in row else b64decode(row[f"{field}_base64"])
-    return "".join(
-        each
-        if each.isprintable()
-        else "".join(f"\\x{byte:02x}" for byte in each.encode(errors="surrogateescape"))
-        for each in name.decode(errors="surrogateescape").replace("\\", r"\\")
-    ) + ("..." if row.get("truncated") else "")
+    text = printable_key(name.decode(errors="surrogateescape"))
+    return text + ("..." if row.get("truncated") else "")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from raftcache.client.drivers import propagate_interruption
 from raftcache.client.errors import log_warning
 from raftcache.client.options import Options, getenv
+from raftcache.credential_format import first_credential
 
 if TYPE_CHECKING:
     import ssl
@@ -21,10 +22,14 @@ class Credentials:
         self._user, password = options.get("user"), options.get("password")
         files: dict[str, str | os.PathLike[str] | None] = {}
         if (token := options.get("token")) is not None:
+            token = first_credential(token) or ""
             if not token.isprintable():
                 raise ValueError("token must not contain control characters.")
         elif password is None:
-            self._user, password = self._user or getenv("USER"), getenv("PASSWORD")
+            self._user, password = (
+                self._user or getenv("USER"),
+                first_credential(getenv("PASSWORD")),
+            )
             files["password"] = None if password else getenv("PASSWORD_FILE")
         self.authorization = self._basic(password) if token is None else b"Bearer " + token.encode()
         self.tls = options.get("tls")
@@ -60,17 +65,17 @@ class Credentials:
             return
         if path := self._files.get("password"):
             with open(path, "rb") as file:
-                lines = [line for line in file.read().splitlines() if line.strip()]
-            if lines:
-                self.authorization = self._basic(os.fsdecode(lines[0]))
+                if password := first_credential(file.read()):
+                    self.authorization = self._basic(password)
         if self._creates_context:
             self.tls = self._create_context()
         self._loaded = state
 
     def _basic(self, password: str | None) -> bytes:
-        if not self._user and not password:
+        user, password = first_credential(self._user), first_credential(password)
+        if not user and not password:
             return b""
-        pair = f"{self._user or 'default'}:{password or ''}".encode("utf-8", "surrogateescape")
+        pair = f"{user or 'default'}:{password or ''}".encode("utf-8", "surrogateescape")
         return b"Basic " + binascii.b2a_base64(pair, newline=False)
 
     def _create_context(self) -> ssl.SSLContext:

@@ -106,7 +106,8 @@ def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list
                 f"URL {number} is invalid: expected an HTTP base URL such as {DEFAULT_URL}"
             )
         if parts.password is not None and user is None and password is None:
-            user, password = unquote(parts.username or ""), unquote(parts.password)
+            pair = parts.username or "", parts.password
+            user, password = (unquote(x, errors="surrogateescape") for x in pair)
         found.append(f"{parts.scheme}://{address}")
     if not found:
         raise ValueError("At least one URL is required.")

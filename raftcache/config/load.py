@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -65,6 +67,16 @@ class SettingsError(Exception):
     def __init__(self, problems: Sequence[str]) -> None:
         super().__init__("\n".join(problems))
         self.problems = tuple(problems)
+
+
+@contextmanager
+def blame(setting: str, action: str) -> Iterator[None]:
+    """Reword an ``OSError`` of ``action`` so that it names the setting to change."""
+    try:
+        yield
+    except OSError as error:
+        cause = os.strerror(error.errno) if error.errno and error.errno > 0 else error
+        raise OSError(f"{setting}: cannot {action}: {cause}") from None
 
 
 def load(

@@ -36,6 +36,7 @@ from raftcache.config.types import (
     Url,
     ValueSyntax,
     Zone,
+    credentials_of,
     setting,
 )
 
@@ -339,13 +340,12 @@ class SettingsSchema(BaseSettings, Limits):
         ge=0,
     )
 
-    secret: str | None = setting(
+    secret: Annotated[str | None, credentials_of(MIN_SECRET_LENGTH)] = setting(
         "Security",
         "Shared secret from which nodes derive the certificates for TLS between them. Must be the"
         " same on all nodes. One of `secret`, `secret_file` and `peer_cert_file` is required,"
         " unless all peer addresses are loopback addresses and clients do not authenticate.",
         default=None,
-        min_length=MIN_SECRET_LENGTH,
         repr=False,
         flag=False,
     )
@@ -355,14 +355,13 @@ class SettingsSchema(BaseSettings, Limits):
         " peers that use any line, which allows rotation without downtime.",
         default=None,
     )
-    password: str | None = setting(
+    password: Annotated[str | None, credentials_of(1)] = setting(
         "Security",
         "Password of the user `default`, which should be the same on all nodes. Redis clients send"
         " it with AUTH, HTTP clients with Basic authentication, and memcached clients in their"
         " first `set`. Required if other machines can connect without a client certificate, unless"
         " `users_file` or `allow_unauthenticated` is set.",
         default=None,
-        min_length=1,
         repr=False,
         flag=False,
     )

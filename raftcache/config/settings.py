@@ -123,6 +123,13 @@ class Settings(SettingsSchema):
         default_scheme = "plain" if self.tls_cert_file is None else "tls"
         return [bind._replace(scheme=bind.scheme or default_scheme) for bind in configured]
 
+    def listen_setting(self, protocol: str, bind: Bind | None = None) -> str:
+        """Name the settings that determine one of ``binds``, or the listener for ``peer``."""
+        name = f"{protocol}_bind"
+        if any(bind is None or x.address == bind.address for x in split_binds(getattr(self, name))):
+            return name
+        return f"{'address' if self.own_address else 'members'} or {name}"
+
     def advertised(self, scheme: str) -> dict[str, str]:
         """Return, by protocol, the address for clients that use ``scheme`` (``plain`` or ``tls``).
 

@@ -12,6 +12,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
 from pydantic.fields import FieldInfo
 from pydantic_settings import NoDecode
 
+from raftcache.credential_format import parse_credentials
 from raftcache.units import format_duration, format_size, parse_duration, parse_size
 
 MAX_DURATION_S: Final = 36_500 * 86_400
@@ -31,10 +32,11 @@ class ValueSyntax:
     expected: str
 
 
-def _address(value: object) -> object:
+def _address(value: object) -> str:
     if not isinstance(value, str):
         raise ValueError("expected a string")
     host, port = split_address(value)
+    host.encode("idna")  # rejects empty and overlong labels
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -79,7 +81,7 @@ def _bind(text: str) -> Bind:
     scheme, _, address = text.rpartition("://")
     if scheme not in ("", "plain", "tls"):
         raise ValueError("unknown scheme")
-    return Bind(scheme, *split_address(address))
+    return Bind(scheme, *split_address(_address(address)))
 
 
 def _binds(value: object) -> object:
@@ -123,6 +125,17 @@ def _at_most(maximum: int, kind: ValueSyntax | None = None) -> AfterValidator:
     return AfterValidator(check)
 
 
+def credentials_of(min_length: int) -> AfterValidator:
+    """Require at least one credential, and ``min_length`` bytes in each."""
+
+    def check(value: str | None) -> str | None:
+        if value is not None and min(map(len, parse_credentials(value)), default=0) < min_length:
+            raise ValueError("too short")
+        return value
+
+    return AfterValidator(check)
+
+
 def split_addresses(text: str) -> dict[str, str]:
     """Parse ``peer/http/resp/memcached`` into addresses by protocol. The last two are optional."""
     peer, http, resp, memcached = (part.strip() for part in [*text.split("/", 3), "", "", ""][:4])
@@ -133,7 +146,7 @@ def split_addresses(text: str) -> dict[str, str]:
 def _addresses(value: object) -> object:
     if value is not None:
         for address in split_addresses(_text(value)).values():
-            split_address(address)
+            _address(address)
     return value
 
 
@@ -159,9 +172,9 @@ def _parts(value: object) -> tuple[object, ...]:
 
 
 def _path(value: object) -> object:
-    """Reject an empty path, which ``Path`` would treat as the current directory."""
-    if value == "":
-        raise ValueError("empty path")
+    """Reject a null byte, and an empty path, which ``Path`` treats as the current directory."""
+    if value == "" or "\0" in str(value):
+        raise ValueError("invalid path")
     return value
 
 

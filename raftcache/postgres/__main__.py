@@ -9,6 +9,7 @@ from typing import Final
 
 from raftcache.client import Client, Error
 from raftcache.postgres import PostgresCache
+from raftcache.terminal import printable
 
 LOCK_TIMEOUT_S: Final = 10
 """While the command waits for a lock, the application's writers wait behind it."""
@@ -44,15 +45,15 @@ def main() -> None:
             found = cache.installation(connection)
             problem = cache._cluster_problem(found) if found and command == "status" else None
     except (Error, psycopg.Error, ValueError, OSError) as error:
-        sys.exit(f"raftcache: {command} failed: {error}")
+        sys.exit(f"raftcache: {command} failed: {printable(str(error))}")
     print(
         "state:", "not installed" if not found else "suspended" if found.suspended else "enforced"
     )
     if found:
-        print("prefix:", found.prefix.decode(errors="backslashreplace"))
-        print("tables:", *sorted(found.tables))
+        print("prefix:", printable(found.prefix.decode(errors="surrogateescape")))
+        print("tables:", *map(printable, sorted(found.tables)))
     if problem:
-        sys.exit(f"raftcache: writes to these tables fail. {problem}")
+        sys.exit(f"raftcache: writes to these tables fail. {printable(problem)}")
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from typing import Final, Generic, TypeVar
 
 import structlog
 
+from raftcache.credential_format import parse_credentials
 from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.runtime.threads import resolve
 
@@ -133,7 +134,7 @@ class WatchedFiles(Generic[T]):
 
 def lines(content: bytes) -> list[bytes]:
     """Return the non-blank lines of a file. Raises ``ValueError`` if there are none."""
-    found = [line for line in content.splitlines() if line.strip()]
+    found = parse_credentials(content)
     if not found:
         raise ValueError("the file is empty")
     return found

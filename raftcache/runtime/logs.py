@@ -19,6 +19,8 @@ from typing import Any, Final, Literal
 import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
+from raftcache.terminal import printable
+
 BURST: Final = 1000
 """Lines of one kind that can be logged before rate limiting starts."""
 _MAX_KINDS: Final = 1000
@@ -98,10 +100,15 @@ def configure(
 
 
 def _console(terminal: bool) -> list[Processor]:
+    def escape(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+        return {name: printable(x) if isinstance(x, str) else x for name, x in event.items()}
+
     return [
+        structlog.processors.format_exc_info,
+        escape,
         structlog.dev.ConsoleRenderer(
             colors=terminal, exception_formatter=structlog.dev.plain_traceback
-        )
+        ),
     ]
 
 

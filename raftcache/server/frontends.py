@@ -8,6 +8,7 @@ from typing import Any
 
 from raftcache.cluster.service import Service
 from raftcache.config import Settings
+from raftcache.config.load import blame
 from raftcache.runtime.file_watcher import WatchedFiles, check_last_line, lines
 from raftcache.runtime.output import LogFile
 from raftcache.server.acl import Access
@@ -40,7 +41,8 @@ class FrontEnds:
         self._audit = context.audit = Audit(service, settings.log_rate_limit)
         self._audit_log: LogFile | None = None
         if settings.audit_log is not None:
-            self._audit_log = LogFile(settings.audit_log, settings.max_audit_log)
+            with blame("audit_log", f"open {settings.audit_log}"):
+                self._audit_log = LogFile(settings.audit_log, settings.max_audit_log)
             self._audit.write = self._audit_log.write
         service.topology.on_join = self._audit.join
         metrics.audit_counts = self._audit.counts
@@ -87,11 +89,12 @@ class FrontEnds:
             self._users_file.start()
         for protocol, server in self.context.servers.items():
             for bind in self._settings.binds(protocol):
-                if bind.scheme == "unix":
-                    await server.start_unix(bind.host, int(self._settings.unix_socket_mode, 8))
-                else:
-                    tls = self._tls if bind.scheme == "tls" else None
-                    await server.start(bind.host, bind.port, tls)
+                with blame(self._settings.listen_setting(protocol, bind), f"listen on {bind}"):
+                    if bind.scheme == "unix":
+                        await server.start_unix(bind.host, int(self._settings.unix_socket_mode, 8))
+                    else:
+                        tls = self._tls if bind.scheme == "tls" else None
+                        await server.start(bind.host, bind.port, tls)
         for watched in self._watched:
             watched.start()
 

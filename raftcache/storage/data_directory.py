@@ -183,7 +183,7 @@ class DataDirectory:
         for field in ("cluster", "node"):
             actual, expected = getattr(found, field), getattr(identity, field)
             if actual != expected:
-                raise self._ownership_error(f"{field} {actual!r}, not {expected!r}")
+                raise self._ownership_error(field, f"{actual!r}, not {expected!r}")
         if found.layout.digest != found.topology or found.seeds[0] != found.seeds[1]:
             raise StorageError(f"{self._path}/{_IDENTITY}: corrupt; {CORRUPTION_REMEDY}")
         return found
@@ -196,11 +196,11 @@ class DataDirectory:
         self._runtime.disk.replace(f"{self._path}/{_IDENTITY}", msgspec.json.encode(content))
         return content
 
-    def _ownership_error(self, owner: str) -> StorageError:
+    def _ownership_error(self, setting: str, owner: str) -> StorageError:
         mark("data directory with different owner rejected")
         return StorageError(
-            f"{self._path}: this data directory belongs to {owner}; use another data_dir or correct"
-            " the settings"
+            f"{self._path}: this data directory belongs to {setting} {owner}; use another data_dir"
+            f" or correct the {setting} setting"
         )
 
     def available_bytes(self) -> int:

@@ -20,6 +20,7 @@ from cachetools import LRUCache
 
 from raftcache.client import Client
 from raftcache.client.options import Options
+from raftcache.credential_format import first_credential
 from raftcache.testing import local_cluster
 from raftcache.testing.launcher import log_tail
 from raftcache.testing.ports import HOST, free_ports
@@ -95,7 +96,7 @@ class Cluster:
         if nodes < 1:
             raise ValueError(f"nodes must be at least 1, got {nodes}")
         self._numbers = range(1, nodes + 1)
-        self._password = str(settings.get("password") or "")
+        self._password = first_credential(str(settings.get("password") or "")) or ""
         token = base64.b64encode(f"default:{self._password}".encode()).decode()
         self._headers = {"Authorization": f"Basic {token}"}
         self._has_near_keys = bool(settings.get("near_cache_prefixes"))

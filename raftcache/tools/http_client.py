@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from raftcache.credential_format import first_credential
 from raftcache.network_errors import (
     describe_address_error,
     describe_tls_failure,
@@ -112,15 +113,13 @@ def _read_env_file(variable: str) -> bytes | None:
 
 def configured_user() -> str | None:
     """Return the user name for CLI commands, or None for the ``default`` user."""
-    return _getenv("USER")
+    return first_credential(_getenv("USER"))
 
 
 def configured_password() -> str | None:
-    """Return ``RAFTCACHE_PASSWORD``, or the first password in ``RAFTCACHE_PASSWORD_FILE``."""
-    if (password := _getenv("PASSWORD")) is not None:
-        return password
-    lines = (_read_env_file("PASSWORD_FILE") or b"").splitlines()
-    return next((os.fsdecode(line) for line in lines if line.strip()), None)
+    """Return the first password in ``RAFTCACHE_PASSWORD`` or ``RAFTCACHE_PASSWORD_FILE``."""
+    password = first_credential(_getenv("PASSWORD"))
+    return password or first_credential(_read_env_file("PASSWORD_FILE"))
 
 
 def describe_auth_failure() -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shlex
 import socket
 import subprocess
@@ -12,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli import process
-from raftcache.config import load
+from raftcache.compat.install import install
+from raftcache.config import SettingsError, load
 from raftcache.config.reference import rows
 from raftcache.runtime.effects import AsyncioRuntime
 from tests.support.cli.runner import TIMEOUT_S, clean_environment, raftcache
@@ -80,20 +82,33 @@ def test_version_flag_prints_version() -> None:
 
 
 @pytest.mark.integration
-def test_serve_reports_address_in_use_without_traceback() -> None:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        listener.listen()
-        taken = f"127.0.0.1:{listener.getsockname()[1]}"
-        result = raftcache(
-            *("serve", "--node", "n1", "--memory"), "--members", f"n1={taken}/127.0.0.1:1"
-        )
-    assert result.returncode == 1
-    assert b"Traceback" not in result.stderr
-    assert any(
-        line.startswith("raftcache serve: ") and "address already in use" in line.lower()
-        for line in result.stderr.decode().splitlines()
-    )
+@pytest.mark.parametrize(
+    ("name", "value", "error"),
+    [
+        ("members", "n1={taken}/{free}", "members or peer_bind: cannot listen on {taken}: Address"),
+        ("members", "n1={free}/192.0.2.1:80", "members or http_bind: cannot listen"),
+        ("address", "{free}/{taken}", "address or http_bind: cannot listen"),
+        ("peer_bind", "{taken}", "peer_bind: cannot listen"),
+        ("resp_bind", "{free}", "resp_bind: cannot listen"),
+        ("memcached_bind", "unix:/no/file", "memcached_bind: cannot listen on unix:/no/file: No"),
+        ("http_bind", "a..b:80", "http_bind: invalid value"),
+        ("address", "a..b:80/{free}", "address: invalid value"),
+        ("audit_log", "/no/file", "audit_log: cannot open /no/file: No such file"),
+        ("users_file", "/", "users_file: /: Is a directory"),
+        ("password_file", "/dev/null", "password_file: the file is empty"),
+        ("secret_file", "/no/file", "secret_file: /no/file"),
+    ],
+)
+async def test_startup_error_names_setting(name: str, value: str, error: str) -> None:
+    with contextlib.ExitStack() as stack:
+        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
+        taken, free, http = (f"127.0.0.1:{each.getsockname()[1]}" for each in sockets)
+        for each in sockets[1:]:
+            each.close()
+        flags = {"node": "n1", "memory": "1", "allow_unauthenticated": "1"}
+        flags |= {"members": f"n1={free}/{http}", name: value.format(taken=taken, free=free)}
+        with pytest.raises((OSError, SettingsError), match=f"^{error.format(taken=taken)}"):
+            await process.run(load(flags), install)
 
 
 @pytest.mark.integration
@@ -105,7 +120,7 @@ def test_serve_reports_unusable_data_dir_without_traceback(tmp_path: Path) -> No
     )
     assert result.returncode == 1
     assert b"Traceback" not in result.stderr
-    assert f"raftcache serve: {tmp_path / 'file'}".encode() in result.stderr
+    assert f"raftcache serve: data_dir: {tmp_path / 'file'}".encode() in result.stderr
 
 
 PRINT_LIMITS = """

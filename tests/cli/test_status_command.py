@@ -22,6 +22,7 @@ from raftcache.cluster.control.health import BROKEN_LINK, DISK_UNRESPONSIVE, STA
 from raftcache.cluster.status_schema import SplitStatus
 from raftcache.tools import http_client
 from tests.support.cli.cluster_views import MOVE, replica, view_of
+from tests.support.cli.stub import StubFactory
 
 
 @pytest.mark.parametrize(
@@ -76,6 +77,14 @@ def test_status_reports_unreachable_peers_and_clock_skew(
     assert "n3 is unreachable: http://n3:1: connection refused" in output
     assert "n2 has clock skew: 30.0 s behind cluster time" in output
     assert "n1 has clock skew" not in output
+
+
+def test_status_ignores_other_node_at_member_address(stub: StubFactory) -> None:
+    queried, url = view_of("n1"), stub(200, msgspec.json.encode(view_of("n2"))).url
+    for member in queried["members"]:
+        member["url"] = url
+    views, errors = status_command.fetch_member_views(queried, url)
+    assert views["n3"] is None and errors == {"n3": f"{url}: the address belongs to another node"}
 
 
 def test_status_shows_zones_releases_leaving_nodes_and_remote_groups(

@@ -322,6 +322,7 @@ def test_client_imports_neither_server_nor_slow_modules() -> None:
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert {x.split(".")[1] for x in modules if x.startswith("raftcache.")} == {
         "client",
+        "credential_format",
         "hash_tags",
         "network_errors",
     }

@@ -37,6 +37,13 @@ def test_logs_default_to_json_with_node_level_and_time(
     assert line == {"event": "disk is slow", "level": "warning", "node": "n1", "seconds": 1.5}
 
 
+def test_console_log_escapes_control_characters(stderr: Callable[[], str]) -> None:
+    log.configure("n1", form="console")
+    structlog.get_logger().error("failed", user="\x1bc", exc_info=ValueError("\x1bc"))
+    logging.getLogger("some.library").error("\x1bc")
+    assert stderr().count(r"\x1bc") == 3
+
+
 def test_library_logs_use_the_same_format(stderr: Callable[[], str]) -> None:
     log.configure("n1")
     logging.getLogger("some.library").error("no %s", "luck")

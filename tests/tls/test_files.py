@@ -413,7 +413,7 @@ async def test_fast_path_serves_tls_and_unix_sockets(
         await front_ends.start()
         await wait_until(lambda: node.not_ready_reason() is None)
         await asyncio.to_thread(send_requests)
-        with pytest.raises(OSError, match=r"cannot listen on unix:.*in use"):
+        with pytest.raises(OSError, match="in use"):
             overrides = {"members": f"n1={HOST}:1/{HOST}:{free_ports(1)[0]}"}
             second = FrontEnds(node, Settings(**options | overrides), node.metrics, native=True)
             try:

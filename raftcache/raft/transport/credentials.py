@@ -9,6 +9,7 @@ import structlog
 
 from raftcache.config import Settings
 from raftcache.config.schema import MIN_SECRET_LENGTH
+from raftcache.credential_format import parse_credentials
 from raftcache.raft.transport.secure_stream import PeerAuthError, check_certificate
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.file_watcher import Contents, WatchedFiles, check_last_line, lines
@@ -37,7 +38,7 @@ class NodeCredentials:
         self, runtime: Runtime, settings: Settings, on_change: Callable[[Tls], object]
     ) -> None:
         self._runtime, self._settings = runtime, settings
-        self._secrets = (settings.secret.encode(),) if settings.secret else ()
+        self._secrets = tuple(parse_credentials(settings.secret))
         # Use a random secret. Otherwise any node could join and read all keys.
         if settings.requires_auth and not settings.authenticates_peers:
             self._secrets = (runtime.random.randbytes(32),)

@@ -29,7 +29,7 @@ MAX_REMEMBERED: Final = 16_384
 MAX_HTTP_WAIT_S: Final = 0.2
 """Wait behind wrong passwords after which an HTTP request gets 503, before its client hedges."""
 FAILURE_PAUSE_S: Final = 0.1
-"""Pause after a wrong password, which limits brute-force attempts to 33% of one CPU."""
+"""Pause after a wrong password, which limits the hashing of guesses to 33% of one CPU."""
 
 InThread = Callable[[Callable[[], Any]], asyncio.Future[Any]]
 

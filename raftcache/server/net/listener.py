@@ -200,9 +200,9 @@ def _bind_unix_socket(path: str, mode: int) -> socket.socket:
                     os.unlink(path)
         sock.bind(path)
         os.chmod(path, mode)
-    except OSError as error:
+    except OSError:
         sock.close()
-        raise OSError(f"cannot listen on unix:{path}: {error.strerror or error}") from None
+        raise
     return sock
 
 

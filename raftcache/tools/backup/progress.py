@@ -6,6 +6,7 @@ import sys
 import time
 from typing import Final
 
+from raftcache.terminal import printable
 from raftcache.tools.formatting import BAR_WIDTH
 from raftcache.units import format_bytes
 
@@ -37,7 +38,7 @@ class BackupProgress:
     def log(self, line: str) -> None:
         """Print a line that later progress updates do not overwrite."""
         self.clear()
-        self._write(f"{line}\n")
+        self._write(f"{printable(line)}\n")
 
     def clear(self) -> None:
         self._step = ""

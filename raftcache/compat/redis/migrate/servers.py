@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import ssl
 import time
 from binascii import crc_hqx
@@ -130,7 +131,8 @@ class RedisConnection:
 
     async def _authenticate(self, address: RedisAddress, login: ServerCredentials) -> None:
         if login.password is not None:
-            (reply,) = await self.execute([("AUTH", *filter(None, [login.user]), login.password)])
+            texts = *filter(None, [login.user]), login.password
+            (reply,) = await self.execute([("AUTH", *map(os.fsencode, texts))])
             if is_transient(reply) or "max number of clients" in str(reply):
                 raise ConnectionError("the server is temporarily not accepting clients")
             # Do not display the error text: some errors quote the command, including the password.

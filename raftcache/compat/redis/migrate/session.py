@@ -32,6 +32,8 @@ from raftcache.compat.redis.migrate.servers import (
     ServerCredentials,
     UnreachableError,
 )
+from raftcache.credential_format import first_credential
+from raftcache.terminal import echo, printable
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE, EXIT_USAGE
 from raftcache.tools.formatting import pluralize
@@ -97,7 +99,8 @@ class RedisUrl(NamedTuple):
                 database = database or parts.path.strip("/")
             if address.host and not (options or parts.fragment or "-" in database):
                 user, password = (
-                    unquote(x) if x else None for x in (parts.username, parts.password)
+                    first_credential(unquote(x or "", errors="surrogateescape"))
+                    for x in (parts.username, parts.password)
                 )
                 return cls(address, tls, user, password, int(database) if database else None)
         except (KeyError, ValueError):
@@ -175,11 +178,11 @@ def _external_endpoint(migration: MigrationOptions) -> MigrationEndpoint:
         raise typer.BadParameter(
             "--redis-cacert, --redis-cert and --redis-key require a rediss:// URL"
         )
-    user = url.user or os.environ.get("REDIS_USERNAME") or None
+    user = url.user or first_credential(os.environ.get("REDIS_USERNAME"))
     password = url.password or os.environ.get("REDIS_PASSWORD") or os.environ.get("REDISCLI_AUTH")
     return MigrationEndpoint(
         [url.address],
-        ServerCredentials(user, password or None, context, _REDIS_AUTH_HINT),
+        ServerCredentials(user, first_credential(password), context, _REDIS_AUTH_HINT),
         url.database,
     )
 
@@ -343,7 +346,7 @@ def _install_signal_handlers(display: Display, *, once: bool) -> asyncio.Event:
 
 def _print_keys(keys: dict[Key, str], prefix: str = "") -> None:
     for key, text in sorted(keys.items()):
-        print(f"{format_key(key)} {prefix}{text}")
+        echo(f"{format_key(key)} {prefix}{text}")
 
 
 def _report(result: ComparisonResult) -> int:
@@ -382,7 +385,7 @@ class Display:
     def log(self, text: str) -> None:
         """Print a line that later progress updates do not overwrite."""
         self.clear()
-        print(text, file=sys.stderr, flush=True)
+        echo(text, err=True)
 
     def clear(self) -> None:
         if self._terminal:
@@ -394,7 +397,7 @@ class Display:
             await asyncio.sleep(0.25 if self._terminal else LOG_INTERVAL_S)
             if self._terminal:
                 width = os.get_terminal_size(sys.stderr.fileno()).columns or 80
-                line = _format_progress(mirror)[: width - 1]
+                line = printable(_format_progress(mirror))[: width - 1]
                 print(f"\r\x1b[K{line}", end="", file=sys.stderr, flush=True)
             else:
                 self.log(_format_progress(mirror))
