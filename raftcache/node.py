@@ -42,6 +42,7 @@ from raftcache.cluster.control.health import HUNG_WRITE_S, Health
 from raftcache.cluster.control.leader_balancer import LeaderBalancer, PreferredLeaders
 from raftcache.cluster.control.reports import LocalState, Reports
 from raftcache.cluster.control.shutdown import GracefulStop
+from raftcache.cluster.control.upgrades import Upgrades
 from raftcache.cluster.dispatch import (
     CONTROL_INTERVAL_S,
     SETTLE_S,
@@ -191,8 +192,16 @@ class Node:
         )
         self.bootstrapper = Bootstrap(runtime, peers, topology, self.reports)
         self.agreement = SettingsAgreement(runtime, topology, self.replicas, self.reports)
+        self.upgrades = Upgrades(topology, self.replica_manager.replicas, self.reports)
         self.controller = Controller(
-            runtime, peers, topology, self.replicas, self.reports, self.agreement, self.health
+            runtime,
+            peers,
+            topology,
+            self.replicas,
+            self.reports,
+            self.agreement,
+            self.health,
+            self.upgrades,
         )
         self.budgets = self.controller.budgets
         self.removals = RemovalClient(runtime, peers, topology, self.controller.on_remove)
@@ -281,6 +290,7 @@ class Node:
         self.dispatcher.register(
             self,
             self.graceful_stop,
+            self.upgrades,
             self.reports,
             self.bootstrapper,
             self.agreement,
@@ -456,7 +466,9 @@ class Node:
         self.balancer.on_timer(
             self.router.total_operations,
             self.metrics.resp.routed,
-            lambda: self.reporter.check_readiness() is None,
+            lambda: (
+                self.reporter.check_readiness() is None and not self.upgrades.is_on_trial(self.name)
+            ),
         )
 
     # -- replica callbacks (``ReplicaHost``)

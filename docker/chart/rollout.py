@@ -7,6 +7,9 @@ from the newest revision, even if that revision cannot start.
 This controller therefore deletes the pods itself, and uses the update strategy only to select the
 revision from which Kubernetes recreates them. It is ready once all pods are updated, which is what
 ``helm --wait`` waits for. It needs only the standard library, so it runs in any raftcache image.
+
+A pod keeps the old image until the updated pods have passed their state checks. Pods with any other
+image are replaced first, and regardless of these checks, so that a rollback is always possible.
 """
 
 from __future__ import annotations
@@ -28,12 +31,17 @@ OLD_REVISION: Final = {"type": "RollingUpdate", "rollingUpdate": {"partition": 1
 """Recreates pods from ``currentRevision``, the last revision with which all pods were ready."""
 NEW_REVISION: Final = {"type": "OnDelete", "rollingUpdate": None}
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+TLS_FILES: Final = Path("/etc/raftcache")
 POLL_INTERVAL_S: Final = 1.0
 TIMEOUT_S: Final = 5.0
 
 
 def revision(pod: Any) -> str | None:
     return pod["metadata"]["labels"]["controller-revision-hash"] if pod else None
+
+
+def image(pod: Any) -> str:
+    return str(pod["spec"]["containers"][0]["image"])
 
 
 def is_present(pod: Any) -> bool:
@@ -52,26 +60,47 @@ def plan(pods: list[Any], old: str, new: str) -> tuple[Any, list[Any]]:
         # Replace only what a superseded release has left behind.
         return OLD_REVISION, [pod for pod in unready if revision(pod) not in (old, new)]
     outdated = [pod for pod in unready or pods if revision(pod) != new]
+    outdated.sort(key=lambda pod: revision(pod) != old)
     return NEW_REVISION if outdated else OLD_REVISION, outdated[-1:]
 
 
-def broken_link(pod: Any, port: int = 8000) -> str | None:
-    """Return a ready pod's report of a broken link, whose groups cannot spare a replica.
-
-    The request has no credentials, so it finds nothing if the node requires a client certificate.
-    """
+def not_ready_reason(pod: Any, condition: str, port: int) -> str | None:
+    """Return why ``/readyz`` fails with ``condition``. Raise ``OSError`` without a response."""
     address = pod["status"]["podIP"], port
     probe = pod["spec"]["containers"][0]["readinessProbe"].get("httpGet", {})
     connection = http.client.HTTPConnection(*address, timeout=TIMEOUT_S)
     if probe.get("scheme") != "HTTP":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # as for the probe
+        if (TLS_FILES / "tls.crt").exists():
+            context.load_cert_chain(TLS_FILES / "tls.crt", TLS_FILES / "tls.key")
         connection = http.client.HTTPSConnection(*address, timeout=TIMEOUT_S, context=context)
-    with contextlib.closing(connection), contextlib.suppress(OSError):
-        connection.request("GET", "/readyz?replicated=true")
-        if b"the link between" in (body := connection.getresponse().read()):
-            return str(json.loads(body)["detail"])
+    with contextlib.closing(connection):
+        connection.request("GET", f"/readyz?{condition}=true")
+        response = connection.getresponse()
+        return None if response.status == 200 else str(json.load(response)["detail"])
+
+
+def broken_link(pod: Any, port: int = 8000) -> str | None:
+    """Return a ready pod's report of a broken link, whose groups cannot spare a replica."""
+    with contextlib.suppress(OSError, ValueError):
+        if "the link between" in (reason := not_ready_reason(pod, "replicated", port) or ""):
+            return reason
     return None
+
+
+def blocked_reason(pod: Any, pods: list[Any], old: str, new: str, port: int = 8000) -> str | None:
+    """Return why ``pod``, which may be missing, must not get the revision ``new`` yet."""
+    updated = next((each for each in pods if revision(each) == new), None)
+    old_images = {image(each) for each in pods if revision(each) == old}
+    if updated is None or old == new or (pod and image(pod) not in old_images):
+        return None
+    try:
+        return not_ready_reason(updated, "compared", port)
+    except (OSError, ValueError) as error:
+        if image(updated) in old_images:
+            return None
+        return f"the state check of {updated['metadata']['name']} cannot be queried: {error}"
 
 
 def request(method: str, path: str, body: Any = None) -> Any:
@@ -120,9 +149,14 @@ class Controller:
         pods = [*map(by_name.get, names)]
         old, new = status["currentRevision"], status["updateRevision"]
         strategy, outdated = plan(pods, old, new)
+        reason = blocked_reason(outdated[0], pods, old, new) if strategy == NEW_REVISION else None
+        if reason:
+            strategy = OLD_REVISION
         if _partition(strategy) != _partition(spec["updateStrategy"]):
             request("PATCH", self._path, {"spec": {"updateStrategy": strategy}})
             return "waiting for the StatefulSet's status"
+        if reason:
+            return f"waiting, because {reason}"
         for pod in filter(is_present, outdated):
             if is_ready(pod) and (reason := broken_link(pod)):
                 return f"waiting, because {reason}"

@@ -114,6 +114,13 @@ groups:
           summary: "Replicas of group {{ $labels.group }} have diverged and no state has a majority"
           description: "Automatic repair is not possible. Clients may read incorrect data."
 
+      - alert: RaftcacheReleasesDiffer
+        expr: max(raftcache_cluster_differing_releases) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Releases have computed different states"
+          description: "Clients may read incorrect data until you roll back the upgraded nodes."
+
       - alert: RaftcacheRebalanceBlocked
         expr: max(raftcache_cluster_rebalance_blocked) == 1
         for: 1m

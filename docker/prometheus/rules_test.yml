@@ -247,6 +247,20 @@ tests:
               summary: "25% of HTTP requests are failing with a 5xx status"
               description: "503 means that the request was not applied, for example because there is no leader or capacity. 504 means that the outcome is unknown."
 
+  - name: releases differ
+    interval: 5s
+    input_series:
+      - { series: 'raftcache_cluster_differing_releases{instance="n1"}', values: "0x1 2x39" }
+    alert_rule_test:
+      - { eval_time: 5s, alertname: RaftcacheReleasesDiffer }
+      - eval_time: 3m
+        alertname: RaftcacheReleasesDiffer
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: "Releases have computed different states"
+              description: "Clients may read incorrect data until you roll back the upgraded nodes."
+
   - name: replicas diverge
     interval: 5s
     input_series:

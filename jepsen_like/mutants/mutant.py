@@ -92,11 +92,11 @@ def read_patch(file: Path) -> Mutant:
         raise PatchError(
             f"{file.name} must start with the lines Harm, Breaks and Test, and an empty line"
         )
-    hunks = tuple(_hunks(text[header.end() :]))
+    hunks = tuple(parse_hunks(text[header.end() :]))
     return Mutant(file.stem, hunks, header[1] or DEFAULT_TEST, file.parent.name)
 
 
-def _hunks(diff: str) -> list[Hunk]:
+def parse_hunks(diff: str) -> list[Hunk]:
     hunks = []
     for part in re.split(r"^--- ", diff, flags=re.MULTILINE)[1:]:
         path, *changes = re.split(r"^@@.*\n", part, flags=re.MULTILINE)

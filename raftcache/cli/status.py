@@ -61,22 +61,27 @@ def status(
     --wait, rebalancing and any splits that are due must also have finished. A member that is
     starved of CPU is reported, but does not affect the exit status.
 
+    After a member has changed its release, --wait also waits until its replicas have been compared
+    with the others. If releases have computed different states, the cluster is unhealthy, and the
+    wait ends as soon as all replicas are running.
+
     Exit status: 0 if the cluster is healthy; 1 if it is not; 3 if no node is reachable.
     """
     started = time.monotonic()
-    urls, healthy_since = http_client.base_urls(url), math.inf
+    urls, settled_since = http_client.base_urls(url), math.inf
     while True:
         try:
             queried_url, queried = http_client.fetch_cluster_status(urls)
             nodes, errors = fetch_member_views(queried, queried_url)
             ok = is_healthy(queried, nodes) and not (wait_s and is_changing(nodes))
             code = 0 if ok else EXIT_FAILURE
+            settled = ok or awaits_rollback(nodes)
         except http_client.UnavailableError as error:
-            code, failure = EXIT_UNAVAILABLE, str(error)
+            code, failure, settled = EXIT_UNAVAILABLE, str(error), False
         now = time.monotonic()
-        healthy_since = math.inf if code else min(healthy_since, now)
+        settled_since = min(settled_since, now) if settled else math.inf
         recheck_s = RECHECK_S if code == EXIT_FAILURE else 0
-        if now >= min(started + max(wait_s, recheck_s), healthy_since + SETTLE_TIME_S):
+        if now >= min(started + max(wait_s, recheck_s), settled_since + SETTLE_TIME_S):
             break
         time.sleep(POLL_INTERVAL_S)
     if code == EXIT_UNAVAILABLE:
@@ -99,10 +104,23 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
     all_views = (queried, *nodes.values())
     if diverged_groups(nodes) or memory_of(queried, nodes)["alarm"]:
         return False
-    problems = "rebalance_blocked_reason", "conflict", "lost_group_reason"
+    problems = "rebalance_blocked_reason", "conflict", "lost_group_reason", "differing_releases"
     return has_leaders and all(
         x is not None and x["ready"] and not any(map(x.get, problems)) for x in all_views
     )
+
+
+def awaits_rollback(nodes: Mapping[str, ClusterView | None]) -> bool:
+    """Return whether releases differ, and it is safe to restart a node."""
+    return all(
+        x is not None and x["differing_releases"] and x["ready"] and not x["under_replicated"]
+        for x in nodes.values()
+    )
+
+
+def reported(nodes: Mapping[str, ClusterView | None], field: str) -> list[str]:
+    """Return the union of a list in the members' views."""
+    return sorted({each for view in nodes.values() if view is not None for each in view[field]})
 
 
 def memory_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> ClusterView:
@@ -123,9 +141,10 @@ def diverged_groups(nodes: Mapping[str, ClusterView | None]) -> list[int]:
 
 
 def is_changing(nodes: Mapping[str, ClusterView | None]) -> bool:
-    """Return whether a move, split or removal is unfinished, or the membership lists differ."""
+    """Return whether a move, split, removal or trial is unfinished, or membership lists differ."""
     return any(
         view["move"]
+        or view["on_trial"]
         or (view["split"] and view["split"]["due"])
         or [x["id"] for x in view["members"] if not x["leaving"]] != [*nodes]
         for view in nodes.values()
@@ -214,6 +233,17 @@ def print_status(
             console.print(
                 f"[yellow]{name} has settings that are not in effect[/yellow]:"
                 f" {format_list(pending)}. A majority of the members must have the same value.\n"
+            )
+    if releases := reported(nodes, "differing_releases"):
+        console.print(
+            f"[red]Releases {escape(format_list(releases))} computed different states[/red]:"
+            " clients may read wrong data. Stop the upgrade, and roll back the upgraded nodes.\n"
+        )
+    else:
+        for name in reported(nodes, "on_trial"):
+            console.print(
+                f"[yellow]{name} is on trial[/yellow]: its replicas have not been compared since it"
+                " changed its release. Wait before you upgrade another node.\n"
             )
     for group in diverged_groups(nodes):
         console.print(

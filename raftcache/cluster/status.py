@@ -27,6 +27,7 @@ from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.control.planner import zone_conflicts
 from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
 from raftcache.cluster.control.shutdown import GracefulStop
+from raftcache.cluster.control.upgrades import Upgrades
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import GroupReport
@@ -68,6 +69,7 @@ class StatusSources(ReplicaOwner, Protocol):
     removals: RemovalClient
     reports: Reports
     settings: Settings
+    upgrades: Upgrades
     users: UserStore
 
 
@@ -238,6 +240,9 @@ class StatusReporter:
                 return f"the link between {node} and {peers[0]} is broken"
         return self.unavailable_reason() or self.under_replication_reason()
 
+    def upgrade_blocked_reason(self) -> str | None:
+        return self._node.upgrades.blocked_reason()
+
     def can_become_ready(self) -> bool:
         """Return whether this node is expected to become ready without operator action."""
         replicas = self._replicas.values()
@@ -385,6 +390,8 @@ class StatusReporter:
                 and (replica.raft.is_leader or not replica.raft.fail_stop.routine)
             ),
             under_replicated=self._under_replicated(),
+            on_trial=(*filter(self._node.upgrades.is_on_trial, self._topology.listed),),
+            differing_releases=self._node.upgrades.differing_releases(),
             pending_settings=self._node.agreement.pending(),
             recovery_tokens=(*self._node.forced_recovery.tokens(),),
             capacity_bytes=self.capacity_bytes(node),

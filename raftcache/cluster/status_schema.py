@@ -274,6 +274,10 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     """The groups that have too few live, caught-up replicas. The target is ``replication`` or the
     number of members, whichever is lower.
     """
+    on_trial: tuple[str, ...] = ()
+    """The members that have changed their release, and have yet to pass a state check."""
+    differing_releases: tuple[str, ...] = ()
+    """The releases that have computed different states, while members run more than one of them."""
     pending_settings: tuple[str, ...] = ()
     """The settings of this node that are not in effect yet. A value takes effect only once a
     majority of the members is configured with it.

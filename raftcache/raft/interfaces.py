@@ -158,6 +158,10 @@ class StateMachine(Protocol):
         """Return the current state in chunks, unaffected by entries applied meanwhile."""
         ...
 
+    def derived_state(self) -> bytes:
+        """Return what must be equal on all replicas, but is not stored in a snapshot."""
+        ...
+
     def longest_apply_s(self) -> float:
         """Return an upper bound on how long applying one entry blocks the event loop."""
         ...

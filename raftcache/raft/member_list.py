@@ -78,6 +78,8 @@ class MemberEntry(msgspec.Struct, array_like=True, frozen=True):
     """The effective memory limit, which can exceed the reported one. 0 before the first list."""
     joining: bool = False
     """Whether the member is new, and not ready until redundancy is restored."""
+    on_trial: bool = False
+    """See ``cluster.control.upgrades``."""
 
 
 class SplitStage(enum.IntEnum):
@@ -99,6 +101,7 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
         groups: Number of groups, which never decreases.
         founders: The first configuration of the last group, if a split has created it.
         initial_zones: A number for the zone of each initial member at bootstrap.
+        differing_releases: See ``cluster.control.upgrades``.
     """
 
     revision: int = 0
@@ -110,6 +113,7 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
     split: SplitStage = SplitStage.NONE
     founders: Configuration = Configuration()
     initial_zones: tuple[int, ...] = ()
+    differing_releases: tuple[str, ...] = ()
 
     @property
     def child(self) -> int | None:

@@ -258,12 +258,14 @@ class LastAcknowledged(GroupMessage, tag=23):
 
 
 class StateDigest(GroupMessage, tag=40):
-    """Hash of the sender's state at ``index``. An empty ``digest`` starts a state check."""
+    """Hash of the sender's state at ``index``. An empty ``digest`` starts a state check.
+
+    Round 0 requests a check from the leader.
+    """
 
     term: int
     round: int
     index: int
-    release: str
     digest: bytes
 
 

@@ -70,6 +70,11 @@ _CLUSTER: Final[tuple[tuple[str, str, Callable[[ClusterStatus], float]], ...]] =
         lambda s: s.cluster_version,
     ),
     (
+        "differing_releases",
+        "Number of running releases that have computed different states.",
+        lambda s: len(s.differing_releases),
+    ),
+    (
         "moves_remaining",
         "Number of replica moves remaining in the current rebalance, including the one in"
         " progress.",

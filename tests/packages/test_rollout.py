@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import runpy
+import ssl
+from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from raftcache.testing.cluster import Cluster
+from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 
@@ -15,13 +19,21 @@ ROLLOUT = runpy.run_path(str(ROOT / "docker" / "chart" / "rollout.py"))
 
 
 def pod(number: int, text: str) -> Any:
-    """Build a pod from ``missing`` or ``REVISION[:unready|:terminating]``."""
+    """Build a pod from ``missing`` or ``REVISION[:unready|:terminating]``.
+
+    Each revision has its own image, except that ``tuned`` has that of ``old``.
+    """
     revision, _, state = text.partition(":")
-    metadata = {"name": number, "labels": {"controller-revision-hash": revision}}
+    metadata = {
+        "name": f"n-{number}",
+        "uid": number,
+        "labels": {"controller-revision-hash": revision},
+    }
     if state == "terminating":
         metadata["deletionTimestamp"] = "2026-01-01T00:00:00Z"
     status = {"conditions": [{"type": "Ready", "status": str(state != "unready")}]}
-    return None if text == "missing" else {"metadata": metadata, "status": status}
+    spec = {"containers": [{"image": "old" if revision == "tuned" else revision}]}
+    return None if text == "missing" else {"metadata": metadata, "status": status, "spec": spec}
 
 
 @pytest.mark.parametrize(
@@ -46,7 +58,70 @@ def pod(number: int, text: str) -> Any:
 def test_plan_never_stops_a_second_pod(pods: str, recreated_from: str, deleted: list[int]) -> None:
     strategy, found = ROLLOUT["plan"]([pod(*x) for x in enumerate(pods.split())], "old", "new")
     assert strategy == ROLLOUT[f"{recreated_from}_REVISION"]
-    assert [x["metadata"]["name"] for x in filter(ROLLOUT["is_present"], found)] == deleted
+    assert [x["metadata"]["uid"] for x in filter(ROLLOUT["is_present"], found)] == deleted
+
+
+@pytest.mark.parametrize(
+    ("pods", "target", "check", "recreated_from", "deleted"),
+    [
+        ("old old old", "new", "fails", "NEW", {2}),
+        ("old old new", "new", "passes", "NEW", {1}),
+        ("old old new", "new", "fails", "OLD", set()),
+        ("old old new", "new", "unreachable", "OLD", set()),
+        ("old old tuned", "tuned", "unreachable", "NEW", {1}),
+        ("old missing new", "new", "fails", "OLD", set()),
+        ("old:unready old new", "new", "fails", "OLD", set()),
+        ("old tuned new", "new", "fails", "OLD", set()),
+        ("old failed old", "old", "fails", "NEW", {1}),
+        ("failed old tuned", "tuned", "fails", "NEW", {0}),
+    ],
+)
+def test_state_check_stops_an_upgrade_but_no_rollback(
+    pods: str, target: str, check: str, recreated_from: str, deleted: set[int]
+) -> None:
+    found = set()
+    spec = {"replicas": 3, "selector": {"matchLabels": {}}, "updateStrategy": {"type": ""}}
+
+    def request(method: str, path: str, body: Any = None) -> Any:
+        if method == "PATCH":
+            spec.update(body["spec"])
+        elif method == "DELETE":
+            found.add(body["preconditions"]["uid"])
+        return {
+            "metadata": {"annotations": {"raftcache/release": "1"}, "generation": 1},
+            "spec": spec,
+            "status": {"observedGeneration": 1, "currentRevision": "old", "updateRevision": target},
+            "items": filter(None, (pod(*x) for x in enumerate(pods.split()))),
+        }
+
+    def not_ready_reason(*_: object) -> str | None:
+        if check == "unreachable":
+            raise TimeoutError
+        return "releases differ" if check == "fails" else None
+
+    step = ROLLOUT["Controller"]("shop", "n", "1").step
+    with patch.dict(step.__globals__, request=request, not_ready_reason=not_ready_reason):
+        step()
+        step()
+    assert (spec["updateStrategy"], found) == (ROLLOUT[f"{recreated_from}_REVISION"], deleted)
+
+
+@pytest.mark.integration
+def test_state_check_is_queried_with_a_client_certificate(tmp_path: Path) -> None:
+    updated = {"status": {"podIP": "127.0.0.1"}, "spec": {"containers": [{"readinessProbe": {}}]}}
+    settings = {"tls_auth_clients": "yes"}
+    query = ROLLOUT["not_ready_reason"]
+    spec = ClusterSpec(nodes=1, groups=1, port=0, memory=True, tls=True, settings=settings)
+    with LocalCluster(spec) as cluster, patch.dict(query.__globals__, TLS_FILES=tmp_path):
+        cluster.wait_until_ready()
+        port = int(cluster.urls[0].rpartition(":")[2])
+        with pytest.raises((ssl.SSLError, ConnectionError)):
+            query(updated, "compared", port)
+        assert cluster.certs is not None
+        cert, key = cluster.certs.issue("rollout", node=True)
+        cert.rename(tmp_path / "tls.crt")
+        key.rename(tmp_path / "tls.key")
+        assert query(updated, "compared", port) is None
 
 
 @pytest.mark.integration

@@ -49,3 +49,14 @@ spec:
             failureThreshold: 1
             timeoutSeconds: 5
           resources: {{- toYaml .Values.jobResources | nindent 12 }}
+      {{- if eq .Values.tls.authClients "yes" }}
+          volumeMounts: [{ name: tls, mountPath: /etc/raftcache, readOnly: true }]
+      volumes:
+        - name: tls
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret:
+                  name: {{ include "raftcache.tlsSecretName" . }}
+                  items: [{ key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }]
+      {{- end }}

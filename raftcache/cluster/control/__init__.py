@@ -9,6 +9,7 @@
 - ``splitter``: decides when a group splits, and advances the stages of the split.
 - ``budgets``: redistributes each node's memory among its groups. ``budget_planner``: computes the
   budgets.
+- ``upgrades``: compares the replicas of different releases.
 - ``decommission``: removes nodes, or rejects an unsafe removal.
 - ``forced_recovery``: restarts groups that have lost their quorum.
 - ``leader_balancer``: transfers leadership to the preferred node.

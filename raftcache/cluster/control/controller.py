@@ -47,6 +47,7 @@ from raftcache.cluster.control.planner import ClusterState, NodeState, ReplicaMo
 from raftcache.cluster.control.rebalance import Rebalancer
 from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
 from raftcache.cluster.control.splitter import Splitter
+from raftcache.cluster.control.upgrades import Upgrades
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import (
     Lifecycle,
@@ -96,6 +97,7 @@ class Controller:
         reports: Reports,
         agreement: SettingsAgreement,
         health: Health,
+        upgrades: Upgrades,
     ) -> None:
         self.budgets = Budgets(runtime, peers, topology, replicas, reports, lambda: self.plan.move)
         self.splitter = Splitter(peers, topology, reports, agreement, self.budgets)
@@ -106,6 +108,7 @@ class Controller:
         self._reports = reports
         self._agreement = agreement
         self._health = health
+        self._upgrades = upgrades
         self._plan, self._plan_at = _IDLE, 0.0
         self._logged, self._logged_bytes = MemberList(), b""
         """The membership list in the state machine of group 0."""
@@ -233,6 +236,7 @@ class Controller:
             members = self._with_joins_completed(members, situation)
             members = self._with_shares(members, situation, moves)
             members = self._with_memory(members, situation)
+            members = self._upgrades.advance(members, moves)
             members = self.splitter.advance(members, moving=bool(moves))
             if members != before or before != self._logged:
                 self._propose(members)

@@ -95,6 +95,8 @@ class Reports:
         """Number of reports processed, by which other components detect new ones."""
         self._lifecycle = Lifecycle.RUNNING
         self.allocation_revision = 0
+        self.compared: tuple[int, ...] = ()
+        self.differing_releases: tuple[str, ...] = ()
         self._sending = self._closed = False
 
     def leader_report(self, group: int) -> LeaderReport | None:
@@ -189,7 +191,7 @@ class Reports:
         led_replicas = [replica for replica in self._replicas.values() if replica.raft.leader_ready]
         state = [(*_state(replica), self._live_voters(replica)) for replica in led_replicas]
         state += [(group, _excess(replica)) for group, replica in self._hosted.items()]
-        state.append((self._stored_child(),))
+        state.append((self._stored_child(), self.differing_releases))
         with_data = self._groups_with_data()
         last = self.nodes.get(self._topology.node)
         unchanged = (
@@ -243,6 +245,8 @@ class Reports:
             owners=self._topology.slots.groups,
             stored_child=self._stored_child(),
             spare_bytes=self._spare_bytes(),
+            compared=self.compared,
+            differing_releases=self.differing_releases,
         )
 
     @handles(NodeEvent.PEER_UP)

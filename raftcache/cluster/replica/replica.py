@@ -356,6 +356,10 @@ class Replica:
     def snapshot(self) -> Iterator[bytes]:
         return iter(self.machine.snapshot())
 
+    def derived_state(self) -> bytes:
+        """Return the memory usage, which reveals different costs before they cause evictions."""
+        return b"%d" % self.machine.stats.bytes
+
     def longest_apply_s(self) -> float:
         return 0.0 if self.machine.native else RESIZE_S_PER_KEY * len(self.machine.cache)
 

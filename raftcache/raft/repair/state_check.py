@@ -9,20 +9,23 @@ digests itself, so the leader is not privileged:
   (see ``fail_stop``).
 - If digests differ and none has a majority, the replica only reports a conflict.
 
-Equal states have equal snapshots, so digests at the same index differ only if the states do. The
-snapshot encoding can change between releases, so digests from different releases are not compared.
+Equal states have equal snapshots, so digests at the same index differ only if the states do. That
+also holds between releases, because a new encoding needs a new cluster version.
+
+A replica can also request a check (see ``cluster.control.upgrades``). A state that was just copied
+proves nothing about the replica's rules, so it first follows the log for ``TRIAL_S``.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 import mmh3
 import structlog
 
-from raftcache import __version__
 from raftcache.raft import messages as wire
 from raftcache.runtime.buggify import buggify, mark
 
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
 
 STAGGERED_GROUPS: Final = 16
 """Number of time slots, within half the check interval, over which groups spread their checks."""
+TRIAL_S: Final = 10.0
 
 _logger = structlog.get_logger()
 
@@ -61,25 +65,56 @@ class StateCheck:
         """Number of state checks in which this replica saw differing digests."""
         self.conflict = False
         """Whether the digests differ and none has a majority."""
+        self._trial_s = self._retry_s = min(TRIAL_S, group.options.state_check_interval_s)
+        self._trial_ends_at = inf
+        self._request_at = -inf
+        self._hashed_after_trial = self._compared = False
+
+    @property
+    def compared(self) -> bool:
+        """Whether all voters took part in a check after ``TRIAL_S``, or no check is possible."""
+        return self._compared or not (self._trial_s and self._group.other_voters)
 
     def on_timer(self) -> None:
         """Start a check on the leader if one is due."""
         group, interval_s = self._group, self._group.options.state_check_interval_s
-        if (
-            not (interval_s and group.leader_ready and group.other_voters)
-            or self._chunks is not None
-        ):
+        if self._trial_ends_at == inf and group.caught_up:
+            self._trial_ends_at = self._runtime.now() + self._trial_s
+        if not (interval_s and group.leader_ready and group.other_voters):
             return
         if self._runtime.now() - self._active_at >= interval_s or buggify(
             "state digests compared early"
         ):
+            self._start()
+
+    def request(self) -> bool:
+        """Request a check from the leader and return True, unless it is too early for one."""
+        group, now = self._group, self._runtime.now()
+        if now < max(self._trial_ends_at, self._request_at) or self._chunks is not None:
+            return False
+        if group.leader is None or not all(map(group.network.connected, group.other_voters)):
+            return False
+        # A new round discards the digests of the last, so the slowest voter needs ever more time.
+        self._request_at = now + self._retry_s
+        self._retry_s = min(2 * self._retry_s, group.options.state_check_interval_s)
+        if group.is_leader:
+            self._start()
+        else:
+            group.network.send(group.leader, wire.StateDigest(group.id, self._log.term, 0, 0, b""))
+        return True
+
+    def _start(self) -> None:
+        if self._group.leader_ready and self._chunks is None:
             self._join((self._log.term, self._round[1] + 1), self._log.last_index)
             self._broadcast(b"")
 
     def on_digest(self, node: str, message: wire.StateDigest) -> None:
         """Record a peer's digest, first joining its round if that is newer."""
         round_ = message.term, message.round
-        if message.term != self._log.term or message.release != __version__:
+        if message.term != self._log.term:
+            return
+        if not message.round:
+            self._start()
             return
         # A slow replica finishes its current round first, or it might never complete one.
         if round_ > self._round and self._chunks is None:
@@ -102,6 +137,8 @@ class StateCheck:
         self.pending_index = 0
         if self._group.fail_stop.may_snapshot:
             self._chunks, self._hasher = self._group.snapshots.take(), mmh3.mmh3_x64_128()
+            self._hasher.update(self._group.machine.derived_state())
+            self._hashed_after_trial = self._runtime.now() >= self._trial_ends_at
             self._runtime.background.run(self._hash_next)
 
     def _hash_next(self) -> bool:
@@ -124,13 +161,15 @@ class StateCheck:
 
     def _broadcast(self, digest: bytes) -> None:
         group = self._group
-        message = wire.StateDigest(group.id, *self._round, self._index, __version__, digest)
+        message = wire.StateDigest(group.id, *self._round, self._index, digest)
         for node in group.other_voters:
             group.network.send(node, message)
 
     def _evaluate(self) -> None:
         group, digests = self._group, self._digests
         counts = Counter(digests[node] for node in group.voters if node in digests)
+        if self._hashed_after_trial and group.is_voter and counts.total() == len(group.voters):
+            self._compared = True
         if len(counts) > 1 and self._mismatch_round != self._round:
             mark("state digests differ")
             self._mismatch_round = self._round
@@ -153,5 +192,5 @@ class StateCheck:
 
     def cancel(self) -> None:
         """Discard the local digest, because the state is being replaced or discarded."""
-        self.pending_index, self._chunks = 0, None
+        self.pending_index, self._chunks, self._trial_ends_at = 0, None, inf
         self._digests.pop(self._group.node, None)

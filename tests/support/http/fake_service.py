@@ -266,6 +266,9 @@ class FakeService:
     def check_readiness(self) -> str | None:
         return self.not_ready_reason()
 
+    def upgrade_blocked_reason(self) -> str | None:
+        return None
+
     def unsafe_to_stop_reason(self) -> str | None:
         return self.missing_replicas
 

@@ -92,6 +92,9 @@ class ListMachine:
     def discard(self) -> None:
         self.state = []
 
+    def derived_state(self) -> bytes:
+        return b""
+
     def snapshot_reader(self) -> ListSnapshotReader:
         return ListSnapshotReader()
 

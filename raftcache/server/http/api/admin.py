@@ -132,6 +132,13 @@ class ReadyQuery(Query, frozen=True):
             " as many live, caught-up replicas as the replication factor."
         ),
     ] = False
+    compared: Annotated[
+        bool,
+        Meta(
+            description="Also require that no member is on trial after a change of its release,"
+            " and that the running releases have not computed different states."
+        ),
+    ] = False
 
 
 class TransferQuery(TimeoutQuery, frozen=True):
@@ -386,6 +393,8 @@ async def ready(request: web.Request, query: ReadyQuery) -> web.Response:
     reason = "The node is shutting down." if server.draining else reporter.check_readiness()
     if reason is None and query.replicated:
         reason = reporter.unsafe_to_stop_reason()
+    if reason is None and query.compared:
+        reason = reporter.upgrade_blocked_reason()
     if reason is not None:
         raise ProblemError(ProblemType.NOT_READY, reason, headers={"Retry-After": "1"})
     return web.Response(headers=_TEXT, body=b"ready\n")
