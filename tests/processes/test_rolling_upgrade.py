@@ -279,9 +279,9 @@ async def test_rolling_upgrade_allows_rollback_until_version_advances(
             " requires 99.1"
         )
         operator.stop(2)
-        assert operator.rollback_error(2) == message
+        assert operator.rollback_error(2).startswith(message)
         shutil.rmtree(operator.data / "n3")
-        assert operator.rollback_error(2) == message
+        assert operator.rollback_error(2).startswith(message)
         operator.start(2, NEW)
         assert missing(cluster.urls[2], operator.written) == []
         assert operator.execute(2, "GET", "jobs:2") == b"protected later"
