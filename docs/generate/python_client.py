@@ -101,10 +101,17 @@ def render() -> str:
     for title, names in SECTIONS.items():
         blocks += [f"## {title}", *(block for name in names.split() for block in _class(name))]
     blocks += ["## PostgreSQL", POSTGRES_INTRODUCTION]
-    for name in ("PostgresCache", "AsyncPostgresCache", "Installation", "InvalidationFailed"):
+    for name in "PostgresCache", "AsyncPostgresCache", "QueryStats", "NotCached", "Installation":
         blocks += _class(name, postgres)
+    blocks += _functions(postgres)
     blocks += ["## Django", "Import these functions from `raftcache.postgres.django`."]
-    for name in django.__all__:
-        function = getattr(django, name)
-        blocks += [f"### {name}", _signature(name, function), *_docstring(function.__doc__)]
+    blocks += _functions(django)
     return join(*blocks)
+
+
+def _functions(module: Any) -> list[str]:
+    blocks = []
+    for name in module.__all__:
+        if inspect.isfunction(function := getattr(module, name)):
+            blocks += [f"### {name}", _signature(name, function), *_docstring(function.__doc__)]
+    return blocks

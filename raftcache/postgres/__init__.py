@@ -1,17 +1,35 @@
-"""A cache in front of PostgreSQL that never returns stale or uncommitted data.
+"""A cache for PostgreSQL queries, whose results are validated by versions in the database.
 
-- ``cache``: the protocol, ``PostgresCache`` and ``AsyncPostgresCache``.
-- ``sql``: the trigger, and the protocol's queries.
+- ``cache``: ``PostgresCache`` and ``AsyncPostgresCache``.
+- ``read``: one hit or miss.
+- ``loads``: the observation of the application's function.
+- ``outcomes``: statistics, and the reasons of misses.
+- ``schema``: the installation of ``schema.sql``, which has the trigger and the versions.
 - ``connections``: the interface to a connection.
-- ``psycopg``, ``sqlalchemy``, ``django``: the adapters, which hook statements and commits.
+- ``psycopg``, ``sqlalchemy``, ``django``: the adapters.
 - ``__main__``: the operators' command.
 """
 
-from raftcache.postgres.cache import (
-    AsyncPostgresCache,
+from raftcache.postgres.cache import AsyncPostgresCache, PostgresCache
+from raftcache.postgres.outcomes import NotCached, QueryStats
+from raftcache.postgres.schema import (
     Installation,
-    InvalidationFailed,
-    PostgresCache,
+    begin_migration,
+    install,
+    installation,
+    invalidate_all,
+    remove,
 )
 
-__all__ = ["AsyncPostgresCache", "Installation", "InvalidationFailed", "PostgresCache"]
+__all__ = [
+    "AsyncPostgresCache",
+    "Installation",
+    "NotCached",
+    "PostgresCache",
+    "QueryStats",
+    "begin_migration",
+    "install",
+    "installation",
+    "invalidate_all",
+    "remove",
+]

@@ -4,90 +4,90 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import AsyncIterator, Callable
-from typing import Any, Final
+import inspect
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
 
-from psycopg import sql
+import psycopg
+from psycopg.rows import tuple_row
 
-from raftcache.client.drivers import run
-from raftcache.postgres.cache import Protocol
-from raftcache.postgres.connections import Psycopg, observe
-
-adapt: Final = Psycopg
-
-
-class _Awaited:
-    """Adapts a blocking context manager to ``async with``."""
-
-    def __init__(self, inner: Any) -> None:
-        self._inner = inner
-
-    async def __aenter__(self) -> Any:
-        return self._inner.__enter__()
-
-    async def __aexit__(self, *error: Any) -> Any:
-        return self._inner.__exit__(*error)
+from raftcache.client.drivers import BLOCKING, Driver
+from raftcache.postgres.connections import Database, last_value, psycopg_autocommits
+from raftcache.postgres.loads import observe
 
 
-class _Blocking:
-    """Adapts an asynchronous context manager that never suspends to ``with``."""
+class _Psycopg(Database):
+    errors = (psycopg.Error,)
 
-    def __init__(self, inner: Any) -> None:
-        self._inner = inner
+    def address(self) -> str:
+        return str(self.connection._raftcache_address)
 
-    def __enter__(self) -> Any:
-        return run(self._inner.__aenter__())
+    def problem(self) -> str | None:
+        if self.connection.closed:
+            return "the connection is closed"
+        return "the connection is in pipeline mode" if self._has_pipeline() else None
 
-    def __exit__(self, *error: Any) -> Any:
-        return run(self._inner.__aexit__(*error))
+    def _has_pipeline(self) -> bool:
+        return bool(self.connection.pgconn.pipeline_status)
 
+    def autocommits(self) -> bool:
+        return psycopg_autocommits(self.connection)
 
-def _around(inner: Any, wrap: Callable[[Any], AsyncIterator[Any]]) -> Any:
-    """Wrap a context manager in one of the same kind."""
-    manager = contextlib.asynccontextmanager(wrap)
-    return manager(inner) if hasattr(inner, "__aenter__") else _Blocking(manager(_Awaited(inner)))
+    async def query(self, *statements: str) -> Any:
+        cursor = self.connection.cursor(row_factory=tuple_row)
+        await self.driver.call(cursor.execute, ";".join(statements), prepare=False)
+        return None if self._has_pipeline() else await last_value(cursor, self.driver)
 
-
-def _database(connection: Any) -> Psycopg:
-    return Psycopg(connection, connection._raftcache._driver)
-
-
-def _scope(connection: Any, query: Any) -> contextlib.AbstractAsyncContextManager[None]:
-    """Return the context in which a statement must run."""
-    if isinstance(query, sql.Composable):
-        query = query.as_string(connection)
-    elif isinstance(query, bytes):
-        query = query.decode("latin-1")
-    if observe(connection, "".join(getattr(query, "strings", [query]))):  # or a template string
-        return _database(connection).atomic(connection._raftcache)
-    return contextlib.nullcontext()
+    async def control(self, *statements: str) -> None:
+        cursor = (psycopg.Cursor if self.driver is BLOCKING else psycopg.AsyncCursor)(
+            self.connection
+        )
+        await self.driver.call(cursor.execute, ";".join(statements), prepare=False)
 
 
-def _execute(cursor: Any, method: Any, query: Any, /, *args: Any, **kwargs: Any) -> Any:
-    driver = cursor.connection._raftcache._driver
+def _observed(method: Any, statement: str | None) -> Any:
+    """Wrap a method that runs ``statement``, or else its first argument."""
 
-    async def execute() -> Any:
-        async with _scope(cursor.connection, query):
-            return await driver.call(method, query, *args, **kwargs)
+    def report(self: Any, query: Any = "", *_: Any, **__: Any) -> Any:
+        return observe(self.connection, statement or query)
 
-    return driver.expose(execute())
+    def call(*args: Any, **kwargs: Any) -> Any:
+        report(*args, **kwargs)
+        return method(*args, **kwargs)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        if pending := report(*args, **kwargs):
+            await pending
+        return await method(*args, **kwargs)
+
+    return functools.wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
+
+
+def _observed_block(method: Any, statement: str) -> Any:
+    """Wrap a method that returns a context manager."""
+
+    @contextlib.contextmanager
+    def block(self: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        observe(self.connection, statement)
+        with method(self, *args, **kwargs) as value:
+            yield value
+
+    @contextlib.asynccontextmanager
+    async def block_async(self: Any, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        if pending := observe(self.connection, statement):
+            await pending
+        async with method(self, *args, **kwargs) as value:
+            yield value
+
+    return block_async if inspect.isasyncgenfunction(inspect.unwrap(method)) else block
 
 
 @functools.cache
 def _cursor_class(base: Any) -> type:
     class Cursor(base):  # type: ignore[misc]
-        def execute(self, query: Any, *args: Any, **kwargs: Any) -> Any:
-            return _execute(self, super().execute, query, *args, **kwargs)
-
-        def executemany(self, query: Any, *args: Any, **kwargs: Any) -> Any:
-            return _execute(self, super().executemany, query, *args, **kwargs)
-
-        def copy(self, statement: Any, *args: Any, **kwargs: Any) -> Any:
-            async def wrap(inner: Any) -> AsyncIterator[Any]:
-                async with _scope(self.connection, statement), inner as copy:
-                    yield copy
-
-            return _around(super().copy(statement, *args, **kwargs), wrap)
+        execute = _observed(base.execute, None)
+        executemany = _observed(base.executemany, None)
+        copy = _observed_block(base.copy, "COPY")
 
     return Cursor
 
@@ -95,34 +95,27 @@ def _cursor_class(base: Any) -> type:
 @functools.cache
 def _connection_class(base: Any) -> type:
     class Connection(base):  # type: ignore[misc]
-        def commit(self) -> Any:
-            async def commit(database: Psycopg) -> None:
-                await database.before_commit(self._raftcache)
-                await database.driver.call(base.commit, self)
+        rollback = _observed(base.rollback, "ROLLBACK")
+        set_autocommit = _observed(base.set_autocommit, "BEGIN")
+        transaction = _observed_block(base.transaction, "BEGIN")
+        pipeline = _observed_block(base.pipeline, "BEGIN")
 
-            return self._raftcache._driver.expose(commit(_database(self)))
-
-        def transaction(self, *args: Any, **kwargs: Any) -> Any:
-            async def wrap(inner: Any) -> AsyncIterator[Any]:
-                commits = False
-                async with inner as block:
-                    try:
-                        yield block
-                        commits = not block.force_rollback
-                    finally:
-                        if not commits:
-                            observe(self, "ROLLBACK")
-                    if commits and block._outer_transaction:
-                        await _database(self).before_commit(self._raftcache)
-
-            return _around(super().transaction(*args, **kwargs), wrap)
+        def cursor(self, *args: Any, **kwargs: Any) -> Any:
+            observe(self)
+            return super().cursor(*args, **kwargs)
 
     return Connection
 
 
-def attach(connection: Any, cache: Protocol[Any]) -> None:
-    if not hasattr(connection, "_raftcache"):
+def attach(connection: Any) -> None:
+    if not hasattr(connection, "_raftcache_address") and not connection.closed:
+        raw = connection.pgconn
+        connection._raftcache_address = raw.host, raw.port, raw.db, raw.options
         connection.__class__ = _connection_class(connection.__class__)
         connection.cursor_factory = _cursor_class(connection.cursor_factory)
         connection.server_cursor_factory = _cursor_class(connection.server_cursor_factory)
-    connection._raftcache = cache
+
+
+def adapt(connection: Any, driver: Driver) -> Database:
+    attach(connection)
+    return _Psycopg(connection, driver)

@@ -1,106 +1,80 @@
-"""The adapter for SQLAlchemy 2, with psycopg 3, psycopg2 or asyncpg.
-
-It wraps methods of the engine's own dialect object. Unlike events, these run after the last flush,
-and SQLAlchemy handles their errors as those of the statement or the commit.
-"""
+"""The adapter for SQLAlchemy 2, with psycopg 3, psycopg2 or asyncpg."""
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
-from collections.abc import Callable
-from typing import Any
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final
 
-from sqlalchemy import event, orm
+from sqlalchemy import Engine, event, exc, orm
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from raftcache.client import InvalidRequest
-from raftcache.client.drivers import BLOCKING, Driver, run
-from raftcache.postgres.cache import Protocol
-from raftcache.postgres.connections import (
-    Database,
-    Psycopg,
-    current_load,
-    observe,
-    require_postgres,
-)
+from raftcache.client.drivers import BLOCKING, Driver
+from raftcache.postgres.connections import Database, psycopg_autocommits
+from raftcache.postgres.loads import current_load, observe
 
-
-async def _call(driver: Driver, function: Callable[..., Any], *args: Any) -> Any:
-    """Call a function that uses SQLAlchemy's blocking interface."""
-    return function(*args) if driver is BLOCKING else await greenlet_spawn(function, *args)
-
-
-class _Emulated(Psycopg):
-    """SQLAlchemy's emulation of a DB-API connection for asyncpg."""
-
-    def in_transaction(self) -> bool:
-        return bool(self.connection.driver_connection.is_in_transaction())
-
-    can_commit = in_transaction
-
-    async def scalar(self, *statements: str) -> Any:
-        cursor = self.connection.cursor()
-        for statement in statements:
-            await _call(self.driver, cursor.execute, statement)
-        return cursor.fetchone()[0] if cursor.description else None
-
-    async def rollback(self) -> None:
-        await _call(self.driver, self.connection.rollback)
-
-
-def _raw(dialect: Any, pooled: Any, driver: Driver) -> Psycopg:
-    if dialect.driver == "asyncpg":
-        return _Emulated(pooled.dbapi_connection, driver)
-    return Psycopg(pooled.driver_connection, driver)
+_DRIVERS: Final = ("psycopg", "psycopg2", "asyncpg")
 
 
 class _Connection(Database):
+    """``connection`` is a blocking ``Connection``, or a session's ``Engine`` until it connects."""
+
     _session: Any = None
 
-    def __init__(self, connection: Any, driver: Driver, bind: Any) -> None:
-        super().__init__(connection, driver)
-        require_postgres(bind.dialect.name)
-        self._bind = bind
-        """The blocking ``Connection``, or a session's ``Engine`` until it needs one."""
+    def __init__(self, given: Any, driver: Driver, bind: Any) -> None:
+        super().__init__(bind, driver)
+        self._given, self._dialect = given, bind.dialect
+        self.vendor = bind.dialect.name
+        self.errors = exc.SQLAlchemyError, bind.dialect.loaded_dbapi.Error
+
+    async def _call(self, function: Callable[[], Any]) -> Any:
+        """Call a function that uses SQLAlchemy's blocking interface."""
+        return function() if self.driver is BLOCKING else await greenlet_spawn(function)
 
     def address(self) -> str:
-        return str(self._bind.engine.url)
+        return str(self.connection.engine.url)
 
-    def identities(self, cache: Protocol[Any]) -> Any:
-        # With ``connect_args`` or ``creator``, engines of different databases have the same URL.
-        return vars(self._bind.dialect).setdefault("_raftcache_identities", {})
+    def problem(self) -> str | None:
+        return None if self._dialect.driver in _DRIVERS else f"the driver is not one of {_DRIVERS}"
 
     def schemas(self) -> object:
         own = getattr(self._session, "execution_options", {})  # since SQLAlchemy 2.1
-        names = {**self._bind.get_execution_options(), **own}.get("schema_translate_map") or {}
+        names = {**self.connection.get_execution_options(), **own}.get("schema_translate_map") or {}
         return [each for each in names.items() if each[0] != "_none"]  # the first query adds it
 
-    def in_transaction(self) -> bool:
-        bind = self._bind
-        return bool(
-            self.connection.in_transaction() or (bind is not bind.engine and bind.in_transaction())
-        )
-
-    def identity(self) -> object:
-        return self._bind
-
-    def is_attached(self) -> bool:
-        return hasattr(self._bind.dialect, "_raftcache")
-
     def autocommits(self) -> bool:
-        return _raw(self._bind.dialect, self._connect().connection, self.driver).autocommits()
+        pooled = self.connection.connection
+        if self._dialect.driver == "asyncpg":
+            return pooled.autocommit and not pooled.driver_connection.is_in_transaction()
+        return psycopg_autocommits(pooled.driver_connection)
+
+    async def query(self, *statements: str) -> Any:
+        def execute() -> Any:
+            value, connection = None, self._connect()
+            for statement in statements:
+                options = {"no_parameters": True, "stream_results": False, "yield_per": None}
+                result = connection.exec_driver_sql(statement, None, options)
+                value = result.scalar() if result.returns_rows else value
+            return value
+
+        return await self._call(execute)
 
     def _connect(self) -> Any:
-        return self._bind
+        return self.connection
 
-    async def scalar(self, *statements: str) -> Any:
-        def execute() -> Any:
-            for statement in statements:
-                result = self._connect().exec_driver_sql(statement, None, {"no_parameters": True})
-            return result.scalar() if result.returns_rows else None
+    async def control(self, *statements: str) -> None:
+        def execute() -> None:
+            with contextlib.closing(self.connection.connection.cursor()) as cursor:
+                for statement in statements:
+                    cursor.execute(statement)
 
-        return await _call(self.driver, execute)
+        await self._call(execute)
+
+    @contextlib.asynccontextmanager
+    async def argument(self) -> AsyncIterator[Any]:
+        yield self._given
 
 
 class _Session(_Connection):
@@ -108,78 +82,67 @@ class _Session(_Connection):
         self._session = getattr(session, "sync_session", session)
         super().__init__(session, driver, self._session.get_bind())
 
+    def _connect(self) -> Any:
+        self.connection = self._session.connection()
+        return self.connection
+
+    async def connect(self) -> None:
+        if self._session.autoflush and not self._session._flushing:
+            await self._call(self._session.flush)
+        await self._call(self._connect)
+
     def _get_bind(self, *args: Any, **kwargs: Any) -> Any:
         bind = self._session.get_bind(*args, **kwargs)
-        if bind.engine is self._bind.engine:
-            return self._bind
-        observe(bind, "")  # that engine may not be attached
-        return bind
+        return self._session.connection(bind_arguments={"bind": bind})
 
-    def _connect(self) -> Any:
-        if self._session.autoflush and not self._session._flushing:  # as before any query
-            self._session.flush()
-        self._bind = self._session.connection()
-        return self._bind
+    def _end(self, fresh: Any, method: str) -> None:
+        """Pass a commit or rollback by ``load`` on to the caller's session."""
+        _observe(self.connection, None, method)
+        getattr(orm.Session, method)(fresh)
+        getattr(self._session, method)()
 
-    async def load(self, load: Callable[[Any], Any], encode: Callable[[Any], bytes]) -> bytes:
-        await _call(self.driver, self._connect)
+    @contextlib.asynccontextmanager
+    async def argument(self) -> AsyncIterator[Any]:
         # The copy keeps the class, the options and the listeners, which may filter the queries.
         argument = fresh = copy.copy(self._session)
         orm.Session.__init__(
-            fresh, self._bind, query_cls=fresh._query_cls, join_transaction_mode="rollback_only"
+            fresh,
+            self.connection,
+            query_cls=fresh._query_cls,
+            expire_on_commit=False,
+            join_transaction_mode="rollback_only",
         )
         fresh.get_bind = self._get_bind
-        if self.connection is not self._session:
-            argument = type(self.connection)(sync_session_class=lambda **_: fresh)
+        for method in "commit", "rollback":
+            setattr(fresh, method, functools.partial(self._end, fresh, method))
+        if self._given is not self._session:
+            argument = type(self._given)(sync_session_class=lambda **_: fresh)
         try:
-            return encode(await self.driver.call(load, argument))
+            yield argument
+            await self._call(fresh.flush)
         finally:
-            await _call(self.driver, fresh.close)
+            await self._call(fresh.close)
+
+
+@event.listens_for(Engine, "before_cursor_execute")
+def _observe(connection: Any, cursor: object, statement: str, *_: Any) -> None:
+    if pending := observe(connection, statement):
+        await_only(pending)
+
+
+@event.listens_for(orm.Session, "do_orm_execute")
+def _observe_session(state: orm.ORMExecuteState) -> None:
+    if (load := current_load()) and state.session not in load.sessions:
+        if state.session.identity_map:
+            load.obstacle = "the function uses a session that already has objects"
+        load.sessions.add(state.session)
+
+
+def attach(engine: Any) -> None:
+    """Importing this module has added the listeners to all engines."""
 
 
 def adapt(connection: Any, driver: Driver) -> Database:
     if hasattr(connection, "get_bind"):
         return _Session(connection, driver)
     return _Connection(connection, driver, getattr(connection, "sync_connection", connection))
-
-
-@event.listens_for(orm.Session, "do_orm_execute")
-def _reject_used_session(state: orm.ORMExecuteState) -> None:
-    if (load := current_load()) and state.session not in load.sessions:
-        if state.session.identity_map:
-            raise InvalidRequest(
-                "Cannot cache a query of a session whose objects may be outdated or uncommitted."
-                " Pass the session to read, and query only the new one that load receives."
-            )
-        load.sessions.add(state.session)
-
-
-def attach(engine: Any, cache: Protocol[Any]) -> None:
-    dialect, driver = engine.dialect, cache._driver
-    require_postgres(dialect.name)
-    if dialect.driver not in ("psycopg", "psycopg2", "asyncpg"):
-        raise TypeError(f"Cannot attach to {dialect.driver}. Use psycopg, psycopg2 or asyncpg.")
-    wait: Any = run if driver is BLOCKING else await_only
-
-    def commit(original: Any, pooled: Any) -> None:
-        wait(_raw(dialect, pooled, driver).before_commit(dialect._raftcache))
-        original(pooled)
-
-    def execute(original: Any, cursor: Any, statement: str, *args: Any, **kwargs: Any) -> None:
-        connection = (kwargs.get("context") or args[-1]).root_connection
-        call = functools.partial(original, cursor, statement, *args, **kwargs)
-
-        async def write() -> None:
-            async with _raw(dialect, connection.connection, driver).atomic(dialect._raftcache):
-                await _call(driver, call)
-
-        if observe(connection, statement) and connection.connection.autocommit:
-            wait(write())
-        else:
-            call()
-
-    if not hasattr(dialect, "_raftcache"):
-        dialect.do_commit = functools.partial(commit, dialect.do_commit)
-        for name in ("do_execute", "do_executemany", "do_execute_no_params"):
-            setattr(dialect, name, functools.partial(execute, getattr(dialect, name)))
-    dialect._raftcache = cache

@@ -4,10 +4,10 @@ from django.apps import AppConfig
 from django.core import checks
 from django.db import connections
 from django.db.backends.signals import connection_created
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 
 from raftcache.postgres.django import models
-from raftcache.postgres.django.connections import UNLISTED, attach
+from raftcache.postgres.django.connections import attach
 
 
 class Config(AppConfig):  # type: ignore[misc]
@@ -17,8 +17,6 @@ class Config(AppConfig):  # type: ignore[misc]
         connection_created.connect(attach)
         for connection in connections.all(initialized_only=True):
             attach(connection)
+        pre_migrate.connect(models.before_migrate, sender=self)
         post_migrate.connect(models.after_migrate, sender=self)
         checks.register(models.check, checks.Tags.caches)
-        if listed := models.listed_models():
-            UNLISTED.update(each._meta.db_table for each in models.all_models())
-            UNLISTED.difference_update(each._meta.db_table for each in listed)

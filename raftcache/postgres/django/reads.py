@@ -1,12 +1,10 @@
 """Cached functions and explicit keys.
 
-A function's key is a digest of its pickled arguments. After a miss, it receives unpickled copies,
-so its result cannot depend on any state of an argument that the key omits.
+A function's key is a digest of its code and its pickled arguments.
 """
 
 from __future__ import annotations
 
-import copy
 import functools
 import hashlib
 import inspect
@@ -27,34 +25,41 @@ from django.db.models.manager import BaseManager
 from django.http import HttpRequest
 from django.utils import timezone, translation
 
-from raftcache.client.drivers import BLOCKING
+from raftcache.client.drivers import BLOCKING, propagate_interruption, run
 from raftcache.client.options import Duration
 from raftcache.postgres.cache import DEFAULT_LEASE_S
-from raftcache.postgres.connections import current_load
-from raftcache.postgres.django.connections import Django, backend, protocol
-from raftcache.postgres.django.models import all_models, listed_models
+from raftcache.postgres.django.connections import Django
+from raftcache.postgres.django.models import all_models, backend, listed_models, session_settings
+from raftcache.postgres.loads import is_nested
+from raftcache.postgres.outcomes import Functions, Miss, QueryStats
+from raftcache.postgres.read import Options, Read
+from raftcache.postgres.schema import invalidate_keys
 
 V = TypeVar("V")
 F = TypeVar("F", bound=Callable[..., Any])
 
-KEY_VERSION: Final = "db"
-"""Replaces ``VERSION``, so that two releases of an application invalidate each other's keys."""
+_functions: Final = Functions()
+_installed: Final[set[str]] = set()
 
 
 class _Pickler(pickle.Pickler):
-    """Pickles equal values alike in all processes, and model instances as references."""
+    """Pickles equal values alike in all processes."""
 
-    refetches = True
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file, 5)
+        self.fast = True  # otherwise, the result depends on which objects are identical
+        self._instances: dict[int, tuple[int, Model]] = {}
 
     def persistent_id(self, value: Any) -> Any:
-        if isinstance(value, Model) and not self.refetches:
-            return None
-        if isinstance(value, Model) and value.pk is not None and not value._state.adding:
-            return value._meta.label, value.pk, value._state.db
-        if isinstance(value, Model | QuerySet | HttpRequest):
-            raise TypeError(f"{type(value).__name__} is a request, a query or an unsaved instance")
+        if isinstance(value, Model):  # related instances refer to each other
+            if id(value) in self._instances:
+                return self._instances[id(value)][0]
+            self._instances[id(value)] = len(self._instances), value
+        is_lazy = isinstance(value, QuerySet) and value._result_cache is None
+        if is_lazy or isinstance(value, HttpRequest) or type(value) is object:
+            raise TypeError(f"{type(value).__name__} has no value. Pass only the needed values.")
         if type(value) in (set, frozenset):
-            return type(value), sorted(value, key=_dumps), None
+            return type(value), sorted(value, key=_dumps)
         if isinstance(value, CodeType):
             return value.co_code, value.co_consts, value.co_names, inspect.getargs(value)
         return None
@@ -65,32 +70,8 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-class _Unpickler(pickle.Unpickler):
-    def __init__(self, data: bytes, using: str) -> None:
-        super().__init__(io.BytesIO(data))
-        self._using = using
-
-    def persistent_load(self, reference: Any) -> Any:
-        kind, content, alias = reference
-        if kind in (set, frozenset):
-            return kind(content)
-        model = apps.get_model(kind)
-        if alias != self._using:  # a router maps a replica to its primary
-            hint = model(pk=content)
-            hint._state.db = alias
-            alias = router.db_for_write(model, instance=hint)
-        return model._base_manager.using(alias).get(pk=content)
-
-
-def _dumps(value: object, *, refetches: bool = True) -> bytes:
-    pickler = _Pickler(file := io.BytesIO(), 5)
-    pickler.refetches = refetches
-    pickler.fast = True  # otherwise, the result depends on which objects are identical
-    try:
-        pickler.dump(value)
-    except (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError) as error:
-        message = f"Cannot make a key of the arguments: {error}. Pass only the needed values."
-        raise TypeError(message) from error
+def _dumps(value: object) -> bytes:
+    _Pickler(file := io.BytesIO()).dump(value)
     return file.getvalue()
 
 
@@ -106,7 +87,7 @@ def _definition(function: Any) -> str:
         captured = [cell.cell_contents for name, cell in cells if name != "__class__"]
         captured = [None if each is inner else each for each in captured]
         parts = function.__code__, function.__defaults__, function.__kwdefaults__, captured
-        return _digest(_dumps((parts, inner and _definition(inner)), refetches=False))
+        return _digest(_dumps((parts, inner and _definition(inner))))
     except Exception:
         return BLOCKING.urandom(16).hex()  # no other function object shares the results
 
@@ -118,41 +99,55 @@ def _schema() -> str:
     return _digest(repr((django.VERSION, fields)).encode())
 
 
-def _full_key(key: str) -> str:
-    if not isinstance(key, str):  # make_key would accept a list, and match nothing
+def _explicit_name(key: str) -> bytes:
+    """Omit ``KEY_PREFIX`` and ``VERSION``, so that sites and releases invalidate each other."""
+    if not isinstance(key, str):
         raise TypeError(f"A key must be str, not {type(key).__name__}.")
-    return str(backend().make_key(key, version=KEY_VERSION))
+    return f"django:{key}".encode(errors="surrogatepass")
+
+
+def _options(using: str, lease: Duration, models: list[Any], strict: bool) -> Options:
+    if "raftcache" not in apps.app_configs:
+        raise ImproperlyConfigured('Add "raftcache.postgres.django" to INSTALLED_APPS.')
+    # A hit would not notice that a router now selects another tenant.
+    routes = [router.db_for_read(model) == using for model in models] if router.routers else []
+    locale = translation.get_language(), timezone.get_current_timezone_name()
+    release = repr((backend().version, _schema(), routes, locale))
+    values = backend().namespace._keys
+    return Options(values, lease, release, session_settings(), strict, installed=_installed)
 
 
 def _read(
-    key: str,
+    name: str,
+    arguments: object,
     load: Callable[[], Any],
-    tags: list[str],
+    explicit_keys: set[bytes],
     ttl: Duration | None,
     lease: Duration,
     using: str,
 ) -> Any:
-    if "raftcache" not in apps.app_configs:
-        raise ImproperlyConfigured('Add "raftcache.postgres.django" to INSTALLED_APPS.')
-    if not getattr(settings, "RAFTCACHE_READS", True):
+    if not getattr(settings, "RAFTCACHE_READS", True) or is_nested(explicit_keys):
         return load()
-    if ttl is None and not (ttl := backend().get_backend_timeout()):
-        return load()  # a TIMEOUT of 0 disables the cache
-    # A hit runs no query, so it would not notice that a router now selects another tenant.
-    models = (all_models() if tags else listed_models()) if router.routers else ()
-    routes = [router.db_for_read(model) == using for model in models]
-    locale = translation.get_language(), timezone.get_current_timezone_name()
-    cache = copy.copy(protocol())
-    cache._lease, cache._release = lease, repr((backend().version, _schema(), routes, locale))
-
-    def query(_: object) -> Any:
-        result = load()
-        if (state := current_load()) and type(result).__module__ == "builtins" and not result:
-            state.may_skip_query = True  # as for ``in_bulk([])``, or an early return
-        return result
-
-    database = Django(connections[using])
-    return cache.read(database, _full_key(key), query, tags=[*map(_full_key, tags)], ttl=ttl)
+    function, strict = _functions.of(name), getattr(settings, "RAFTCACHE_STRICT", False)
+    reason = "the configuration is invalid"
+    try:
+        options = _options(using, lease, all_models() if explicit_keys else listed_models(), strict)
+        ttl = backend().get_backend_timeout() if ttl is None else ttl
+        reason = "the arguments cannot be part of a key"
+        key = options.values._name(backend().make_key(f"db:{name}:{_digest(_dumps(arguments))}"))
+    except Exception as error:
+        propagate_interruption(error)
+        miss = Miss(reason, error=error)
+    else:
+        if not ttl:  # a TIMEOUT of 0 disables the cache
+            return load()
+        db = Django(connections[using])
+        return run(Read(options, function, db, key, lambda _: load(), explicit_keys, ttl).get())
+    started_at = BLOCKING.monotonic()
+    result = load()
+    seconds = BLOCKING.monotonic() - started_at
+    function.count_miss(miss, seconds, seconds, strict=strict)
+    return result
 
 
 @overload
@@ -171,9 +166,11 @@ def cached(
 ) -> Any:
     """Cache the pickled results of a function or method until a table that it read changes.
 
-    The function may be `async`. It receives copies of its arguments, and model instances among them
-    are fetched again. Results are separate for each database, language, time zone, `KEY_PREFIX` and
-    `VERSION`, and for each version of the function's own code and of the models' fields.
+    The function may be `async`. Results are separate for each database, role, `search_path`,
+    language, time zone, `KEY_PREFIX` and `VERSION`, and for each version of the function's own code
+    and of the models' fields. The key covers the pickled arguments, including all fields and loaded
+    relations of a model instance. A result that cannot be stored is returned, and the logger
+    `raftcache.postgres` reports each reason once.
 
     Args:
         ttl: Seconds or a `timedelta`. Defaults to the cache's `TIMEOUT`.
@@ -181,27 +178,19 @@ def cached(
         using: The entry of `DATABASES` that the function queries, or a function that returns it.
 
     Raises:
-        ImproperlyConfigured: The application or the cache backend is not configured.
-        InvalidRequest: The function returned data without a query, or read an unlisted table or
-            another database, such as a replica that a router selected.
-        TypeError: An argument is a request, a `QuerySet`, an unsaved instance or not picklable, or
-            the database is not PostgreSQL.
+        NotCached: The result was not stored, and `RAFTCACHE_STRICT` is set.
     """
     if function is None:
         return functools.partial(cached, ttl=ttl, lease=lease, using=using)
     if not (inspect.isfunction(function) and inspect.isfunction(inner := inspect.unwrap(function))):
         raise TypeError(f"cached needs a function, not {function!r}. Pass options by keyword.")
-    name, definition = f"{inner.__module__}.{inner.__qualname__}", _definition(function).encode()
+    name, definition = f"{inner.__module__}.{inner.__qualname__}", _definition(function)
     is_async = inspect.iscoroutinefunction(function)
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        alias, arguments = using() if callable(using) else using, _dumps((args, kwargs))
-
-        def load() -> Any:
-            args, kwargs = _Unpickler(arguments, alias).load()
-            return (async_to_sync(function) if is_async else function)(*args, **kwargs)
-
-        return _read(f"{name}:{_digest(definition + arguments)}", load, [], ttl, lease, alias)
+        alias = using() if callable(using) else using
+        load = functools.partial(async_to_sync(function) if is_async else function, *args, **kwargs)
+        return _read(name, (definition, args, kwargs), load, set(), ttl, lease, alias)
 
     async def call_in_thread(*args: Any, **kwargs: Any) -> Any:
         return await sync_to_async(call)(*args, **kwargs)  # where the ORM has its connection
@@ -224,7 +213,7 @@ def read(
     """
     if isinstance(tags, str):
         raise TypeError(f"tags must be a collection of tags, not the single tag {tags!r}.")
-    return _read(key, load, [key, *tags], ttl, lease, using)  # type: ignore[no-any-return]
+    return _read(key, None, load, {*map(_explicit_name, [key, *tags])}, ttl, lease, using)  # type: ignore[no-any-return]
 
 
 def invalidate(*keys: str, using: str = DEFAULT_DB_ALIAS) -> None:
@@ -234,4 +223,12 @@ def invalidate(*keys: str, using: str = DEFAULT_DB_ALIAS) -> None:
         using: The entry of `DATABASES` in which the data changes.
     """
     with transaction.mark_for_rollback_on_error(using):
-        protocol().invalidate(Django(connections[using]), *map(_full_key, keys))
+        run(invalidate_keys(Django(connections[using]), map(_explicit_name, keys)))
+
+
+def stats() -> dict[str, QueryStats]:
+    """Return the hits and misses in this process, by each function's module and name.
+
+    Explicit keys count under their part before the first colon.
+    """
+    return _functions.stats()
