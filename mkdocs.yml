@@ -94,6 +94,7 @@ nav:
       - Sharding and replication: concepts/sharding.md
       - Eviction and expiration: concepts/eviction.md
       - Transactions: concepts/transactions.md
+      - Table versions: concepts/table-versions.md
       - Failure modes: concepts/failure-modes.md
       - Security model: concepts/security.md
       - Comparison with Redis and etcd: concepts/comparison.md

@@ -7,6 +7,7 @@ import os
 import sys
 
 from raftcache.postgres import install, installation, remove
+from raftcache.terminal import printable
 
 
 def main() -> None:
@@ -31,11 +32,11 @@ def main() -> None:
                 change(connection, *options.tables)
             found = installation(connection)
     except (psycopg.Error, ValueError) as error:
-        sys.exit(f"raftcache: {options.command} failed: {error}")
+        sys.exit(f"raftcache: {options.command} failed: {printable(str(error))}")
     problem = found.problem if found else "not installed"
     print("state:", problem or "installed")
     if found:
-        print("tables:", *sorted(found.tables))
+        print("tables:", *map(printable, sorted(found.tables)))
     if problem and not change:
         sys.exit(1)
 

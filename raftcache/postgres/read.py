@@ -119,6 +119,7 @@ class Read:
         with self._attempt("the query for the versions failed"):
             return await self._database.select(expression, savepoint=True)
         self._options.installed.discard(self._database.address())
+        return None
 
     async def _update_status(self, function: str, tables: Iterable[str] = ()) -> None:
         tags = numbers({*tables, *self._key_tags})
@@ -134,14 +135,16 @@ class Read:
     async def _look_up(self) -> None:
         options, database = self._options, self._database
         if problem := database.problem():
-            return self._refuse(problem)
+            self._refuse(problem)
+            return
         if (address := database.address()) not in options.installed:
             if not await self._select(_IS_INSTALLED):
-                return self._refuse("the schema raftcache is missing or inaccessible; run install")
+                self._refuse("the schema raftcache is missing or inaccessible; run install")
+                return
             options.installed.add(address)
         await self._update_status("status", self._function.tables)
         if not self._may_store():
-            return None
+            return
         tenant = options.address or address, database.schemas(), self._status["scope"]
         form = FORMAT, options.release, options.settings, sorted(self._explicit_keys)
         digest = hashlib.sha256(repr((tenant, form)).encode()).hexdigest()
