@@ -6,7 +6,7 @@ reads, are linearizable. Eviction and expiration are part of the replicated stat
 
 Applications use ``Client`` or ``AsyncClient``. The "Code layout" page of the documentation
 describes the subpackages and the modules ``node``, ``django``, ``credential_format``,
-``hash_tags``, ``installation``, ``network_errors``, ``terminal`` and ``units``.
+``hash_tags``, ``installation``, ``network_errors``, ``terminal``, ``trust`` and ``units``.
 
 PYTEST_DONT_REWRITE: pytest would otherwise warn if this package is imported before its plugin.
 """

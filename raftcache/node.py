@@ -82,6 +82,7 @@ from raftcache.cluster.txn.resolver import Resolver
 from raftcache.cluster.txn.sequencer import Sequencer
 from raftcache.cluster.usage.reporter import UsageReporter
 from raftcache.cluster.usage.requests import sample, sample_batch
+from raftcache.cluster.warnings import Warnings
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
 from raftcache.config.load import blame
@@ -250,6 +251,7 @@ class Node:
         self.forced_recovery = ForcedRecovery(
             peers, topology, self.replica_manager, self.reports, self.bootstrapper
         )
+        self.warnings = Warnings(peers, topology, self._credentials)
         self.reporter = StatusReporter(self)
         self.metrics = Metrics(
             self.status,
@@ -258,8 +260,6 @@ class Node:
             near_cache=self.holders.counters,
             sequencer=self.sequencer.counters,
         )
-        if settings.peer_cert_file is not None:
-            self.metrics.certificates["peer_cert_file"] = self._credentials.expires_at
         self.memory_pressure = MemoryPressure(runtime.now, self.replicas, self.group_metrics)
         self.overviews = OverviewCollector(
             self, self.reporter, self.memory_pressure, self.metrics.traffic_summary
@@ -314,6 +314,7 @@ class Node:
             self.watches,
             self.watches.recorder,
             self.overviews,
+            self.warnings,
             self.usage,
             self.balancer,
             self._preferred,

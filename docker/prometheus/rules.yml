@@ -170,13 +170,13 @@ groups:
           summary: "{{ $value | humanizePercentage }} of HTTP requests are failing with a 5xx status"
           description: "503 means that the request was not applied, for example because there is no leader or capacity. 504 means that the outcome is unknown."
 
-      - alert: RaftcacheCertificateExpiring
-        expr: raftcache_certificate_expiry_timestamp_seconds - time() < 14 * 86400
-        for: 1m
+      - alert: RaftcacheWarnings
+        expr: raftcache_warnings > 0
+        for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The certificate in {{ $labels.file }} on node {{ $labels.instance }} expires within 14 days"
-          description: "TLS connections will fail after it expires. Replace the file; the node reloads it without a restart."
+          summary: "Node {{ $labels.instance }} has a warning about its credentials: {{ $labels.kind }}"
+          description: "Run raftcache status for the file or setting. Expired certificates and revocation lists stop all connections that use them."
 
       - alert: RaftcacheAuthFailures
         expr: sum by (instance) (rate(raftcache_auth_failures_total[5m])) > 0.1

@@ -24,10 +24,10 @@ tests:
         values: "0+1x40"
       - series: 'raftcache_auth_failures_total{instance="n1", protocol="http"}'
         values: "0x20 1x20"
-      - series: 'raftcache_certificate_expiry_timestamp_seconds{instance="n1", file="tls_cert_file"}'
-        values: "2000000x40"
+      - series: 'raftcache_warnings{instance="n1", kind="expiration"}'
+        values: "0x20 1x20"
     alert_rule_test:
-      - { eval_time: 3m, alertname: RaftcacheCertificateExpiring }
+      - { eval_time: 3m, alertname: RaftcacheWarnings }
       - { eval_time: 3m, alertname: RaftcacheNodeDown }
       - { eval_time: 3m, alertname: RaftcacheNodeNotReady }
       - { eval_time: 3m, alertname: RaftcacheGroupWithoutLeader }
@@ -296,16 +296,16 @@ tests:
   - name: certificate is about to expire
     interval: 5s
     input_series:
-      - series: 'raftcache_certificate_expiry_timestamp_seconds{instance="n1", file="tls_cert_file"}'
-        values: "1000000x40"
+      - series: 'raftcache_warnings{instance="n1", kind="expiration"}'
+        values: "1x80"
     alert_rule_test:
-      - eval_time: 3m
-        alertname: RaftcacheCertificateExpiring
+      - eval_time: 6m
+        alertname: RaftcacheWarnings
         exp_alerts:
-          - exp_labels: { instance: n1, file: tls_cert_file, severity: warning }
+          - exp_labels: { instance: n1, kind: expiration, severity: warning }
             exp_annotations:
-              summary: "The certificate in tls_cert_file on node n1 expires within 14 days"
-              description: "TLS connections will fail after it expires. Replace the file; the node reloads it without a restart."
+              summary: "Node n1 has a warning about its credentials: expiration"
+              description: "Run raftcache status for the file or setting. Expired certificates and revocation lists stop all connections that use them."
 
   - name: repeated authentication failures
     interval: 5s

@@ -59,7 +59,7 @@ def status(
     nearly full of keys that cannot be evicted or has rejected a write for lack of memory in the
     last minute, no disk is unresponsive, no link is broken, and rebalancing is not blocked. With
     --wait, rebalancing and any splits that are due must also have finished. A member that is
-    starved of CPU is reported, but does not affect the exit status.
+    starved of CPU and warnings about credentials are reported, but do not affect the exit status.
 
     After a member has changed its release, --wait also waits until its replicas have been compared
     with the others. If releases have computed different states, the cluster is unhealthy, and the
@@ -88,7 +88,12 @@ def status(
         raise http_client.UnavailableError(failure)
     if as_json:
         memory = memory_of(queried, nodes)
-        report = {"cluster": queried["cluster"], "memory": memory, "nodes": nodes}
+        report = {
+            "cluster": queried["cluster"],
+            "memory": memory,
+            "warnings": warnings_of(queried, nodes),
+            "nodes": nodes,
+        }
         echo(json.dumps(report, indent=2))
     else:
         print_status(queried, nodes, errors)
@@ -259,6 +264,20 @@ def print_status(
     console.print(groups_table(queried, nodes, wide=wide))
     for note in (*memory_notes(memory, nodes), *placement_notes(queried)):
         console.print(note, markup=False, soft_wrap=True)
+    if warnings := warnings_of(queried, nodes):
+        console.print("\n[bold]Warnings[/bold]")
+    for each in warnings:
+        console.print(
+            f"[yellow]{each['node']}[/yellow]: {escape(each['message'])}",
+            emoji=False,
+            soft_wrap=True,
+        )
+
+
+def warnings_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> list[ClusterView]:
+    """Return all warnings. Those of a node that rejects this command come from ``queried``."""
+    views = {**nodes, queried["node"]: queried}.items()
+    return [x for name, view in views for x in (view or queried)["warnings"] if x["node"] == name]
 
 
 def memory_notes(memory: ClusterView, nodes: Mapping[str, ClusterView | None]) -> list[str]:

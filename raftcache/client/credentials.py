@@ -81,6 +81,8 @@ class Credentials:
     def _create_context(self) -> ssl.SSLContext:
         import ssl
 
+        from raftcache.trust import enable_revocation
+
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # like curl, accept a non-root CA
         try:
@@ -89,7 +91,7 @@ class Credentials:
             else:
                 context.set_default_verify_paths()
             if path := self._files.get("crl"):
-                context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
+                enable_revocation(context)
                 context.load_verify_locations(path)
             if path := self._files.get("cert"):
                 context.load_cert_chain(path, self._files.get("key"))

@@ -133,6 +133,7 @@ class OverviewCollector:
             split=status.split,
             rebalance_blocked_reason=status.rebalance_blocked_reason,
             memory=status.memory,
+            warnings=status.warnings,
         )
 
     def _node_overview(self, member: MemberStatus) -> NodeOverview:

@@ -37,6 +37,7 @@ from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.status_schema import ClusterStatus
 from raftcache.cluster.topology import Topology
 from raftcache.cluster.usage.reporter import UsageReporter
+from raftcache.cluster.warnings import Warnings
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.coroutines import Reply, start_with_callback, start_with_reply
@@ -88,6 +89,7 @@ class Service(Protocol):
     replica_manager: ReplicaManager
     reporter: StatusReporter
     usage: UsageReporter
+    warnings: Warnings
 
     def now(self) -> float:
         """Return the monotonic time in seconds."""

@@ -43,6 +43,7 @@ from raftcache.cluster.status_schema import (
     Placement,
     StoppedReplica,
 )
+from raftcache.cluster.warnings import Warnings
 from raftcache.config import Settings
 from raftcache.raft.repair.fail_stop import describe_stop
 
@@ -71,6 +72,7 @@ class StatusSources(ReplicaOwner, Protocol):
     settings: Settings
     upgrades: Upgrades
     users: UserStore
+    warnings: Warnings
 
 
 class StatusReporter:
@@ -396,6 +398,7 @@ class StatusReporter:
             recovery_tokens=(*self._node.forced_recovery.tokens(),),
             capacity_bytes=self.capacity_bytes(node),
             memory=self._node.memory_pressure.status(placement),
+            warnings=self._node.warnings.all(),
         )
 
     def capacity_bytes(self, node: str) -> int:

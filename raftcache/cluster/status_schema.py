@@ -223,6 +223,17 @@ class SplitStatus(msgspec.Struct, frozen=True):
     """False while an automatic split waits for stable membership."""
 
 
+class NodeWarning(msgspec.Struct, frozen=True):
+    """A problem with a node's credentials. It does not affect readiness."""
+
+    node: str
+    """ID of the node that has the problem."""
+    kind: str
+    """``reload``, ``expiration``, ``certificate`` or ``authentication``."""
+    message: str
+    """A description for operators."""
+
+
 class ClusterStatus(msgspec.Struct, frozen=True):
     """The response body of ``GET /v1/cluster``."""
 
@@ -291,6 +302,8 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     """The memory that the node's replicas share, in bytes."""
     memory: MemoryStatus = MemoryStatus()
     """The fullest group, evictions and rejected writes of the whole cluster."""
+    warnings: tuple[NodeWarning, ...] = ()
+    """The warnings of this node and of the nodes that are connected to it."""
 
     @property
     def policy(self) -> str:
@@ -404,3 +417,5 @@ class Overview(msgspec.Struct, frozen=True):
     """The running or pending split; ``null`` if the cluster has enough groups."""
     memory: MemoryStatus = MemoryStatus()
     """The fullest group, evictions and rejected writes."""
+    warnings: tuple[NodeWarning, ...] = ()
+    """The warnings of this node and of the nodes that are connected to it."""

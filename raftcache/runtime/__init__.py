@@ -5,6 +5,7 @@
 - ``disk``: durable file operations built on system calls. The simulator replaces only the calls.
 - ``file_watcher``: reloading of files that change while a node runs.
 - ``tls``: TLS contexts and decryption.
+- ``tls_files``: the check of TLS files before a reload, and warnings about them.
 - ``certificates``: creation of certificates and revocation lists.
 - ``mutual_tls``: sans-I/O TLS between nodes, which the simulator replaces.
 - ``tick``: ordering of work within an event-loop iteration, and the limit on the time that it

@@ -6,22 +6,31 @@ critical basic constraints, and key usages. Times are Unix times in seconds.
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import ipaddress
+import ssl
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import product
 from typing import Final, cast
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes as Key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from raftcache.runtime import tls
+
 DAY_S: Final = 86_400
 BACKDATED_S: Final = 3600
 """How far certificates are backdated, to tolerate hosts whose clocks are behind."""
 _PEM: Final = serialization.Encoding.PEM
+
+CertificateId = tuple[x509.Name, int]
+"""An issuer and a serial number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,10 +136,40 @@ def revocation_list(
     return builder.sign(ca.key, _digest(ca.key)).public_bytes(_PEM)
 
 
-def expiry(certificates: Iterable[bytes]) -> float:
-    """Return the earliest expiration time of the PEM ``certificates``."""
-    found = map(x509.load_pem_x509_certificate, certificates)
-    return min(each.not_valid_after_utc.timestamp() for each in found)
+def parse(pem: bytes | None) -> list[x509.Certificate]:
+    return x509.load_pem_x509_certificates(pem) if pem else []
+
+
+def trusts(ca: bytes, cert: bytes) -> bool:
+    """Return whether a CA in ``ca`` signed a certificate in ``cert``. This is no verification."""
+    with contextlib.suppress(ValueError, x509.InvalidVersion):  # either may come from a peer
+        for issuer, certificate in product(parse(ca), parse(cert)):
+            with contextlib.suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+                if certificate != issuer:
+                    certificate.verify_directly_issued_by(issuer)
+                return True
+    return False
+
+
+def revoked_by(crl: bytes | None) -> frozenset[CertificateId]:
+    lists = ((each.issuer, each) for each in parse_lists(crl))
+    return frozenset((issuer, entry.serial_number) for issuer, each in lists for entry in each)
+
+
+def verified_chain(session: ssl.SSLObject) -> list[CertificateId]:
+    """Return the peer's certificate and, unless the session was resumed, its CAs.
+
+    Raises:
+        ValueError: A certificate is malformed.
+    """
+    inner = session._sslobj  # type: ignore[attr-defined]  # the method is public from Python 3.13
+    cas = "".join(each.public_bytes() for each in (inner.get_verified_chain() or ())[1:])
+    leaf = x509.load_der_x509_certificate(session.getpeercert(binary_form=True) or b"")
+    return [(x.issuer, x.serial_number) for x in (leaf, *parse(cas.encode()))]
+
+
+def parse_lists(crl: bytes | None) -> list[x509.CertificateRevocationList]:
+    return [*map(x509.load_pem_x509_crl, tls.revocation_lists_in(crl))] if crl else []
 
 
 def _base_builder(name: str, key: Key, now: float, days: float) -> x509.CertificateBuilder:

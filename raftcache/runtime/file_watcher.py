@@ -3,16 +3,17 @@
 Files are compared by content rather than by modification time, and are reopened by name on every
 check. This works whether they are overwritten, renamed, or swapped through symlinks as in
 Kubernetes. A change takes effect only when a second read returns the same content, so a file is not
-loaded while it is being written. Invalid files are logged and otherwise ignored.
+loaded while it is being written. Rejected files cause a warning, and are retried on every check.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import product
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, Literal, TypeVar
 
 import structlog
 
@@ -29,6 +30,9 @@ NO_FINAL_NEWLINE: Final = (
 )
 
 Contents = tuple[bytes | None, ...]
+WarningKind = Literal["reload", "expiration", "certificate", "authentication"]
+Problem = tuple[WarningKind, str]
+"""The kind and the message of a warning (see ``cluster.warnings``)."""
 _log: Final = structlog.get_logger()
 
 
@@ -46,6 +50,11 @@ class WatchedFiles(Generic[T]):
         on_change: Called with each reloaded value.
         check_change: Receives the old and new contents of the files, and raises ``ValueError`` to
             reject the change. It runs in a thread.
+        check_value: The same for the old and new values.
+        parts: The indexes of the files that change together, most urgent first. If the files are
+            rejected as a whole, the parts that pass without the others still take effect.
+        leader: Another watcher, which decides the content of the files that both have.
+        confidential: Whether errors may quote a password, so that only the log may show them.
 
     Raises:
         UnusableFileError: The initial load failed.
@@ -61,67 +70,119 @@ class WatchedFiles(Generic[T]):
         interval_s: float = INTERVAL_S,
         *,
         check_change: Callable[[Contents, Contents], None] = lambda old, new: None,
+        check_value: Callable[[T, T], None] = lambda old, new: None,
+        parts: Sequence[Sequence[int]] = ((0,),),
+        leader: WatchedFiles[Any] | None = None,
+        confidential: bool = False,
     ) -> None:
-        self._check_change = check_change
+        self._check_change, self._check_value = check_change, check_value
+        self._parts, self._confidential = parts, confidential
+        self._leader = leader if leader and {*paths} & {*leader._paths} - {None} else None
+        self._follower: WatchedFiles[Any] | None = None
         self._runtime, self._name, self._paths = runtime, name, paths
         self._load, self._on_change, self._interval_s = load, on_change, interval_s
         self._task: Cancellable | None = None
-        self.problem = ""
-        """The reason why the current files are invalid, or empty if they are valid."""
+        self.error: ValueError | None = None
+        """Why the files on disk are not all in effect."""
+        self._rejected = ""
+        self._contents: Contents = (None,) * len(paths)
+        self._contents, unreadable = self._read()
+        if unreadable:
+            raise UnusableFileError(f"{name}: {unreadable}")
         try:
-            self._contents = self._read()
             self.value = load(*self._contents)
         except ValueError as error:
             raise UnusableFileError(f"{name}: {error}") from None
 
     def start(self) -> None:
-        if self._task is None:
+        if self._leader is not None:
+            self._leader._follower = self
+        elif self._task is None:
             self._task = self._runtime.spawn(self._watch(), f"watch {self._name}")
 
     def stop(self) -> None:
-        if self._task is not None:
+        if self._leader is not None:
+            self._leader._follower = None
+        elif self._task is not None:
             self._task.cancel()
             self._task = None
 
-    def _read(self) -> Contents:
-        contents: list[bytes | None] = []
-        for path in self._paths:
-            try:
-                contents.append(None if path is None else self._runtime.disk.read(str(path)))
-            except OSError as error:
-                raise ValueError(f"{path}: {error.strerror}") from None
-        return tuple(contents)
+    def problems(self) -> Iterator[Problem]:
+        if self.error is not None:
+            reason = "see the node's log" if self._confidential else self.error
+            yield (
+                "reload",
+                f"cannot reload {self._rejected} (keeping the previous content): {reason}",
+            )
+
+    def _read(self) -> tuple[Contents, str]:
+        """Return the contents and any error. A file that cannot be read counts as unchanged."""
+        contents, unreadable, leader = [*self._contents], "", self._leader
+        for index, path in enumerate(self._paths):
+            if leader is not None and path in leader._paths:
+                contents[index] = leader._contents[leader._paths.index(path)]
+            elif path is not None:
+                try:
+                    contents[index] = self._runtime.disk.read(str(path))
+                except OSError as error:
+                    unreadable = f"{path}: {error.strerror}"
+        return tuple(contents), unreadable
 
     async def _watch(self) -> None:
         while True:
             await self._sleep(self._interval_s)
-            try:
-                await self.check()
-                self.problem = ""
-            except Exception as error:  # no file content may stop the watcher
-                if self.problem != (problem := str(error) or type(error).__name__):
-                    _log.error(
-                        "file reload failed; keeping the previous content",
-                        file=self._name,
-                        reason=problem,
-                    )
-                self.problem = problem
+            await self.poll()
 
     async def check(self) -> None:
         """Reload the files if they have changed. Raises ``ValueError`` if they are unusable."""
-        in_thread, seen = self._runtime.in_thread, self._contents
-        while (contents := await in_thread(self._read)) != seen:
-            seen = contents
+        await self.poll()
+        if self.error is not None:
+            raise self.error
+
+    async def poll(self) -> None:
+        in_thread, seen = self._runtime.in_thread, (self._contents, "")
+        while (read := await in_thread(self._read)) != seen:
+            seen = read
             await self._sleep(min(SETTLE_DELAY_S, self._interval_s))
-        if contents != self._contents:
-            self.value = await in_thread(partial(self._reload, self._contents, contents))
-            self._contents = contents
-            self._on_change(self.value)
-            _log.info("file reloaded", file=self._name)
+        contents, unreadable = seen
+        error = ValueError(unreadable) if unreadable else None
+        for candidate in self._candidates(contents):
+            try:
+                self.value = await in_thread(partial(self._reload, self._contents, candidate))
+                self._contents = candidate
+                self._on_change(self.value)
+            except Exception as failure:  # no file content may stop the watcher
+                error = error or (
+                    failure if isinstance(failure, ValueError) else ValueError(repr(failure))
+                )
+            else:
+                _log.info("file reloaded", file=self._name)
+                break
+        if error is not None and str(error) != str(self.error):
+            _log.error(
+                "file reload failed; keeping the previous content",
+                file=self._name,
+                reason=str(error),
+            )
+        files = zip(self._paths, contents, self._contents, strict=True)
+        self._rejected = ", ".join(str(x) for x, new, old in files if new != old) or self._name
+        self.error = error
+        if self._follower is not None:
+            await self._follower.poll()
+
+    def _candidates(self, new: Contents) -> Iterator[Contents]:
+        """Yield ``new`` if it is a change, and then its mixtures with the contents in effect."""
+        old = self._contents
+        changed = [part for part in self._parts if any(new[x] != old[x] for x in part)]
+        for choice in product(*((part, ()) for part in changed)):
+            if taken := {index for part in choice for index in part}:
+                yield tuple((new if x in taken else old)[x] for x in range(len(old)))
 
     def _reload(self, old: Contents, new: Contents) -> T:
         self._check_change(old, new)
-        return self._load(*new)
+        value = self._load(*new)
+        self._check_value(self.value, value)
+        return value
 
     async def _sleep(self, seconds: float) -> None:
         elapsed: asyncio.Future[None] = self._runtime.future()

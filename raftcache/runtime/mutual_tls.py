@@ -2,7 +2,7 @@
 
 ``Tls`` and ``TlsSession`` are obtained through ``Runtime.tls``, so that the simulator can
 substitute a fake. OpenSSL is not deterministic, because it uses its own randomness and the wall
-clock. ``raft.transport.secure_stream`` decides which certificate may identify which node.
+clock.
 
 The event loop's TLS support is not used, because it can neither start a second session on a
 connection nor run in the simulator.
@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, Protocol
 
 from raftcache.network_errors import describe_tls_failure
 from raftcache.runtime import tls
+from raftcache.runtime.buggify import mark
 
 MAX_HANDSHAKE_BYTES: Final = 64 * 1024
 """Maximum number of bytes that the peer may send before its certificate is verified."""
@@ -89,6 +90,24 @@ class CertificateInfo(NamedTuple):
     for_nodes: bool
     expires: float
 
+    def rejection(self, node: str | None) -> tuple[str, ...]:
+        """Return the reason and any detail if this is not valid for ``node`` (None for any node).
+
+        The extended key usage must list both ``serverAuth`` and ``clientAuth``. TLS alone would
+        accept a certificate without that extension for any purpose, which could let a client
+        impersonate a node.
+        """
+        if not self.for_nodes:
+            return (
+                "certificate is not valid for a node: extended key usage must include serverAuth"
+                " and clientAuth",
+            )
+        if node is not None and node not in self.names:
+            mark("peer certificate with wrong name rejected")
+            names = ", ".join(self.names)
+            return "certificate name mismatch", f": issued for {names}, expected {node}"
+        return ()
+
 
 class TlsError(Exception):
     """A TLS session failed. The message is one of a small fixed set."""
@@ -114,10 +133,9 @@ class TlsSession(Protocol):
 
 
 class Tls(Protocol):
-    """A factory for TLS sessions. ``own`` is the node's certificate, if any."""
+    """A factory for TLS sessions."""
 
     credentials: Credentials
-    own: CertificateInfo | None
 
     def session(
         self, method: PeerAuthMethod, server: bool, write: Callable[[bytes], object]
@@ -136,7 +154,6 @@ class OpenSsl:
 
     def __init__(self, credentials: Credentials, cluster: str, node: str) -> None:
         self.credentials = credentials
-        self.own: CertificateInfo | None = None
         credentials_by_method = {}
         if credentials.cert:
             credentials_by_method[PeerAuthMethod.CERTIFICATE] = credentials
@@ -145,28 +162,35 @@ class OpenSsl:
                 credentials.secrets, cluster, node
             )
         self._contexts = {
-            (method, server): _context(files, server)
+            (method, server): context(files, server)
             for method, files in credentials_by_method.items()
             for server in (False, True)
         }
-        if credentials.cert:
-            self.own = read_certificate(credentials.cert)
+        self._revoked: frozenset[object] = frozenset()
+        if credentials.crl:
+            from raftcache.runtime.certificates import revoked_by
+
+            self._revoked = revoked_by(credentials.crl)
 
     def session(
         self, method: PeerAuthMethod, server: bool, write: Callable[[bytes], object]
     ) -> TlsSession:
-        return _Session(self._contexts[method, server], method, write)
+        return _Session(self._contexts[method, server], method, write, self._revoked)
 
 
 class _Session:
     """A ``TlsSession`` backed by an ``ssl.SSLObject``."""
 
     def __init__(
-        self, context: ssl.SSLContext, method: PeerAuthMethod, write: Callable[[bytes], object]
+        self,
+        context: ssl.SSLContext,
+        method: PeerAuthMethod,
+        write: Callable[[bytes], object],
+        revoked: frozenset[object],
     ) -> None:
         self.peer: CertificateInfo | None = None
         self.rest: bytes | None = None
-        self._method, self._write = method, write
+        self._method, self._write, self._revoked = method, write, revoked
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
@@ -205,6 +229,8 @@ class _Session:
                 self._write(self._outgoing.read())
 
     def _handshake(self, received: int) -> None:
+        from raftcache.runtime.certificates import verified_chain
+
         try:
             self._ssl.do_handshake()
         except ssl.SSLWantReadError:
@@ -216,6 +242,8 @@ class _Session:
             raise
         presented = ssl.DER_cert_to_PEM_cert(self._ssl.getpeercert(binary_form=True) or b"")
         try:
+            if self._revoked and not self._revoked.isdisjoint(verified_chain(self._ssl)):
+                raise TlsError("the peer's certificate was revoked")
             self.peer = read_certificate(presented.encode())
         except ValueError:
             raise TlsError("the peer's certificate is malformed") from None
@@ -251,14 +279,14 @@ def _describe_error(error: ssl.SSLError, method: PeerAuthMethod) -> str:
     return describe_tls_failure(error, "the peer", "this node's")
 
 
-def _context(files: Credentials, server: bool) -> ssl.SSLContext:
+def context(files: Credentials, server: bool) -> ssl.SSLContext:
     crl = files.crl or None
-    context = tls.context(server=server, cert=files.cert, key=files.key, ca=files.ca, crl=crl)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # the certificate names a node, not a host
+    created = tls.context(server=server, cert=files.cert, key=files.key, ca=files.ca, crl=crl)
+    created.minimum_version = ssl.TLSVersion.TLSv1_3
+    created.check_hostname = False  # the certificate names a node, not a host
     if server:
-        context.num_tickets = 0  # a resumed session would not present a certificate
-    return context
+        created.num_tickets = 0  # a resumed session would not present a certificate
+    return created
 
 
 def read_certificate(pem: bytes) -> CertificateInfo:

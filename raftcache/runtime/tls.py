@@ -11,7 +11,8 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NoReturn, cast
 
-from raftcache.network_errors import describe_tls_failure, format_tls_reason
+from raftcache.network_errors import format_tls_reason
+from raftcache.trust import enable_revocation
 
 RECORD_BYTES: Final = 16 * 1024
 """Maximum size of the plaintext of a TLS record (RFC 8446, section 5.1)."""
@@ -35,7 +36,8 @@ def context(
         cert: The local certificate, followed by any intermediate CAs. It must also contain the
             private key if ``key`` is None.
         key: The private key.
-        ca: The only CAs to trust. If given, the peer must present a certificate.
+        ca: The only CAs to trust, which need not be roots. If given, the peer must present a
+            certificate.
         crl: A revocation list for each CA.
 
     Raises:
@@ -44,38 +46,16 @@ def context(
     ssl_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     ssl_context.minimum_version = ssl.TLSVersion.TLSv1_2
     ssl_context.options |= ssl.OP_NO_RENEGOTIATION
+    ssl_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if cert is not None:
         _load_certificate(ssl_context, cert, cert if key is None else key)
     if ca is not None:
         ssl_context.verify_mode = ssl.CERT_REQUIRED
         _trust(ssl_context, certificates_in(ca, "the CA file"), "the CA file")
     if crl is not None:
-        ssl_context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
+        enable_revocation(ssl_context)
         _trust(ssl_context, revocation_lists_in(crl), "the revocation list")
     return ssl_context
-
-
-def verify(cert: bytes, key: bytes | None, ca: bytes | None) -> None:
-    """Raise ``ValueError`` unless a client that trusts ``ca`` accepts the certificate now.
-
-    Host names and revocation are not checked. Without ``ca``, neither are the issuers.
-    """
-    if ca is None:
-        cert = certificates_in(cert, "the certificate file")[0]
-    server = context(server=True, cert=cert, key=key)
-    client = context(server=False, ca=cert if ca is None else ca)
-    client.check_hostname = False
-    if ca is None:
-        client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    dialer = client.wrap_bio(to_client, to_server)
-    try:
-        for side in dialer, server.wrap_bio(to_server, to_client, server_side=True), dialer:
-            with contextlib.suppress(ssl.SSLWantReadError):
-                side.do_handshake()
-    except ssl.SSLError as error:
-        reason = describe_tls_failure(error, "the new file", "the new file's")
-        raise ValueError(f"{reason}; install a valid certificate") from None
 
 
 def _load_certificate(ssl_context: ssl.SSLContext, cert: bytes, key: bytes) -> None:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftcache.cluster.service import Service
 from raftcache.config import Settings
@@ -18,7 +17,10 @@ from raftcache.server.http import AllowedHosts, HttpServer
 from raftcache.server.metrics import Metrics
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.limits import ClientMemoryBudget, ConnectionLimiter
-from raftcache.server.net.tls import TlsFiles, TlsManager
+from raftcache.server.net.tls import TlsManager
+
+if TYPE_CHECKING:
+    from raftcache.runtime.tls_files import TlsFiles
 
 
 class FrontEnds:
@@ -31,9 +33,12 @@ class FrontEnds:
         self._settings = settings
         access = Access(settings.password, metrics.auth_failures)
         access.attach(service, from_log=settings.users_file is None)
-        self._users_file = None
+        self._warnings = warnings = service.warnings
+        self._watched: list[WatchedFiles[Any]] = []
         if settings.users_file is not None:
-            self._users_file = watch_users(service.runtime, settings, access)
+            self._watched.append(watch_users(service.runtime, settings, access, warnings))
+        else:
+            warnings.fingerprints["users_file"] = b""
         memory = ClientMemoryBudget(settings.max_memory_clients)
         clients = ConnectionLimiter(settings.max_clients, memory, settings.login_timeout)
         metrics.clients = lambda: clients.count
@@ -54,11 +59,12 @@ class FrontEnds:
         self._hosts = AllowedHosts(settings.host_names)
         context.servers["http"] = HttpServer(context, metrics.front_end("http"), self._hosts)
         self.context = context
-        self._metrics = metrics
-        self._watched: list[WatchedFiles[Any]] = []
         self._tls: TlsManager | None = None
         if settings.tls_cert_file is not None:
-            self._tls = TlsManager(service.runtime, settings, self._on_tls_files)
+            self._tls = TlsManager(
+                service.runtime, settings, self._on_tls_files, warnings.credentials.watched
+            )
+            warnings.sources.append(self._tls.problems)
             self._watched.append(self._tls.watched)
         if settings.password_file is not None:
             file, interval_s = settings.password_file, settings.reload_interval
@@ -67,17 +73,27 @@ class FrontEnds:
                 "password_file",
                 [file],
                 lines,
-                access.set_passwords,
+                self._on_passwords,
                 interval_s,
                 check_change=check_last_line,
             )
             access.set_passwords(watched.value)
             self._watched.append(watched)
+        warnings.sources += (each.problems for each in self._watched)
+        warnings.compare_confidential("the password", access.configured)
+        mode = settings.tls_auth_clients
+        warnings.fingerprints["tls_auth_clients"] = b"" if mode == "no" else mode.encode()
+        if mode == "yes":
+            warnings.fingerprints["tls_only"] = b"true" if settings.tls_only else b""
+
+    def _on_passwords(self, passwords: list[bytes]) -> None:
+        self.context.access.set_passwords(passwords)
+        self._warnings.compare_confidential("the password", self.context.access.configured)
 
     def _on_tls_files(self, files: TlsFiles) -> None:
-        self._hosts.certificate_names = files.host_names
-        for setting in files.expiry:
-            self._metrics.certificates[setting] = partial(files.expiry.__getitem__, setting)
+        self._hosts.certificate_names = files.dns_names
+        if self._settings.tls_auth_clients != "no":
+            self._warnings.fingerprints |= files.fingerprints
 
     async def start(self) -> None:
         """Bind all configured addresses and start accepting connections.
@@ -85,8 +101,6 @@ class FrontEnds:
         Raises:
             OSError: An address cannot be bound.
         """
-        if self._users_file is not None:
-            self._users_file.start()
         for protocol, server in self.context.servers.items():
             for bind in self._settings.binds(protocol):
                 with blame(self._settings.listen_setting(protocol, bind), f"listen on {bind}"):
@@ -106,8 +120,6 @@ class FrontEnds:
         """Close all listeners and connections immediately."""
         for watched in self._watched:
             watched.stop()
-        if self._users_file is not None:
-            self._users_file.stop()
         for server in reversed(self.context.servers.values()):
             server.close()
         if self._traces is not None:

@@ -8,7 +8,7 @@ each scrape. A prometheus_client registry adds process metrics and renders the o
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 from prometheus_client import (
     CollectorRegistry,
@@ -40,6 +40,7 @@ from raftcache.runtime.counters import (
     SequencerCounters,
     WatchCounters,
 )
+from raftcache.runtime.file_watcher import WarningKind
 from raftcache.runtime.output import dropped_lines
 
 ADMIN_OPERATIONS: Final = (
@@ -348,8 +349,6 @@ class Metrics(Collector):
         self.auth_failures = {"http": 0, "resp": 0, "memcached": 0}
         self.audit_counts: Mapping[tuple[str, str, str], int] = {}
         """See ``Audit.counts``."""
-        self.certificates: dict[str, Callable[[], float]] = {}
-        """For each TLS file setting, returns the earliest expiration in it as a Unix time."""
         self.clients: Callable[[], int] = lambda: 0
         """Returns the number of connected clients across all protocols."""
         self._registry = CollectorRegistry()
@@ -399,15 +398,13 @@ class Metrics(Collector):
             labels=["protocol"],
         )
         yield _with_samples(failures, self.auth_failures)
-        expiry = _Gauge(
-            "raftcache_certificate_expiry_timestamp_seconds",
-            "Earliest expiration time of a certificate or revocation list in a TLS file. The"
-            " file label is the name of the setting.",
-            labels=["file"],
+        warnings = _Gauge(
+            "raftcache_warnings",
+            "Number of warnings about this node's credentials. `raftcache status` lists them.",
+            labels=["kind"],
         )
-        yield _with_samples(
-            expiry, {setting: time() for setting, time in self.certificates.items()}
-        )
+        kinds = [each.kind for each in status.warnings if each.node == status.node]
+        yield _with_samples(warnings, {kind: kinds.count(kind) for kind in get_args(WarningKind)})
         yield from _audit_metrics(self.audit_counts)
         dropped = _Counter(
             "raftcache_log_lines_dropped",

@@ -11,6 +11,7 @@ node's configuration are copied into the environment first.
 from __future__ import annotations
 
 import base64
+import contextlib
 import functools
 import glob
 import http.client
@@ -159,13 +160,16 @@ def _build_ssl_context(
     node_files: str, cert: bytes | None, key: bytes | None, ca: bytes | None, crl: bytes | None
 ) -> ssl.SSLContext:
     from raftcache.runtime import tls
+    from raftcache.trust import enable_revocation
 
     context = tls.context(server=False, cert=cert, key=key, ca=ca, crl=crl)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # like curl, accept a non-root CA
     if ca is None:
         context.set_default_verify_paths()
         for file in filter(None, node_files.split(os.pathsep)):
-            context.load_verify_locations(file)
+            with contextlib.suppress(OSError):  # ``status`` must be able to report a damaged file
+                context.load_verify_locations(file)
+        if crl is not None:
+            enable_revocation(context)
     return context
 
 

@@ -157,9 +157,7 @@ def test_dashboard_and_rules_use_only_exported_metrics(cluster: LocalCluster) ->
     queries = [target["expr"] for _, target in TARGETS] + [rule["expr"] for rule in RULES]
     used = {name for query in queries for name in re.findall(r"(?:raftcache|process)_\w+", query)}
     assert len(used) > 20
-    assert used - exported == {"raftcache_certificate_expiry_timestamp_seconds"}, (
-        "the certificate metric is covered by tests/tls"
-    )
+    assert used <= exported
 
 
 @pytest.mark.e2e

@@ -31,7 +31,7 @@ EXTRAS_BY_PATH = {
     r"raftcache/postgres/sqlalchemy\.py": ["dev"],  # imported only for SQLAlchemy's own objects
     r"raftcache/postgres/(psycopg|__main__)\.py": ["postgres"],
     r"raftcache/(client/|postgres/|\w+__|hash_tags|installation|network_errors)": [],
-    r"raftcache/(credential_format|terminal)": [],
+    r"raftcache/(credential_format|terminal|trust)": [],
     r"raftcache/server/traces\.py": ["server", "traces"],
     r"raftcache/testing/containers\.py": ["testcontainers"],
     r"raftcache/testing/plugin\.py": ["test"],

@@ -9,7 +9,6 @@ import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
-from urllib.request import urlopen
 
 import aiohttp
 import pytest
@@ -158,9 +157,6 @@ async def test_secret_and_ca_rotate_under_load_and_revocation_is_reported(
         assert nodes.count("peer disconnected") == disconnected
         assert missing(nodes.urls[2], nodes.written) == []
 
-        with urlopen(f"{nodes.urls[0]}/metrics", timeout=20) as metrics:  # noqa: ASYNC210
-            assert b'expiry_timestamp_seconds{file="peer_cert_file"}' in metrics.read()
-
         new.revoke("n2")
         nodes.change({"n1": {"peer_crl_file": new.crl.read_bytes()}})
         revoked = "the peer's certificate was revoked"
@@ -168,6 +164,22 @@ async def test_secret_and_ca_rotate_under_load_and_revocation_is_reported(
         assert nodes.count(revoked)[0]
         assert f"n2: {revoked}".encode() in raftcache("status", "--url", nodes.urls[0]).stdout
         assert not any(nodes.count("secret of the nodes") + nodes.count("PRIVATE KEY"))
+
+
+@pytest.mark.integration
+def test_new_ca_and_certificate_wait_until_all_nodes_have_them(tmp_path: Path) -> None:
+    old, new = create_ca(tmp_path / "old"), create_ca(tmp_path / "new")
+    with Nodes(tmp_path / "nodes", {x: peer_files(old, x) for x in ("n1", "n2", "n3")}) as nodes:
+        nodes.wait_until_ready()
+        wait_until(lambda: not (nodes.reasons(0) or nodes.reasons(1)), "all nodes are connected")
+        for node, awaited in ("n1", "n2, n3"), ("n2", "n3"), ("n3", ""):
+            assert nodes.count("file reloaded") == [0, 0, 0]
+            nodes.files[node] = peer_files(new, node)
+            nodes._write(node)
+            text = f"not trusted by {awaited};" if awaited else "'warnings': []"
+            wait_until(lambda x=text: x in str(cluster_status(nodes.urls[2])), text)
+        wait_until(lambda: all(nodes.count("file reloaded")), "the files are reloaded")
+        nodes.wait_until_ready()
 
 
 @pytest.mark.nightly

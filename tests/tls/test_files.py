@@ -9,7 +9,6 @@ import shutil
 import socket
 import ssl
 import stat
-import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -23,19 +22,18 @@ from cryptography.x509.verification import PolicyBuilder, Store
 from structlog.testing import capture_logs
 
 from raftcache.compat.install import install
-from raftcache.config import Settings, load
+from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED
 from raftcache.node import Node
-from raftcache.raft.transport.credentials import NodeCredentials
 from raftcache.runtime import certificates, tls
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.runtime.file_watcher import UnusableFileError, WatchedFiles, lines
 from raftcache.server.frontends import FrontEnds
 from raftcache.server.net.connection import ClientConnection
-from raftcache.server.net.tls import TlsManager
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools.ca import CaDirectory
+from tests.support import waiting
 from tests.support.cli.runner import invoke
 from tests.support.processes.tls import (
     GREETING,
@@ -174,15 +172,6 @@ def test_unusable_tls_files_are_rejected_with_reason(cert_directory: CaDirectory
             tls.context(**good | change)
 
 
-def test_verify_without_ca_ignores_expired_issuer() -> None:
-    """A chain may end with an expired cross-signed root, which clients ignore."""
-    root = certificates.create_ca("root", time.time() - 2 * certificates.DAY_S, 1)
-    leaf = certificates.issue(root, "n1", time.time(), 1, [HOST])
-    tls.verify(leaf.certificate_pem + root.certificate_pem, leaf.key_pem, None)
-    with pytest.raises(ValueError, match="has expired"):
-        tls.verify(leaf.certificate_pem, leaf.key_pem, root.certificate_pem)
-
-
 # -- watched files
 
 
@@ -244,44 +233,6 @@ async def test_watched_file_missing_at_startup_is_an_error(runtime: Any) -> None
         WatchedFiles(runtime, "password_file", [Path("/no/file")], lines)
 
 
-@pytest.mark.parametrize("sides", ["peer", "tls", "peer tls"])
-async def test_reload_accepts_only_a_usable_certificate(
-    sides: str, cert_directory: CaDirectory, runtime: Any
-) -> None:
-    cert, key = cert_directory.files("n1")
-    files = {"cert": cert, "key": key, "ca": cert_directory.ca}
-    options: Any = {f"{side}_{x}_file": files[x] for side in sides.split() for x in files}
-    members = f"n1={HOST}:1/{HOST}:2"
-    settings = load({"node": "n1", "members": members, "memory": True} | options)
-    watchers: list[WatchedFiles[Any]] = []
-    if "peer" in sides:
-        watchers.append(NodeCredentials(runtime, settings, id)._watcher)
-    if "tls" in sides:
-        watchers.append(TlsManager(runtime, settings, id).watched)
-    ca = certificates.KeyPair.from_pem(*(x.read_bytes() for x in cert_directory.files("ca")))
-    now, day_s = time.time(), certificates.DAY_S
-    other_ca = certificates.create_ca("other", now, 1)
-    for issuer, name, issued_at, hosts, reason, is_peer_only in (
-        (ca, "n1", now - 2 * day_s, [HOST], "has expired", False),
-        (ca, "n1", now + day_s, [HOST], "is not yet valid", False),
-        (ca, "n1", now, [], "not valid for this purpose", False),
-        (other_ca, "n1", now, [HOST], "not signed by a trusted CA", True),
-        (ca, "n2", now, [HOST], "issued for n2, expected n1", True),
-        (ca, "n1", now, [HOST], None, False),
-    ):
-        pair = certificates.issue(issuer, name, issued_at, 1, hosts)
-        cert.write_bytes(pair.certificate_pem)
-        key.write_bytes(pair.key_pem)
-        is_rejected = reason is not None and ("peer" in sides or not is_peer_only)
-        for watched in watchers:
-            watched._interval_s, before = 0, watched.value
-            with (
-                pytest.raises(ValueError, match=reason) if is_rejected else contextlib.nullcontext()
-            ):
-                await watched.check()
-            assert (watched.value is before) == is_rejected
-
-
 # -- reloading on running nodes
 
 
@@ -321,12 +272,11 @@ def test_certificate_and_ca_rotation_needs_no_restart(secured: TlsCluster) -> No
         with pytest.raises(ssl.SSLCertVerificationError):
             secured.connect(port, old_context)
         secured.strict.wait_for_log("the client does not trust the CA of this node's certificate")
-        page = http_get(
-            connect_plain(secured.strict.plain["http"]), "/metrics", "Host: cache.example.com"
+        http, host = secured.strict.plain["http"], "Host: cache.example.com"
+        sample = b'raftcache_warnings{kind="expiration"} 1.0'
+        waiting.wait_until(
+            lambda: sample in http_get(connect_plain(http), "/metrics", host), "a warning"
         )
-        expiry = dict(re.findall(rb'expiry_timestamp_seconds{file="tls_(\w+)_file"} (.*)', page))
-        days = {name: round((float(at) - time.time()) / 86_400) for name, at in expiry.items()}
-        assert days == {b"cert": 7, b"ca": 3650, b"crl": 3650}
 
 
 @pytest.mark.integration

@@ -19,6 +19,7 @@ from pymemcache.client.base import Client as Memcached
 
 from raftcache import Client, Forbidden
 from raftcache.runtime import certificates
+from raftcache.runtime.mutual_tls import read_certificate
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_UNAVAILABLE
@@ -148,11 +149,11 @@ def test_prometheus_scrapes_over_tls(secured: TlsCluster, tmp_path: Path) -> Non
     }
     (tmp_path / "prometheus.yml").write_text(json.dumps({"scrape_configs": [job]}))
     address = f"{HOST}:{free_ports(1)[0]}"
-    query = f"http://{address}/api/v1/query?query=raftcache_certificate_expiry_timestamp_seconds"
+    query = f"http://{address}/api/v1/query?query=raftcache_warnings"
 
     def scraped() -> bool:
         with contextlib.suppress(OSError), urllib.request.urlopen(query, timeout=5) as response:
-            return b"tls_cert_file" in response.read()
+            return b"expiration" in response.read()
         return False
 
     command = program("prometheus", "prometheus"), "--config.file=prometheus.yml"
@@ -296,7 +297,7 @@ def test_cli_rejects_invalid_node_certificate_with_reason(
             certs.revoke("spare")
             secured.other.wait_for_log("file reloaded", since)
         elif kind == "expired":
-            expires_at = certificates.expiry([files[0].read_bytes()])
+            expires_at = read_certificate(files[0].read_bytes()).expires
             wait_until(lambda: time.time() > expires_at + 1, "the certificate has expired")
         args = "get", "a", "--url", secured.other.url, *secured.flags, "--crl", certs.crl
         assert f"the node's certificate {reason}" in raftcache(environment, *args)[1]

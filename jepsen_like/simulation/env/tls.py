@@ -76,7 +76,6 @@ class SimTls:
         wall: Callable[[], float],
     ) -> None:
         self.credentials, self.rng, self.wall = credentials, rng, wall
-        self.own: CertificateInfo | None = None
         self.certificates: dict[PeerAuthMethod, SimCertificate] = {}
         self._cas = [b"%d" % zlib.crc32(cluster.encode() + x) for x in credentials.secrets]
         if credentials.secrets:
@@ -84,7 +83,6 @@ class SimTls:
         if credentials.cert:
             own = msgspec.msgpack.decode(credentials.cert, type=SimCertificate)
             self.certificates[PeerAuthMethod.CERTIFICATE] = own
-            self.own = CertificateInfo((own.name,), own.for_nodes, own.expires)
 
     def session(
         self, method: PeerAuthMethod, server: bool, write: Callable[[bytes], object]

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
-
-import structlog
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftcache.config import Settings
 from raftcache.config.schema import MIN_SECRET_LENGTH
 from raftcache.credential_format import parse_credentials
-from raftcache.raft.transport.secure_stream import PeerAuthError, check_certificate
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.file_watcher import Contents, WatchedFiles, check_last_line, lines
-from raftcache.runtime.mutual_tls import Credentials, Tls, read_certificate
-from raftcache.runtime.tls import verify
+from raftcache.runtime.file_watcher import Problem, WatchedFiles, check_last_line, lines
+from raftcache.runtime.mutual_tls import Credentials, Tls
+from raftcache.runtime.tls import certificates_in
+
+if TYPE_CHECKING:
+    from raftcache.runtime.tls_files import TlsFiles
 
 FILE_SETTINGS: Final = (
     "secret_file",
@@ -24,7 +24,18 @@ FILE_SETTINGS: Final = (
     "peer_crl_file",
 )
 
-_log = structlog.get_logger()
+
+class _Loaded(NamedTuple):
+    tls: Tls
+    files: TlsFiles | None
+
+
+class _PeersNotReadyError(ValueError):
+    """``credentials`` are valid, but must wait for the files of other nodes."""
+
+    def __init__(self, message: str, credentials: Credentials) -> None:
+        super().__init__(message)
+        self.credentials = credentials
 
 
 class NodeCredentials:
@@ -42,40 +53,79 @@ class NodeCredentials:
         # Use a random secret. Otherwise any node could join and read all keys.
         if settings.requires_auth and not settings.authenticates_peers:
             self._secrets = (runtime.random.randbytes(32),)
+        self.of_peers: dict[str, tuple[bytes, bytes]] = {}
+        """What each connected peer has ``announced``."""
         paths = [getattr(settings, name) for name in FILE_SETTINGS]
         self._setting_names = ", ".join(name for name in FILE_SETTINGS if getattr(settings, name))
-        self._watcher = WatchedFiles(
+        self.watched = WatchedFiles(
             runtime,
             self._setting_names,
             paths,
             self._load,
-            on_change,
+            lambda loaded: on_change(loaded.tls),
             settings.reload_interval,
-            check_change=self._check_change,
+            check_change=check_last_line,
+            check_value=self._check,
+            parts=((4,), (0,), (3,), (1, 2)),
         )
-        self.stop = self._watcher.stop
+        self.stop = self.watched.stop
 
     @property
     def tls(self) -> Tls:
         """TLS configuration built from the last valid credentials."""
-        return self._watcher.value
+        return self.watched.value.tls
 
-    def expires_at(self) -> float:
-        """Return the expiration time of the certificate in ``peer_cert_file``, as Unix time."""
-        assert self.tls.own is not None
-        return self.tls.own.expires
+    def announced(self) -> tuple[bytes, bytes]:
+        """Return the latest valid certificate and CAs, even if they still wait for other nodes.
+
+        Otherwise, nodes whose files are all replaced at once would wait for each other forever.
+        """
+        error = self.watched.error
+        latest = (error if isinstance(error, _PeersNotReadyError) else self.tls).credentials
+        return _certificates(latest.cert), _certificates(latest.ca)
+
+    def fingerprints(self) -> dict[str, bytes]:
+        """Return the values that all members should share (see ``cluster.warnings``)."""
+        files, secrets = self.watched.value.files, len({*self.tls.credentials.secrets})
+        return {
+            "the number of cluster secrets": b"%d" % secrets,
+            "peer_allowed_names": repr(sorted(self._settings.peer_allowed_names)).encode(),
+            **(files.fingerprints if files else {"peer_ca_file": b""}),
+        }
+
+    def problems(self) -> Iterator[Problem]:
+        yield from self.watched.problems()
+        if files := self.watched.value.files:
+            yield from files.problems(self._runtime.wall())
 
     def start(self) -> None:
         if self._setting_names:
-            self._watcher.start()
+            self.watched.start()
 
-    def _check_change(self, old: Contents, new: Contents) -> None:
-        check_last_line(old, new)
-        _, cert, key, ca, _ = new
-        if cert and cert != old[1]:
-            check_renewal(self._settings.node, cert, key, ca)
+    def _check(self, old: _Loaded, new: _Loaded) -> None:
+        if old.files and new.files:
+            new.files.check_replaces(old.files, self._runtime.wall())
+            self._check_peers(old.tls.credentials, new.tls.credentials)
 
-    def _load(self, secret_file: bytes | None, *peer_files: bytes | None) -> Tls:
+    def _check_peers(self, old: Credentials, new: Credentials) -> None:
+        """Reject a step of a CA rotation that comes too early."""
+        from raftcache.runtime.certificates import trusts
+
+        peers = sorted(self.of_peers.copy().items())  # this runs in a thread
+        if lost := [x for x, (_, ca) in peers if trusts(ca, old.cert) > trusts(ca, new.cert)]:
+            raise _PeersNotReadyError(
+                f"the certificate's CA is not trusted by {', '.join(lost)}; append it to"
+                " peer_ca_file there",
+                new,
+            )
+        lost = [x for x, (cert, _) in peers if trusts(old.ca, cert) > trusts(new.ca, cert)]
+        if 2 * len(lost) > len(peers):  # a minority must not be able to keep its CA trusted
+            raise _PeersNotReadyError(
+                f"a removed CA is still used by {', '.join(lost)}; replace peer_cert_file there",
+                new,
+            )
+
+    def _load(self, secret_file: bytes | None, *peer_files: bytes | None) -> _Loaded:
         if b"" in peer_files:
             raise ValueError(f"{FILE_SETTINGS[1 + peer_files.index(b'')]} is empty")
         secrets = self._secrets if secret_file is None else tuple(lines(secret_file))
@@ -83,23 +133,14 @@ class NodeCredentials:
             raise ValueError(f"each secret must have at least {MIN_SECRET_LENGTH} characters")
         credentials = Credentials(secrets, *(each or b"" for each in peer_files))
         tls = self._runtime.tls(credentials, self._settings.cluster, self._settings.node)
-        if tls.own is not None:
-            try:
-                check_certificate(tls.own, self._settings.node)
-                if tls.own.expires < self._runtime.wall():
-                    raise PeerAuthError("certificate has expired")
-            except PeerAuthError as error:
-                _log.error("peers will reject this node's certificate", reason=str(error))
-        return tls
+        if not credentials.cert:
+            return _Loaded(tls, None)
+        from raftcache.runtime.tls_files import TlsFiles
+
+        files = credentials.cert, credentials.key, credentials.ca, credentials.crl
+        return _Loaded(tls, TlsFiles(*files, peer=self._settings.node))
 
 
-def check_renewal(node: str, cert: bytes, key: bytes | None, ca: bytes | None) -> None:
-    """Raise ``ValueError`` unless ``cert`` is valid now, and ``ca`` issued it for ``node``.
-
-    This uses OpenSSL, so a simulated node cannot reload a certificate.
-    """
-    verify(cert, key, ca)
-    try:
-        check_certificate(read_certificate(cert), node)
-    except PeerAuthError as error:
-        raise ValueError(str(error)) from None
+def _certificates(pem: bytes) -> bytes:
+    """Return only the certificates, because the file may also contain a private key."""
+    return pem and b"".join(certificates_in(pem, "the file"))

@@ -57,21 +57,8 @@ class PeerAuthError(WireError):
 
 
 def check_certificate(certificate: CertificateInfo, node: str | None) -> None:
-    """Raise ``PeerAuthError`` unless a verified certificate is valid for ``node``.
-
-    If ``node`` is None, any node name is accepted. The extended key usage must list both
-    ``serverAuth`` and ``clientAuth``. TLS alone would accept a certificate without that extension
-    for any purpose, which could let a client impersonate a node.
-    """
-    if not certificate.for_nodes:
-        raise PeerAuthError(
-            "certificate is not valid for a node: extended key usage must include serverAuth and"
-            " clientAuth"
-        )
-    if node is not None and node not in certificate.names:
-        mark("peer certificate with wrong name rejected")
-        names = ", ".join(certificate.names)
-        raise PeerAuthError("certificate name mismatch", f": issued for {names}, expected {node}")
+    if rejection := certificate.rejection(node):
+        raise PeerAuthError(*rejection)
 
 
 class LocalNode(Protocol):

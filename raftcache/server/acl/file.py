@@ -5,33 +5,40 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+from raftcache.cluster.warnings import Warnings
 from raftcache.config import Settings
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.file_watcher import NO_FINAL_NEWLINE, Contents, WatchedFiles
 from raftcache.server.acl.access import Access
-from raftcache.server.acl.rules import parse_file
+from raftcache.server.acl.rules import describe, parse_file
 from raftcache.server.acl.user import DEFAULT, User
 
 
 def watch_users(
-    runtime: Runtime, settings: Settings, access: Access
+    runtime: Runtime, settings: Settings, access: Access, warnings: Warnings
 ) -> WatchedFiles[dict[bytes, User]]:
     """Load ``users_file`` into ``access`` and return a watcher that reloads it on change.
 
     Raises:
         UnusableFileError: The file cannot be read or is invalid.
     """
+
+    def use(users: dict[bytes, User]) -> None:
+        access.set_users(users)
+        warnings.compare_confidential("users_file", map(describe, users.values()))
+
     load, paths = partial(_parse_users, settings), [settings.users_file]
     watched = WatchedFiles(
         runtime,
         "users_file",
         paths,
         load,
-        access.set_users,
+        use,
         settings.reload_interval,
         check_change=partial(_check_change, settings),
+        confidential=True,
     )
-    access.set_users(watched.value)
+    use(watched.value)
     access.reload = watched.check
     return watched
 

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import ssl
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -23,14 +23,15 @@ import structlog
 
 from raftcache.config import Settings
 from raftcache.network_errors import describe_tls_failure
-from raftcache.raft.transport.credentials import check_renewal
 from raftcache.runtime import tls
 from raftcache.runtime.effects import Cancellable, Runtime
-from raftcache.runtime.file_watcher import Contents, WatchedFiles
+from raftcache.runtime.file_watcher import Problem, WatchedFiles
 from raftcache.server.acl.failures import network_of
 from raftcache.server.net.cross_protocol import TLS_HANDSHAKE_BYTE
 
 if TYPE_CHECKING:
+    from raftcache.runtime.certificates import CertificateId
+    from raftcache.runtime.tls_files import TlsFiles
     from raftcache.server.net.connection import ClientConnection
 
 SLICE_BYTES: Final = 2 * tls.RECORD_BYTES
@@ -41,97 +42,97 @@ PAUSE_FACTOR: Final = 0.5
 A request needs many event-loop iterations. With a handshake in each, it would time out, and its
 client would open yet another connection.
 """
+DROPPED_NAME_WARNING_S: Final = 86_400
+"""The warning ends by itself, because the name may have been dropped on purpose."""
 
 _MODES: Final = {"no": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "yes": ssl.CERT_REQUIRED}
 _log: Final = structlog.get_logger()
 
 
-class TlsFiles(NamedTuple):
-    """The parsed contents of the ``tls_*_file`` settings."""
-
+class _Loaded(NamedTuple):
     context: ssl.SSLContext
-    host_names: list[str]
-    """DNS names in the node's certificate."""
-    revoked: frozenset[int]
-    """Serial numbers of revoked certificates."""
-    expiry: dict[str, float]
-    """Earliest expiration (Unix time) in each file, by setting name."""
+    files: TlsFiles
+    cas: dict[object, set[CertificateId]]
+    """The CAs in the chains of clients, by issuer, because a resumed session has no chain."""
 
 
 def _load(
     auth_clients: str, cert: bytes, key: bytes, ca: bytes | None, crl: bytes | None
-) -> TlsFiles:
-    from cryptography import x509  # slow to import, and only needed with TLS
-
-    from raftcache.runtime import certificates
+) -> _Loaded:
+    from raftcache.runtime.tls_files import TlsFiles
 
     context = tls.context(server=True, cert=cert, key=key, ca=ca, crl=crl)
     context.verify_mode = _MODES[auth_clients]
     context.num_tickets = 1  # the default is 2, and each takes time to create
-    chain = tls.certificates_in(cert, "tls_cert_file")
-    expiry = {"tls_cert_file": certificates.expiry(chain)}
-    if ca is not None:
-        expiry["tls_ca_file"] = certificates.expiry(tls.certificates_in(ca, "tls_ca_file"))
-    lists = [*map(x509.load_pem_x509_crl, [] if crl is None else tls.revocation_lists_in(crl))]
-    if dates := [each.next_update_utc.timestamp() for each in lists if each.next_update_utc]:
-        expiry["tls_crl_file"] = min(dates)
-    names = [
-        name
-        for extension in x509.load_pem_x509_certificate(chain[0]).extensions
-        if isinstance(extension.value, x509.SubjectAlternativeName)
-        for name in extension.value.get_values_for_type(x509.DNSName)
-    ]
-    revoked = frozenset(entry.serial_number for each in lists for entry in each)
-    return TlsFiles(context, names, revoked, expiry)
+    return _Loaded(context, TlsFiles(cert, key, ca, crl), {})
 
 
 class TlsManager:
     """TLS state shared by all listeners of a node.
 
     ``on_files`` is called after each load. The first load may raise ``UnusableFileError``.
+    A file that is also one of the ``peer_files`` changes only if it passes their stricter check.
     """
 
     def __init__(
-        self, runtime: Runtime, settings: Settings, on_files: Callable[[TlsFiles], object]
+        self,
+        runtime: Runtime,
+        settings: Settings,
+        on_files: Callable[[TlsFiles], object],
+        peer_files: WatchedFiles[Any] | None = None,
     ) -> None:
         self.runtime, self.settings, self._on_files = runtime, settings, on_files
-        self.client_serials: dict[TlsTransport, int] = {}
-        """Serial number of the client certificate, for each connection that presented one."""
+        self.client_chains: dict[TlsTransport, list[CertificateId]] = {}
+        """The certificates whose revocation closes each connection."""
+        self._dropped_at: dict[str, float] = {}
         self._handshakes: dict[str, dict[TlsTransport, None]] = {}
         """Handshakes in progress by client network, oldest first."""
         self._count = 0
         self._steps: deque[Callable[[], None]] = deque()
         """Queue of callbacks that continue TLS handshakes in a later event-loop iteration."""
-        paths = [getattr(settings, f"tls_{name}_file") for name in ("cert", "key", "ca", "crl")]
-        name = ", ".join(str(path) for path in paths if path is not None)
+        names = [f"tls_{name}_file" for name in ("cert", "key", "ca", "crl")]
+        paths = [getattr(settings, name) for name in names]
+        name = ", ".join(name for name in names if getattr(settings, name))
         load = partial(_load, settings.tls_auth_clients)
         interval_s = settings.reload_interval
         self.watched = WatchedFiles(
-            runtime, name, paths, load, self._use, interval_s, check_change=self._check_change
+            runtime,
+            name,
+            paths,
+            load,
+            self._use,
+            interval_s,
+            check_value=lambda old, new: new.files.check_replaces(old.files, runtime.wall()),
+            parts=((3,), (2,), (0, 1)),
+            leader=peer_files,
         )
-        self.files = self.watched.value
-        self._use(self.files)
+        self.loaded = self.watched.value
+        on_files(self.loaded.files)
 
-    def _check_change(self, old: Contents, new: Contents) -> None:
-        """Reject an unusable certificate. Its CA and name are checked only if peers use it."""
-        settings, (cert, key, _, _) = self.settings, new
-        if not cert or cert == old[0]:
-            return
-        if settings.tls_cert_file == settings.peer_cert_file:
-            ca = self.runtime.disk.read(str(settings.peer_ca_file))
-            check_renewal(settings.node, cert, key, ca)
-        else:
-            tls.verify(cert, key, None)
-
-    def _use(self, files: TlsFiles) -> None:
-        revoked, self.files = files.revoked - self.files.revoked, files
+    def _use(self, loaded: _Loaded) -> None:
+        files, now = loaded.files, self.runtime.now()
+        self._dropped_at = {
+            host: at
+            for host, at in (self._dropped_at | dict.fromkeys(self.loaded.files.hosts, now)).items()
+            if files.hosts.isdisjoint((host, f"*.{host.partition('.')[2]}"))
+        }
+        self.loaded = loaded
         self._on_files(files)
-        for setting, expiry in files.expiry.items():
-            if expiry < self.runtime.wall():
-                _log.warning("certificate or revocation list has expired", setting=setting)
-        for client, serial in list(self.client_serials.items()):
-            if serial in revoked:
+        for client, chain in list(self.client_chains.items()):
+            if not files.revoked.isdisjoint(chain):
                 client.fail("the client's certificate was revoked")
+
+    def problems(self) -> Iterator[Problem]:
+        yield from self.loaded.files.problems(self.runtime.wall())
+        since = self.runtime.now() - DROPPED_NAME_WARNING_S
+        if hosts := ", ".join(sorted(x for x, at in self._dropped_at.items() if at > since)):
+            yield (
+                "certificate",
+                (
+                    f"the new certificate in tls_cert_file has dropped {hosts};"
+                    " reissue it if clients connect to such a name"
+                ),
+            )
 
     def wrap(self, connection: ClientConnection) -> TlsTransport:
         """Wrap ``connection`` in a TLS transport, which becomes the socket's protocol."""
@@ -191,7 +192,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._shared, self._connection = shared, connection
         self.network = ""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._files: TlsFiles | None = None
+        self._loaded: _Loaded | None = None
         """The files that were loaded when the handshake started, or None before that."""
         self._handshake_started = self._open = self._failed = self._eof_received = False
         self._steps, self._queued = 0, b""
@@ -260,10 +261,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._socket.is_closing():
             return
         self._socket.resume_reading()
-        if self._files is None:
+        if self._loaded is None:
             self._shared.begin_handshake(self)
-            self._files = self._shared.files
-            self._ssl = self._files.context.wrap_bio(self._incoming, self._outgoing, True)
+            self._loaded = self._shared.loaded
+            self._ssl = self._loaded.context.wrap_bio(self._incoming, self._outgoing, True)
         self._incoming.write(data)
         try:
             self._ssl.do_handshake()
@@ -284,10 +285,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._end_handshake()
         certificate: Any = self._ssl.getpeercert()
         if certificate:
-            serial = shared.client_serials[self] = int(certificate["serialNumber"], 16)
             # OpenSSL checked the certificate when this handshake, or the resumed session, began.
-            if self._files is not shared.files and serial in shared.files.revoked:
-                self.fail("the client's certificate was revoked")
+            if shared.settings.tls_crl_file and (reason := self._check_revocation()):
+                self.fail(reason)
                 return
             if ssl.cert_time_to_seconds(certificate["notAfter"]) < shared.runtime.wall():
                 self.fail("the client's certificate has expired")
@@ -296,6 +296,21 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._connection.on_handshake(tls.names_of(certificate))
         if self._incoming.pending:
             self.data_received(b"")
+
+    def _check_revocation(self) -> str | None:
+        from raftcache.runtime.certificates import verified_chain
+
+        assert self._loaded is not None
+        try:
+            chain = self._shared.client_chains[self] = verified_chain(self._ssl)
+        except ValueError:
+            return "the client's certificate is malformed"
+        cas = self._loaded.cas.setdefault(chain[0][0], set())
+        cas.update(chain[1:])
+        if self._ssl.session_reused:
+            chain += cas
+        is_valid = self._shared.loaded.files.revoked.isdisjoint(chain)
+        return None if is_valid else "the client's certificate was revoked"
 
     def fail(self, reason: str) -> None:
         """Abort the connection, and log ``reason`` unless the client never sent anything."""
@@ -350,7 +365,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end_handshake()
-        self._shared.client_serials.pop(self, None)
+        self._shared.client_chains.pop(self, None)
         self._open, self._closing, self._shutdown = False, True, None
         self._unsent.clear()
         self._connection.connection_lost(exc)

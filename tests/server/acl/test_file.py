@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 from redis.asyncio import Redis
@@ -240,4 +241,4 @@ async def test_users_file_saved_by_redis_does_not_expose_node(
         if overrides
         else pytest.raises(UnusableFileError, match="set allow_unauthenticated = true")
     ):
-        watch_users(AsyncioRuntime(), settings, Access())
+        watch_users(AsyncioRuntime(), settings, Access(), MagicMock())

@@ -168,6 +168,7 @@ def _external_endpoint(migration: MigrationOptions) -> MigrationEndpoint:
         try:
             context = ssl.create_default_context(cafile=ca)
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # like redis-cli
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             if cert is not None:
                 context.load_cert_chain(cert, key)
         except ssl.SSLError as error:

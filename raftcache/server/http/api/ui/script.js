@@ -102,6 +102,15 @@ function renderHealth(severity, summary, details) {
   setText(byId("details"), details);
 }
 
+function renderWarnings({warnings}) {
+  const list = byId("warning-list");
+  const lines = warnings.map(({node, message}) => `${node}: ${message}`);
+  byId("warnings").hidden = !lines.length;
+  if (list.textContent !== lines.join("")) {
+    list.replaceChildren(...lines.map(line => create("li", {}, line)));
+  }
+}
+
 // -- charts
 
 const SVG = "http://www.w3.org/2000/svg";
@@ -550,6 +559,7 @@ async function refresh() {
     setText(byId("cluster"), overview.cluster === "raftcache" ? "" : overview.cluster);
     document.title = `${health[0] === "good" ? "" : "⚠ "}raftcache ${overview.cluster}`;
     setText(byId("served-by"), `Served by ${overview.node}, version ${overview.version}.`);
+    renderWarnings(overview);
     renderRebalance(overview);
     renderSplit(overview);
     renderCharts(overview);
