@@ -34,7 +34,7 @@ _SECTIONS: Final = {
     "Memory": "memory",
     "Raft groups": "group",
     "Cross-group transactions": "sequencer",
-    "Security": "auth|certificate|logins|administrative|acl",
+    "Security": "auth|warnings|logins|administrative|acl",
 }
 """The metrics of each section, as a pattern for the start of the name after ``raftcache_``."""
 _ALERTS: Final = """

@@ -269,7 +269,6 @@ def print_status(
     for each in warnings:
         console.print(
             f"[yellow]{each['node']}[/yellow]: {escape(each['message'])}",
-            emoji=False,
             soft_wrap=True,
         )
 
