@@ -17,7 +17,8 @@ CREATE TABLE IF NOT EXISTS raftcache.changes (
 ) WITH (vacuum_truncate = off);
 
 -- Where pruning continues, so that it does not scan the dead rows that an old snapshot retains.
-CREATE UNLOGGED TABLE IF NOT EXISTS raftcache.pruned (tag bigint PRIMARY KEY, id xid8)
+-- id is part of the key, so that a lookup also skips this table's dead rows.
+CREATE UNLOGGED TABLE IF NOT EXISTS raftcache.pruned (tag bigint, id xid8, PRIMARY KEY (tag, id))
 WITH (vacuum_truncate = off);
 
 -- The schemas that have an unfinished migration.
@@ -87,14 +88,18 @@ BEGIN
     FOREACH target IN ARRAY tags LOOP
         high := (SELECT pg_snapshot_xmin(seen) FROM raftcache.newest(target));
         low := coalesce((SELECT id FROM raftcache.pruned
-            WHERE tag = target AND id < pg_snapshot_xmax(pg_current_snapshot())), '0');
+            WHERE tag = target AND id < pg_snapshot_xmax(pg_current_snapshot())
+            ORDER BY id DESC LIMIT 1), '0');
         WITH deleted AS (
             DELETE FROM raftcache.changes WHERE ctid = ANY (ARRAY(
                 SELECT ctid FROM raftcache.changes WHERE tag = target AND id >= low AND id < high
                 ORDER BY id LIMIT 10000))
             RETURNING id)
         INSERT INTO raftcache.pruned SELECT target, id FROM deleted ORDER BY id DESC LIMIT 1
-        ON CONFLICT (tag) DO UPDATE SET id = excluded.id;
+        ON CONFLICT DO NOTHING;
+        IF FOUND THEN
+            DELETE FROM raftcache.pruned WHERE tag = target AND id = low;
+        END IF;
     END LOOP;
 EXCEPTION WHEN serialization_failure THEN  -- REPEATABLE READ, after another transaction has pruned
 END $$;
@@ -130,8 +135,8 @@ BEGIN
         RETURN jsonb_build_object('problem', 'the isolation level is not READ COMMITTED');
     END IF;
     everything := raftcache.version(0);
-    IF everything IS NULL
-        OR EXISTS (SELECT FROM raftcache.migrations JOIN pg_namespace ON nspname = schema) THEN
+    IF everything IS NULL OR EXISTS (SELECT FROM raftcache.migrations
+        WHERE EXISTS (SELECT FROM pg_namespace WHERE nspname = schema OFFSET 0)) THEN
         RETURN jsonb_build_object('problem', 'a migration is running or has failed');
     ELSIF everything = 0 THEN
         RETURN jsonb_build_object('problem', 'the database has no versions; run install');
