@@ -8,9 +8,13 @@ from __future__ import annotations
 import argparse
 import multiprocessing
 import os
+import re
 import statistics
 import sys
 import textwrap
+import time
+import urllib.request
+from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -35,15 +39,21 @@ CACHALOT = "2.9.1"
 LIBRARIES = "--no-deps", f"django-cachalot=={CACHALOT}", "django-redis==7.0.0"
 POSTMASTER = r"SELECT split_part(pg_read_file('postmaster.pid'), E'\n', 1)::int"
 READERS, READS_PER_S, WRITES_PER_S = 2, 100, 1
-OPERATION_S, MIXED_S = 0.15, 4.0
-MIXED, CRASH = "Mixed load", "Stale after a writer is killed at `COMMIT`"
+OPERATION_S, HOT_ROW_S, MIXED_S = 0.3, 1.0, 4.0
+COMMITS = 100_000
+PROPOSED = re.compile(rb"(?m)^raftcache_group_proposed_operations_total\S* (\S+)")
 
 
 class Application:
     """The processes and the database of one configuration."""
 
     def __init__(
-        self, stack: ExitStack, db: psycopg.Connection, *apps: str, **settings: Any
+        self,
+        stack: ExitStack,
+        db: psycopg.Connection,
+        *apps: str,
+        nodes: Sequence[str] = (),
+        **settings: Any,
     ) -> None:
         db.execute(f"CREATE DATABASE shop{id(self)}")
         database = {x.upper(): getattr(db.info, x) for x in ("host", "port", "user", "password")}
@@ -57,23 +67,55 @@ class Application:
         self._main, *self._readers = (
             partial(stack.enter_context(pool).submit, django_shop.call) for pool in pools
         )
-        self._seed = 0
+        self._seed, self._nodes = 0, nodes
         self._postmaster = db.execute(POSTMASTER).fetchone()
-        self.operations = self._main("install").result()
+        self._main("install").result()
         for reader in self._readers:
-            reader("repeat", self.operations[0], 0).result()
+            reader("repeat", 0, "row").result()
 
     def measure(self, workload: str) -> stats.RunResult:
-        if workload == CRASH:
-            return {"stale": self._main("is_stale_after_crash").result(), "reads": 1}
-        self._main("vacuum").result()
-        if workload == MIXED:
-            return self._mixed()
-        requests = self._main("count_requests", workload).result()  # also warms up
-        durations = self._main("repeat", workload, OPERATION_S).result()
-        return {"ms": statistics.mean(durations) * 1000, "requests": requests}
+        self._main("execute", "VACUUM").result()
+        method, *arguments = WORKLOADS[workload]
+        return method(self, *arguments)
 
-    def _mixed(self) -> stats.RunResult:
+    def latency(self, *operations: str) -> stats.RunResult:
+        self._main("repeat", 0, *operations).result()  # warms up
+        durations = self._main("repeat", OPERATION_S, *operations).result()
+        return {"ms": statistics.mean(durations) * 1000}
+
+    def miss(self) -> stats.RunResult:
+        latency, before = self.latency("update", "row"), self._replicated_writes()
+        misses = len(self._main("repeat", OPERATION_S, "update", "row").result())
+        return {**latency, "writes": (self._replicated_writes() - before) / misses}
+
+    def _replicated_writes(self) -> float:
+        total = 0.0
+        for url in self._nodes:
+            with urllib.request.urlopen(f"{url}/metrics") as response:
+                total += sum(map(float, PROPOSED.findall(response.read())))
+        return total
+
+    def hot_row(self, operation: str) -> stats.RunResult:
+        started = time.perf_counter()
+        writers = [each("repeat", HOT_ROW_S, operation) for each in (self._main, *self._readers)]
+        commits = sum(len(each.result()) for each in writers)
+        return {"rate": commits / (time.perf_counter() - started)}
+
+    def old_snapshot(self) -> stats.RunResult:
+        self._readers[0]("execute", "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT").result()
+        try:
+            self._main("commit_many", COMMITS).result()
+            return {
+                "hit_ms": self.latency("total")["ms"],
+                "update_ms": self.latency("update")["ms"],
+            }
+        finally:
+            self._readers[0]("execute", "ROLLBACK").result()
+
+    def staleness(self, check: str) -> stats.RunResult:
+        return {"stale": self._main(check).result(), "reads": 1}
+
+    def mixed(self) -> stats.RunResult:
         self._seed += 1 + READERS
         self._readers[0]("read", 1000, 0.03, 0).result()  # fills the cache
         before_s = machine.cpu_seconds(self._postmaster)
@@ -94,6 +136,32 @@ class Application:
         }
 
 
+WORKLOADS: dict[str, tuple[Any, ...]] = {
+    "Repeated read of one row": (Application.latency, "row"),
+    "Repeated aggregate of 10,000 rows": (Application.latency, "total"),
+    "Repeated aggregate in a transaction": (Application.latency, "atomic total"),
+    "Repeated aggregate on a new connection": (Application.latency, "reconnect", "total"),
+    "Read of one row after a write": (Application.miss,),
+    "Update of one row": (Application.latency, "update"),
+    "Old snapshot": (Application.old_snapshot,),
+    "Hot row, Django": (Application.hot_row, "update"),
+    "Hot row, plain SQL": (Application.hot_row, "SQL update"),
+    "Mixed load": (Application.mixed,),
+    "Write in plain SQL": (Application.staleness, "is_stale_after_sql"),
+    "Writer killed at `COMMIT`": (Application.staleness, "is_stale_after_crash"),
+}
+METRICS = {
+    "ms": ("", "{:.2f} ms"),
+    "writes": (": replicated writes", "{:.1f}"),
+    "hit_ms": (": repeated aggregate", "{:.2f} ms"),
+    "update_ms": (": update of one row", "{:.2f} ms"),
+    "rate": (": commits per second", "{:,.0f}"),
+    "database_ms": (": database CPU per read", "{:.2f} ms"),
+    "stale": (": stale reads", "{:,} of {:,}"),
+}
+"""The end of each row's label, and the format of its cells."""
+
+
 def start(stack: ExitStack, db: psycopg.Connection, redis_server: str) -> dict[str, Application]:
     sys.path.append(str(packages.directory("cachalot", *LIBRARIES)))
     (port,) = start_valkey(stack, program=redis_server, replicas=0).ports()
@@ -103,39 +171,30 @@ def start(stack: ExitStack, db: psycopg.Connection, redis_server: str) -> dict[s
     def with_raftcache(near: int) -> Application:
         cache = {"BACKEND": "raftcache.django.Cache", "LOCATION": urls, "OPTIONS": {"near": near}}
         settings = {"CACHES": {"default": cache}, "RAFTCACHE_MODELS": ["django_shop.Product"]}
-        return Application(stack, db, "raftcache.postgres.django", **settings)
+        return Application(stack, db, "raftcache.postgres.django", nodes=urls, **settings)
 
     cache = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": f"redis://{HOST}:{port}"}
-    cachalot = {
-        "CACHES": {"default": cache},
-        "CACHALOT_ONLY_CACHABLE_TABLES": ["django_shop_product"],
-    }
     return {
         "No cache": Application(stack, db),
-        "django-cachalot": Application(stack, db, "cachalot", **cachalot),
+        "django-cachalot": Application(stack, db, "cachalot", CACHES={"default": cache}),
         "raftcache": with_raftcache(0),
         "raftcache, near cache": with_raftcache(10_000),
     }
 
 
 def table(runs: stats.Runs) -> str:
-    def milliseconds(rounds: list[stats.RunResult], metric: str = "ms") -> str:
-        requests = round(statistics.median(stats.metric_values(rounds, "requests") or [0]))
-        text = f"{statistics.median(stats.metric_values(rounds, metric)):.2f} ms"
-        return f"{text} ({requests})" if requests else text
+    def figures(rounds: list[stats.RunResult], metric: str) -> list[float]:
+        if metric == "stale":
+            return [sum(stats.metric_values(rounds, x)) for x in ("stale", "reads")]
+        return [statistics.median(stats.metric_values(rounds, metric))]
 
-    def stale(rounds: list[stats.RunResult]) -> str:
-        return " of ".join(f"{sum(stats.metric_values(rounds, x)):,}" for x in ("stale", "reads"))
-
-    rows = [(name, name, milliseconds) for name in runs if name not in (MIXED, CRASH)]
-    rows += [
-        (f"{MIXED}: read", MIXED, milliseconds),
-        (f"{MIXED}: database CPU per read", MIXED, partial(milliseconds, metric="database_ms")),
-        (f"{MIXED}: stale reads", MIXED, stale),
-        (CRASH, CRASH, stale),
+    rows = [
+        [workload + label, *(form.format(*figures(x, metric)) for x in each.values())]
+        for workload, each in runs.items()
+        for metric, (label, form) in METRICS.items()
+        if metric in each["No cache"][0]
     ]
-    cells = [[label, *map(cell, runs[workload].values())] for label, workload, cell in rows]
-    return stats.markdown_table(["Mean time (cache requests)", *runs[MIXED]], cells)
+    return stats.markdown_table(["Workload", *runs["Mixed load"]], rows)
 
 
 def main() -> int:
@@ -151,12 +210,14 @@ def main() -> int:
         applications = start(stack, db, redis_server)
         plan = {
             workload: {name: partial(x.measure, workload) for name, x in applications.items()}
-            for workload in (*applications["No cache"].operations, MIXED, CRASH)
+            for workload in WORKLOADS
         }
         runs = stats.interleave(plan, args.rounds)
         conditions = (
-            f"The mixed load has {READS_PER_S} reads of 10 aggregates and {WRITES_PER_S} write per"
-            f" second. django-cachalot {CACHALOT} uses one Redis"
+            f"The old snapshot has stayed open for {COMMITS:,} commits, as during `pg_dump`."
+            f" The hot row has {1 + READERS} writers. The mixed load has {READS_PER_S} reads of 10"
+            f" aggregates and {WRITES_PER_S} write per second, and shows the time of a read."
+            f" django-cachalot {CACHALOT} uses one Redis"
             f" {prerequisites.version_of(redis_server)} in memory, and raftcache three nodes on"
             f" disk. They share {os.cpu_count()} cores with Django and PostgreSQL"
             f" {db.info.server_version // 10_000}."

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import random
 import signal
-import socket
-import statistics
-import sys
 import time
 from collections.abc import Iterator
 
@@ -18,12 +14,12 @@ from django.core.management import call_command
 from django.db import connection, transaction
 from django.db.models import F, Sum
 
-from .models import Product, Visit
+from .models import Product
 
 CATEGORIES = 10
 ROWS = f"""INSERT INTO django_shop_product
     SELECT n, n % {CATEGORIES}, 0 FROM generate_series(0, 99999) n"""
-unread_ids = itertools.count(1000)
+UPDATE = "UPDATE django_shop_product SET price = price WHERE id = {}"
 
 if apps.is_installed("raftcache.postgres.django"):
     from raftcache.postgres.django import cached
@@ -48,57 +44,54 @@ def raise_prices(rows: int) -> None:
     Product.objects.filter(pk__lt=rows).update(price=F("price") + 1)
 
 
-def count_visit() -> None:
-    Visit.objects.filter(pk=1).update(count=F("count") + 1)
+@transaction.atomic
+def update_row() -> None:
+    Product.objects.filter(pk=7).update(price=F("price"))
+
+
+def reconnect() -> None:
+    connection.close()
+    connection.connect()
+
+
+def execute(statement: str) -> None:
+    """Run a statement unnoticed by Django, as another program would."""
+    connection.connection.execute(statement)
 
 
 OPERATIONS = {
-    "Repeated read of one row": lambda: product(7),
-    "Repeated aggregate of 10,000 rows": lambda: total(0),
-    "First read of one row": lambda: product(next(unread_ids)),
-    "Transaction that updates 10 rows": lambda: raise_prices(10),
-    "Transaction that updates 1,000 rows": lambda: raise_prices(1000),
-    "Unlisted table: read": lambda: Visit.objects.get(pk=1),
-    "Unlisted table: update in a transaction": transaction.atomic(count_visit),
-    "Unlisted table: update in autocommit mode": count_visit,
+    "row": lambda: product(7),
+    "total": lambda: total(0),
+    "atomic total": transaction.atomic(lambda: total(0)),
+    "update": update_row,
+    "SQL update": lambda: execute(UPDATE.format(7)),
+    "reconnect": reconnect,
 }
 
 
-def install() -> list[str]:
-    """Create the tables, and return the names of the operations."""
+def install() -> None:
     call_command("migrate", run_syncdb=True, verbosity=0)
-    Visit.objects.create(pk=1, count=0)
-    connection.cursor().execute(ROWS)
-    return [*OPERATIONS]
+    connection.cursor().execute(f"{ROWS}; ANALYZE django_shop_product")
 
 
-def vacuum() -> None:
-    connection.cursor().execute("VACUUM ANALYZE django_shop_product, django_shop_visit")
+def repeat(seconds: float, *operations: str) -> list[float]:
+    """Repeat a sequence of operations, and return the durations of its last one."""
+    connection.ensure_connection()
+    durations, deadline = [], time.perf_counter() + seconds
+    while len(durations) < 3 or time.perf_counter() < deadline:
+        for operation in operations:
+            started = time.perf_counter()
+            OPERATIONS[operation]()
+        durations.append(time.perf_counter() - started)
+    return durations
 
 
-def count_requests(operation: str) -> float:
-    """Return the median number of writes to Python sockets, which psycopg does not use."""
-    counts = []
-
-    def count(frame, event, function):
-        if event == "c_call" and function.__name__.startswith("send"):
-            counts[-1] += isinstance(function.__self__, socket.socket)
-
-    for _ in range(5):
-        counts.append(0)
-        sys.setprofile(count)
-        OPERATIONS[operation]()
-        sys.setprofile(None)
-    return statistics.median(counts)
-
-
-def repeat(operation: str, seconds: float) -> list[float]:
-    """Return the duration of each call, in seconds."""
-    times = [time.perf_counter()]
-    while len(times) <= 3 or times[-1] - times[0] < seconds:
-        OPERATIONS[operation]()
-        times.append(time.perf_counter())
-    return [end - start for start, end in itertools.pairwise(times)]
+def commit_many(count: int) -> None:
+    """Fire the trigger in ``count`` transactions, without leaving dead rows in the table itself."""
+    execute(
+        f"""DO $$ BEGIN FOR n IN 1..{count} LOOP
+        SET LOCAL synchronous_commit = off; {UPDATE.format("NULL")}; COMMIT; END LOOP; END $$"""
+    )
 
 
 def _arrivals(rate: float, seconds: float, seed: int) -> Iterator[int]:
@@ -130,6 +123,13 @@ def write(rate: float, seconds: float, seed: int) -> list[tuple[float, int]]:
         raise_prices(CATEGORIES)
         writes.append((time.monotonic(), writes[-1][1] + 1))
     return writes
+
+
+def is_stale_after_sql() -> bool:
+    raise_prices(CATEGORIES)
+    before = total(0)
+    execute(f"UPDATE django_shop_product SET price = price + 1 WHERE id < {CATEGORIES}")
+    return total(0) == before
 
 
 def is_stale_after_crash() -> bool:
