@@ -2,13 +2,13 @@
 
 Usage::
 
-    shop = Shop(
-        psycopg.connect("postgresql://localhost/shop", autocommit=True),
-        raftcache.Client().namespace("shop:", codec=json, ttl=300),
-    )
-    shop.install()  # once, after creating the table
-    shop.raise_price(7, cents=50)
-    shop.price(7)  # the new price, in every process
+    db = psycopg.connect("postgresql://localhost/shop", autocommit=True)
+    raftcache.postgres.install(db, "product")  # once, after creating the table
+
+    shop = Shop(db, raftcache.Client().namespace("shop:", codec=json, ttl=300))
+    shop.page(0)
+    raise_price(db, 3, cents=50)  # or an UPDATE in psql
+    shop.page(0)  # has the new price, in every process
 """
 
 from typing import Any
@@ -19,28 +19,21 @@ import raftcache
 from raftcache.postgres import PostgresCache
 
 SCHEMA = "CREATE TABLE product (id int PRIMARY KEY, price int NOT NULL)"
-PRICE = "SELECT price FROM product WHERE id = %s"
 PAGE = "SELECT id, price FROM product ORDER BY id LIMIT 5 OFFSET 5 * %s"
-RAISE_PRICE = "UPDATE product SET price = price + %s WHERE id = %s"
+RAISE_PRICE = "UPDATE product SET price = price + %s WHERE id = %s RETURNING price"
 
 
 class Shop:
     def __init__(self, db: psycopg.Connection, namespace: raftcache.Namespace[Any]) -> None:
-        self.cache = PostgresCache(namespace)
-        self.db = self.cache.attach(db)
-
-    def install(self) -> None:
-        self.cache.install(self.db, "product")
-
-    def price(self, product: int) -> Any:
-        return self._read(f"product:{product}", PRICE, product)[0][0]
+        self.db, self.cache = db, PostgresCache(namespace)
 
     def page(self, number: int) -> Any:
-        return self._read(f"page:{number}", PAGE, number)
+        return self.cache.read(
+            self.db, f"page:{number}", lambda db: db.execute(PAGE, [number]).fetchall()
+        )
 
-    def raise_price(self, product: int, cents: int) -> None:
-        with self.db.transaction():  # the commit invalidates all prices and pages, or fails
-            self.db.execute(RAISE_PRICE, [cents, product])
 
-    def _read(self, key: str, query: str, argument: int) -> Any:
-        return self.cache.read(self.db, key, lambda db: db.execute(query, [argument]).fetchall())
+def raise_price(db: psycopg.Connection, product: int, cents: int) -> Any:
+    """Return the new price. A writer needs neither an adapter nor the cache."""
+    [(price,)] = db.execute(RAISE_PRICE, [cents, product])
+    return price

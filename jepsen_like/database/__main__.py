@@ -1,4 +1,4 @@
-"""Count stale reads of a cache in front of PostgreSQL while writers and the cache leader fail."""
+"""Count stale reads and failed writes of an application while its writers and its cache fail."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from examples import shop
 from jepsen_like.database.postgres import postgres
 from jepsen_like.database.programs import ProgramError
 from jepsen_like.database.workers import PRODUCTS, READERS, WRITERS, Application
+from raftcache.postgres import install, remove
 from raftcache.testing.cluster import Cluster
 
 STRATEGIES: Final = {
@@ -24,10 +25,15 @@ STRATEGIES: Final = {
     "remote": "PostgresCache",
     "near": "PostgresCache, near cache",
 }
-FAULTS: Final = {"kill": "killed", "pause": "paused", "partition": "partitioned"}
+FAULTS: Final = {
+    "kill": "cache leader killed",
+    "pause": "cache leader paused",
+    "partition": "cache leader partitioned",
+    "outage": "all cache nodes killed",
+}
 HEALTHY_S: Final = 4.0
-FAULT_S: Final = 2.0
-ROW: Final = "{:26}{:>10}{:>8}{:>13}{:>11}{:>9}{:>16}"
+FAULT_S: Final = 3.0
+ROW: Final = "{:26}{:>8}{:>7}{:>13}{:>11}{:>9}{:>15}"
 
 
 def measure(application: Application, cluster: Cluster, options: argparse.Namespace) -> None:
@@ -38,14 +44,18 @@ def measure(application: Application, cluster: Cluster, options: argparse.Namesp
         try:
             for rounds, fault in enumerate(itertools.cycle(options.faults), start=1):
                 time.sleep(HEALTHY_S)
-                leader = cluster.leader()
-                getattr(cluster, fault)(leader)
+                if fault == "outage":
+                    cluster.kill(1, 2, 3)
+                else:
+                    getattr(cluster, fault)(cluster.leader())
+                commits = total("commits")
+                time.sleep(FAULT_S)
                 print(
-                    f"  {total('reads'):9,} reads, {total('stale'):,} stale,"
-                    f" writers killed: {total('kills')}; cache leader n{leader} {FAULTS[fault]}",
+                    f"  {total('reads'):7,} reads, {total('stale'):,} stale,"
+                    f" writers killed: {total('kills')}; {FAULTS[fault]},"
+                    f" commits in the next {FAULT_S:.0f} s: {total('commits') - commits}",
                     flush=True,
                 )
-                time.sleep(FAULT_S)
                 cluster.heal()
                 is_complete = rounds >= options.rounds and total("reads") >= options.reads
                 if is_complete or supervisor.done():
@@ -58,16 +68,21 @@ def measure(application: Application, cluster: Cluster, options: argparse.Namesp
 def report(results: dict[str, Application]) -> int:
     """Print the results, and return the exit status."""
     print()
-    print(ROW.format("", "Reads", "Stale", "Uncommitted", "Hit ratio", "Commits", "Writers killed"))
+    print(ROW.format("", "Reads", "Stale", "Uncommitted", "Hit ratio", "Commits", "Failed writes"))
     for strategy, application in results.items():
         total = application.total
         reads = (f"{total(counter):,}" for counter in ("reads", "stale", "uncommitted"))
         ratio = f"{total('hits') / max(1, total('reads')):.1%}"
-        print(ROW.format(STRATEGIES[strategy], *reads, ratio, total("commits"), total("kills")))
-    print("\nA read is stale if it misses a transaction that committed before the read started.")
+        writes = total("commits"), total("failed_writes")
+        print(ROW.format(STRATEGIES[strategy], *reads, ratio, *writes))
+    print("\nA read is stale if it misses an earlier commit, or a write of its own transaction.")
+    print("A write has failed if it raised an error, even after its commit.")
     checked = [application for strategy, application in results.items() if strategy != "aside"]
     if any(each.total("stale") or each.total("uncommitted") for each in checked):
         print("FAILED: PostgresCache returned stale or uncommitted data.")
+        return 1
+    if any(each.total("failed_writes") for each in checked):
+        print("FAILED: a write to a listed table raised an error.")
         return 1
     if not all(each.total("hits") and each.total("commits") for each in checked):
         print("UNDECIDED: PostgresCache had no hits or no commits.")
@@ -84,10 +99,9 @@ def main() -> int:
     )
     add = parser.add_argument
     add("--strategies", nargs="+", choices=STRATEGIES, default=[*STRATEGIES], help="caches to run")
-    add("--faults", nargs="+", choices=FAULTS, default=["kill"], help="faults of the cache leader")
+    add("--faults", nargs="+", choices=FAULTS, default=["outage", "kill"], help="cache faults")
     add("--rounds", type=int, default=2, help="minimum number of faults per strategy")
     add("--reads", type=int, default=0, help="minimum number of reads per strategy")
-    add("--reads-per-commit", type=int, default=200, help="minimum ratio of reads to commits")
     options = parser.parse_args()
     print("Starting PostgreSQL and 3 raftcache nodes ...", flush=True)
     with (
@@ -99,19 +113,17 @@ def main() -> int:
         db.execute("INSERT INTO product SELECT generate_series(0, %s - 1), 100", [PRODUCTS])
         print(
             f"{READERS} readers and {WRITERS} writers run {os.path.relpath(shop.__file__)}"
-            f" on {PRODUCTS} rows.\nSome queries stall, and some writers roll back or are killed."
+            f" on {PRODUCTS} rows.\nSome queries stall, some transactions roll back,"
+            " and some writers are killed.\nWith PostgresCache, writers use only psycopg."
         )
         cache_urls = [node.http_url for node in cluster.nodes]
-        results = {
-            each: Application(each, database_url, cache_urls, options.reads_per_commit)
-            for each in options.strategies
-        }
+        results = {each: Application(each, database_url, cache_urls) for each in options.strategies}
         for strategy, application in results.items():
             print(f"\n{STRATEGIES[strategy]}", flush=True)
-            example = shop.Shop(db, cluster.client(timeout=60).namespace(f"{strategy}:"))
-            example.cache.remove(db)  # the previous strategy's trigger
-            if strategy != "aside":
-                example.install()
+            if strategy == "aside":
+                remove(db)
+            else:
+                install(db, "product")
             measure(application, cluster, options)
     return report(results)
 

@@ -1,9 +1,9 @@
 """Processes that run the example application, and check every read.
 
-Prices only rise. A transaction that commits adds 2 cents, and any other adds 1, so an odd price is
-uncommitted. Workers publish each committed price that they know in shared memory: a writer as soon
-as ``COMMIT`` returns, and a reader after its read. A read is stale if it returns less than a price
-that was published before it started.
+Prices only rise. A writer adds 2 cents, and a transaction that will roll back adds 1, so an odd
+price is uncommitted. Workers publish each committed price that they know in shared memory: a writer
+as soon as ``COMMIT`` returns, and a reader after its read. A read is stale if it returns less than
+a price that was published before it started, or that its own transaction has written.
 """
 
 from __future__ import annotations
@@ -15,28 +15,26 @@ import multiprocessing
 import random
 import signal
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from typing import Any, Final
 
 import psycopg
 from cachetools import LRUCache
 
 import raftcache
-from examples.shop import PRICE, Shop
+from examples.shop import PAGE, Shop, raise_price
 
 READERS: Final = 4
 WRITERS: Final = 2
 PRODUCTS: Final = 10
-PAGES: Final = 2
+PAGE_SIZE: Final = 5
 TTL_S: Final = 300
-WRITE_INTERVAL_S: Final = 0.2
-READ_INTERVAL_S: Final = 0.002
-PRICES_PER_PAGE: Final = 20
+CACHE_TIMEOUT_S: Final = 2
+WRITE_INTERVAL_S: Final = 0.3
+READ_INTERVAL_S: Final = 0.001
 STALL_S: Final = 0.05
 STALL_RATE: Final = 0.05
-ROLLBACK_RATE: Final = 0.2
-KILL_RATE: Final = 0.1
+PREVIEW_RATE: Final = 0.002
+KILL_RATE: Final = 0.08
 
 
 class Record(ctypes.Structure):
@@ -49,105 +47,84 @@ class Record(ctypes.Structure):
         ("stale", ctypes.c_long),
         ("uncommitted", ctypes.c_long),
         ("commits", ctypes.c_long),
+        ("failed_writes", ctypes.c_long),
         ("kills", ctypes.c_long),
     )
 
 
-class CacheAsideShop(Shop):
-    """The usual pattern: store after a miss, and delete after ``COMMIT``."""
+class CacheAsideShop:
+    """The usual pattern: store after a miss, and delete after a write."""
 
     def __init__(self, db: psycopg.Connection, namespace: raftcache.Namespace[Any]) -> None:
-        self.db, self._namespace = db, namespace
+        self._db, self._namespace = db, namespace
 
-    def raise_price(self, product: int, cents: int) -> None:
-        super().raise_price(product, cents)
-        self._namespace.delete_many([f"product:{product}", *(f"page:{n}" for n in range(PAGES))])
-
-    def _read(self, key: str, query: str, argument: int) -> Any:
-        if (rows := self._namespace.get(key)) is None:
-            rows = self.db.execute(query, [argument]).fetchall()
-            self._namespace.set(key, rows)
+    def page(self, number: int) -> Any:
+        if (rows := self._namespace.get(f"page:{number}")) is None:
+            rows = self._db.execute(PAGE, [number]).fetchall()
+            self._namespace.set(f"page:{number}", rows)
         return rows
+
+    def invalidate(self, product: int) -> None:
+        self._namespace.delete(f"page:{product // PAGE_SIZE}")
 
 
 class Connection(psycopg.Connection):
-    """A connection that records its use, stalls after some queries, and has commit hooks."""
+    """Counts the application's statements, and stalls after some. The adapter uses cursors."""
 
-    was_used = False
-    before_commit: Callable[[], None]
-    after_end: Callable[[], None]
-
-    def cursor(self, *args: Any, **kwargs: Any) -> Any:
-        self.was_used = True
-        return super().cursor(*args, **kwargs)
+    statements = 0
 
     def execute(self, *args: Any, **kwargs: Any) -> Any:
+        self.statements += 1
         cursor = super().execute(*args, **kwargs)
         if random.random() < STALL_RATE:
             time.sleep(STALL_S)
         return cursor
 
-    @contextmanager
-    def transaction(self, *args: Any, **kwargs: Any) -> Iterator[psycopg.Transaction]:
-        with super().transaction(*args, **kwargs) as transaction:
-            yield transaction
-            self.before_commit()
-        self.after_end()
-
 
 class Worker:
-    """One process of the application."""
+    """One process of the application. A writer has a ``shop`` only with cache-aside."""
 
-    def __init__(self, db: Connection, shop: Shop, records: list[Record], number: int) -> None:
+    def __init__(self, db: Connection, shop: Any, records: list[Record], number: int) -> None:
         self._db, self._shop, self._record = db, shop, records[number]
         self._published = [record.prices for record in records]
 
-    def browse(self) -> None:
-        """Read a page and some prices."""
-        floors = [self._floor(product) for product in range(PRODUCTS)]
-        page = self._shop.page(random.randrange(PAGES))
-        self._check([(product, floors[product], price) for product, price in page])
-        for product in random.choices(range(PRODUCTS), k=PRICES_PER_PAGE):
-            floor = self._floor(product)
-            self._check([(product, floor, self._shop.price(product))])
-        time.sleep(READ_INTERVAL_S)
-
-    def _floor(self, product: int) -> int:
-        return int(max(prices[product] for prices in self._published))
-
-    def _check(self, results: list[tuple[int, int, int]]) -> None:
-        """Record one read, given the ID, the floor and the returned price of each product."""
-        record = self._record
-        record.stale += any(price < floor for _, floor, price in results)
-        record.uncommitted += any(price % 2 for _, _, price in results)
+    def browse(self, product: int, own_price: int = 0) -> None:
+        """Check the page of a product, to which the transaction may have given ``own_price``."""
+        record, statements = self._record, self._db.statements
+        floors = [*map(max, *self._published)]
+        floors[product] = max(floors[product], own_price)
+        page = self._shop.page(product // PAGE_SIZE)
+        record.stale += any(price < floors[x] for x, price in page)
+        record.uncommitted += any(price % 2 and price != floors[x] for x, price in page)
         record.reads += 1
-        record.hits += not self._db.was_used
-        self._db.was_used = False
-        for product, floor, price in results:
-            if price > floor and price % 2 == 0:
-                record.prices[product] = price
+        record.hits += self._db.statements == statements
+        for x, price in page:
+            if price > floors[x] and price % 2 == 0:
+                record.prices[x] = price
 
-    def write(self) -> None:
+    def preview(self, product: int) -> None:
+        """Read a change in the transaction that makes it, and roll it back."""
+        with self._db.transaction(force_rollback=True):
+            price = raise_price(self._db, product, 1)
+            self._after_write(product)
+            self.browse(product, price)
+
+    def write(self, product: int) -> None:
         """Run a transaction, and possibly crash directly before or after its ``COMMIT``."""
-        product, price = random.randrange(PRODUCTS), 0
-        commits = random.random() >= ROLLBACK_RATE
-
-        def before_commit() -> None:
-            nonlocal price
-            [(price,)] = self._db.execute(PRICE, [product])
-            if not commits:
-                self._shop.price(product)  # a read of the transaction's own change
+        try:
+            with self._db.transaction():
+                price = raise_price(self._db, product, 2)
                 self._maybe_crash()
-                raise psycopg.Rollback
+            self._record.prices[product] = price
+            self._record.commits += 1
+            self._maybe_crash()
+            self._after_write(product)
+        except (psycopg.Error, raftcache.Error):
+            self._record.failed_writes += 1
 
-        def after_end() -> None:
-            if commits:
-                self._record.prices[product] = price
-                self._record.commits += 1
-                self._maybe_crash()
-
-        self._db.before_commit, self._db.after_end = before_commit, after_end
-        self._shop.raise_price(product, 2 if commits else 1)
+    def _after_write(self, product: int) -> None:
+        if isinstance(self._shop, CacheAsideShop):
+            self._shop.invalidate(product)
 
     def _maybe_crash(self) -> None:
         if random.random() < KILL_RATE:
@@ -158,12 +135,9 @@ class Worker:
 class Application:
     """The workers for one strategy: ``aside``, ``remote`` or ``near``."""
 
-    def __init__(
-        self, strategy: str, database_url: str, cache_urls: list[str], reads_per_commit: int
-    ) -> None:
+    def __init__(self, strategy: str, database_url: str, cache_urls: list[str]) -> None:
         self._strategy, self._database_url, self._cache_urls = strategy, database_url, cache_urls
         self._records = multiprocessing.RawArray(Record, READERS + WRITERS)
-        self._reads_per_commit = reads_per_commit
         self.stopped = False
 
     def total(self, counter: str) -> int:
@@ -195,22 +169,27 @@ class Application:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         logging.getLogger("raftcache.postgres").setLevel(logging.ERROR)  # faults cause warnings
         db = Connection.connect(self._database_url, autocommit=True)
-        client = raftcache.Client(
-            random.sample(self._cache_urls, len(self._cache_urls)),
-            near=LRUCache(1000) if self._strategy == "near" else None,
-        )
-        namespace = client.namespace(f"{self._strategy}:", codec=json, ttl=TTL_S)
-        shop = (CacheAsideShop if self._strategy == "aside" else Shop)(db, namespace)
+        is_reader, is_aside = number < READERS, self._strategy == "aside"
+        shop = self._shop(db) if is_reader or is_aside else None
         worker = Worker(db, shop, list(self._records), number)
         try:
             while True:
-                if number < READERS:
-                    worker.browse()
-                    continue
-                time.sleep(WRITE_INTERVAL_S)
-                # Without this limit, the hit ratio would drop on a slow machine.
-                if self.total("commits") * self._reads_per_commit <= self.total("reads"):
-                    worker.write()
+                product = random.randrange(PRODUCTS)
+                if is_reader:
+                    (worker.preview if random.random() < PREVIEW_RATE else worker.browse)(product)
+                    time.sleep(READ_INTERVAL_S)
+                else:
+                    worker.write(product)
+                    time.sleep(WRITE_INTERVAL_S)
         except raftcache.Error:
-            if number < READERS and self._strategy != "aside":
+            if not is_aside:
                 raise  # the read should have used the database
+
+    def _shop(self, db: Connection) -> Shop | CacheAsideShop:
+        client = raftcache.Client(
+            random.sample(self._cache_urls, len(self._cache_urls)),
+            timeout=CACHE_TIMEOUT_S,
+            near=LRUCache(1000) if self._strategy == "near" else None,
+        )
+        namespace = client.namespace(f"{self._strategy}:", codec=json, ttl=TTL_S)
+        return (CacheAsideShop if self._strategy == "aside" else Shop)(db, namespace)

@@ -10,7 +10,9 @@ import sys
 import tempfile
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
+import psycopg
 import pytest
 
 from jepsen_like.database.__main__ import report
@@ -32,11 +34,10 @@ def run_demo(options: str) -> str:
 
 
 @pytest.mark.e2e
-def test_demo_finds_stale_reads_only_in_cache_aside() -> None:
-    output = run_demo("--rounds 1 --reads 10000")
-    aside, *others = re.findall(r"(\S+) +\S+ +\S+%", output)
-    assert aside != "0"
-    assert others == ["0", "0"]
+def test_demo_finds_stale_reads_and_failed_writes_only_in_cache_aside() -> None:
+    aside, *others = re.findall(r"(\S+) +\S+ +\S+% +\S+ +(\S+)", run_demo("--reads 3000"))
+    assert "0" not in aside
+    assert others == [("0", "0")] * 2
 
 
 @pytest.mark.e2e
@@ -59,7 +60,7 @@ def test_demo_cleans_up_after_interrupt() -> None:
             start_new_session=True,
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         ) as demo:
-            assert any("cache leader" in line for line in demo.stdout)
+            assert any("writers killed" in line for line in demo.stdout)
             pids = descendants(demo.pid)
             os.killpg(demo.pid, signal.SIGINT)
             demo.communicate(timeout=60)
@@ -68,24 +69,43 @@ def test_demo_cleans_up_after_interrupt() -> None:
         assert not os.listdir(directory)
 
 
+def exit_status(record: Record) -> int:
+    return report({"remote": SimpleNamespace(total=lambda counter: getattr(record, counter))})
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("price", "listed", "status"), [(4, 4, 0), (2, 4, 1), (4, 2, 1), (5, 4, 1), (4, 5, 1)]
+    ("prices", "own", "status"),
+    [
+        ((4, 6), 0, 0),
+        ((4, 2), 0, 1),
+        ((5, 4), 0, 1),
+        ((5, 4), 5, 0),
+        ((4, 4), 5, 1),
+        ((5, 5), 5, 1),
+    ],
 )
-def test_checker_rejects_old_and_uncommitted_prices(price: int, listed: int, status: int) -> None:
+def test_checker_rejects_old_and_uncommitted_prices(
+    prices: tuple[int, int], own: int, status: int
+) -> None:
     records = [Record(commits=1), Record(prices=(4,) * PRODUCTS)]
-    shop = SimpleNamespace(price=lambda _: price, page=lambda _: [(0, listed)])
-    Worker(SimpleNamespace(was_used=False), shop, records, 0).browse()
-    application = SimpleNamespace(total=lambda counter: getattr(records[0], counter))
-    assert report({"remote": application}) == status
+    shop = SimpleNamespace(page=lambda _: [*enumerate(prices)])
+    Worker(SimpleNamespace(statements=0), shop, records, 0).browse(0, own)
+    assert exit_status(records[0]) == status
+
+
+@pytest.mark.slow
+def test_checker_rejects_failed_write() -> None:
+    record = Record(commits=1, hits=1)
+    Worker(Mock(transaction=Mock(side_effect=psycopg.Error)), None, [record], 0).write(0)
+    assert exit_status(record) == 1
 
 
 @pytest.mark.nightly
 @pytest.mark.exclusive
-@pytest.mark.parametrize(("strategy", "reads"), [("remote", 50_000), ("near", 450_000)])
-def test_load_has_no_stale_read(strategy: str, reads: int) -> None:
-    faults = "--faults kill pause partition --rounds 3"
-    size = f"--reads {reads} --reads-per-commit {reads // 50}"
-    output = run_demo(f"--strategies {strategy} {size} {faults}")
+@pytest.mark.parametrize("strategy", ["remote", "near"])
+def test_load_has_no_stale_read(strategy: str) -> None:
+    faults = "--faults kill pause partition outage --rounds 4"
+    output = run_demo(f"--strategies {strategy} --reads 50000 {faults}")
     (hit_ratio,) = re.findall(r"(\S+)%", output)
-    assert float(hit_ratio) > 90
+    assert float(hit_ratio) > 50
