@@ -40,6 +40,10 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
         coroutine.send(None)
     except StopIteration as stop:
         return stop.value  # type: ignore[no-any-return]
+    except RuntimeError as error:
+        if error.__cause__ and error.args == ("coroutine raised StopIteration",):  # PEP 479
+            raise error.__cause__ from None  # a function of the application raised it
+        raise
     coroutine.close()
     raise RuntimeError("A blocking operation tried to suspend.")
 

@@ -60,6 +60,9 @@ class Database(abc.ABC):
         """Provide the argument of the application's ``load``."""
         yield self.connection
 
+    async def call(self, load: Any, argument: Any) -> Any:
+        return await self.driver.call(load, argument)
+
     async def select(self, expression: str, *, savepoint: bool = False) -> Any:
         """Return the value of an expression. With ``savepoint``, a failure aborts nothing."""
         statement = f"SELECT json_build_array({expression})::text"
@@ -68,6 +71,8 @@ class Database(abc.ABC):
         try:
             row = await self.query("SAVEPOINT raftcache", statement, "RELEASE raftcache")
         except BaseException:
+            with contextlib.suppress(Exception):  # a hook may have rejected the first savepoint
+                await self.control("SAVEPOINT raftcache")
             with contextlib.suppress(Exception):  # the transaction may have failed before
                 await self.control("ROLLBACK TO raftcache", "RELEASE raftcache")
             raise

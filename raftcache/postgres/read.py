@@ -61,7 +61,7 @@ class Read:
         function: Function,
         database: Database,
         key: bytes,
-        load: Callable[[Any], Any],
+        load: Callable[..., Any],
         explicit_keys: set[bytes],
         ttl: Duration | None,
     ) -> None:
@@ -260,7 +260,7 @@ class Read:
         """Run the function, and return its encoded result. Encoding evaluates a lazy result."""
         self._has_loaded, started_at, data = True, self._driver.monotonic(), b""
         async with self._database.argument() as argument:
-            self._result = await self._driver.call(self._load, argument)
+            self._result = await self._database.call(self._load, argument)
             try:
                 data = self._values._encode(self._result)
                 self._result = self._values._decode(data)

@@ -17,6 +17,7 @@ from tests.support.processes.secure import secure_cluster
 pytestmark = pytest.mark.integration
 
 CASES = "pytest", "-x", "--noconftest", "tests/postgres/django_cases.py"
+DRIVER_CASES = "behavior or connection or request or wrapper or triggers"
 
 
 @pytest.fixture(scope="module")
@@ -48,11 +49,11 @@ def test_other_driver_passes(run: Callable[..., None], driver: str) -> None:
     drivers = packages.directory(
         "postgres-drivers", "psycopg-pool==3.2.6", "psycopg2-binary==2.9.11"
     )
-    run(driver, *CASES, "-k", "invalidate or outage or request", PYTHONPATH=str(drivers))
+    run(driver, *CASES, "-k", DRIVER_CASES, PYTHONPATH=str(drivers))
 
 
 def test_project_passes_through_pgbouncer(run: Callable[..., None], pgbouncer_url: str) -> None:
-    run("pgbouncer", *CASES, "-k", "invalidate or outage or request", url=pgbouncer_url)
+    run("pgbouncer", *CASES, "-k", DRIVER_CASES, url=pgbouncer_url)
 
 
 def test_parallel_test_runner_passes(run: Callable[..., None]) -> None:

@@ -10,7 +10,7 @@ from django.db.backends.utils import CursorWrapper
 
 from raftcache.client.drivers import BLOCKING
 from raftcache.postgres.connections import Database, last_value, psycopg_autocommits
-from raftcache.postgres.loads import observe
+from raftcache.postgres.loads import current_load, observe
 
 
 class Django(Database):
@@ -31,10 +31,15 @@ class Django(Database):
         self.connection.close_if_health_check_failed()
         return self.connection.get_autocommit() and psycopg_autocommits(self.connection.connection)
 
+    async def call(self, load: Any, argument: Any) -> Any:
+        return load()  # unlike the driver, this accepts a coroutine as the result
+
     async def query(self, *statements: str) -> Any:
         with self.connection.cursor() as cursor:
             if hasattr(cursor, "pgresult"):
                 CursorWrapper.execute(cursor, ";".join(statements))
+                if hasattr(cursor, "set_result"):  # an execute wrapper may have skipped results
+                    cursor.set_result(0)
                 return await last_value(cursor, BLOCKING)
             value = None
             for statement in statements:  # psycopg2 keeps only the last result
@@ -57,7 +62,11 @@ def attach(connection: Any, **_: Any) -> None:
 
 def _execute(execute: Any, sql: Any, params: Any, many: bool, context: Any) -> Any:
     observe(context["connection"], sql)
-    return execute(sql, params, many, context)
+    try:
+        return execute(sql, params, many, context)
+    except Error:
+        observe(context["connection"], "SELECT")  # recovers now, because fetches are not observed
+        raise
 
 
 @functools.cache
@@ -65,16 +74,34 @@ def _observed(base: Any) -> type:
     class DatabaseWrapper(base):  # type: ignore[misc]
         __module__ = base.__module__
 
-        def create_cursor(self, *args: Any, **kwargs: Any) -> Any:
-            observe(self)  # ``callproc`` and ``copy`` bypass ``execute_wrappers``
-            return super().create_cursor(*args, **kwargs)
+        def _prepare_cursor(self, cursor: Any) -> Any:
+            cursor = super()._prepare_cursor(cursor)
+            if current_load():
+                observe(self)  # the function may use the driver's cursor
+                cursor.__class__ = _observed_cursor(cursor.__class__)
+            return cursor
 
         def set_autocommit(self, *args: Any, **kwargs: Any) -> None:
             observe(self, "BEGIN")
             super().set_autocommit(*args, **kwargs)
+
+        def rollback(self) -> None:
+            observe(self, "ROLLBACK")
+            super().rollback()
 
         def close(self) -> None:
             observe(self, "ROLLBACK")
             super().close()
 
     return DatabaseWrapper
+
+
+@functools.cache
+def _observed_cursor(base: Any) -> type:
+    class Cursor(base):  # type: ignore[misc]
+        def __getattribute__(self, name: str) -> Any:
+            if name.startswith(("callproc", "copy", "stream")):  # they bypass ``execute_wrappers``
+                observe(self.db, "SELECT" if name == "callproc" else "COPY")
+            return super().__getattribute__(name)
+
+    return Cursor

@@ -142,7 +142,7 @@ def _read(
         if not ttl:  # a TIMEOUT of 0 disables the cache
             return load()
         db = Django(connections[using])
-        return run(Read(options, function, db, key, lambda _: load(), explicit_keys, ttl).get())
+        return run(Read(options, function, db, key, load, explicit_keys, ttl).get())
     started_at = BLOCKING.monotonic()
     result = load()
     seconds = BLOCKING.monotonic() - started_at
@@ -171,6 +171,9 @@ def cached(
     and of the models' fields. The key covers the pickled arguments, including all fields and loaded
     relations of a model instance. A result that cannot be stored is returned, and the logger
     `raftcache.postgres` reports each reason once.
+
+    An `async` function runs under `async_to_sync`, and has the ORM's thread to itself. It must not
+    wait for the queries of tasks that started elsewhere, nor leave tasks that query after it ends.
 
     Args:
         ttl: Seconds or a `timedelta`. Defaults to the cache's `TIMEOUT`.

@@ -1,11 +1,7 @@
 """A database backend that extends PostgreSQL's, as that of PostGIS does."""
 
-from django.db.backends.postgresql import base, schema
-
-
-class SchemaEditor(schema.DatabaseSchemaEditor):
-    pass
+from django.db.backends.postgresql import base
 
 
 class DatabaseWrapper(base.DatabaseWrapper):
-    SchemaEditorClass = SchemaEditor
+    pass

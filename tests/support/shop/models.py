@@ -14,8 +14,8 @@ class Item(models.Model):
     objects = models.QuerySet.as_manager()
 
     @cached
-    def total(self, count):
-        return self.price * count
+    def rank(self):
+        return Item.objects.filter(price__lt=self.price).count()
 
 
 class Product(Item):
@@ -30,6 +30,13 @@ class Offer(Product):
 
 class Book(Product):
     publisher = models.ForeignKey(Brand, models.CASCADE, related_name="books")
+
+
+class Report(models.Model):
+    """Each test creates the kind of relation that it needs."""
+
+    class Meta:
+        managed = False
 
 
 @cached

@@ -28,6 +28,7 @@ CACHES = {
     "default": CACHE,
     "next release": CACHE | {"VERSION": 2},
     "other site": CACHE | {"KEY_PREFIX": "other"},
+    "disabled": CACHE | {"TIMEOUT": 0},
     "down": CACHE | {"LOCATION": "https://127.0.0.1:1"},
     "local": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
 }
