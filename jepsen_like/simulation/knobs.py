@@ -263,7 +263,6 @@ def randomized_knobs(
             restore.callback(core.set_knob, limit, core.set_knob(limit, value))
 
         set_native_knob("random_hash_seed", 0)
-        set_knob("client.locks", "MIN_TTL_FACTOR", 0)  # locks must be able to expire within a run
         for name, limits in KNOBS.items():
             if name == "cache.engine.staging" and not small_stages:
                 continue

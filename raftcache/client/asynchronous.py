@@ -135,8 +135,8 @@ class AsyncNamespace(Operations[V]):
 
         Args:
             key: The lock's name. Its key is `lock:`, the namespace's prefix and the name.
-            ttl: Time after which the lock expires if this process stops renewing it. It must be at
-                least twice the nodes' `max_command_time`: 10 seconds by default.
+            ttl: Time after which the lock expires if this process stops renewing it. A failover or a
+                slow command that outlasts it also ends the lock.
             timeout: Maximum time to acquire the lock. A request may exceed it by up to 1 second. 0
                 tries once, within the client's timeout. None has no limit.
 

@@ -437,8 +437,6 @@ class Call:
                     raise RejectedError("The cluster was replaced.")
                 request.cluster = cluster
                 if request.needs_date:
-                    if request.validate is not None:
-                        request.validate()
                     request.session = pool.take_session(self._process)
                 # The doubt also remains if the caller is interrupted from here on.
                 request.doubts += 1

@@ -55,8 +55,6 @@ T = TypeVar("T")
 LOCK_PREFIX: Final = b"lock:"
 """Precedes the namespace in a lock's key. No eviction policy evicts such keys."""
 RENEWALS_PER_TTL: Final = 3
-MIN_TTL_FACTOR: Final = 2
-"""The minimum TTL as a multiple of ``max_command_time``, for which a renewal may have to wait."""
 VALID_FRACTION: Final = 0.95
 """Fraction of its TTL during which a lock counts as held. The rest allows for clock drift."""
 WAIT_INTERVAL_S: Final = 1.0
@@ -98,15 +96,6 @@ class _Hold:
         if not self._warned:
             self._warned, key = True, self.name.decode(errors="replace")
             log_warning("lock lost: %r %s", key, reason)
-
-
-def _check_ttl(dispatcher: Dispatcher, ttl: float) -> None:
-    if ttl < (minimum := MIN_TTL_FACTOR * dispatcher.max_command_time):
-        raise InvalidRequest(
-            f"The ttl of a lock must be at least {minimum:g} s, because one slow command can delay"
-            f" its renewal by {dispatcher.max_command_time:g} s. Raise the ttl, or lower"
-            " max_command_time on the nodes."
-        )
 
 
 async def _renew(dispatcher: Dispatcher, driver: Driver, holds: list[_Hold]) -> None:
@@ -351,7 +340,6 @@ class _LockBase:
         keys, holder = self._keys, self._driver.process_name().encode()
         request = keys._put_request(self._name, holder, self._ttl_ms, IF_ABSENT)
         request.timeout, request.renewer = self._request_timeout(deadline), hold.ttl_ms.bit_length()
-        request.validate = functools.partial(_check_ttl, keys._dispatcher, hold.ttl)
         hold.renewed_at, hold.lost = self._now(), False
         try:
             hold.token = int((await keys._send(request)).headers[b"raftcache-fencing-token"])
@@ -451,7 +439,6 @@ class Lock(_LockBase):
         is released or this object is no longer referenced.
 
         Raises:
-            InvalidRequest: The TTL is less than twice the nodes' `max_command_time`.
             LockTimeout: Another client held the lock until the timeout.
             Unavailable: The cluster did not respond in time. The lock was not acquired.
             OutcomeUnknown: The caller does not hold the lock, but its key may have been created.

@@ -123,8 +123,6 @@ class Pool:
         self._clock_offset_s = self.background.time() - self.monotonic()
         """The estimated cluster time at which the monotonic clock read 0."""
         self._synchronized_at = -math.inf
-        self.max_command_time = 0.0
-        """The nodes' setting in seconds, or 0 if it is unknown."""
         self._discovered_at = -DISCOVERY_INTERVAL_S
         self._discover_at = 0.0 if options.get("discover", True) else float("inf")
         self._process = ProcessState()
@@ -228,7 +226,7 @@ class Pool:
         return abs(self.background.time() - self._synchronized_at) > SYNCHRONIZATION_INTERVAL_S
 
     async def synchronize(self, driver: Driver, connection: Connection, deadline: float) -> None:
-        """Learn the cluster time and ``max_command_time``, or raise ``AttemptError``.
+        """Learn the cluster time, or raise ``AttemptError``.
 
         This precedes a write, whose date cannot be corrected once it may have been applied. Unlike
         discovery, it needs no permission.
@@ -240,7 +238,6 @@ class Pool:
     def _learn_time(self, response: Response) -> None:
         with contextlib.suppress(KeyError, ValueError):  # a proxy may have responded
             self.set_time(int(response.headers[b"raftcache-time"]))
-            self.max_command_time = float(response.headers[b"raftcache-max-command-time"])
         self._synchronized_at = self.background.time()
 
     def set_time(self, time_us: int) -> None:

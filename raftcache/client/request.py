@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Callable
 from typing import Final
 
 from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
@@ -73,8 +72,6 @@ class Request:
     """If nonzero, the ``timeout`` parameter of every attempt."""
     renewer = 0
     """If nonzero, the connection is then reserved for the essential requests with this value."""
-    validate: Callable[[], None] | None = None
-    """Called before a write is dated, when ``Pool.synchronize`` has run."""
     first_key = b""
     """The key by which to route a request whose target has none."""
     node: Node | None = None

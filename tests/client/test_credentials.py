@@ -88,7 +88,6 @@ def test_lock_watch_and_near_cache_survive_rotation(
         "near_cache_prefixes": "near:",
         "near_cache_lease": "500ms",
         "groups": 1,
-        "max_command_time": 2,
     }
     environment = {"RAFTCACHE_PASSWORD_FILE": str(accepted)}
     spec = ClusterSpec(

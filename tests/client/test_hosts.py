@@ -29,7 +29,6 @@ LIBRARIES = "celery==5.7.0 eventlet==0.41.4 gevent==26.9.0 gunicorn==27.0.1 uvic
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     settings: Any = {"groups": 1, "memory": True, "near_cache_prefixes": "near:"}
-    settings["max_command_time"] = 1  # allows short locks
     with (
         secure_cluster(1, **settings) as running,
         credentials_of(running),

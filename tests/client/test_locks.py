@@ -37,11 +37,6 @@ def client(shared: Cluster) -> Iterator[Client]:
 
 
 @pytest.fixture
-def short_ttls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "MIN_TTL_FACTOR", 0)
-
-
-@pytest.fixture
 def keys(client: Client, request: pytest.FixtureRequest) -> Any:
     return client.namespace(f"{request.node.name}:")
 
@@ -147,7 +142,6 @@ def test_lock_follows_with_block_to_another_thread(keys: Any, stored: Any) -> No
     assert not stored.exists("l")
 
 
-@pytest.mark.usefixtures("short_ttls")
 async def test_lock_that_cannot_be_released_expires(
     keys: Any, stored: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -191,12 +185,10 @@ def test_lock_of_ended_thread_does_not_pass_to_a_competitor(keys: Any) -> None:
         lock.release()
 
 
-def test_lock_rejects_ttl_that_a_slow_command_can_exhaust() -> None:
-    with Cluster(1, memory=True, max_command_time=20) as cluster, cluster.client() as client:
-        with pytest.raises(raftcache.InvalidRequest, match=r"at least 40 s.*max_command_time"):
-            client.lock("l", ttl=39).acquire()
-        with client.lock("l", ttl=40, timeout=0):  # raises LockLost if the flush removes it
-            client.flush()
+def test_lock_with_short_ttl_survives_flush(client: Client) -> None:
+    with client.lock("short", ttl=5) as lock:  # raises LockLost if the flush removes it
+        client.flush()
+        assert lock.held and client.entry("lock:short").ttl <= 5
 
 
 def test_lock_survives_deletion_of_shorter_prefix(client: Client) -> None:
@@ -265,7 +257,6 @@ def interrupt_once(visited: set[object], errors: list[BaseException]) -> Iterato
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-@pytest.mark.usefixtures("short_ttls")
 def test_lock_interrupted_anywhere_expires_and_stays_usable(keys: Any, stored: Any) -> None:
     visited, errors, used = set(), [], []
     for number in itertools.count():

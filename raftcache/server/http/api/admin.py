@@ -362,15 +362,13 @@ async def health(request: web.Request, query: Query) -> web.Response:
 
     The `Raftcache-Cluster-Digest` header is the hexadecimal SHA-256 digest of the cluster ID. With
     it, a client can recognize a member before it sends credentials. `Raftcache-Time` is the
-    cluster time in microseconds, for `Idempotency-Time`. `Raftcache-Max-Command-Time` is the
-    setting `max_command_time` in seconds, by which a slow command can delay the renewal of a lock.
+    cluster time in microseconds, for `Idempotency-Time`.
     """
     server = server_of(request)
     digest = hashlib.sha256(server.service.reporter.cluster_id().encode()).hexdigest()
     headers = {
         "Raftcache-Cluster-Digest": digest,
         "Raftcache-Time": str(int(server.service.wall() * 1e6)),
-        "Raftcache-Max-Command-Time": f"{server.limits.max_command_time:g}",
     }
     return web.Response(headers=_TEXT | headers, body=b"ok\n")
 
