@@ -39,6 +39,7 @@ x-environment: &environment
   RAFTCACHE_PASSWORD: ${RAFTCACHE_PASSWORD:-}
   # Without a password, a node that listens on a non-loopback address requires this setting.
   RAFTCACHE_ALLOW_UNAUTHENTICATED: "true"
+  RAFTCACHE_TRACES_ENDPOINT: ${RAFTCACHE_TRACES_ENDPOINT:-}
 
 services:
   n1:
@@ -49,6 +50,7 @@ services:
       dockerfile: docker/Dockerfile
       args:
         BASE: ${RAFTCACHE_BASE:-python:3.12-slim}
+        EXTRAS: ${RAFTCACHE_TRACES_ENDPOINT:+traces}
         PIP_INDEX_URL: ${PIP_INDEX_URL:-}
         PIP_EXTRA_INDEX_URL: ${PIP_EXTRA_INDEX_URL:-}
         PIP_TRUSTED_HOST: ${PIP_TRUSTED_HOST:-}

@@ -34,6 +34,7 @@ from raftcache.client import (
     Unavailable,
     WrongType,
 )
+from raftcache.client.codecs import COMPRESSED, compress, decompress
 from raftcache.client.errors import log_warning
 
 # Nodes protect these prefixes from eviction. A ``KEY_PREFIX`` has its ``@`` percent-encoded.
@@ -51,15 +52,22 @@ _MISSING: Final = object
 
 
 class _Codec:
-    @staticmethod
-    def dumps(value: Any) -> bytes:
+    _is_trusted = True
+    """As in Django's own backends, ``get_or_set`` stores any pickle, and raises pickling errors."""
+
+    def __init__(self, compresses: bool) -> None:
+        self._compresses = compresses
+
+    def dumps(self, value: Any) -> bytes:
         if type(value) is int and value.bit_length() <= 64:
             return b"%d" % value
-        return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+        data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+        return compress(data) if self._compresses else data
 
-    @staticmethod
-    def loads(data: bytes) -> Any:
-        return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
+    def loads(self, data: bytes) -> Any:
+        if data.startswith(pickle.PROTO):
+            return pickle.loads(data)
+        return pickle.loads(decompress(data)) if data.startswith(COMPRESSED) else int(data)
 
 
 def _create_client(identity: str, urls: str | list[str], near: Any, options: Any) -> None:
@@ -108,7 +116,8 @@ class Cache(BaseCache):  # type: ignore[misc]
             `near` may also be a number of keys. `MAX_ENTRIES` and `CULL_FREQUENCY` are ignored.
             With the option `ignore_failed_fills`, `set`, `set_many` and `add` return normally if
             the cluster is unavailable or has no room for the value, except for sessions. An older
-            value can then be readable after an outage.
+            value can then be readable after an outage. With `compress`, values of 1 KB to 64 MB are
+            compressed. Compressed values are readable without the option.
 
     Attributes:
         client: The client, for locks and other features. Its keys have no prefix. Backends with the
@@ -130,13 +139,14 @@ class Cache(BaseCache):  # type: ignore[misc]
         for name in ("MAX_ENTRIES", "CULL_FREQUENCY"):  # the cluster's eviction policy applies
             options.pop(name, None)
         self._ignores_failed_fills = options.pop("ignore_failed_fills", False)
+        codec = _Codec(options.pop("compress", False))
         # The representation of a ``cachetools`` cache changes with its contents.
         near = options.pop("near", None)
         identity = repr((urls, options, near if isinstance(near, int) else id(near)))
         if identity not in _clients:
             _create_client(identity, urls, near, options)
         self.client = _clients[identity]
-        self.namespace = self.client.namespace("django:", codec=_Codec)
+        self.namespace = self.client.namespace("django:", codec=codec)
         self._optional = Namespace(self.namespace._keys._optional())
         self._custom_key_func = None if self.key_func is default_key_func else self.key_func
         self.key_func = self._scoped_key

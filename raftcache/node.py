@@ -278,7 +278,8 @@ class Node:
     def _close_cycles(self) -> None:
         """Give components what had to be constructed after them. None of it has a default."""
         # Transactions send their steps through the router, which passes transactions to them.
-        self.router.forwarder.to_sequencer = self.sequencer.submit
+        self.forwarder = self.router.forwarder
+        self.forwarder.to_sequencer = self.sequencer.submit
         self.router.resolver = self._resolver
         self.router.reroute = partial(ReroutedPipeline, self.transactions, self.sequencer)
         # The user table is written through the router, which needs the controller's budgets.

@@ -4,7 +4,9 @@ The package imports no server code. Members with a leading underscore are privat
 
 - ``blocking``: ``Client`` and ``Namespace``.
 - ``asynchronous``: ``AsyncClient`` and ``AsyncNamespace``.
-- ``caching``: ``get_or_compute`` and ``cached``.
+- ``caching``: ``get_or_compute`` and ``cached``. ``key_format``: the keys of a cached function.
+  ``introspection``: its annotations, arguments and results.
+- ``codecs``: the encoding and compression of values.
 - ``transactions``: optimistic transactions.
 - ``locks``: locks with fencing tokens.
 - ``watch``: streams of key changes.
@@ -22,12 +24,13 @@ The package imports no server code. Members with a leading underscore are privat
 - ``drivers``, ``asyncio_driver``: waiting in a thread or in an asyncio task.
 - ``threads``: background threads, also under gevent and eventlet.
 - ``options``: the arguments of a client. ``credentials``: its password and TLS files.
-- ``errors``: the exceptions. ``stats``: the counters.
+- ``errors``: the exceptions. ``stats``: the counters. ``tracing``: OpenTelemetry spans.
 """
 
 from raftcache.client.asynchronous import AsyncClient, AsyncNamespace
 from raftcache.client.blocking import Client, Namespace
 from raftcache.client.caching import CachedFunction, Uncached
+from raftcache.client.codecs import Codec
 from raftcache.client.errors import (
     CommandFailed,
     Conflict,
@@ -46,7 +49,7 @@ from raftcache.client.errors import (
     WrongType,
 )
 from raftcache.client.locks import AsyncLock, Lock
-from raftcache.client.operations import Codec, Entry
+from raftcache.client.operations import Entry
 from raftcache.client.stats import Stats
 from raftcache.client.transactions import AsyncTransaction, Transaction
 from raftcache.client.watch import AsyncWatch, Changed, Removed, Resync, Watch

@@ -9,11 +9,12 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
 from raftcache.client import caching
 from raftcache.client.caching import CachedFunction
+from raftcache.client.codecs import CodecLike, to_bytes
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import Driver
 from raftcache.client.errors import InvalidRequest
 from raftcache.client.locks import AsyncLock
-from raftcache.client.operations import Codec, Key, Operations, json_request, to_base64, to_bytes
+from raftcache.client.operations import Key, Operations, json_request, to_base64
 from raftcache.client.options import Duration, Options, seconds
 from raftcache.client.request import Request, Retry
 from raftcache.client.stats import Stats
@@ -30,13 +31,25 @@ class AsyncNamespace(Operations[V]):
     """A `Namespace` whose operations are awaited."""
 
     @overload
-    def namespace(self, prefix: Key = "", *, ttl: Duration | None = None) -> AsyncNamespace[V]: ...
+    def namespace(
+        self, prefix: Key = "", *, ttl: Duration | None = None, compress: bool | None = None
+    ) -> AsyncNamespace[V]: ...
     @overload
     def namespace(
-        self, prefix: Key = "", *, codec: Codec[T], ttl: Duration | None = None
+        self,
+        prefix: Key = "",
+        *,
+        codec: CodecLike[T],
+        ttl: Duration | None = None,
+        compress: bool | None = None,
     ) -> AsyncNamespace[T]: ...
     def namespace(
-        self, prefix: Key = "", *, codec: Codec[Any] | None = None, ttl: Duration | None = None
+        self,
+        prefix: Key = "",
+        *,
+        codec: CodecLike[Any] | None = None,
+        ttl: Duration | None = None,
+        compress: bool | None = None,
     ) -> AsyncNamespace[Any]:
         """Return a view of the keys with a prefix, which shares the client's connections.
 
@@ -45,12 +58,14 @@ class AsyncNamespace(Operations[V]):
             codec: Encodes and decodes the values. Defaults to the codec of this namespace.
             ttl: Default TTL of the values, in seconds or as a `timedelta`. Defaults to that of this
                 namespace. `math.inf` means no expiration.
+            compress: True compresses values of 1 KB to 64 MB with zlib. False only reads compressed
+                values. Both read uncompressed ones. Defaults to the option of this namespace.
 
         Raises:
-            TypeError: The codec lacks `dumps` or `loads`.
+            TypeError: `codec` is not one of the objects that `Codec` lists.
         """
         child = AsyncNamespace[Any](self._dispatcher, self._driver)
-        return child._narrow(self, prefix, codec, ttl)
+        return child._narrow(self, prefix, codec, ttl, compress)
 
     async def keys(self, prefix: Key = "") -> AsyncIterator[str]:
         """Iterate over the keys with a prefix, in ascending order of their bytes.
@@ -76,7 +91,8 @@ class AsyncNamespace(Operations[V]):
         ttl: Duration | None = None,
         refresh: Duration | None = None,
         lease: Duration | None = None,
-        codec: Codec[Any] | None = None,
+        codec: CodecLike[Any] | None = None,
+        compress: bool | None = None,
     ) -> Any:
         """Return the value of a key, or compute it with `function()` and store it.
 
@@ -94,15 +110,19 @@ class AsyncNamespace(Operations[V]):
             lease: Maximum time for the computation. After that, another client takes over, and the
                 result is not stored. Defaults to 30 seconds, or to `refresh` if that is longer.
             codec: Defaults to the codec of the namespace.
+            compress: As in `namespace`.
 
         Returns:
-            The value. It passes through the codec, so a hit and a miss have the same type.
+            The value. A result that the codec rejects or changes is returned as it is, and is not
+            stored. A stored value that cannot be decoded is replaced. Without a codec, a `str`
+            becomes `bytes`, as with `set` and `get`.
 
         Raises:
             InvalidRequest: `refresh` is not shorter than the TTL.
             WrongType: The key holds a collection.
         """
-        keys = Operations[Any](self._dispatcher, self._driver)._narrow(self, "", codec, ttl)
+        keys: Operations[Any] = Operations(self._dispatcher, self._driver)
+        keys._narrow(self, "", codec, ttl, compress)
         return await caching.Recaching(keys, refresh, lease).get(key, function)
 
     def cached(
@@ -112,22 +132,30 @@ class AsyncNamespace(Operations[V]):
         ttl: Duration | None = None,
         refresh: Duration | None = None,
         lease: Duration | None = None,
-        codec: Codec[Any] | None = None,
+        codec: CodecLike[Any] | None = None,
+        compress: bool | None = None,
     ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
         """Return a decorator that turns a function into a `CachedFunction`.
 
         Both clients can decorate `def` and `async def` functions, and methods. Each call uses
-        `get_or_compute`, which describes `ttl`, `refresh`, `lease` and `codec`.
+        `get_or_compute`, which describes `ttl`, `refresh`, `lease` and `compress`.
+
+        If a field of the key has no stable text, or the codec rejects or changes the result, a
+        call returns the function's result without storing it. This is logged once per function.
 
         Args:
             key: A format string with the function's parameters, such as `"user:{self.id}:{year}"`,
                 or a function that takes the same parameters and returns the key. It receives all
-                arguments, including defaults, by position where possible.
+                arguments, including defaults, by position where possible. In a format string,
+                different values give different keys. A key function must ensure that itself.
+            codec: Defaults to the codec of the namespace, and then to one for the function's return
+                annotation. `json` and `msgspec` also use the annotation to restore models.
 
         Raises:
             TypeError: A field of `key` is not a parameter of the decorated function.
         """
-        keys = Operations[Any](self._dispatcher, self._driver)._narrow(self, "", codec, ttl)
+        keys: Operations[Any] = Operations(self._dispatcher, self._driver)
+        keys._narrow(self, "", codec, ttl, compress)
         return caching.decorator(keys, key, refresh, lease)
 
     def lock(self, key: Key, *, ttl: Duration = 30, timeout: Duration | None = None) -> AsyncLock:
@@ -135,8 +163,8 @@ class AsyncNamespace(Operations[V]):
 
         Args:
             key: The lock's name. Its key is `lock:`, the namespace's prefix and the name.
-            ttl: Time after which the lock expires if this process stops renewing it. A failover or a
-                slow command that outlasts it also ends the lock.
+            ttl: Time after which the lock expires if this process stops renewing it. A failover or
+                a slow command that outlasts it also ends the lock.
             timeout: Maximum time to acquire the lock. A request may exceed it by up to 1 second. 0
                 tries once, within the client's timeout. None has no limit.
 
@@ -247,6 +275,8 @@ class AsyncClient(AsyncNamespace[bytes]):
         encoded = [{"$base64": to_base64(_argument(each))} for each in arguments]
         retry = Retry.REPEATABLE if idempotent else Retry.NEVER
         request = json_request(retry, b"/v1/commands", encoded)
+        name = _argument(arguments[0]).upper()  # a mistake such as "GET key" must not reach a span
+        request.operation = name.decode() if name.replace(b"_", b"").isalpha() else "command"
         request.timeout = None if timeout is None else seconds(timeout, "timeout")
         return _reply((await self._send(request)).json()["result"])
 
@@ -258,7 +288,7 @@ class AsyncClient(AsyncNamespace[bytes]):
         Raises:
             OutcomeUnknown: Keys may remain. Call the method again to delete them.
         """
-        await self._send(Request(Retry.NEVER, b"POST", b"/v1/flush", body=b""))
+        await self._send(Request(Retry.NEVER, b"POST", b"/v1/flush", body=b"").named("flush"))
 
     async def get_json(self, target: str) -> Any:
         """Send `GET` to another endpoint of the HTTP API, and return the decoded response.
@@ -275,7 +305,7 @@ class AsyncClient(AsyncNamespace[bytes]):
             or " " in target
         ):
             raise InvalidRequest("The target must be a percent-encoded path.")
-        request = Request(Retry.READ, b"GET", target.encode())
+        request = Request(Retry.READ, b"GET", target.encode()).named("get_json")
         request.is_slow = request.accepts_timeout = target.startswith("/v1/keys?")
         request.needs_quorum = request.is_slow
         return (await self._send(request)).json()

@@ -12,12 +12,12 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, 
 
 from raftcache.client.asynchronous import AsyncClient, AsyncNamespace
 from raftcache.client.caching import CachedFunction
+from raftcache.client.codecs import CodecLike
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import BLOCKING, run
 from raftcache.client.fast_path import attempt
 from raftcache.client.locks import Lock
 from raftcache.client.operations import (
-    Codec,
     Consistency,
     Entry,
     Key,
@@ -55,15 +55,27 @@ class Namespace(Generic[V]):
         return self._keys._using(self._keys._dispatcher.asyncio)
 
     @overload
-    def namespace(self, prefix: Key = "", *, ttl: Duration | None = None) -> Namespace[V]: ...
+    def namespace(
+        self, prefix: Key = "", *, ttl: Duration | None = None, compress: bool | None = None
+    ) -> Namespace[V]: ...
     @overload
     def namespace(
-        self, prefix: Key = "", *, codec: Codec[T], ttl: Duration | None = None
+        self,
+        prefix: Key = "",
+        *,
+        codec: CodecLike[T],
+        ttl: Duration | None = None,
+        compress: bool | None = None,
     ) -> Namespace[T]: ...
     def namespace(
-        self, prefix: Key = "", *, codec: Any = None, ttl: Duration | None = None
+        self,
+        prefix: Key = "",
+        *,
+        codec: Any = None,
+        ttl: Duration | None = None,
+        compress: bool | None = None,
     ) -> Namespace[Any]:
-        return Namespace(self._keys.namespace(prefix, codec=codec, ttl=ttl))
+        return Namespace(self._keys.namespace(prefix, codec=codec, compress=compress, ttl=ttl))
 
     @overload
     def get(self, key: Key) -> V | None: ...
@@ -166,11 +178,14 @@ class Namespace(Generic[V]):
         ttl: Duration | None = None,
         refresh: Duration | None = None,
         lease: Duration | None = None,
-        codec: Codec[Any] | None = None,
+        codec: CodecLike[Any] | None = None,
+        compress: bool | None = None,
     ) -> Any:
         keys = self._keys
         return run(
-            keys.get_or_compute(key, function, ttl=ttl, refresh=refresh, lease=lease, codec=codec)
+            keys.get_or_compute(
+                key, function, ttl=ttl, refresh=refresh, lease=lease, codec=codec, compress=compress
+            )
         )
 
     def cached(
@@ -180,9 +195,12 @@ class Namespace(Generic[V]):
         ttl: Duration | None = None,
         refresh: Duration | None = None,
         lease: Duration | None = None,
-        codec: Codec[Any] | None = None,
+        codec: CodecLike[Any] | None = None,
+        compress: bool | None = None,
     ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
-        return self._keys.cached(key, ttl=ttl, refresh=refresh, lease=lease, codec=codec)
+        return self._keys.cached(
+            key, ttl=ttl, refresh=refresh, lease=lease, codec=codec, compress=compress
+        )
 
     def lock(self, key: Key, *, ttl: Duration = 30, timeout: Duration | None = None) -> Lock:
         return Lock(self._keys, key, ttl, timeout)
@@ -246,6 +264,8 @@ class Client(Namespace[bytes]):
             event loop. Defaults to 64.
         near: A `cachetools` cache, such as `LRUCache(10_000)`, in which to keep copies of the keys
             in the cluster's `near_cache_prefixes`. Reads of these copies are linearizable.
+        tracer_provider: An OpenTelemetry `TracerProvider`. Defaults to the global one, once the
+            application has set it. `NoOpTracerProvider()` disables the client's spans.
 
     Raises:
         ValueError: A URL is invalid, an `http` URL is combined with TLS, `token` is combined with

@@ -18,10 +18,21 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import re
+import sys
 from collections.abc import Callable
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Final,
+    Generic,
+    ParamSpec,
+    TypeVar,
+    get_origin,
+    overload,
+)
 
+from raftcache.client.codecs import Declared
 from raftcache.client.connection import Response
 from raftcache.client.drivers import BLOCKING, Driver, propagate_interruption
 from raftcache.client.errors import (
@@ -39,6 +50,10 @@ from raftcache.client.operations import Entry, Key, Operations, entry_of, key_ta
 from raftcache.client.options import Duration, milliseconds
 from raftcache.client.request import Request, Retry
 
+if TYPE_CHECKING:
+    from raftcache.client.key_format import KeyFormat
+    from raftcache.client.tracing import Tracer
+
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 R = TypeVar("R")
@@ -53,6 +68,8 @@ function whose results are never stored would run one after another.
 MIN_POLL_INTERVAL_S: Final = 0.02
 MAX_POLL_INTERVAL_S: Final = 0.25
 """Time after which a waiting process checks whether the refresh lease has ended."""
+_UNDECODABLE: Final = object()
+_NO_KEY: Final = "the key has no stable text; use a field such as {user.id}"
 
 
 class Uncached(Generic[R]):
@@ -81,10 +98,12 @@ class _Claim:
 class Recaching:
     """The settings and the logic of ``get_or_compute`` for the namespace ``keys``."""
 
+    span_name = "get_or_compute"
+
     def __init__(
         self, keys: Operations[Any], refresh: Duration | None, lease: Duration | None
     ) -> None:
-        self.keys = keys
+        self.keys, self.warnings = keys, keys._dispatcher.warnings
         self._refresh_ms = 0 if refresh is None else milliseconds(refresh, "refresh")
         if keys._ttl_ms and self._refresh_ms >= keys._ttl_ms:
             raise InvalidRequest("refresh must be shorter than ttl.")
@@ -95,19 +114,67 @@ class Recaching:
     def _is_fresh(self, entry: Entry[bytes]) -> bool:
         return entry.ttl is None or entry.ttl * 1000 >= self._refresh_ms
 
-    async def get(self, key: Key, function: Callable[[], Any]) -> Any:
-        """Return the stored value of ``key``, or compute it with ``function``."""
+    def warn(
+        self, event: str, function: Callable[..., Any], reason: str, error: Exception | None = None
+    ) -> None:
+        """Log once per function and reason. The message of ``error`` could contain a value."""
+        if error is not None:
+            propagate_interruption(error)
+        if (warning := (name := _name_of(function), reason)) not in self.warnings:
+            self.warnings.add(warning)
+            cause = "" if error is None else f" error={type(error).__name__}"
+            log_warning("%s: function=%s reason=%s%s", event, name, reason, cause)
+
+    async def get(self, key: Key | None, function: Callable[[], Any]) -> Any:
+        """Return the stored value of ``key``, or compute it. Without a key, nothing is stored."""
+        keys, near = self.keys, self.keys._near
+        name = b"" if key is None else keys._name(key)
+        # A near cache hit has no span, which would cost many times more than the hit.
+        if near is not None and (copy := near.get(name)) is not None and copy.value is not None:
+            is_fresh = (
+                copy.ttl is None
+                or (copy.read_at + copy.ttl - near.now()) * 1000 >= self._refresh_ms
+            )
+            if is_fresh and (value := self._decode(copy.value, function)) is not _UNDECODABLE:
+                keys._counters.near_hits += 1
+                return value
+        # A cached query has its own counters and its own span.
+        if (tracer := keys._dispatcher.tracer()) and keys._counters is keys._dispatcher.counters:
+            return await self._get_in_span(tracer, name, function)
+        return await self._get(name, function)
+
+    async def _get_in_span(self, tracer: Tracer, name: bytes, function: Callable[[], Any]) -> Any:
+        outcome = {"raftcache.hit": True}
+
+        def compute() -> Any:
+            outcome["raftcache.hit"] = False
+            return function()
+
+        compute.__qualname__ = _name_of(function)
+        return await tracer.call(self.span_name, lambda: self._get(name, compute), outcome.copy)
+
+    async def _get(self, name: bytes, function: Callable[[], Any]) -> Any:
         keys, driver = self.keys, self.keys._driver
-        name, claims = keys._name(key), keys._dispatcher.process().computations
+        if not name:
+            keys._counters.misses += 1
+            result = await driver.call(function)
+            return result.value if isinstance(result, Uncached) else result
+        claims = keys._dispatcher.process().computations
         entry = None
         for waits_left in range(MAX_WAITS, -1, -1):
             try:
                 entry = await keys._read(name, counts=waits_left == MAX_WAITS)
-            except Unavailable:
+            except (Unavailable, TooLarge) as error:
+                if isinstance(error, TooLarge):
+                    self.warn("result not stored", function, "the key is too long")
                 keys._counters.misses += waits_left == MAX_WAITS
                 break
             if entry is not None and self._is_fresh(entry):
-                break
+                if (value := self._decode(entry.value, function)) is not _UNDECODABLE:
+                    return value
+                with contextlib.suppress(Error):  # a node grants no lease on a fresh value
+                    await keys.delete(name[len(keys._prefix) :], if_version=entry.version)
+                entry = None
             own, slot = _Claim(driver, self._lease_ms / 1000), (driver.scope(), name)
             try:
                 other = claims.setdefault(slot, own)
@@ -129,10 +196,35 @@ class Recaching:
                 break
             remaining_s = min(own.until, other.until) - driver.monotonic()
             await driver.wait_for_event(other.done, max(0.0, remaining_s))
-        if entry is not None:
-            return keys._decode(entry.value)
-        result = await driver.call(function)
-        return result.value if isinstance(result, Uncached) else keys._decode(keys._encode(result))
+        if entry and (value := self._decode(entry.value, function)) is not _UNDECODABLE:
+            return value
+        return self._encode(await driver.call(function), function)[0]
+
+    def _decode(self, data: bytes, function: Callable[[], Any]) -> Any:
+        try:
+            return self.keys._decode(data)
+        except Exception as error:
+            self.warn("stored value ignored", function, "the codec cannot decode it", error)
+            return _UNDECODABLE
+
+    def _encode(self, result: Any, function: Callable[[], Any]) -> tuple[Any, bytes | None]:
+        """Return the value for the caller, and the data to store if the result survives."""
+        from raftcache.client.introspection import is_faithful
+
+        if isinstance(result, Uncached):
+            return result.value, None
+        keys, codec = self.keys, self.keys._format[0]
+        reason = "the result does not survive the codec; check the return annotation and the codec"
+        try:
+            decoded = keys._decode(data := keys._encode(result))
+            if codec is None or hasattr(codec, "_is_trusted") or is_faithful(result, decoded):
+                return decoded, data
+            self.warn("result not stored", function, reason)
+        except Exception as error:
+            if hasattr(codec, "_is_trusted"):
+                raise
+            self.warn("result not stored", function, reason, error)
+        return result, None
 
     async def _acquire(self, claim: _Claim, name: bytes, waits_left: int) -> Entry[bytes] | None:
         """Wait for a value or the lease. Return the value, if any, and set ``claim.token``."""
@@ -160,8 +252,9 @@ class Recaching:
     async def _request_lease(self, claim: _Claim, name: bytes) -> Response:
         """Read a key with ``recache``, and release a lease whose grant may have been lost."""
         target = key_target(name, b"?recache=%dms&recache_owner=%d" % (self._lease_ms, claim.owner))
+        request = Request(Retry.REPEATABLE, b"GET", target).named("acquire_lease")
         try:
-            response = await self.keys._send(Request(Retry.REPEATABLE, b"GET", target))
+            response = await self.keys._send(request)
         except BaseException as error:
             if not isinstance(error, NotApplied):
                 self._release_in_background(claim, name)
@@ -181,11 +274,7 @@ class Recaching:
         """Return the result of ``function``, and store it with the claim's lease if possible."""
         keys = self.keys
         try:
-            result = await keys._driver.call(function)
-            if isinstance(result, Uncached):
-                await self._abandon(claim, name)
-                return result.value
-            data = keys._encode(result)
+            result, data = self._encode(await keys._driver.call(function), function)
         except Exception as error:
             await self._abandon(claim, name)
             propagate_interruption(error)
@@ -193,12 +282,16 @@ class Recaching:
                 raise
             with contextlib.suppress(Error):
                 # The old value may have been invalidated or have expired since it was read.
-                if entry := await keys._read(name, counts=False):
+                entry = await keys._read(name, counts=False)
+                if entry and (value := self._decode(entry.value, function)) is not _UNDECODABLE:
                     log_warning("refresh failed: key=%r", name, exc_info=error)
-                    return keys._decode(entry.value)
+                    return value
             raise
-        await self._store(claim, name, data)
-        return keys._decode(data)
+        if data is None:
+            await self._abandon(claim, name)
+        else:
+            await self._store(claim, name, data)
+        return result
 
     async def _store(self, claim: _Claim, name: bytes, data: bytes) -> None:
         keys, ttl_ms = self.keys, self.keys._ttl_ms
@@ -223,6 +316,7 @@ class Recaching:
     def _release_in_background(self, claim: _Claim, name: bytes) -> None:
         dispatcher, request = self.keys._dispatcher, _release_request(claim, name)
         request.is_essential = True  # otherwise, the lease would outlast a short outage
+        request.trace_context = dispatcher.trace_context()
 
         async def release() -> None:
             if not claim.token:  # do not overtake the interrupted request for the lease
@@ -234,9 +328,15 @@ class Recaching:
             dispatcher.background.spawn(release())
 
 
+def _name_of(function: Callable[..., Any]) -> str:
+    while isinstance(function, functools.partial):
+        function = function.func
+    return getattr(function, "__qualname__", type(function).__qualname__)
+
+
 def _release_request(claim: _Claim, name: bytes) -> Request:
     target = key_target(name, b"/release?recache_owner=%d" % claim.owner)
-    request = Request(Retry.REPEATABLE, b"POST", target, body=b"")
+    request = Request(Retry.REPEATABLE, b"POST", target, body=b"").named("release_lease")
     request.ignores_close = True
     return request
 
@@ -259,21 +359,31 @@ class CachedFunction(Generic[P, R]):
         self,
         function: Callable[P, R],
         recaching: Recaching,
-        key_of: Callable[..., Key],
+        key_format: KeyFormat,
         bound: tuple[Any, ...] = (),
     ) -> None:
         functools.update_wrapper(self, function.__get__(*bound) if bound else function, updated=())
         self._function: Any = function
-        self._recaching, self._key_of, self._bound = recaching, key_of, bound
+        self._recaching, self._key_format, self._bound = recaching, key_format, bound
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         call = functools.partial(self._function, *self._bound, *args, **kwargs)
         recaching = self._recaching
-        return recaching.keys._driver.expose(recaching.get(self.key(*args, **kwargs), call))  # type: ignore[no-any-return]
+        try:
+            if (key := self._key_format.key(self._bound + args, kwargs)) is None:
+                recaching.warn("result not stored", call, _NO_KEY)
+        except Exception as error:
+            key = None
+            recaching.warn("result not stored", call, "the key cannot be computed", error)
+        return recaching.keys._driver.expose(recaching.get(key, call))  # type: ignore[no-any-return]
 
-    def key(self, *args: P.args, **kwargs: P.kwargs) -> Key:
-        """Return the key of the result for these arguments, without the namespace's prefix."""
-        return self._key_of(*self._bound, *args, **kwargs)
+    def key(self, *args: P.args, **kwargs: P.kwargs) -> Key | None:
+        """Return the key of the result for these arguments, without the namespace's prefix.
+
+        Returns:
+            None if a field has no stable text, so that the result is never stored.
+        """
+        return self._key_format.key(self._bound + args, kwargs)
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Delete the cached result for these arguments.
@@ -286,7 +396,12 @@ class CachedFunction(Generic[P, R]):
         keys = self._recaching.keys
         if args and not self._bound:
             _check_receiver(self._function, args[0])
-        return keys._driver.expose(keys.delete(self.key(*args, **kwargs)))
+        key = self.key(*args, **kwargs)
+
+        async def delete() -> bool:
+            return key is not None and await keys.delete(key)
+
+        return keys._driver.expose(delete())
 
     @overload
     def __get__(self, instance: None, owner: Any = None) -> CachedFunction[P, R]: ...
@@ -297,7 +412,7 @@ class CachedFunction(Generic[P, R]):
     def __get__(self, instance: object, owner: Any = None) -> Any:
         if instance is None or self._bound:
             return self
-        return CachedFunction(self._function, self._recaching, self._key_of, (instance,))
+        return CachedFunction(self._function, self._recaching, self._key_format, (instance,))
 
     def __getattr__(self, name: str) -> Any:
         # With ``__code__`` and similar attributes, ``inspect`` recognizes a coroutine function.
@@ -329,27 +444,26 @@ def decorator(
 ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
     """Return the decorator for ``AsyncNamespace.cached``."""
     import inspect
-    import string
+
+    from raftcache.client.introspection import alternatives, annotation_of
+    from raftcache.client.key_format import KeyFormat
 
     def decorate(*args: Any, **kwargs: Any) -> CachedFunction[P, R]:
         # After ``@cached`` without a key, this receives the arguments of the user's function.
         if kwargs or len(args) != 1 or not callable(function := args[0]):
             raise TypeError('cached needs a key and a function: use @cached("report:{year}").')
-        signature = inspect.signature(function)
+        scope = sys._getframe(1).f_locals
+        key_format = KeyFormat(key, function, scope)
+        declared = annotation_of(function, "return", scope)
 
-        def key_of(*args: Any, **kwargs: Any) -> Key:
-            # Every way to pass the same arguments must lead to the same key.
-            bound = signature.bind(*args, **dict(sorted(kwargs.items())))
-            bound.apply_defaults()
-            if isinstance(key, str):
-                return key.format_map(bound.arguments)
-            return key(*bound.args, **bound.kwargs)
+        def return_types() -> list[Any]:
+            kind = annotation_of(function, "return", {}) if declared is Any else declared
+            return [x for x in alternatives(kind) if (get_origin(x) or x) is not Uncached]
 
-        for _, field, _, _ in string.Formatter().parse(key) if isinstance(key, str) else ():
-            if field is not None and re.split(r"[.\[]", field)[0] not in signature.parameters:
-                raise TypeError(f"The field {{{field}}} of the key is not a parameter name.")
         driver = keys._dispatcher.asyncio if inspect.iscoroutinefunction(function) else BLOCKING
-        recaching = Recaching(keys._using(driver), refresh, lease)
-        return CachedFunction(function, recaching, key_of)
+        codec: Any = Declared(keys._format[0], return_types)
+        recaching = Recaching(keys._using(driver)._narrow(keys, codec=codec), refresh, lease)
+        recaching.span_name, recaching.warnings = f"cached {_name_of(function)}", set()
+        return CachedFunction(function, recaching, key_format)
 
     return decorate

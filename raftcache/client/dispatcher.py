@@ -13,8 +13,10 @@ from __future__ import annotations
 import contextlib
 import os
 import weakref
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import partial
+from sys import modules
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftcache.client.call import HEDGE_AFTER_S, Call
 from raftcache.client.connection import Node, Response
@@ -26,7 +28,10 @@ from raftcache.client.request import Request
 
 if TYPE_CHECKING:
     from raftcache.client.near_listener import NearListener
+    from raftcache.client.tracing import Tracer
 
+T = TypeVar("T")
+TRACING_API: Final = "opentelemetry.trace"
 OPTIONAL_TIMEOUT_S: Final = 2.0
 """Permits one hedged attempt. It grows in proportion to a ``timeout`` above the default."""
 
@@ -42,6 +47,10 @@ class Dispatcher(Pool):
         self.patience = min(HEDGE_AFTER_S, self.timeout / 4)
         """Seconds for which the fast path waits for a response."""
         self._asyncio = driver
+        self._tracer_provider, self._has_provider = options.get("tracer_provider"), False
+        self._tracer: Tracer | None = None
+        self.warnings: set[object] = set()
+        """What ``get_or_compute`` has logged."""
         self.near: NearListener | None = None
         if (copies := options.get("near")) is not None:
             from raftcache.client import near_listener
@@ -56,6 +65,28 @@ class Dispatcher(Pool):
 
             self._asyncio = AsyncioDriver(self.max_connections)
         return self._asyncio
+
+    def tracer(self) -> Tracer | None:
+        """Return the tracer, if any. An application may set its provider at any time."""
+        if not self._has_provider:
+            # ``get_tracer_provider`` would read the environment on every request.
+            provider = getattr(modules.get(TRACING_API), "_TRACER_PROVIDER", None)
+            if provider is None and self._tracer_provider is None:
+                return None
+            from raftcache.client import tracing
+
+            self._tracer, self._has_provider = tracing.create(self._tracer_provider), True
+        return self._tracer
+
+    def trace_context(self) -> object:
+        """Return the ``Request.trace_context`` for background work on behalf of the caller."""
+        return tracer.current_context() if (tracer := self.tracer()) else None
+
+    def traced(
+        self, name: str, steps: Callable[[], Awaitable[T]], outcome: Callable[[], Any] = dict
+    ) -> Awaitable[T]:
+        """See ``Tracer.call``."""
+        return tracer.call(name, steps, outcome) if (tracer := self.tracer()) else steps()
 
     def process(self) -> ProcessState:
         """Return the state of the current process."""
@@ -85,8 +116,19 @@ class Dispatcher(Pool):
         self._process.reserved.clear()
         self._process.probes.clear()
 
-    async def send(self, driver: Driver, request: Request) -> Response:
+    def send(self, driver: Driver, request: Request) -> Coroutine[Any, Any, Response]:
         """Return a response that is a success, a 304 or a miss. Otherwise, raise ``Error``."""
+        tracer = self.tracer() if TRACING_API in modules else None
+        if tracer and (driver is not self.background or request.trace_context):
+            return tracer.request(request, partial(self._execute, driver, request))
+        return self._execute(driver, request)
+
+    async def _execute(
+        self,
+        driver: Driver,
+        request: Request,
+        on_response: Callable[[Node, Response], None] | None = None,
+    ) -> Response:
         if (response := request.response) is None:
             process, call, release = self.process(), Call(self, driver, request), None
             # A blocking read must not keep other requests waiting.
@@ -102,6 +144,8 @@ class Dispatcher(Pool):
             finally:
                 if release is not None:
                     release()
+            if on_response is not None:
+                on_response(node, response)
             self._record_response(node, request, response)
             if request.session is not None:
                 # Only a write with a result returns its key. Others may be sent again.

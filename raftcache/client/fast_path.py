@@ -3,7 +3,8 @@
 A client waits for a round trip between nodes, so its code runs with cold CPU caches, and its cost
 depends on how much code that is. This path handles only a small request on an idle connection to a
 healthy node, whose successful response arrives in one piece. In every other case,
-``Dispatcher.send`` takes over, and continues an attempt that has already been sent.
+``Dispatcher.send`` takes over, and continues an attempt that has already been sent. It also
+sends all requests of an application with tracing.
 
 Without this path, a request takes 2.5 times the client CPU.
 """
@@ -12,10 +13,11 @@ from __future__ import annotations
 
 import re
 from os import getpid
+from sys import modules
 from typing import Final, TypeAlias
 
 from raftcache.client.connection import Connection
-from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.dispatcher import TRACING_API, Dispatcher
 from raftcache.client.drivers import Driver, block_until_ready, propagate_interruption
 from raftcache.client.pool import MAX_IDLE_S
 from raftcache.client.request import Request
@@ -68,6 +70,8 @@ def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
     """Send ``request`` on an idle connection and return that connection, or None if not sent."""
     process, now = dispatcher._process, dispatcher.monotonic()
     if not dispatcher.is_healthy or now >= dispatcher._discover_at or process.pid != getpid():
+        return None
+    if TRACING_API in modules and dispatcher.tracer():
         return None
     try:
         if request.body is not None:

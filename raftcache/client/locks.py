@@ -76,6 +76,7 @@ class _Hold:
         self.owner, self.pid = lock._driver.caller(), os.getpid()
         self.releaser: Lifetime = weakref.ref(lock)
         """The object without which the lock cannot be released."""
+        self.trace_context = lock._keys._dispatcher.trace_context()
         self.token = 0
         self.acquired_at = math.inf
         self.renewed_at = 0.0
@@ -110,7 +111,9 @@ async def _renew(dispatcher: Dispatcher, driver: Driver, holds: list[_Hold]) -> 
         for hold in holds
     ]
     # Without ``is_batch``, the failure of one operation does not discard the other results.
-    request = json_request(Retry.REPEATABLE, b"/v1/batch", operations)
+    request = json_request(Retry.REPEATABLE, b"/v1/batch", operations).named("renew_lock")
+    request.batch_size = len(holds)
+    request.trace_context = next((x.trace_context for x in holds if x.trace_context), None)
     request.is_essential, request.needs_quorum = True, False
     request.renewer = holds[0].ttl_ms.bit_length()
     request.node_timeout = min(DEFAULT_TIMEOUT_S, max(min(each.ttl for each in holds) / 4, 0.1))
@@ -292,7 +295,7 @@ class _LockBase:
             self._holds[hold] = None
             if len(self._holds) > 1:
                 self._is_shared = True
-            await self._compete(hold)
+            await self._keys._dispatcher.traced("lock", lambda: self._compete(hold))
             hold.acquired_at = self._now()
             self._registry().keep_alive(self._keys._dispatcher, hold)
         except BaseException:
@@ -338,7 +341,9 @@ class _LockBase:
     async def _try(self, hold: _Hold, deadline: float) -> int:
         """Create the key and return 0, or return a version after which to try again."""
         keys, holder = self._keys, self._driver.process_name().encode()
-        request = keys._put_request(self._name, holder, self._ttl_ms, IF_ABSENT)
+        request = keys._put_request(self._name, holder, self._ttl_ms, IF_ABSENT).named(
+            "acquire_lock"
+        )
         request.timeout, request.renewer = self._request_timeout(deadline), hold.ttl_ms.bit_length()
         hold.renewed_at, hold.lost = self._now(), False
         try:
@@ -380,7 +385,7 @@ class _LockBase:
 
     async def _delete(self, driver: Driver, token: int) -> bool:
         target = key_target(self._name, b"?fencing_token=%d" % token)
-        request = Request(Retry.WITH_KEY, b"DELETE", target)
+        request = Request(Retry.WITH_KEY, b"DELETE", target).named("release_lock")
         request.ignores_close = request.is_essential = True
         try:
             return (await self._keys._dispatcher.send(driver, request)).status != 404

@@ -15,7 +15,6 @@ from typing import (
     Generic,
     Literal,
     NamedTuple,
-    Protocol,
     Self,
     TypeAlias,
     TypeVar,
@@ -23,6 +22,7 @@ from typing import (
 )
 from urllib.parse import quote_from_bytes
 
+from raftcache.client.codecs import Codec, CodecLike, Compressing, to_bytes, to_codec
 from raftcache.client.connection import Response
 from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.drivers import Driver, back_off
@@ -63,16 +63,6 @@ _WITH_KEY: Final = Retry.WITH_KEY
 _is_unreserved: Final = re.compile(rb"[\w:~-][\w:.~-]*").fullmatch
 
 
-class Codec(Protocol[V]):
-    """An object or module with `dumps` and `loads`, such as `json` or `pickle`."""
-
-    def dumps(self, value: V, /) -> bytes | str:
-        """Encode a value. A `str` is stored as UTF-8."""
-
-    def loads(self, data: bytes, /) -> V:
-        """Decode a stored value."""
-
-
 class Entry(NamedTuple, Generic[V]):
     """A value with its metadata.
 
@@ -85,16 +75,6 @@ class Entry(NamedTuple, Generic[V]):
     value: V
     version: int
     ttl: float | None
-
-
-def to_bytes(data: object, name: str) -> bytes:
-    """Convert a key, a prefix or a value to bytes. ``name`` appears in the ``TypeError``."""
-    if isinstance(data, str):
-        return data.encode("utf-8", "surrogateescape")
-    if isinstance(data, bytes | bytearray | memoryview):
-        return bytes(data)
-    hint = " Use a codec, such as namespace(codec=json)." if name == "value" else ""
-    raise TypeError(f"A {name} must be str or bytes, not {type(data).__name__}.{hint}")
 
 
 def to_base64(data: bytes) -> str:
@@ -154,7 +134,8 @@ def json_request(retry: Retry, target: bytes, document: object) -> Request:
 def batch_request(retry: Retry, operations: Sequence[Json], *, atomic: bool = False) -> Request:
     document = {"operations": operations, "atomic": atomic}
     request = json_request(retry, b"/v1/batch?encoding=base64", document)
-    request.is_batch = True
+    request.is_batch, request.batch_size = True, len(operations)
+    request.operation = "commit" if atomic else operations[0]["op"] + "_many"
     request.first_key = binascii.a2b_base64(operations[0]["key_base64"])
     return request
 
@@ -185,7 +166,7 @@ def _get_many_request(names: list[bytes], holder: str | None) -> Request:
     keys = b"".join(map(binascii.b2a_base64, names))[:-1].replace(b"\n", b'","')
     target = b"/v1/batch/get" + (b"?holder=" + quote(holder.encode()) if holder else b"")
     request = Request(Retry.READ, b"POST", target, _JSON, b'{"keys_base64":["%b"]}' % keys)
-    request.first_key = names[0]
+    request.first_key, request.operation, request.batch_size = names[0], "get_many", len(names)
     return request
 
 
@@ -202,6 +183,8 @@ class Operations(Generic[V]):
         self._dispatcher, self._driver = dispatcher, driver
         self._prefix = b""
         self._codec: Codec[V] | None = None
+        self._format: tuple[Any, bool | None] = None, None
+        """The arguments ``codec`` and ``compress``, which ``_codec`` combines."""
         self._ttl_ms, self._is_optional = 0, False
         self._near = None if dispatcher.near is None else dispatcher.near.cache
         self._counters = dispatcher.counters
@@ -212,14 +195,16 @@ class Operations(Generic[V]):
         self,
         parent: Operations[Any],
         prefix: Key = "",
-        codec: Codec[Any] | None = None,
+        codec: CodecLike[Any] | None = None,
         ttl: Duration | None = None,
+        compress: bool | None = None,
     ) -> Self:
         """Initialize this object as a namespace within ``parent``, and return it."""
-        if codec is not None and not (hasattr(codec, "dumps") and hasattr(codec, "loads")):
-            raise TypeError(f"codec must be an object with dumps and loads, not {codec!r}.")
         self._prefix = parent._prefix + to_bytes(prefix, "prefix")
-        self._codec = parent._codec if codec is None else codec
+        inner = parent._format[0] if codec is None else to_codec(codec)
+        compress = parent._format[1] if compress is None else compress
+        self._format = inner, compress
+        self._codec = inner if compress is None else Compressing(inner, compress)
         self._ttl_ms, self._is_optional = parent._milliseconds(ttl), parent._is_optional
         self._counters = parent._counters
         return self
@@ -307,7 +292,7 @@ class Operations(Generic[V]):
         """Read a key once it no longer has ``version`` (0: missing), or after ``wait`` seconds."""
         headers = b'If-None-Match: "%d"\r\n' % version if version else b""
         target = key_target(name, b"?wait=%dms" % max(1, wait * 1000))
-        request = Request(Retry.READ, b"GET", target, headers)
+        request = Request(Retry.READ, b"GET", target, headers).named("wait")
         request.wait, request.timeout = wait, timeout
         return await self._send(request)
 
@@ -354,7 +339,7 @@ class Operations(Generic[V]):
         names = self._prefix + to_bytes(prefix, "prefix")
         target = b"/v1/keys?limit=1000&prefix=%b&cursor=%b" % (quote(names), cursor.encode())
         request = Request(Retry.READ, b"GET", target)
-        request.is_slow = True
+        request.is_slow, request.operation = True, "keys"
         page = (await self._send(request)).json()
         found = [*map(str.encode, page["keys"]), *map(binascii.a2b_base64, page["keys_base64"])]
         return [*map(self._key, sorted(found))], page["cursor"]
@@ -423,7 +408,9 @@ class Operations(Generic[V]):
 
         Sends a linearizable `GET /v1/keys/{key}` with `If-None-Match: *`.
         """
-        request = Request(Retry.READ, b"GET", key_target(self._name(key)), IF_ABSENT)
+        request = Request(Retry.READ, b"GET", key_target(self._name(key)), IF_ABSENT).named(
+            "exists"
+        )
         try:
             exists = (await self._send(request)).status != 404
         except WrongType:
@@ -539,7 +526,7 @@ class Operations(Generic[V]):
             OutcomeUnknown: The value may have been stored.
         """
         name, data = self._name(key), self._encode(value)
-        request = self._put_request(name, data, self._milliseconds(ttl), IF_ABSENT)
+        request = self._put_request(name, data, self._milliseconds(ttl), IF_ABSENT).named("add")
 
         async def steps() -> bool:
             try:
@@ -582,7 +569,9 @@ class Operations(Generic[V]):
         """
         ttl_ms = 0 if ttl is None else milliseconds(ttl)
         target = key_target(self._name(key), b"/expire?ttl=%dms" % ttl_ms)
-        request = Request(Retry.WITH_KEY, b"POST", target, _if_match(if_version), b"")
+        request = Request(Retry.WITH_KEY, b"POST", target, _if_match(if_version), b"").named(
+            "expire"
+        )
         return await self._write(
             request, lambda x: x.json()["version"] if _exists(x, if_version) else None
         )
@@ -612,7 +601,7 @@ class Operations(Generic[V]):
             suffix += b"&ttl=%dms" % ttl_ms
         headers = b"" if create else b"If-Match: *\r\n"
         target = key_target(self._name(key), suffix)
-        request = Request(Retry.WITH_KEY, b"POST", target, headers, b"")
+        request = Request(Retry.WITH_KEY, b"POST", target, headers, b"").named("incr")
         return await self._write(request, lambda response: int(response.json()["value"]))
 
     async def update(
@@ -767,6 +756,7 @@ class Operations(Generic[V]):
         if not (names := self._prefix + to_bytes(prefix, "prefix")):
             raise InvalidRequest("The prefix must not be empty. To delete all keys, use flush.")
         request = Request(Retry.NEVER, b"DELETE", b"/v1/keys?prefix=" + quote(names))
+        request.operation = "delete_prefix"
         if timeout is None:
             request.wait, request.accepts_timeout = DELETION_TIMEOUT_S, False
         else:

@@ -39,6 +39,7 @@ class Options(TypedDict, total=False):
     tls: ssl.SSLContext | None
     max_connections: int
     near: Cache[Any, Any] | None
+    tracer_provider: Any
 
 
 def seconds(duration: Duration, name: str, *, allow_zero: bool = False) -> float:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import enum
 import re
-from typing import Final
+from typing import Any, Final
 
 from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
 from raftcache.client.drivers import Driver
@@ -72,6 +72,11 @@ class Request:
     """If nonzero, the ``timeout`` parameter of every attempt."""
     renewer = 0
     """If nonzero, the connection is then reserved for the essential requests with this value."""
+    operation = ""
+    """The name of the span, if the method does not determine it."""
+    batch_size = 0
+    trace_context: Any = None
+    """The parent of a background request's span. Without one, such a request has no span."""
     first_key = b""
     """The key by which to route a request whose target has none."""
     node: Node | None = None
@@ -99,6 +104,10 @@ class Request:
     ) -> None:
         self.retry, self.method, self.target = retry, method, target
         self.headers, self.body = headers, body
+
+    def named(self, operation: str) -> Request:
+        self.operation = operation
+        return self
 
     def encode(self, node: Node, node_timeout: float = 0.0) -> bytes:
         """Encode the request, with a nonzero ``node_timeout`` as its ``timeout`` parameter."""

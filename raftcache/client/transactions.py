@@ -201,4 +201,4 @@ async def transact(
             pending, conflicts = None, conflicts + 1
             await back_off(keys._driver, conflicts, MAX_CONFLICT_INTERVAL_S)
 
-    return await keys._resumable(steps)
+    return await keys._dispatcher.traced("transaction", lambda: keys._resumable(steps))

@@ -11,10 +11,11 @@ from collections import deque
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 from raftcache.client.call import MAX_RETRY_INTERVAL_S
+from raftcache.client.codecs import to_bytes
 from raftcache.client.connection import Connection
 from raftcache.client.drivers import propagate_interruption, run
 from raftcache.client.errors import InvalidRequest, Unavailable, log_warning
-from raftcache.client.operations import Key, Operations, quote, to_bytes
+from raftcache.client.operations import Key, Operations, quote
 from raftcache.client.pool import ProcessState
 from raftcache.client.request import Request, Retry
 
@@ -130,6 +131,7 @@ class _WatchBase:
     async def _connect(self) -> None:
         headers = b"Last-Event-ID: %b\r\n" % self._cursor if self._cursor else b""
         request = Request(Retry.READ, b"GET", self._target, headers)
+        request.operation = "watch"
         request.is_stream, request.is_essential = True, bool(self._cursor)
         self._process, self._partial = self._keys._dispatcher.process(), bytearray()
         try:

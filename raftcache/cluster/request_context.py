@@ -65,6 +65,8 @@ class RequestContext(msgspec.Struct, eq=False):
     """Whether the client has disconnected during the request."""
     pipeline_full: bool = False
     """Whether an operation has ended as ``PIPELINE_FULL``, and so may need to be resubmitted."""
+    traceparent: str = ""
+    """The request's span on this node (W3C Trace Context), if it is sampled."""
 
     def extend(self, deadline: float) -> None:
         """Move an extensible deadline to ``deadline``, if that is later."""
@@ -81,7 +83,13 @@ class RequestContext(msgspec.Struct, eq=False):
 
         The deadlines of the two contexts move independently.
         """
-        return RequestContext(self.deadline, self.extensible, self.timeout_s, self.caller)
+        return RequestContext(
+            self.deadline,
+            self.extensible,
+            self.timeout_s,
+            self.caller,
+            traceparent=self.traceparent,
+        )
 
     def near_deadline(self, now: float) -> bool:
         """Return whether a failure at ``now`` counts as a timeout."""

@@ -31,6 +31,7 @@ from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.client_memory import ClientMemory
+from raftcache.cluster.routing.forwarder import Forwarder
 from raftcache.cluster.routing.revocation import Revocations
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.status import StatusReporter
@@ -84,6 +85,7 @@ class Service(Protocol):
     bootstrapper: Bootstrap
     budgets: Budgets
     forced_recovery: ForcedRecovery
+    forwarder: Forwarder
     overviews: OverviewCollector
     removals: RemovalClient
     replica_manager: ReplicaManager

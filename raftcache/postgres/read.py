@@ -81,6 +81,13 @@ class Read:
         self._has_loaded, self._load_s = False, 0.0
 
     async def get(self) -> Any:
+        return await self._values._dispatcher.traced("cached query", self._get, self._outcome)
+
+    def _outcome(self) -> dict[str, object]:
+        reason = {"raftcache.miss.reason": self._miss.reason} if self._has_loaded else {}
+        return {"raftcache.hit": not self._has_loaded, **reason}
+
+    async def _get(self) -> Any:
         started_at = self._driver.monotonic()
         await self._database.connect()
         if is_nested(self._explicit_keys) or not self._options.enabled:

@@ -55,6 +55,7 @@ class FrontEnds:
             from raftcache.server.traces import Traces  # optional dependency
 
             context.traces = Traces(settings.traces_endpoint, settings.node, service.wall)
+            service.forwarder.trace = context.traces.forwarded
         self._traces = context.traces
         self._hosts = AllowedHosts(settings.host_names)
         context.servers["http"] = HttpServer(context, metrics.front_end("http"), self._hosts)

@@ -5,16 +5,17 @@ Trace Context). RESP carries no trace context, so commands that qualify for ``SL
 own traces. Spans never contain keys or values, and attribute names follow the OpenTelemetry
 semantic conventions. A background thread exports the spans and drops those that the collector does
 not accept.
+
+If a node forwards a traced request, the recipient adds a child span for each attempt.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from opentelemetry import trace
-from opentelemetry.context import Context
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import TracerProvider
@@ -22,6 +23,10 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from raftcache import __version__
+from raftcache.cache.command_batch import Results
+from raftcache.cluster.batches import Batch
+from raftcache.cluster.request_context import RequestContext
+from raftcache.raft.log.proposals import ProposalOutcome
 
 SLOW_SPANS_PER_S: Final = 10
 """On an overloaded node every command is slow, and a span for each would add to the load."""
@@ -47,16 +52,50 @@ class Traces:
         self._tracer = self._provider.get_tracer("raftcache", __version__)
         self._second, self._slow_spans = 0, 0
 
-    def request(self, parent: str, method: str, route: str, status: int, seconds: float) -> None:
-        """Record a request that has just completed, if its ``traceparent`` is sampled."""
+    def _now_ns(self) -> int:
+        return int(self._wall() * 1e9)
+
+    def _start(self, name: str, parent: str) -> trace.Span:
+        """Start a span, which records nothing unless the ``traceparent`` is sampled."""
         context = TraceContextTextMapPropagator().extract({"traceparent": parent})
-        if trace.get_current_span(context).get_span_context().trace_flags.sampled:
-            attributes: dict[str, str | int] = {
-                "http.request.method": method,
-                "http.route": route,
-                "http.response.status_code": status,
-            }
-            self._span(f"{method} {route}", attributes, seconds, context, failed=status >= 500)
+        if not trace.get_current_span(context).get_span_context().trace_flags.sampled:
+            return trace.INVALID_SPAN
+        return self._tracer.start_span(
+            name, context, trace.SpanKind.SERVER, start_time=self._now_ns()
+        )
+
+    def request(
+        self, parent: str, method: str, context: RequestContext
+    ) -> Callable[[str, int], None]:
+        """Start a request's span. Return the function that exports it, given route and status."""
+        if (span := self._start(method, parent)).is_recording():
+            own = span.get_span_context()
+            context.traceparent = f"00-{own.trace_id:032x}-{own.span_id:016x}-01"
+
+        def end(route: str, status: int) -> None:
+            span.update_name(f"{method} {route}")
+            span.set_attributes({"http.request.method": method, "http.route": route})
+            span.set_attribute("http.response.status_code", status)
+            if status >= 500:
+                span.set_status(trace.StatusCode.ERROR)
+            span.end(self._now_ns())
+
+        return end
+
+    def forwarded(self, batch: Batch, parents: Sequence[str]) -> None:
+        """Add a span to each trace in another node's batch, until its attempt ends."""
+        spans = [self._start(f"forwarded {batch.kind.name.lower()}", each) for each in parents]
+        reply = batch.attempt_ended
+
+        def end(ended: Batch, outcome: ProposalOutcome, results: Results) -> None:
+            while spans:  # a read may be executed again
+                span = spans.pop()
+                span.set_attribute("raftcache.group", ended.group)
+                span.set_attribute("raftcache.outcome", outcome.name.lower())
+                span.end(self._now_ns())
+            reply(ended, outcome, results)
+
+        batch.attempt_ended = end
 
     def slow_command(self, name: str, commands: int, client: str, seconds: float) -> None:
         """Record a slow pipeline that has just completed. ``name`` is its first command."""
@@ -71,23 +110,9 @@ class Traces:
             }
             if commands > 1:
                 attributes["db.operation.batch.size"] = commands
-            self._span(name, attributes, seconds)
-
-    def _span(
-        self,
-        name: str,
-        attributes: Mapping[str, str | int],
-        seconds: float,
-        context: Context | None = None,
-        failed: bool = False,
-    ) -> None:
-        end_ns = int(self._wall() * 1e9)
-        start_ns = end_ns - int(seconds * 1e9)
-        kind = trace.SpanKind.SERVER
-        span = self._tracer.start_span(name, context, kind, attributes, start_time=start_ns)
-        if failed:
-            span.set_status(trace.StatusCode.ERROR)
-        span.end(end_ns)
+            end_ns, kind = self._now_ns(), trace.SpanKind.SERVER
+            start_ns = end_ns - int(seconds * 1e9)
+            self._tracer.start_span(name, None, kind, attributes, start_time=start_ns).end(end_ns)
 
     def close(self) -> None:
         """Flush pending spans and stop the exporter, waiting up to ``EXPORT_TIMEOUT_S``."""

@@ -66,6 +66,15 @@ def test_get_or_set_does_not_store_after_invalidation(method: Any, name: str) ->
     assert not method("has_key")("k")
 
 
+def test_compression_keeps_counters_and_existing_values(shared: Cluster, cache: Cache) -> None:
+    compressing, text = backend(shared, cache.key_prefix, compress=True), "tea " * 1000
+    cache.set("old", text)
+    compressing.set_many({"new": text, "count": 1})
+    assert compressing.incr("count") == 2
+    assert compressing.get("old") == compressing.get("new") == cache.get("new") == text
+    assert len(cache.client.get("django:" + cache.make_key("new"))) < 200
+
+
 def test_get_or_set_stores_none_and_honors_timeouts(method: Any) -> None:
     assert method("get_or_set")("k", 1, timeout=0) == 1
     assert method("get_or_set")("k", None, timeout=None) is None

@@ -163,9 +163,15 @@ from fastapi.testclient import TestClient
 
 with TestClient(app) as client:
     assert [client.post("/visits/home").json() for _ in range(3)] == [1, 2, 3]
-    assert client.get("/report/bees").json() == {"report": "Report on bees"}
-    client.portal.call(cache.set, "report:bees", "{}")
-    assert client.get("/report/bees").json() == {}
+    assert client.get("/report/bees").json() == {"title": "Report on bees"}
+    assert client.portal.call(cache.exists, "report:bees")
+    client.portal.call(cache.set, "report:bees", '{"title": "Stored"}')
+    assert client.portal.call(report, "bees") == Report(title="Stored")
+    assert client.put("/report/bees").is_success
+    assert client.get("/report/bees").json() == {"title": "Report on bees"}
+    assert client.get("/authors").json() == [{"name": "Ann"}]
+    assert client.portal.call(cache.exists, "authors")
+    assert client.portal.call(authors) == [Author("Ann")]
 """
 LOCK = """
 written = []

@@ -30,6 +30,8 @@ EXTRAS_BY_PATH = {
     r"raftcache/(postgres/)?django": ["django"],
     r"raftcache/postgres/sqlalchemy\.py": ["dev"],  # imported only for SQLAlchemy's own objects
     r"raftcache/postgres/(psycopg|__main__)\.py": ["postgres"],
+    r"raftcache/client/codecs\.py": ["server"],  # uses Pydantic if it is installed
+    r"raftcache/client/tracing\.py": ["traces"],  # imported only if the application has tracing
     r"raftcache/(client/|postgres/|\w+__|hash_tags|installation|network_errors)": [],
     r"raftcache/(credential_format|terminal|trust)": [],
     r"raftcache/server/traces\.py": ["server", "traces"],

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import http.client
+import os
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,6 +17,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 from raftcache.server.traces import Traces
 from raftcache.testing.cluster import Cluster
+from tests.support.processes.secure import secure_cluster
 
 pytestmark = pytest.mark.integration
 
@@ -64,6 +68,52 @@ def test_sampled_requests_and_slow_commands_have_spans_without_keys(
     assert [span.trace_id.hex() for span in requests] == ["3" * 32, "5" * 32]
     assert {span.parent_span_id.hex() for span in requests} == {"a" * 16}
     assert [span.parent_span_id for span in spans if span.name == "GET"] == [b""]
+    assert not any(word in body for word in (b"private", b"personal") for body in bodies)
+
+
+APPLICATION = """
+import sys, raftcache
+client, other = (raftcache.Client(url, discover=False, timeout=60) for url in sys.argv[2:])
+client.set("private", "personal")
+assert not {"opentelemetry", "pydantic"} & sys.modules.keys()
+
+from opentelemetry import trace
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.trace import TracerProvider, export
+client.set("private", "personal")
+assert "raftcache.client.tracing" not in sys.modules
+
+trace.set_tracer_provider(provider := TracerProvider())
+provider.add_span_processor(export.BatchSpanProcessor(OTLPSpanExporter(sys.argv[1] + "/v1/traces")))
+with trace.get_tracer("shop").start_as_current_span("checkout"):
+    for each in client, other, client, other:
+        each.set("private", "personal")
+"""
+
+
+def test_trace_connects_application_node_and_leader(collector: tuple[str, list[bytes]]) -> None:
+    url, bodies = collector
+    with secure_cluster(2, traces_endpoint=url, groups=1, memory=True) as cluster:
+        command = [sys.executable, "-c", APPLICATION, url, *(x.http_url for x in cluster.nodes)]
+        subprocess.run(command, env=os.environ | cluster.environment, check=True)
+        cluster.stop(1, 2)
+    by_id = {
+        span.span_id: (span, {x.key: x.value.string_value for x in each.resource.attributes})
+        for body in bodies
+        for each in ExportTraceServiceRequest.FromString(body).resource_spans
+        for scope in each.scope_spans
+        for span in scope.spans
+    }
+    names, nodes = [], []
+    current = next(x.span_id for x in spans_in(bodies) if x.name == "forwarded write")
+    while current:
+        span, resource = by_id[current]
+        names.append(span.name)
+        nodes.append(resource.get("service.instance.id"))
+        current = span.parent_span_id
+    assert names[::-1] == ["checkout", "set", "PUT /v1/keys/{key}", "forwarded write"]
+    assert {*nodes[:2]} == {"n1", "n2"}
+    assert len({span.trace_id for span in spans_in(bodies)}) == 1
     assert not any(word in body for word in (b"private", b"personal") for body in bodies)
 
 

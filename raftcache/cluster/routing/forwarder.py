@@ -117,6 +117,8 @@ class Forwarder:
         limits: Limits,
         memory: ClientMemory,
     ) -> None:
+        self.trace: Callable[[Batch, Sequence[str]], None] | None = None
+        """Starts the spans of a received batch. It is set if the node exports traces."""
         self._runtime = runtime
         self._peers = peers
         self._topology = topology
@@ -184,6 +186,9 @@ class Forwarder:
             ticket=batch.ticket,
             arc=batch.arc,
         )
+        if self.trace is not None:
+            parents = (request.context.traceparent for request, _, _ in batch.parts)
+            message.traceparents = tuple(dict.fromkeys(filter(None, parents)))
         if not batch.idempotent and batch.kind is not BatchKind.SEQUENCE:
             message.attempt = batch.attempt = self._new_attempt(batch.group, message.id)
         if fragments is not None and self._peers.connected(node):
@@ -417,6 +422,8 @@ class Forwarder:
             sum(batch.pipelines) != len(batch.ops) or min(batch.pipelines, default=0) < 1
         ):
             raise WireError(f"invalid pipeline lengths from {node!r}")
+        if message.traceparents and self.trace is not None:
+            self.trace(batch, message.traceparents)
         self._serving[batch] = origin
         if message.attempt is not None:
             batch.receipts = (WriteReceipt(message.attempt),)

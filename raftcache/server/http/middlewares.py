@@ -6,6 +6,7 @@ A request that takes the fast path (see ``transport.fastpath``) skips all of the
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -55,25 +56,28 @@ _log: Any = structlog.get_logger("raftcache.server.http")
 @web.middleware
 async def observe(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Record the request in the metrics, and as a trace span if it has a ``traceparent``."""
-    started = server_of(request).service.now()
+    server, end_span = server_of(request), None
+    started = server.service.now()
+    if (traces := server.context.traces) and (parent := request.headers.get("traceparent")):
+        end_span = traces.request(parent, request.method, handler_of(request).context)
     try:
         response = await handler(request)
     except asyncio.CancelledError:
-        _record(request, CLIENT_CLOSED_REQUEST, started)
+        _record(request, CLIENT_CLOSED_REQUEST, started, end_span)
         raise
-    _record(request, response.status, started)
+    _record(request, response.status, started, end_span)
     return response
 
 
-def _record(request: web.Request, status: int, started: float) -> None:
+def _record(
+    request: web.Request, status: int, started: float, end_span: Callable[[str, int], None] | None
+) -> None:
     server, protocol, endpoint = server_of(request), handler_of(request), request.get(_ADMITTED)
     status = protocol.status or status  # a stream keeps the status with which it began
     seconds = max(0.0, server.service.now() - started - protocol.waited_s)
     server.counters.observe("other" if endpoint is None else endpoint.name, status, seconds)
-    traces = server.context.traces
-    if traces and endpoint and endpoint.requires_auth and "traceparent" in request.headers:
-        parent = request.headers["traceparent"]
-        traces.request(parent, request.method, endpoint.path, status, seconds)
+    if end_span and endpoint and endpoint.requires_auth:
+        end_span(endpoint.path, status)
 
 
 # native="put_problem"

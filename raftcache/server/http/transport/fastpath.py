@@ -58,7 +58,7 @@ class HttpFastPath(FastPath):
         "keepalive_timeout": "SingleRequestHandler.__init__",  # aiohttp's own timer
         "max_wait": "get read_blocking",  # only with ?recache or ?wait
         "recaches": "get _write",  # only with ?recache or ?recache_token
-        "traces": "_record",  # only with a sampled traceparent
+        "traces": "observe",  # only with a sampled traceparent
     }
 
     def __init__(

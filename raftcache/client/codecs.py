@@ -1,0 +1,208 @@
+"""Codecs: adapters for other libraries, the codec of a return annotation, and compression."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import operator
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from types import SimpleNamespace
+from typing import Any, Final, Protocol, TypeAlias, TypeVar, get_args, get_origin
+
+from raftcache.client.errors import Error
+
+V = TypeVar("V")
+V_co = TypeVar("V_co", covariant=True)
+
+COMPRESSED: Final = b"\xffraftcache:zlib\0"
+"""Precedes a zlib stream (RFC 1950). No text, counter, pickle or MessagePack value starts so."""
+MIN_COMPRESSED_BYTES: Final = 1024
+MAX_DECOMPRESSED_BYTES: Final = 64 * 1024 * 1024
+"""Stops decompression bombs. A larger value is not compressed."""
+_JSON: Final = b"\xffraftcache:json\0"
+
+
+class Codec(Protocol[V]):
+    """An object or module with `dumps` and `loads`, such as `json` or `pickle`.
+
+    A `codec` argument (`CodecLike`) also accepts `msgspec.json` and `msgspec.msgpack`. If Pydantic
+    is installed, it accepts a model, a dataclass, a type such as `list[Model]`, or a `TypeAdapter`.
+    """
+
+    def dumps(self, value: V, /) -> bytes | str:
+        """Encode a value. A `str` is stored as UTF-8."""
+
+    def loads(self, data: bytes, /) -> V:
+        """Decode a stored value."""
+
+
+class _TypeAdapter(Protocol[V_co]):
+    def validate_json(self, data: bytes, /) -> V_co: ...
+
+
+class _Msgspec(Protocol[V_co]):
+    def decode(self, data: bytes, /) -> V_co: ...
+
+
+CodecLike: TypeAlias = Codec[V] | _TypeAdapter[V] | _Msgspec[V] | type[V]
+
+
+def to_bytes(data: object, name: str) -> bytes:
+    """Convert a key, a prefix or a value to bytes. ``name`` appears in the ``TypeError``."""
+    if isinstance(data, str):
+        return data.encode("utf-8", "surrogateescape")
+    if isinstance(data, bytes | bytearray | memoryview):
+        return bytes(data)
+    hint = " Use a codec, such as namespace(codec=json)." if name == "value" else ""
+    raise TypeError(f"A {name} must be str or bytes, not {type(data).__name__}.{hint}")
+
+
+def to_codec(codec: Any) -> Any:
+    """Convert a ``CodecLike`` to a ``Codec``."""
+    if type(codec) is Declared or (hasattr(codec, "dumps") and hasattr(codec, "loads")):
+        return codec
+    if _has_model(codec):
+        try:
+            return _codec_of_type(codec)
+        except ImportError:
+            raise TypeError(f"codec={codec!r} needs Pydantic. Install it, or use pickle.") from None
+    if hasattr(codec, "validate_json"):
+        return _Pydantic(codec)
+    if hasattr(codec, "encode") and hasattr(codec, "decode"):
+        return SimpleNamespace(dumps=codec.encode, loads=codec.decode)
+    raise TypeError(f"codec must be an object with dumps and loads, or a model, not {codec!r}.")
+
+
+def _has_model(kind: Any) -> bool:
+    markers = "__dataclass_fields__", "__pydantic_validator__", "__struct_fields__"
+    is_model = any(hasattr(get_origin(kind) or kind, each) for each in markers)
+    return is_model or any(map(_has_model, get_args(kind)))
+
+
+@functools.lru_cache(256)  # ``get_or_compute`` converts its codec on every call
+def _codec_of_type(kind: Any) -> _Pydantic:
+    from pydantic import TypeAdapter
+
+    return _Pydantic(TypeAdapter(kind))
+
+
+class _Pydantic:
+    def __init__(self, adapter: Any) -> None:
+        # A field can have different aliases for input and output. ``by_name`` needs Pydantic 2.11.
+        self._adapter = adapter
+        has_by_name = "by_name" in (adapter.validate_json.__kwdefaults__ or ())
+        self._options = {"by_name": True} if has_by_name else {}
+
+    def dumps(self, value: Any) -> Any:
+        _reject_iterators(value, set())
+        by_alias = not self._options
+        return self._adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings="error")
+
+    def loads(self, data: bytes) -> Any:
+        return self._adapter.validate_json(data, **self._options)
+
+
+def _reject_iterators(value: Any, seen: set[int]) -> None:
+    """Raise ``TypeError`` if encoding ``value`` would consume a part of it."""
+    if type(value) in (str, int, float, bool) or value is None or id(value) in seen:
+        return
+    seen.add(id(value))
+    if isinstance(value, Iterator):
+        raise TypeError("An iterator cannot be stored. Convert it to a list.")
+    if isinstance(value, Mapping):
+        value = value.values()
+    elif not isinstance(value, list | tuple):
+        names = getattr(value, "__dataclass_fields__", None) or getattr(value, "__dict__", ())
+        value = [getattr(value, x, None) for x in names] if _has_model(type(value)) else ()
+    for each in value:
+        _reject_iterators(each, seen)
+
+
+class _Untyped:
+    """Stores ``bytes`` unchanged, and other values as marked JSON."""
+
+    def __init__(self) -> None:
+        import json
+
+        self._json = json
+
+    def dumps(self, value: Any) -> bytes:
+        return value if type(value) is bytes else _JSON + self._json.dumps(value).encode()
+
+    def loads(self, data: bytes) -> Any:
+        return self._json.loads(data[len(_JSON) :]) if data.startswith(_JSON) else data
+
+
+class Declared:
+    """The codec of a cached function: ``codec``, if any, completed by the return types.
+
+    ``types`` is called on first use, because an annotation can name a class that is defined later.
+    """
+
+    def __init__(self, codec: Any, types: Callable[[], list[Any]]) -> None:
+        self._codec, self._types = codec, types
+
+    @functools.cached_property
+    def dumps(self) -> Any:
+        return self._select().dumps
+
+    @functools.cached_property
+    def loads(self) -> Any:
+        return self._select().loads
+
+    def _select(self) -> Any:
+        codec, types = self._codec, self._types() or [Any]
+        kind = functools.reduce(operator.or_, types)
+        if codec is None and kind is str:
+            return SimpleNamespace(dumps=str.encode, loads=bytes.decode)
+        library = "" if codec is None else str(getattr(codec.loads, "__module__", ""))
+        if library.startswith("msgspec") and _has_model(kind):
+            return SimpleNamespace(
+                dumps=codec.dumps, loads=functools.partial(codec.loads, type=kind)
+            )
+        is_typed = Any not in types and bytes not in types
+        if (codec is None and is_typed) or (library == "json" and _has_model(kind)):
+            # Pydantic may be missing, or may not support the type.
+            with contextlib.suppress(ImportError, TypeError, RuntimeError, NameError):
+                return _codec_of_type(kind)
+        return _Untyped() if codec is None else codec
+
+
+class Compressing:
+    """Wraps a codec or None. It always reads compressed values, and writes them if enabled."""
+
+    def __init__(self, codec: Any, is_enabled: bool) -> None:
+        self._codec, self._is_enabled = codec, is_enabled
+
+    def dumps(self, value: Any) -> bytes:
+        data = to_bytes(value if self._codec is None else self._codec.dumps(value), "value")
+        return compress(data) if self._is_enabled or data.startswith(COMPRESSED) else data
+
+    def loads(self, data: bytes) -> Any:
+        data = decompress(data)
+        return data if self._codec is None else self._codec.loads(data)
+
+
+def compress(data: bytes) -> bytes:
+    """Compress ``data`` if that saves space, or if it could be mistaken for a compressed value."""
+    if data.startswith(COMPRESSED):
+        return COMPRESSED + zlib.compress(data, 1)
+    if MIN_COMPRESSED_BYTES <= len(data) <= MAX_DECOMPRESSED_BYTES:
+        return min(data, COMPRESSED + zlib.compress(data, 1), key=len)
+    return data
+
+
+def decompress(data: bytes) -> bytes:
+    """Return ``data`` unchanged unless it has the marker and one stream with a valid checksum."""
+    if not data.startswith(COMPRESSED):
+        return data
+    stream = zlib.decompressobj()
+    try:
+        result = stream.decompress(data[len(COMPRESSED) :], MAX_DECOMPRESSED_BYTES + 1)
+    except zlib.error:
+        return data
+    if len(result) > MAX_DECOMPRESSED_BYTES:
+        limit = MAX_DECOMPRESSED_BYTES >> 20
+        raise Error(f"The value expands to more than {limit} MB. Delete or replace its key.")
+    return result if stream.eof and not stream.unused_data else data

@@ -1,0 +1,211 @@
+"""The keys of a cached function. Different values of the fields give different keys.
+
+A field has one of two forms, so a key can be parsed from left to right in only one way:
+
+- The *plain* form is that of ``str.format``. It is used if no other value has the same plain form,
+  and it ends at the first occurrence of the text before the next field.
+- The *exact* form starts with a quote or a bracket, unlike any plain form, and ends at its match.
+
+Both are the same in every process, because ``invalidate`` must find the key.
+"""
+
+from __future__ import annotations
+
+import _string  # type: ignore[import-not-found]
+import hashlib
+import inspect
+import re
+import string
+from collections.abc import Callable, Iterable, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from ipaddress import IPv4Address, IPv6Address
+from pathlib import PurePath
+from types import NoneType
+from typing import Any, Final
+from uuid import UUID
+
+from raftcache.client.codecs import to_bytes
+from raftcache.client.drivers import propagate_interruption
+from raftcache.client.introspection import alternatives, annotation_of, state_of
+from raftcache.client.operations import Key
+
+MAX_LENGTH: Final = 1024
+"""The rest of a longer key is replaced by its digest."""
+_OPENERS: Final = ("'", '"', "(", "[", "{", "<")
+_LITERALS: Final = frozenset((NoneType, bool, int, float, UUID, date, datetime, time))
+"""Types that can be recognized by their text."""
+_is_literal: Final = re.compile(
+    r"None|True|False|nan|-?(inf|(0|[1-9]\d*)(\.\d+)?(e[+-]\d+)?)|\w{8}(-[\da-f]{4}){3}-\w{12}"
+    r"|\d{4}-\d\d-\d\d|(\d{4}-\d\d-\d\d )?\d\d:\d\d:\d\d[\d.:+-]*"
+).fullmatch
+_SCALARS: Final = frozenset((str, bytes, Decimal, timedelta, IPv4Address, IPv6Address))
+"""Types whose text identifies a value only if the type is known."""
+_has_surrogate: Final = re.compile("[\ud800-\udfff]").search
+_has_address: Final = re.compile(r" at 0x[\da-fA-F]{6,}>").search
+
+
+def _digest(data: Key) -> str:
+    return hashlib.sha256(ascii(data).encode()).hexdigest()
+
+
+def _exact(value: Any) -> str:
+    """Return a text that identifies ``value`` and its type, or raise an exception."""
+    kind = type(value)
+    if kind in (str, bytes, int, float, bool, NoneType):
+        return ascii(value)
+    if kind is list:
+        return f"[{', '.join(map(_exact, value))}]"
+    if kind is tuple:
+        return f"({', '.join(map(_exact, value))}{',' * (len(value) == 1)})"
+    if kind is dict:
+        return "{" + ", ".join(f"{_exact(x)}: {_exact(value[x])}" for x in value) + "}"
+    if kind in (set, frozenset):
+        return f"<{kind.__name__} {', '.join(sorted(map(_exact, value)))}>"
+    if kind in _LITERALS or kind in _SCALARS or isinstance(value, PurePath):
+        return f"<{kind.__name__} {str(value)!a}>"
+    if isinstance(value, type):  # ``multiprocessing`` renames the main module
+        return f"<{value.__module__.replace('__mp_main__', '__main__')}.{value.__qualname__}>"
+    if isinstance(value, Enum):
+        return f"<{_exact(kind)[1:-1]} {_exact(value._name_ or value._value_)}>"
+    has_str = kind.__str__ is not object.__str__ and not hasattr(kind, "__pydantic_private__")
+    # Reading the state of a lazy collection could execute a query.
+    has_repr = kind.__repr__ is not object.__repr__ and not isinstance(value, Iterable)
+    text = str(value) if has_str else ""
+    if _has_address(text) or not (has_str or has_repr or kind.__eq__ is not object.__eq__):
+        raise TypeError("The object has only an identity.")
+    # The text alone may omit a part of the state, and the state may be a secret.
+    return f"<{kind.__name__} {_digest(_exact([kind, text, state_of(value)]))}>"
+
+
+def _scalar_type(annotation: Any) -> Any:
+    """Return the type that has the plain form instead of ``_LITERALS``, if any."""
+    kinds = [x for x in alternatives(annotation) if x is not NoneType]
+    kind = getattr(kinds[0], "__supertype__", kinds[0]) if len(kinds) == 1 else None
+    if not isinstance(kind, type):
+        return None
+    if issubclass(kind, Enum):
+        return kind if len({*map(format, kind)}) == len(kind) else None
+    if kind.__module__.startswith("pathlib"):
+        return type(kind())
+    return kind if kind in _SCALARS else None
+
+
+class _Field:
+    """A replacement field. ``suffix`` is the text up to the next one, or to the end."""
+
+    def __init__(self, field: str, spec: str, conversion: str | None) -> None:
+        self.parameter, path = _string.formatter_field_name_split(field)
+        self.path, self.suffix, self.is_last = [*path], "", False
+        self._spec, self._is_repr = spec, conversion in ("r", "a")
+        self.declared: Any = None
+
+    def format(self, value: Any) -> str | None:
+        """Return the text with the suffix, or None if ``value`` has no stable text."""
+        for is_attribute, name in self.path:
+            value = getattr(value, name) if is_attribute else value[name]
+        try:
+            if (plain := self._plain(value)) is not None:
+                text = plain + self.suffix
+                ends = self.is_last or (self.suffix and text.find(self.suffix) == len(plain))
+                is_encodable = plain.isascii() or not _has_surrogate(plain)
+                if ends and is_encodable and not text.startswith(_OPENERS):
+                    return text
+            text = _exact(value)
+        except Exception as error:
+            propagate_interruption(error)
+            return None
+        return (text if text.startswith(_OPENERS) else f"<{text}>") + self.suffix
+
+    def _plain(self, value: Any) -> str | None:
+        kind = type(value)
+        if self._spec:
+            try:
+                parsed = self._parse(text := format(value, self._spec))
+            except (ValueError, TypeError, ArithmeticError, re.error):
+                return None
+            return text if type(parsed) is kind and parsed == value else None
+        if self.declared is None or value is None or self._is_repr:
+            is_text = kind is str and not self._is_repr and not _is_literal(value)
+            return str(value) if is_text or kind in _LITERALS else None
+        return text if kind is self.declared and (text := format(value)) != "None" else None
+
+    def _parse(self, text: str) -> object:
+        """Return the only value that may have ``text`` as its plain form under the format spec."""
+        spec = self._spec
+        if "%" in spec[:-1]:
+            moment = datetime.strptime(text, spec)
+            return moment if "%H" in spec else moment.date()
+        if self.declared is str or spec[-1] == "s":
+            return str.__str__(text)  # ``format`` can return an instance of a subclass
+        text = text.replace(",", "")
+        if spec[-1] in "eEfFgG":
+            return Decimal(text) if self.declared is Decimal else float(text)
+        return int(text, {"b": 2, "o": 8, "x": 16, "X": 16}.get(spec[-1], 10))
+
+
+class KeyFormat:
+    """The ``key`` argument of ``cached``. ``scope`` has the local names for annotations."""
+
+    def __init__(
+        self, key: str | Callable[..., Key], function: Callable[..., Any], scope: Mapping[str, Any]
+    ) -> None:
+        if not key or not (isinstance(key, str) or callable(key)):
+            raise TypeError(f"The key must be a format string or a function, not {key!r}.")
+        self._function = None if isinstance(key, str) else key
+        self._signature = inspect.signature(function)
+        parameters = self._signature.parameters
+        self._names = [*parameters]
+        self._is_simple = all(x.kind is x.POSITIONAL_OR_KEYWORD for x in parameters.values())
+        self._defaults = {
+            x.name: x.default for x in parameters.values() if x.default is not x.empty
+        }
+        self._prefix, self._fields = "", list[_Field]()
+        for text, name, spec, conversion in string.Formatter().parse(
+            key if isinstance(key, str) else ""
+        ):
+            if self._fields:
+                self._fields[-1].suffix += text
+            else:
+                self._prefix += text
+            if name is None:
+                continue
+            self._fields.append(field := _Field(name, spec or "", conversion))
+            if field.parameter not in parameters:
+                raise TypeError(f"The field {{{name}}} of the key is not a parameter name.")
+            if "{" in (spec or ""):
+                raise TypeError(f"The field {{{name}}} contains another. Use a key function.")
+            if not field.path:
+                field.declared = _scalar_type(annotation_of(function, name, scope))
+        if self._fields:
+            self._fields[-1].is_last = True
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the arguments by name, regardless of how they were passed."""
+        if self._is_simple:  # ``Signature.bind`` takes longer than the rest of a near cache hit
+            passed = dict(zip(self._names, args, strict=False), **kwargs)
+            found = self._defaults | passed
+            if len(passed) == len(args) + len(kwargs) and found.keys() == {*self._names}:
+                return found
+        bound = self._signature.bind(*args, **dict(sorted(kwargs.items())))
+        bound.apply_defaults()
+        return bound.arguments
+
+    def key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key | None:
+        """Return the key of a call, or None if it has no stable text."""
+        arguments = self._bind(args, kwargs)
+        key: Any = self._prefix
+        for field in self._fields:
+            if (text := field.format(arguments[field.parameter])) is None:
+                return None
+            key += text
+        if self._function is not None:
+            bound = inspect.BoundArguments(self._signature, arguments)
+            key = self._function(*bound.args, **bound.kwargs)
+            if _has_address(to_bytes(key, "key").decode("latin-1")):
+                return None
+        if len(key) > MAX_LENGTH:
+            digest = _digest(key)
+            key = key[:MAX_LENGTH] + (digest if isinstance(key, str) else digest.encode())
+        return key or "''"

@@ -1,0 +1,89 @@
+"""OpenTelemetry spans, by the semantic conventions for database clients.
+
+This module is imported only once the application has a tracer provider. A span has the type of an
+exception, but neither its message nor its traceback, which can contain keys and values.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final, TypeVar
+
+from opentelemetry import context, trace
+
+from raftcache import __version__
+from raftcache.client.connection import Node, Response
+from raftcache.client.errors import Conflict
+from raftcache.client.request import Request
+
+T = TypeVar("T")
+_OPERATIONS: Final = {b"GET": "get", b"PUT": "set", b"DELETE": "delete"}
+
+
+def create(provider: Any) -> Tracer | None:
+    """Return a tracer of ``provider`` or the global one, or None if that is disabled."""
+    tracer = trace.get_tracer("raftcache.client", __version__, provider)
+    return None if isinstance(tracer, trace.NoOpTracer) else Tracer(tracer)
+
+
+class Tracer:
+    current_context = staticmethod(context.get_current)
+
+    def __init__(self, tracer: trace.Tracer) -> None:
+        self._tracer = tracer
+
+    async def call(
+        self, name: str, steps: Callable[[], Awaitable[T]], outcome: Callable[[], Any] = dict
+    ) -> T:
+        """Execute ``steps`` in a span, which then receives the attributes ``outcome()``."""
+        with _ending(span := self._tracer.start_span(name)):
+            token = context.attach(trace.set_span_in_context(span))
+            try:
+                result = await steps()
+            finally:
+                context.detach(token)
+            span.set_attributes(outcome())
+            return result
+
+    async def request(self, request: Request, send: Callable[..., Awaitable[Response]]) -> Response:
+        """Execute ``send(on_response)`` in one span for all attempts, and add ``traceparent``."""
+        name, headers = (
+            request.operation or _OPERATIONS.get(request.method, "batch"),
+            request.headers,
+        )
+        attributes: dict[str, Any] = {"db.system.name": "raftcache", "db.operation.name": name}
+        if request.batch_size > 1:
+            attributes["db.operation.batch.size"] = request.batch_size
+        kind = trace.SpanKind.CLIENT
+        span = self._tracer.start_span(name, request.trace_context, kind, attributes)
+
+        def on_response(node: Node, response: Response) -> None:
+            span.set_attribute("db.response.status_code", str(response.status))
+            span.set_attribute("server.address", node.path or node.host)
+            if not node.path:
+                span.set_attribute("server.port", node.port)
+
+        with _ending(span):
+            try:
+                if (own := span.get_span_context()).is_valid:
+                    ids = own.trace_id, own.span_id, own.trace_flags
+                    request.headers += b"traceparent: 00-%032x-%016x-%02x\r\n" % ids
+                return await send(on_response)
+            finally:
+                request.headers = headers  # ``OutcomeUnknown.retry`` sends the request again
+
+
+@contextlib.contextmanager
+def _ending(span: trace.Span) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if not isinstance(error, Conflict):  # a normal outcome of ``add``, ``update`` and locks
+            module = type(error).__module__.removesuffix(".client.errors")
+            name = f"{module}.{type(error).__qualname__}".removeprefix("builtins.")
+            span.set_attribute("error.type", name)
+            span.set_status(trace.StatusCode.ERROR)
+        raise
+    finally:
+        span.end()

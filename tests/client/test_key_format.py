@@ -1,0 +1,138 @@
+"""Tests that the keys of cached functions are distinct, stable and ordinarily spelled."""
+
+from __future__ import annotations
+
+import enum
+import itertools
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
+from functools import cached_property
+from pathlib import Path
+from typing import Annotated, Any
+from uuid import UUID
+
+import pytest
+from pydantic import BaseModel, SecretStr
+
+from raftcache import Client
+
+Color = enum.Enum("Color", "RED BLUE")
+Size = enum.IntEnum("Size", "S M")
+
+
+@dataclass
+class Hidden:
+    value: Any = field(repr=False)
+
+    @cached_property
+    def derived(self) -> int:
+        return 1
+
+
+class Query(BaseModel):
+    page: int = 1
+    tags: set[int] = set()
+
+
+class Named:
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+    def __str__(self) -> str:
+        return "Ann"
+
+
+class Text(str):
+    pass
+
+
+def key_of(template: Any, annotation: Any = Any) -> Any:
+    def function(a: Any, b: Any = 0) -> None: ...
+
+    function.__annotations__ = {"a": annotation, "b": "Undefined"}
+    return Client().cached(template)(function).key
+
+
+VALUES = [
+    None,
+    True,
+    1,
+    -1,
+    1.0,
+    1.001,
+    1.002,
+    1e-7,
+    1e30,
+    float("nan"),
+    Decimal(1),
+    b"1",
+    Path("1"),
+]
+VALUES += [
+    UUID(int=1),
+    date(2026, 1, 1),
+    date(2026, 1, 2),
+    datetime(2026, 1, 1, tzinfo=UTC),
+    time(),
+]
+VALUES += [Color.RED, Size.S, (1,), [1], ["1"], {1}, frozenset({1}), {1: 1}, {}, set(), Query()]
+VALUES += [kind(x) for kind in (Hidden, Named, SecretStr, Text) for x in "12"]
+
+
+@pytest.mark.parametrize("annotation", [Any, str, Decimal, Color])
+@pytest.mark.parametrize("spec", ["", "!r", "!s", ":.2f", ":03d", ":.1", ":>5", ":%Y-%m"])
+def test_different_values_have_different_keys(spec: str, annotation: Any) -> None:
+    key = key_of(f"{{a{spec}}}", annotation)
+    texts = {"", " 1", "é", "\udcc3\udca9", "\ud800", "x" * 2000, "x" * 2001, *map(str, VALUES)}
+    values = [*VALUES, *{*texts, *map(key, [*VALUES, *texts])}]
+    assert len({key(x).encode() for x in values}) == len(values)
+
+
+@pytest.mark.parametrize("separator", ["", ":", "::", "'", "1", ":{{"])
+def test_fields_do_not_run_together(separator: str) -> None:
+    key = key_of(f"{{a}}{separator}{{b}}")
+    values = [1, 11, *{*map("".join, itertools.product(["", *":'1"], repeat=3))}]
+    assert len({key(a, b) for a in values for b in values}) == len(values) ** 2
+
+
+@pytest.mark.parametrize(
+    ("template", "annotation", "values"),
+    [
+        ("k:{a}:{b}", Any, [7, -1.5, None, True, "", "Zoë O'Neil", "a@b.c/%20", "007", (1, "a")]),
+        ("k:{a}:{b}", Any, [UUID(int=1), date(2026, 1, 1)]),
+        ("k:{{{a}}}:x", Any, ["https://a/b?c", datetime(2026, 1, 1, tzinfo=UTC)]),
+        ("k:{a}", Annotated[str | None, ""], ["7", None, str(UUID(int=1))]),
+        ("k:{a}", Color, [Color.RED]),
+        ("k:{a}", Path, [Path("/a")]),
+        ("k:{a:.2f}", Decimal, [Decimal("1.5")]),
+        ("k:{a:%Y%m%d}:{b:04x}", Any, [date(2026, 1, 2)]),
+        ("k:{a.value[0]}:{b!r}", Any, [Named([7])]),
+    ],
+)
+def test_ordinary_keys_keep_their_spelling(template: str, annotation: Any, values: Any) -> None:
+    for value in values:
+        assert key_of(template, annotation)(value) == template.format(a=value, b=0)
+
+
+def test_equal_values_have_the_same_key() -> None:
+    key, used = key_of("{a}"), Hidden({8, 0})
+    assert used.derived and key(used) == key(Hidden({0, 8}))
+    assert key(Query(tags=[0, 8])) == key(Query(page=1, tags=[8, 0]))
+    assert "hunter" not in key(SecretStr("hunter"))
+
+
+def test_identity_is_not_a_key() -> None:
+    cycle: list[Any] = []
+    cycle.append(cycle)
+    for value in (
+        object(),
+        [object()],
+        Hidden(object()),
+        lambda: 0,
+        iter(()),
+        Named(object()),
+        cycle,
+    ):
+        assert key_of("{a}")(value) is None
+    assert key_of(lambda a, b: f"k:{a}")([object()]) is None
