@@ -44,11 +44,11 @@ def state_of(value: Any) -> list[Any]:
     kind = type(value)
     if hasattr(kind, "__pydantic_private__"):
         private, extra = (getattr(value, f"__pydantic_{x}__") for x in ("private", "extra"))
-        return [attributes_of(value), private, extra]
+        return [attributes_of(value), [private, extra]]
     reduce = copyreg.dispatch_table.get(kind)
     reduced = reduce(value) if reduce else kind.__reduce_ex__(value, 4)
     if isinstance(reduced, str):
-        return [reduced]
+        return [reduced, None]
     arguments, state, items, pairs = (*reduced, None, None, None)[1:5]
     if isinstance(value, set | frozenset):
         arguments = {*value}
@@ -99,4 +99,7 @@ def _matches(a: Any, b: Any, seen: dict[tuple[int, int], object], is_state: bool
             return True
     except (ValueError, RecursionError):
         pass  # the object contains an array or itself
-    return _matches(state_of(a), state_of(b), seen, True)
+    before, after = state_of(a), state_of(b)
+    if hasattr(kind, "__setstate__") and type(before[1]) is type(after[1]) is dict:
+        before[1] = after[1] | before[1]  # ``__setstate__`` may add defaults, as in SQLAlchemy
+    return _matches(before, after, seen, True)

@@ -57,6 +57,11 @@ class Forgetful(Plain):
         return {"name": "b"}
 
 
+class Growing(Plain):
+    def __setstate__(self, state: Any) -> None:
+        vars(self).update(state, _loaded=True)
+
+
 @pytest.fixture
 def keys(shared: Cluster, request: pytest.FixtureRequest) -> Iterator[Any]:
     with shared.client(timeout=WAIT_TIMEOUT_S, near=None) as client:
@@ -86,6 +91,7 @@ def test_ordinary_results_are_stored(keys: Any) -> None:
         *((pickle, Any, x) for x in (Plain(), Point(math.nan), {Plain(): 1}, defaultdict(list))),
         (None, dict[int, int] | Uncached[None], {3: 10}),
         (None, Product | None, None),
+        (pickle, Any, Growing()),
         (json, Any, [math.nan, None]),
         (msgspec.json, Point, Point(1)),
         (msgspec.msgpack, Any, {3: 10}),
