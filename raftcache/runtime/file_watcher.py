@@ -77,9 +77,10 @@ class WatchedFiles(Generic[T]):
     ) -> None:
         self._check_change, self._check_value = check_change, check_value
         self._parts, self._confidential = parts, confidential
+        self._paths: Sequence[Path | None] = paths
         self._leader = leader if leader and {*paths} & {*leader._paths} - {None} else None
         self._follower: WatchedFiles[Any] | None = None
-        self._runtime, self._name, self._paths = runtime, name, paths
+        self._runtime, self._name = runtime, name
         self._load, self._on_change, self._interval_s = load, on_change, interval_s
         self._task: Cancellable | None = None
         self.error: ValueError | None = None
