@@ -1,7 +1,7 @@
 """Finds the programs of PostgreSQL and PgBouncer, and downloads those that are missing.
 
 Debian packages are unpacked into a cache directory, because installing them would require root and
-start a system service. Other systems use conda-forge.
+start a system service. Other systems use conda-forge. ``POSTGRES_BIN`` selects a directory instead.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ class ProgramError(Exception):
 
 
 def command(name: str, package: str = "postgresql") -> list[str]:
+    if package == "postgresql" and (directory := os.getenv("POSTGRES_BIN")):
+        return [str(Path(directory, name).absolute())]
     if installed := _find(name, Path("/")) or shutil.which(name):
         return [installed]
     # The servers do not run as root, so they cannot read its home directory.

@@ -1,41 +1,30 @@
-"""Real PostgreSQL servers and a cluster, shared by the tests of this directory."""
+"""Real PostgreSQL servers and a cache, shared by the tests of this directory."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+import math
+import sys
+from collections.abc import Iterator
+from typing import Any
 from urllib.parse import urlsplit
 
-import psycopg
 import pytest
 
+import raftcache.postgres
 from jepsen_like.database import postgres
-from jepsen_like.database.programs import command, run
+from jepsen_like.database.programs import command
 from raftcache.testing.cluster import Cluster
 from raftcache.testing.ports import HOST, free_ports
-from tests.support.postgres import SCHEMA, Row
+from tests.support.clients import packages
+from tests.support.postgres import DRIVERS, SETTINGS, Site
 from tests.support.processes.secure import secure_cluster
-
-SETTINGS = {"fsync": "off", "lock_timeout": "60s", "max_prepared_transactions": 4}
 
 
 @pytest.fixture(scope="package")
 def database_url() -> Iterator[str]:
     with postgres.postgres(**SETTINGS) as url:
-        with psycopg.connect(url) as connection:
-            connection.execute(SCHEMA)
         yield url
-
-
-@pytest.fixture(scope="package")
-def standby_url(database_url: str) -> Iterator[str]:
-    """A streaming replica of ``database_url``."""
-    with postgres.server_directory() as directory:
-        data = directory / "data"
-        options = ["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]
-        run(*command("pg_basebackup"), *options, "-d", database_url, "-D", data, user=postgres.USER)
-        with postgres.serve_data(data, **SETTINGS) as url:
-            yield url
 
 
 @pytest.fixture(scope="package")
@@ -65,20 +54,45 @@ def pgbouncer_url(database_url: str) -> Iterator[str]:
 
 @pytest.fixture(scope="package")
 def secure() -> Iterator[Cluster]:
-    with secure_cluster(groups=2, near_cache_prefixes="near:") as cluster:
+    with secure_cluster(1, groups=1, memory=True, near_cache_prefixes="near:") as cluster:
         yield cluster
+
+
+@pytest.fixture(scope="package")
+def client(secure: Cluster) -> Iterator[raftcache.Client]:
+    with secure.client(timeout=60, near=None) as client:
+        yield client
 
 
 @pytest.fixture
-async def row(secure: Cluster, database_url: str) -> AsyncIterator[Row]:
-    async with contextlib.AsyncExitStack() as stack:
-        stack.callback(secure.heal)
-        row = Row(secure, database_url, stack)
-        row.install()
-        yield row
+def package() -> Any:
+    return raftcache.postgres
 
 
-@pytest.fixture(scope="module")
-def other_cluster() -> Iterator[Cluster]:
-    with Cluster(1, memory=True, groups=1) as cluster:
-        yield cluster
+@pytest.fixture
+def site(
+    database_url: str, client: raftcache.Client, package: Any, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Site]:
+    monkeypatch.setattr(package.read, "SLOW_S", math.inf)  # also on a busy machine
+    with contextlib.ExitStack() as stack:
+        yield Site(database_url, client, stack, package)
+
+
+@pytest.fixture
+def libraries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make Alembic and psycopg2 importable."""
+    names = "alembic==1.20.1", "mako==1.3.10", "psycopg2-binary==2.9.11"
+    directory = packages.directory("postgres-libraries", "--no-deps", *names)
+    monkeypatch.setattr(sys, "path", [*sys.path, str(directory)])
+
+
+@pytest.fixture(params=DRIVERS)
+def driver(request: pytest.FixtureRequest) -> str:
+    if request.param.endswith("psycopg2"):
+        request.getfixturevalue("libraries")
+    return request.param
+
+
+@pytest.fixture(params=[True, False], ids=["autocommit", "transaction"])
+def autocommit(request: pytest.FixtureRequest) -> bool:
+    return request.param

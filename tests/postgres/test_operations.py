@@ -1,153 +1,182 @@
-"""The operators' procedures and the drivers' examples, as documented."""
+"""Installation, migrations and removal beside an application, and the documented examples."""
 
 from __future__ import annotations
 
 import os
-import shlex
 import subprocess
 import sys
-import uuid
-from pathlib import Path
+import threading
 
 import psycopg
 import pytest
 
-from jepsen_like.database.programs import ProgramError, command, run
 from raftcache.installation import SERVER_MODULES
-from raftcache.postgres import InvalidationFailed
 from raftcache.testing.cluster import Cluster
 from tests.support.docs.pages import blocks
-from tests.support.postgres import Row, Session
+from tests.support.postgres import TOTAL, Reader, Site, elsewhere
+from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.integration
 
 CLIENT_ONLY = f"""import runpy, sys
 sys.modules.update(dict.fromkeys({[*SERVER_MODULES, "sqlalchemy", "django"]}))
 runpy.run_module("raftcache.postgres", run_name="__main__")"""
-RAISE_PRICE = "UPDATE product SET price = price + 1"
+UNLISTED = "SELECT sum(n) FROM unlisted"
 
 
-@pytest.fixture(autouse=True)
-def empty_database(row: Row, monkeypatch: pytest.MonkeyPatch) -> None:
-    row.plain.execute(f"CREATE DATABASE x{row.key}")
-    row.url = f"{row.url.rpartition('/')[0]}/x{row.key}"
-    urls = {"DATABASE_URL": row.url, "RAFTCACHE_URLS": row.cluster.http_url}
-    for name, value in (row.cluster.environment | urls).items():
-        monkeypatch.setenv(name, value)
+def test_broken_installation_aborts_no_transaction(site: Site, driver: str) -> None:
+    reader = site.reader(driver, autocommit=False)
+    damages = [
+        "REVOKE ALL ON FUNCTION raftcache.begin_load FROM PUBLIC",
+        "REVOKE ALL ON FUNCTION raftcache.end_load FROM PUBLIC",
+        "REVOKE ALL ON raftcache.changes FROM PUBLIC",
+        "REVOKE ALL ON SCHEMA raftcache FROM PUBLIC",
+        "DROP SCHEMA raftcache CASCADE",
+    ]
+    for damage in damages:
+        site.install()
+        site.sql(damage)
+        reader.sql("SET ROLE app")
+        assert "failed" in reader.check() or "run install" in reader.outcome
+        reader.write()
+        reader.check()
+        reader.commit()
+    assert site.sql(TOTAL) == len(damages)
+    reader.invalidate("tag")
+    reader.commit()
+    site.install("item")
+    reader.warm()
 
 
-@pytest.fixture
-async def shop(row: Row) -> Session:
-    """An application that has cached the price 1."""
-    shop = await row.session(autocommit=True)
-    await shop.execute("CREATE TABLE product AS SELECT 1 AS price")
-    assert read_twice(shop) == (1, "miss")
-    follow("Install")
-    assert read_twice(shop) == (1, "hit")
-    return shop
+def test_other_role_can_only_invalidate_keys(site: Site) -> None:
+    (reader := site.reader()).sql("SET ROLE app; CREATE TEMP TABLE django_migrations ()")
+    site.stack.callback(reader.sql, "DISCARD TEMP")
+    reader.warm(tags=["tag"])
+    reader.sql("SELECT raftcache.invalidate(ARRAY[0, 'item'::regclass::bigint])")
+    reader.invalidate("tag")
+    assert reader.check(tags=["tag"]) == "changed: an explicit key"
+    for step in [
+        "DELETE FROM raftcache.changes",
+        "CREATE TRIGGER t AFTER INSERT ON django_migrations EXECUTE FUNCTION raftcache.record()",
+        lambda: site.package.invalidate_all(reader.connection),
+        lambda: site.package.begin_migration(reader.connection),
+    ]:
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            reader.uncached(step)
 
 
-def follow(heading: str, number: int = 0) -> None:
-    """Run a block of the operators' page, without the server's packages."""
-    found = [x for x in blocks("docs/operate/database.md", "sh") if x.heading == heading]
-    for line in found[number].text.splitlines():
-        program, *arguments = shlex.split(os.path.expandvars(line))
-        if program == "python":
-            subprocess.run([sys.executable, "-c", CLIENT_ONLY, *arguments[2:]], check=True)
-        else:
-            run(*command(program), *arguments)
+def test_owner_needs_no_superuser(site: Site) -> None:
+    owner = site.reader(url=site.new_database("OWNER app"))
+    owner.sql("SET ROLE app; CREATE TABLE item AS SELECT 1 id, 0 n")
+    site.package.install(owner.connection, "item")
+    for _ in range(2):
+        owner.warm()
+        owner.write()
+    site.package.remove(owner.connection)
 
 
-def psql(statement: str) -> None:
-    run(*command("psql"), os.environ["DATABASE_URL"], "-c", statement)
+def test_migration_invalidates_everything(site: Site) -> None:
+    define = "CREATE OR REPLACE FUNCTION f() RETURNS int LANGUAGE sql AS 'SELECT {} FROM item'".format
+    reader, owner = site.reader(), site.reader(autocommit=False)
+    site.sql(define(0))
+    site.package.invalidate_all(owner.connection)
+    for n in 1, 2:
+        owner.sql(define(n))
+        owner.check("SELECT f()")
+        reader.warm("SELECT f()")
+    owner.commit()
+    reader.warm("SELECT f()")
+    site.package.begin_migration(reader.connection)
+    site.sql(define(3))
+    assert "migration" in reader.check("SELECT f()")
+    site.install()
+    reader.warm("SELECT f()")
 
 
-def read_twice(session: Session) -> tuple[int, str]:
-    """Return the price, and whether a second read is a hit."""
-
-    def load(db: psycopg.Connection) -> tuple[int, str]:
-        return db.execute("TABLE product").fetchone()[0], uuid.uuid4().hex
-
-    first, second = (session.cache.read(session.connection, "price", load) for _ in range(2))
-    return first[0], "hit" if first == second else "miss"
+def test_table_listed_during_call_is_not_stored(site: Site) -> None:
+    reader, writer = site.reader(), site.begin()
+    writer.write(table="unlisted")
+    installing = site.start(site.install, "unlisted")
+    reader.read(UNLISTED, lambda: writer.sql("COMMIT"), installing.result)
+    reader.warm(UNLISTED)
 
 
-async def test_psql_and_previous_release_can_write(shop: Session) -> None:
-    with pytest.raises(ProgramError, match=r"(?s)changed product.*raftcache.postgres suspend"):
-        psql(RAISE_PRICE)
-    follow("Write from psql")
-    assert read_twice(shop) == (2, "hit")
-    follow("Roll back or remove")
-    psql(RAISE_PRICE)
-    await shop.execute(RAISE_PRICE)
-    assert read_twice(shop) == (4, "miss")
-    assert await shop.scalar("SELECT to_regnamespace('raftcache')") is None
+def test_first_install_waits_for_explicit_invalidation(site: Site) -> None:
+    reader, writer = site.reader(), site.reader(autocommit=False)
+    site.package.remove(reader.connection)
+    writer.write(table="unlisted")
+    writer.invalidate("tag")
+    installing = site.start(site.install)
+    reader.check(UNLISTED, tags=["tag"])
+    writer.commit()
+    installing.result()
+    reader.warm(UNLISTED, tags=["tag"])
 
 
-async def test_suspension_permits_writes_during_outage(row: Row, shop: Session) -> None:
-    disabled = await row.session(client=row.client(timeout=0.3), enabled=False)
-    assert read_twice(disabled) == (1, "miss")
-    row.cluster.pause(1, 2, 3)
-    with pytest.raises(InvalidationFailed):
-        disabled.cache.suspend(disabled.connection)
-    await disabled.commit()
-    follow("Write while the cache is down")
-    await disabled.execute(RAISE_PRICE)
-    await disabled.invalidate()
-    await disabled.commit()
-    row.cluster.heal()
-    assert read_twice(disabled) == (2, "miss")
-    row.cluster.leader()
-    follow("Write while the cache is down", 1)
-    assert read_twice(shop) == (2, "hit")
-    with pytest.raises(ProgramError, match="stale"):
-        psql(RAISE_PRICE)
+def test_remove_fails_no_explicit_invalidation(site: Site) -> None:
+    early, late, reader = (site.reader(autocommit=False) for _ in range(3))
+    for each in early, reader:
+        each.warm(UNLISTED, tags=["tag"])
+    reader.commit()
+    waiting = [
+        site.start(site.package.remove, site.connect().connection),
+        site.start(late.invalidate, "tag"),
+        site.start(reader.check),
+    ]
+    early.invalidate("tag")
+    early.commit()
+    for each in waiting:
+        each.result()
+    late.write()
 
 
-async def test_only_suspended_database_adopts_cluster(
-    row: Row, shop: Session, other_cluster: Cluster
-) -> None:
-    with other_cluster.client(timeout=60) as client:
-        moved = await row.session(client=client, autocommit=True)
-        assert read_twice(moved) == (1, "miss")
-        with pytest.raises(InvalidationFailed, match="another cache cluster"):
-            moved.cache.resume(moved.connection)
-        shop.cache.suspend(shop.connection)
-        moved.cache.resume(moved.connection)
-        await moved.execute(RAISE_PRICE)
-        assert (read_twice(moved), read_twice(shop)) == ((2, "hit"), (2, "miss"))
-    with pytest.raises(InvalidationFailed, match="another cache cluster"):
-        await shop.execute(RAISE_PRICE)
-    with pytest.raises(ProgramError, match="another cache cluster"):
-        run(sys.executable, "-m", "raftcache.postgres", "status")
+def test_remove_and_install_under_load_fail_no_request(site: Site) -> None:
+    stop, owner = threading.Event(), site.connect().connection
+    readers = [site.reader(autocommit=x) for x in (True, False, False)]
+
+    def work(row: int, reader: Reader) -> None:
+        while not stop.is_set():
+            for _ in range(2):
+                reader.check(f"{TOTAL} WHERE id = {row}", key=str(row))
+            reader.write(row)
+            reader.invalidate("tag")
+            reader.commit()
+
+    def await_commits() -> None:
+        goal = site.sql(TOTAL) + 6
+        wait_until(lambda: site.sql(TOTAL) > goal, "the workers commit")
+
+    workers = [site.threads.submit(work, *each) for each in enumerate(readers, 1)]
+    try:
+        for _ in range(5):
+            await_commits()
+            site.package.remove(owner)
+            site.package.install(owner, "item")
+    finally:
+        stop.set()
+    for worker in workers:
+        worker.result()
 
 
-async def test_client_counts_each_read_once(shop: Session) -> None:
-    await shop.execute(RAISE_PRICE)
-    before = shop.client.stats
-    assert read_twice(shop) == (2, "hit")
-    near, remote, misses, _ = (
-        new - old for new, old in zip(shop.client.stats, before, strict=True)
-    )
-    assert (near + remote, misses) == (1, 1)
+def test_documented_commands_run_without_server_packages(site: Site) -> None:
+    def run(*arguments: str) -> int:
+        variables = os.environ | {"DATABASE_URL": site.url}
+        return subprocess.call([sys.executable, "-c", CLIENT_ONLY, *arguments], env=variables)
+
+    site.sql("DROP SCHEMA raftcache CASCADE; CREATE TABLE product AS SELECT 1")
+    lines = [x for each in blocks("docs/operate/database.md", "sh") for x in each.text.splitlines()]
+    reader, outcomes = site.reader(), ["no stored result", "hit", "unlisted", "failed"]
+    for line, outcome in zip(lines, outcomes, strict=True):
+        assert run(*line.removeprefix("python -m raftcache.postgres").split()) == 0
+        assert outcome in reader.check("TABLE product")
+    assert run("status") == run("install", "missing") == 1
 
 
-async def test_restored_dump_is_enforced(row: Row, shop: Session, tmp_path: Path) -> None:
-    run(*command("pg_dump"), "--format=custom", "--file", tmp_path / "dump", row.url)
-    await shop.execute(RAISE_PRICE)
-    assert read_twice(shop) == (2, "hit")
-    run(*command("pg_restore"), "--clean", "--dbname", row.url, tmp_path / "dump")
-    with pytest.raises(ProgramError, match="stale"):
-        psql(RAISE_PRICE)
-    assert read_twice(await row.session(autocommit=True)) == (1, "hit")
-    follow("Restore")
-    assert read_twice(shop) == (1, "hit")
-    await shop.execute(RAISE_PRICE)
-    assert read_twice(shop) == (2, "hit")
-
-
-def test_driver_examples_run(row: Row) -> None:
+def test_driver_examples_run(site: Site, secure: Cluster) -> None:
     text = "\n".join(x.text for x in blocks("docs/develop/database-drivers.md", "python"))
+    urls = {"DATABASE_URL": site.new_database(), "RAFTCACHE_URLS": secure.http_url}
     subprocess.run(
-        [sys.executable, "-c", text.replace('"127.0.0.1:8001"', "timeout=60")], check=True
+        [sys.executable, "-c", text.replace('"127.0.0.1:8001"', "timeout=60")],
+        env=os.environ | secure.environment | urls,
+        check=True,
     )
