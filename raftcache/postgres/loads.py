@@ -50,6 +50,7 @@ class Load:
                 self.owns_transaction = True
                 await self._try("BEGIN")
             yield
+            await self._commit(has_returned=True)
         finally:
             LOAD.reset(token)
             if _by_connection.get(identity) is self:
@@ -82,16 +83,16 @@ class Load:
         self.obstacle = self.obstacle or reason
         await self._commit()
 
-    async def _commit(self) -> None:
+    async def _commit(self, *, has_returned: bool = False) -> None:
         """Keep the effects of the successful queries, whose SQL functions may have written."""
         if not self.owns_transaction:
             return
-        self.owns_transaction = is_intact = False
+        self.owns_transaction = must_succeed = False
         try:
             is_intact = await self._try(_SAVEPOINT) or await self._try(f"ROLLBACK TO {_SAVEPOINT}")
+            must_succeed = is_intact or has_returned  # or else the function's error takes priority
         finally:
-            # If the connection is lost, this error must not replace that of the function.
-            await (self.database.control if is_intact else self._try)("COMMIT")
+            await (self.database.control if must_succeed else self._try)("COMMIT")
 
     async def _try(self, *statements: str) -> bool:
         try:

@@ -113,7 +113,6 @@ def remove(connection: Any, *tables: str) -> None:
     if not tables:
         _change(
             connection,
-            f"PERFORM pg_advisory_xact_lock({_EXISTENCE_LOCK})",
             "DROP TABLE IF EXISTS raftcache.changes CASCADE",  # readers lock it first
             "DROP SCHEMA IF EXISTS raftcache CASCADE",
         )
@@ -156,7 +155,9 @@ async def _if_installed(database: Database, statement: str) -> None:
     await database.query(
         f"""DO $$ BEGIN
         PERFORM pg_advisory_xact_lock_shared({_EXISTENCE_LOCK}); {_REFRESH_CATALOGS};
-        IF {_EXISTS} THEN {statement}; END IF; END $$"""
+        BEGIN LOCK raftcache.changes IN ACCESS SHARE MODE;
+        EXCEPTION WHEN invalid_schema_name OR undefined_table THEN RETURN; END;
+        {statement}; END $$"""
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final
 
 from sqlalchemy import Engine, event, exc, orm
@@ -22,6 +22,7 @@ class _Connection(Database):
     """``connection`` is a blocking ``Connection``, or a session's ``Engine`` until it connects."""
 
     _session: Any = None
+    _disconnect: Exception | None = None
 
     def __init__(self, given: Any, driver: Driver, bind: Any) -> None:
         super().__init__(bind, driver)
@@ -31,7 +32,25 @@ class _Connection(Database):
 
     async def _call(self, function: Callable[[], Any]) -> Any:
         """Call a function that uses SQLAlchemy's blocking interface."""
-        return function() if self.driver is BLOCKING else await greenlet_spawn(function)
+        with self._repeating_disconnect():
+            return function() if self.driver is BLOCKING else await greenlet_spawn(function)
+
+    async def call(self, load: Any, argument: Any) -> Any:
+        with self._repeating_disconnect():
+            return await super().call(load, argument)
+
+    @contextlib.contextmanager
+    def _repeating_disconnect(self) -> Iterator[None]:
+        """SQLAlchemy reports a lost connection only once, and the application must receive that."""
+        try:
+            yield
+        except exc.SQLAlchemyError as error:
+            if getattr(error, "connection_invalidated", False):
+                self._disconnect = error
+            raise self._disconnect or error  # noqa: B904
+
+    async def connect(self) -> None:
+        await self._call(lambda: self.connection.connection)  # replaces a lost connection
 
     def address(self) -> str:
         return str(self.connection.engine.url)
@@ -66,9 +85,12 @@ class _Connection(Database):
 
     async def control(self, *statements: str) -> None:
         def execute() -> None:
-            with contextlib.closing(self.connection.connection.cursor()) as cursor:
-                for statement in statements:
-                    cursor.execute(statement)
+            try:
+                with contextlib.closing(self.connection.connection.cursor()) as cursor:
+                    for statement in statements:
+                        cursor.execute(statement)
+            except BaseException as error:  # also discards the connection after a cancellation
+                self.connection._handle_dbapi_exception(error, None, None, None, None)
 
         await self._call(execute)
 
@@ -98,6 +120,8 @@ class _Session(_Connection):
     def _end(self, fresh: Any, method: str) -> None:
         """Pass a commit or rollback by ``load`` on to the caller's session."""
         _observe(self.connection, None, method)
+        if transaction := fresh.get_transaction():
+            transaction._connections.clear()  # a second rollback would cause a warning
         getattr(orm.Session, method)(fresh)
         getattr(self._session, method)()
 
@@ -125,7 +149,8 @@ class _Session(_Connection):
 
 
 @event.listens_for(Engine, "before_cursor_execute")
-def _observe(connection: Any, cursor: object, statement: str, *_: Any) -> None:
+@event.listens_for(Engine, "rollback")
+def _observe(connection: Any, cursor: object = None, statement: str = "ROLLBACK", *_: Any) -> None:
     if pending := observe(connection, statement):
         await_only(pending)
 

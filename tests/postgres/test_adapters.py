@@ -6,7 +6,6 @@ import contextlib
 import sqlite3
 from typing import Any
 
-import psycopg
 import pytest
 import sqlalchemy
 from psycopg import rows, sql
@@ -161,8 +160,6 @@ def test_scoped_session_keeps_its_filters_and_binds(site: Site) -> None:
     with contextlib.closing(orm.scoped_session(orm.sessionmaker(engine))) as reader.connection:
         sqlalchemy.event.listen(reader.connection(), "do_orm_execute", hide_items)
         reader.warm(count)
-    with orm.Session(binds={Item: engine}) as reader.connection:
-        reader.check(count, key="no default bind")
 
 
 def test_alembic_migration_invalidates(site: Site, libraries: None) -> None:

@@ -13,6 +13,7 @@ import pytest
 from cachetools import LRUCache
 
 import raftcache
+from raftcache.client.request import Request
 from raftcache.postgres import NotCached
 from raftcache.testing.cluster import Cluster
 from tests.support.postgres import TOTAL, Site
@@ -29,14 +30,14 @@ def test_fast_miss_writes_once_and_hit_queries_once(
 ) -> None:
     (reader := site.reader()).warm()
     site.write()
-    sent, dispatcher = [], site.client._keys._dispatcher
-    send, cursor = dispatcher.send, reader.connection.cursor
+    sent, create, cursor = [], Request.__init__, reader.connection.cursor
 
-    def record(driver: Any, request: Any) -> Any:
-        sent.append(b"lease" if b"recache" in request.target else request.method)
-        return send(driver, request)
+    def record(request: Request, *arguments: Any, **options: Any) -> None:
+        create(request, *arguments, **options)
+        if site.prefix.encode() in request.target:
+            sent.append(b"lease" if b"recache" in request.target else request.method)
 
-    monkeypatch.setattr(dispatcher, "send", record)
+    monkeypatch.setattr(Request, "__init__", record)
     reader.read()
     reader.read(key="result:new")
     assert sent == [b"GET", b"PUT"] * 2

@@ -58,7 +58,10 @@ def test_failover_that_loses_commit_invalidates(site: Site) -> None:
 
 
 def test_copied_database_has_its_own_results(site: Site) -> None:
-    for url in site.url, site.new_database("TEMPLATE postgres"):
+    with site.connect(first := site.new_database()).connection as connection:
+        connection.execute("CREATE TABLE item AS SELECT")
+        site.package.install(connection, "item")
+    for url in first, site.new_database(f"TEMPLATE {first.rpartition('/')[2]}"):
         site.reader(url=url, database="shop").warm("SELECT current_database() FROM item")
 
 
@@ -66,7 +69,10 @@ def test_copied_database_has_its_own_results(site: Site) -> None:
 def test_restored_dump_is_never_stale(site: Site, tmp_path: Path, target: str) -> None:
     """The target writes while its transaction IDs pass those of the dump."""
     if target == "new server":
-        url, options = site.stack.enter_context(postgres.postgres(**SETTINGS)), ["-xc", "--if-exists"]
+        url, options = (
+            site.stack.enter_context(postgres.postgres(**SETTINGS)),
+            ["-xc", "--if-exists"],
+        )
     elif target == "older clone":
         url, options = site.clone(), ["--data-only", "--inserts", "--on-conflict-do-nothing"]
     else:
@@ -103,8 +109,8 @@ def test_restored_row_differs_from_original(site: Site) -> None:
     site.write()
     (reader := site.reader()).warm()
     site.sql(f"""CREATE TABLE dump AS SELECT * FROM raftcache.changes WHERE tag = {TAG};
-        SELECT bump();
-        DELETE FROM raftcache.changes WHERE tag = {TAG}; INSERT INTO raftcache.changes TABLE dump""")
+        SELECT bump(); DELETE FROM raftcache.changes WHERE tag = {TAG};
+        INSERT INTO raftcache.changes TABLE dump""")
     reader.warm()
 
 

@@ -123,7 +123,9 @@ def test_uncacheable_result_is_not_stored(site: Site, case: str) -> None:
 # -- Catalogs
 
 DISABLE = "ALTER TABLE item DISABLE TRIGGER raftcache"
-SECURE = "ALTER TABLE item ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON item TO staff USING (id < 3)"
+SECURE = (
+    "ALTER TABLE item ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON item TO staff USING (id < 3)"
+)
 CHANGES = {  # the preparation, and then statements that change the result without a trigger
     "column": ("", "ALTER TABLE item ADD extra int"),
     "rewrite": ("", "ALTER TABLE item ALTER n TYPE int USING n + 1"),
@@ -188,14 +190,17 @@ def test_tenants_have_their_own_results(site: Site, driver: str) -> None:
 
 
 def test_key_covers_session(site: Site) -> None:
-    query = """SELECT concat(session_user, current_user, current_schemas(false), to_timestamp(0))
-        FROM item"""
+    query = """SELECT concat(session_user, current_user, current_schemas(false), to_timestamp(0),
+        current_setting('search_path'), current_setting('row_security')) FROM item"""
     reader = site.reader()
     for statement in [
         "SET search_path = tenant, public",
         "DROP SCHEMA tenant",
+        "SET search_path = public",
+        "SET row_security = off",
         "SET ROLE staff",
-        "SET SESSION AUTHORIZATION staff",
+        "SET ROLE app",
+        "SET SESSION AUTHORIZATION app",
         "SET timezone = 'Asia/Tokyo'",
     ]:
         reader.sql(statement)

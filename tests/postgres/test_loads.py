@@ -64,8 +64,9 @@ def test_failed_commit_raises_usual_error(site: Site, driver: str) -> None:
     reader = site.reader(driver)
     with pytest.raises(ERRORS) as usual:
         reader.uncached(BUMP)
-    with pytest.raises(usual.type):
-        reader.read(BUMP)
+    for steps in [BUMP], [BUMP, "DELETE FROM other"]:
+        with pytest.raises(usual.type):
+            reader.read(*steps)
     reader.warm()
 
 
@@ -74,7 +75,7 @@ def test_released_locks_prevent_storing(site: Site, driver: str) -> None:
     ends = ["/* a */ -- b\n rollback TO s", "COMMIT AND CHAIN", reader.commit, reader.rollback]
     for end in ends + ["SELECT 1; ROLLBACK TO s"] * ("asyncpg" not in driver):
         reader.read("SAVEPOINT s", TOTAL, end, OTHER)
-        assert "transaction" in reader.outcome, end
+        assert reader.outcome.startswith("the function"), end
         reader.commit()
 
 
@@ -93,8 +94,10 @@ def test_other_connection_prevents_storing(site: Site, driver: str) -> None:
 
 
 def test_shared_connection_prevents_storing(site: Site) -> None:
-    (reader := site.reader()).read(TOTAL, elsewhere(lambda: reader.sql(OTHER)))
-    assert reader.outcome == "another task or thread uses the connection"
+    reader = site.reader(autocommit=False)
+    reader.call(TOTAL, elsewhere(lambda: reader.call(OTHER, key="result:other")))
+    reasons = reader.cache.stats()["result"].reasons
+    assert reasons == {"another task or thread uses the connection": 2}
 
 
 def test_tasks_can_share_connection(site: Site, autocommit: bool) -> None:
@@ -174,11 +177,10 @@ def canceled_after(suspensions: int, coroutine: Any) -> Generator[Any, None, Non
 def test_cancellation_leaves_no_transaction(site: Site, driver: str) -> None:
     (reader := site.reader(driver)).warm()
     for suspensions in itertools.count():
-        site.write()
         with contextlib.suppress(asyncio.CancelledError):
-            site.wait(canceled_after(suspensions, reader.call()))
+            site.wait(canceled_after(suspensions, reader.call(key=f"result:{suspensions}")))
             break
         wait_until(lambda: not site.sql(OPEN), f"no transaction is open after {suspensions}")
         reader.rollback()
-        reader.warm()
+        assert reader.check() == "hit"
     assert suspensions

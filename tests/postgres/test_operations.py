@@ -13,7 +13,7 @@ import pytest
 from raftcache.installation import SERVER_MODULES
 from raftcache.testing.cluster import Cluster
 from tests.support.docs.pages import blocks
-from tests.support.postgres import TOTAL, Reader, Site, elsewhere
+from tests.support.postgres import TOTAL, Reader, Site
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -76,7 +76,9 @@ def test_owner_needs_no_superuser(site: Site) -> None:
 
 
 def test_migration_invalidates_everything(site: Site) -> None:
-    define = "CREATE OR REPLACE FUNCTION f() RETURNS int LANGUAGE sql AS 'SELECT {} FROM item'".format
+    define = (
+        "CREATE OR REPLACE FUNCTION f() RETURNS int LANGUAGE sql AS 'SELECT {} FROM item'".format
+    )
     reader, owner = site.reader(), site.reader(autocommit=False)
     site.sql(define(0))
     site.package.invalidate_all(owner.connection)
@@ -89,7 +91,10 @@ def test_migration_invalidates_everything(site: Site) -> None:
     site.package.begin_migration(reader.connection)
     site.sql(define(3))
     assert "migration" in reader.check("SELECT f()")
+    site.sql("CREATE TABLE alembic_version ()")
     site.install()
+    reader.warm("SELECT f()")
+    site.sql(f"{define(4)}; DELETE FROM alembic_version")
     reader.warm("SELECT f()")
 
 

@@ -53,7 +53,9 @@ MERGE = "MERGE INTO item USING parent ON item.id = parent.id WHEN MATCHED THEN U
 
 
 def commit_many(writer: Plain, count: int) -> None:
-    writer.sql(f"DO $$ BEGIN FOR i IN 1..{count} LOOP {UPDATE} WHERE false; COMMIT; END LOOP; END$$")
+    writer.sql(
+        f"DO $$ BEGIN FOR i IN 1..{count} LOOP {UPDATE} WHERE false; COMMIT; END LOOP; END$$"
+    )
 
 
 def test_every_kind_of_write_invalidates(site: Site) -> None:
@@ -230,7 +232,7 @@ def test_miss_prunes_for_serializable_writers(site: Site) -> None:
 def test_work_is_bounded_beside_old_snapshot(site: Site) -> None:
     reader = site.reader(autocommit=False)
     fetched = """SELECT sum(pg_stat_get_xact_blocks_fetched(oid))::int FROM pg_class
-        WHERE relname IN ('changes', 'changes_pkey')"""
+        WHERE relnamespace = 'raftcache'::regnamespace"""
 
     def buffers_after(commits: int) -> int:
         """Return the buffers that a miss, a hit, a write and pruning access."""
