@@ -29,7 +29,7 @@ FAULTS: Final = {
     "kill": "cache leader killed",
     "pause": "cache leader paused",
     "partition": "cache leader partitioned",
-    "outage": "all cache nodes killed",
+    "outage": "whole cache paused",
 }
 HEALTHY_S: Final = 4.0
 FAULT_S: Final = 3.0
@@ -45,7 +45,7 @@ def measure(application: Application, cluster: Cluster, options: argparse.Namesp
             for rounds, fault in enumerate(itertools.cycle(options.faults), start=1):
                 time.sleep(HEALTHY_S)
                 if fault == "outage":
-                    cluster.kill(1, 2, 3)
+                    cluster.pause(1, 2, 3)
                 else:
                     getattr(cluster, fault)(cluster.leader())
                 commits = total("commits")

@@ -28,8 +28,8 @@ WRITERS: Final = 2
 PRODUCTS: Final = 10
 PAGE_SIZE: Final = 5
 TTL_S: Final = 300
-CACHE_TIMEOUT_S: Final = 2
-WRITE_INTERVAL_S: Final = 0.3
+CACHE_TIMEOUT_S: Final = 1
+WRITE_INTERVAL_S: Final = 0.5
 READ_INTERVAL_S: Final = 0.001
 STALL_S: Final = 0.05
 STALL_RATE: Final = 0.05
@@ -167,7 +167,7 @@ class Application:
 
     def _work(self, number: int) -> None:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        logging.getLogger("raftcache.postgres").setLevel(logging.ERROR)  # faults cause warnings
+        logging.getLogger("raftcache").setLevel(logging.ERROR)  # faults cause warnings
         db = Connection.connect(self._database_url, autocommit=True)
         is_reader, is_aside = number < READERS, self._strategy == "aside"
         shop = self._shop(db) if is_reader or is_aside else None
