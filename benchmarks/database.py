@@ -89,6 +89,8 @@ class Application:
         return {**latency, "writes": (self._replicated_writes() - before) / misses}
 
     def _replicated_writes(self) -> float:
+        if self._nodes:
+            time.sleep(1.1)  # a node caches its metrics for 1 second
         total = 0.0
         for url in self._nodes:
             with urllib.request.urlopen(f"{url}/metrics") as response:
