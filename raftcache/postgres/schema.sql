@@ -2,6 +2,7 @@
 -- the versions are correct.
 --
 -- A tag is the OID of a table, a negative number for explicit keys, or 0 for all results.
+-- OFFSET 0 keeps a subquery a lookup by key. The planner could otherwise scan its whole table.
 
 CREATE SCHEMA IF NOT EXISTS raftcache;
 
@@ -166,7 +167,7 @@ CREATE OR REPLACE FUNCTION raftcache.locked() RETURNS TABLE (id oid, is_written 
 LANGUAGE sql STABLE AS $$
     SELECT relation, is_written, CASE
         WHEN relkind NOT IN ('v', 'f') AND current_setting('track_counts')::bool
-            AND NOT EXISTS (SELECT FROM pg_sequence WHERE seqrelid = relation AND seqcache > 1)
+            AND NOT EXISTS (SELECT FROM pg_sequence WHERE seqrelid = relation AND seqcache > 1 OFFSET 0)
         THEN modes + (
             SELECT sum(pg_stat_get_xact_numscans(x) + pg_stat_get_xact_blocks_fetched(x))
             FROM unnest(relation || ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = relation)) x)

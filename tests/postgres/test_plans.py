@@ -50,7 +50,7 @@ def test_work_is_bounded(url: str, is_analyzed: bool) -> None:
             db.execute("ANALYZE raftcache.changes, raftcache.pruned, raftcache.migrations")
         before = {x: work(db, x) for x in statements}
         dump.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT")
-        db.execute(";".join(f"CREATE SCHEMA s{n} CREATE TABLE t ()" for n in range(50)))
+        db.execute(";".join(f"CREATE SCHEMA s{n} CREATE TABLE t (id serial)" for n in range(50)))
         db.execute(
             f"""DO $$ BEGIN FOR n IN 1..3000 LOOP
             DELETE FROM item; PERFORM {INVALIDATE}; COMMIT; END LOOP; END $$"""
