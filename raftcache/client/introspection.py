@@ -41,7 +41,7 @@ def attributes_of(value: Any) -> dict[str, Any]:
 
 def state_of(value: Any) -> list[Any]:
     """Return the contents of an object, as ``pickle`` sees them. Raise if they are hidden."""
-    kind = type(value)
+    kind: Any = type(value)
     if hasattr(kind, "__pydantic_private__"):
         private, extra = (getattr(value, f"__pydantic_{x}__") for x in ("private", "extra"))
         return [attributes_of(value), [private, extra]]

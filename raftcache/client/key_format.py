@@ -52,7 +52,7 @@ def _digest(data: Key) -> str:
 
 def _exact(value: Any) -> str:
     """Return a text that identifies ``value`` and its type, or raise an exception."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind in (str, bytes, int, float, bool, NoneType):
         return ascii(value)
     if kind is list:

@@ -295,7 +295,7 @@ class _LockBase:
             self._holds[hold] = None
             if len(self._holds) > 1:
                 self._is_shared = True
-            await self._keys._dispatcher.traced("lock", lambda: self._compete(hold))
+            await self._keys._dispatcher.traced("lock", functools.partial(self._compete, hold))
             hold.acquired_at = self._now()
             self._registry().keep_alive(self._keys._dispatcher, hold)
         except BaseException:

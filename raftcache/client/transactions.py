@@ -7,6 +7,7 @@ the version of every key that was read, so the transaction takes effect at a sin
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Generic, TypeVar, overload
 
 from raftcache.client.drivers import back_off, propagate_interruption, run
@@ -201,4 +202,4 @@ async def transact(
             pending, conflicts = None, conflicts + 1
             await back_off(keys._driver, conflicts, MAX_CONFLICT_INTERVAL_S)
 
-    return await keys._dispatcher.traced("transaction", lambda: keys._resumable(steps))
+    return await keys._dispatcher.traced("transaction", partial(keys._resumable, steps))

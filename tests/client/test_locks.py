@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import itertools
 import json
 import multiprocessing
@@ -271,6 +272,7 @@ def test_lock_interrupted_anywhere_expires_and_stays_usable(keys: Any, stored: A
     for lock in used[::5]:
         with contextlib.suppress(raftcache.LockLost), lock:
             pass
+    gc.collect()  # while the warnings of interrupted coroutines are ignored
 
 
 @pytest.mark.usefixtures("renew_often")

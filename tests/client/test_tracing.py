@@ -4,37 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 from cachetools import LRUCache
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import NoOpTracerProvider, SpanKind
 
 from raftcache import Client, CommandFailed, LockTimeout
 from raftcache.testing.cluster import Cluster
+from tests.support.clients.spans import Spans
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.integration
-
-
-class Spans(InMemorySpanExporter):
-    def __init__(self) -> None:
-        super().__init__()
-        self.provider = TracerProvider(shutdown_on_exit=False)
-        self.provider.add_span_processor(SimpleSpanProcessor(self))
-
-    def named(self, name: str) -> list[Any]:
-        return [x for x in self.get_finished_spans() if x.name == name]
-
-    def below(self, parent: Any) -> list[str]:
-        return [x.name for x in self.get_finished_spans() if x.parent == parent.context]
-
-    def root(self) -> Any:
-        return self.provider.get_tracer("test").start_as_current_span("root")
 
 
 @pytest.fixture

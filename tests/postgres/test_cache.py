@@ -16,6 +16,7 @@ import raftcache
 from raftcache.client.request import Request
 from raftcache.postgres import NotCached
 from raftcache.testing.cluster import Cluster
+from tests.support.clients.spans import Spans
 from tests.support.postgres import TOTAL, Site
 from tests.support.processes.secure import secure_cluster
 from tests.support.waiting import wait_until
@@ -53,6 +54,19 @@ def test_copy_in_process_is_validated(site: Site, secure: Cluster) -> None:
         wait_until(lambda: reader.check() and site.client.stats.near_hits, "a near hit occurs")
         site.write()
         assert reader.warm() == "changed: item"
+
+
+def test_read_has_one_span_with_its_outcome(site: Site, secure: Cluster) -> None:
+    spans = Spans()
+    with secure.client(timeout=60, near=None, tracer_provider=spans.provider) as site.client:
+        (reader := site.reader()).warm()
+        site.write()
+        reader.read()
+        reader.read()
+    miss, hit = spans.named("cached query")[-2:]
+    assert miss.attributes == {"raftcache.hit": False, "raftcache.miss.reason": "changed: item"}
+    assert hit.attributes == {"raftcache.hit": True} and spans.below(hit) == ["get"]
+    assert not spans.named("get_or_compute")
 
 
 def test_ttl_applies(site: Site) -> None:
