@@ -131,4 +131,5 @@ nav:
       - Benchmarking: development/benchmarking.md
       - Test results: development/test-results.md
       - Soak test report: development/soak.md
+      - Formats and compatibility: development/formats.md
       - Releasing: development/releasing.md

@@ -90,17 +90,22 @@ def test_corrupt_log_is_rejected_with_path_and_remedy(
     assert f"{path}: corrupt block at offset" in error and "empty the data directory" in error
 
 
-def extract_pre_release(directory: Path, pattern: str) -> None:
+def extract_pre_release(directory: Path, pattern: str, build: str = "pre-release") -> None:
     """Extract the files of a pre-release data directory whose paths match a regular expression."""
-    with ZipFile(Path(__file__).parent / "data" / "pre-release.zip") as archive:
+    with ZipFile(Path(__file__).parent / "data" / f"{build}.zip") as archive:
         names = [name for name in archive.namelist() if re.match(pattern, name)]
         assert names
         archive.extractall(directory, names)
 
 
-def test_serve_rejects_a_pre_release_directory_without_modifying_it(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("build", "cause"), [("pre-release", "pre-release build"), ("format-2", "has format 2")]
+)
+def test_serve_rejects_a_pre_release_directory_without_modifying_it(
+    build: str, cause: str, tmp_path: Path
+) -> None:
     directory, config = tmp_path / "data", tmp_path / "node.toml"
-    extract_pre_release(directory, "(?!lock)")
+    extract_pre_release(directory, "(?!lock)", build)
     config.write_text(
         f'node = "n2"\ngroups = 2\ndata_dir = "{directory}"\n'
         'members = [{ id = "n2", peer = "127.0.0.1:1", http = "127.0.0.1:2" }]\n'
@@ -108,7 +113,7 @@ def test_serve_rejects_a_pre_release_directory_without_modifying_it(tmp_path: Pa
     before = contents(directory)
     error = startup_error(config)
     assert f"{directory}: unsupported data directory format" in error
-    assert "pre-release build" in error and "empty the directory or use another data_dir" in error
+    assert cause in error and "empty the directory or use another data_dir" in error
     assert contents(directory) == before
 
 

@@ -97,7 +97,7 @@ def compare(valkey: Valkey, name: str, seeds: range) -> Counter[str]:
     successes = Counter[str]()
     for seed in seeds:
         servers, sent = ServerPair(valkey, resp3=seed % 2 == 1), []
-        for args in _run(FAMILIES[name], Draw(f"{name} {seed}", valkey.send)):
+        for args in random_commands(FAMILIES[name], Draw(f"{name} {seed}", valkey.send)):
             sent.append(args)
             if difference := servers.difference(args):
                 sent, difference = _shrink(valkey, servers.resp3, sent, difference)
@@ -112,7 +112,7 @@ def compare(valkey: Valkey, name: str, seeds: range) -> Counter[str]:
     return successes
 
 
-def _run(family: Family, draw: Draw) -> Iterator[Command]:
+def random_commands(family: Family, draw: Draw) -> Iterator[Command]:
     def keyed(args: Arguments, key: str) -> Command:
         return [_bytes(args[0]).lower(), key.encode(), *map(_bytes, args[1:])]
 

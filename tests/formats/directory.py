@@ -1,18 +1,12 @@
-"""Generator of golden files: this release's disk and wire formats, which later releases must read.
-
-``python -m tests.processes.golden`` writes them to ``data/version-N``. ``data/README.md`` explains
-when to run it.
-"""
+"""The data directory of a node that joined another, received snapshots, and then ran alone."""
 
 from __future__ import annotations
 
 import asyncio
-import enum
 import hashlib
-import itertools
+import io
 import json
 import tempfile
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
@@ -20,105 +14,21 @@ from zipfile import ZIP_DEFLATED, ZipFile
 
 import msgspec
 import redis
-from msgspec import inspect
 
-from raftcache.cache.ops import Result, Status
-from raftcache.cluster import messages as payloads
-from raftcache.raft import messages as wire
 from raftcache.raft.log.log import Log
 from raftcache.raft.log.log_entries import COMMAND
-from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, NodeProcess, cluster_status
 from tests.support.cache.snapshots import restore_machine
 from tests.support.waiting import wait_until
 
-DATA = Path(__file__).parent / "data"
-CURRENT = DATA / f"version-{CLUSTER_VERSION}"
 GROUPS = 2
 NODE = "n2"
 """The node whose data directory is archived."""
 
-# -- messages
-
-_Codec = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
-CODECS: dict[type, _Codec] = {
-    wire.Hello: (wire.encode_body, wire.decode_hello),
-    wire.Introduction: (wire.encode_body, wire.decode_introduction),
-    **dict.fromkeys(
-        wire.MESSAGE_TYPES,
-        (lambda message: wire.encode_body([message]), lambda body: wire.decode_messages(body)[0]),
-    ),
-    **dict.fromkeys(
-        payloads.Message.__subclasses__(),
-        (
-            lambda message: wire.encode_body([payloads.payload(message)]),
-            lambda body: payloads.decode_payload(wire.decode_messages(body)[0].data),
-        ),
-    ),
-}
-"""The frame body encoder and decoder of every peer message type."""
-
-
-def sample(kind: inspect.Type, numbers: Iterator[int]) -> Any:
-    """Return a sample value of type ``kind`` whose fields all have distinct values."""
-    match kind:
-        case inspect.StructType(cls=cls) if cls is Result:  # a recursive type
-            return Result(Status.CREATED, next(numbers), b"bytes %d" % next(numbers))
-        case inspect.StructType():
-            return kind.cls(*(sample(field.type, numbers) for field in kind.fields))
-        case inspect.UnionType():
-            return sample(kind.types[0], numbers)
-        case inspect.ListType():
-            return [sample(kind.item_type, numbers)]
-        case inspect.VarTupleType():
-            return (sample(kind.item_type, numbers),)
-        case inspect.TupleType():
-            return tuple(sample(each, numbers) for each in kind.item_types)
-        case inspect.DictType():
-            return {sample(kind.key_type, numbers): sample(kind.value_type, numbers)}
-        case inspect.EnumType():
-            return [*kind.cls][1]
-    number = next(numbers)
-    return {
-        inspect.IntType: number,
-        inspect.FloatType: number + 0.5,
-        inspect.BoolType: number % 2 == 1,
-        inspect.StrType: f"text:{number}",  # some fields must be valid addresses
-        inspect.BytesType: b"bytes %d" % number,
-    }[type(kind)]
-
-
-def to_named_json(value: Any) -> Any:
-    """Convert ``value`` to JSON-compatible data that includes all field names."""
-    match value:
-        case msgspec.Struct():
-            return {name: to_named_json(getattr(value, name)) for name in value.__struct_fields__}
-        case dict():
-            return {str(name): to_named_json(each) for name, each in value.items()}
-        case list() | tuple():
-            return [to_named_json(each) for each in value]
-        case enum.Enum():
-            return value.value
-        case bytes():
-            return value.hex()
-    return value
-
-
-def messages() -> dict[str, Any]:
-    """Return the fields and encoded frame body of a sample of each message type, by type name."""
-    found = {}
-    for kind, (encode, _) in CODECS.items():
-        message = sample(inspect.type_info(kind), itertools.count(1))
-        if kind is wire.Hello:
-            message.magic, message.version = wire.MAGIC, wire.PROTOCOL_VERSION
-        found[kind.__name__] = {"fields": to_named_json(message), "frame": encode(message).hex()}
-    assert len(found) == len(CODECS)
-    return found
-
-
-# -- the data directory
+EXPECTED = "expected.json"
+"""The member of the archive that describes the rest."""
 
 
 async def read_directory(directory: Path) -> dict[str, Any]:
@@ -130,7 +40,7 @@ async def read_directory(directory: Path) -> dict[str, Any]:
     data = DataDirectory(runtime, str(directory), identity)
     logs = [data.group_log(group) for group in data.groups]
     try:
-        return {"members": to_named_json(data.members.state), "groups": [*map(_replay, logs)]}
+        return {"cluster": data.members.state.cluster_id, "groups": [*map(_replay, logs)]}
     finally:
         for log in logs:
             log.close()
@@ -151,8 +61,8 @@ def _replay(log: Log) -> dict[str, Any]:
         "vote": [log.term, log.voted_for],
         "snapshot": [header.index, header.term, _digest(state)],
         "entries": [len(entries), _digest(msgspec.msgpack.encode(entries))],
-        "configuration of the snapshot": to_named_json(log.configurations.committed),
-        "configuration": to_named_json(log.configurations.latest),
+        "configuration of the snapshot": [*log.configurations.committed.voters],
+        "configuration": [*log.configurations.latest.voters],
         "state": _digest(b"".join(machine.snapshot())),
     }
 
@@ -161,7 +71,11 @@ def _digest(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-def _client(node: NodeProcess, database: int = 0) -> redis.Redis:
+def script_of(name: str) -> str:
+    return f"return '{name}'"
+
+
+def connect(node: NodeProcess, database: int = 0) -> redis.Redis:
     host, port = node.resp.rsplit(":", 1)
     return redis.Redis(host=host, port=int(port), db=database)
 
@@ -170,7 +84,7 @@ def keys(node: NodeProcess) -> dict[str, list[Any]]:
     """Return the value (or dump) of each key in databases 0 and 1, and whether it has a TTL."""
     found = {}
     for database in (0, 1):
-        with _client(node, database) as client:
+        with connect(node, database) as client:
             for key in sorted(client.scan_iter()):
                 read = client.get if client.type(key) == b"string" else client.dump
                 value, expires = read(key), client.expiretime(key) > 0
@@ -201,7 +115,7 @@ _COLLECTION_COMMANDS = (
 
 def _populate(node: NodeProcess, name: str) -> None:
     """Perform many kinds of writes on keys with the prefix ``name``."""
-    with _client(node) as client, _client(node, 1) as other:
+    with connect(node) as client, connect(node, 1) as other:
         client.mset({f"{name}:{number}": number for number in range(8)})
         client.set(f"{name}:lasting", b"\x00\xff", ex=100 * 365 * 86400)
         client.append(f"{name}:0", "more")
@@ -216,6 +130,8 @@ def _populate(node: NodeProcess, name: str) -> None:
         client.eval("return redis.call('SET', KEYS[1], ARGV[1])", 1, f"{name}:script", "done")
         for line in _COLLECTION_COMMANDS:
             client.execute_command(*line.format(name).split())
+        client.script_load(script_of(name))
+        client.execute_command("ACL", "SETUSER", name, "on", ">password", f"%R~{name}:*", "+get")
         other.set(f"{name}:0", "of database 1")
     count_once(node, name)
 
@@ -228,7 +144,7 @@ def _run_scenario(directory: Path) -> dict[str, list[Any]]:
         cluster.wait_until_ready()
         (first,) = cluster.nodes
         _populate(first, "before")
-        with _client(first) as client:  # write enough to compact the logs
+        with connect(first) as client:  # write enough to compact the logs
             for number in range(100):
                 client.set(f"filler:{number}", "x" * 20_000)
                 client.delete(f"filler:{number}")
@@ -243,21 +159,12 @@ def _run_scenario(directory: Path) -> dict[str, list[Any]]:
         return keys(second)
 
 
-def write() -> None:
-    """Write the golden files for this release's cluster version."""
-    CURRENT.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory() as name:
+def record() -> bytes:
+    content = io.BytesIO()
+    with tempfile.TemporaryDirectory() as name, ZipFile(content, "w", ZIP_DEFLATED) as archive:
         found, directory = _run_scenario(Path(name)), Path(name, NODE)
-        with ZipFile(CURRENT / "directory.zip", "w", ZIP_DEFLATED) as archive:
-            for path in sorted(directory.rglob("*")):
-                archive.write(path, path.relative_to(directory))
-        files = {
-            "directory.json": {**asyncio.run(read_directory(directory)), "keys": found},
-            "frames.json": {"messages": messages()},
-        }
-    for file, content in files.items():
-        (CURRENT / file).write_text(json.dumps(content, indent=1) + "\n")
-
-
-if __name__ == "__main__":
-    write()
+        for path in sorted(directory.rglob("*")):
+            archive.write(path, path.relative_to(directory))
+        expected = {"files": asyncio.run(read_directory(directory)), "keys": found}
+        archive.writestr(EXPECTED, json.dumps(expected))
+    return content.getvalue()
