@@ -118,14 +118,16 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
 def awaits_rollback(nodes: Mapping[str, ClusterView | None]) -> bool:
     """Return whether releases differ, and it is safe to restart a node."""
     return all(
-        x is not None and x["differing_releases"] and x["ready"] and not x["under_replicated"]
+        x is not None and x.get("differing_releases") and x["ready"] and not x["under_replicated"]
         for x in nodes.values()
     )
 
 
 def reported(nodes: Mapping[str, ClusterView | None], field: str) -> list[str]:
-    """Return the union of a list in the members' views."""
-    return sorted({each for view in nodes.values() if view is not None for each in view[field]})
+    """Return the union of a list in the members' views. An older node may omit it."""
+    return sorted(
+        {each for view in nodes.values() if view is not None for each in view.get(field, ())}
+    )
 
 
 def memory_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> ClusterView:
@@ -149,7 +151,7 @@ def is_changing(nodes: Mapping[str, ClusterView | None]) -> bool:
     """Return whether a move, split, removal or trial is unfinished, or membership lists differ."""
     return any(
         view["move"]
-        or view["on_trial"]
+        or view.get("on_trial")
         or (view["split"] and view["split"]["due"])
         or [x["id"] for x in view["members"] if not x["leaving"]] != [*nodes]
         for view in nodes.values()
@@ -276,7 +278,12 @@ def print_status(
 def warnings_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> list[ClusterView]:
     """Return all warnings. Those of a node that rejects this command come from ``queried``."""
     views = {**nodes, queried["node"]: queried}.items()
-    return [x for name, view in views for x in (view or queried)["warnings"] if x["node"] == name]
+    return [
+        x
+        for name, view in views
+        for x in (view or queried).get("warnings", ())
+        if x["node"] == name
+    ]
 
 
 def memory_notes(memory: ClusterView, nodes: Mapping[str, ClusterView | None]) -> list[str]:

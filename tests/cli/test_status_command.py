@@ -12,6 +12,7 @@ from rich.console import Console
 
 from raftcache.cli import status as status_command
 from raftcache.cli.status import (
+    awaits_rollback,
     is_changing,
     is_healthy,
     members_table,
@@ -268,3 +269,12 @@ def test_status_ignores_memory_report_that_lacks_a_group(
     other["memory"]["groups"][0]["rejected_writes"] = 987
     print_status(view, {"n1": view, "n2": other}, {})
     assert "987" not in capsys.readouterr().out
+
+
+def test_status_accepts_the_view_of_an_older_node(capsys: pytest.CaptureFixture[str]) -> None:
+    view = view_of("n1", members="n1")
+    for field in "on_trial", "differing_releases", "warnings":
+        del view[field]
+    assert not is_changing({"n1": view}) and not awaits_rollback({"n1": view})
+    print_status(view, {"n1": view}, {})
+    assert "n1" in capsys.readouterr().out
