@@ -75,6 +75,27 @@ def _full_cache(policy: str, near: bool) -> Log:
     return log
 
 
+def _long_strings(seed: int) -> Log:
+    """Mix edits of strings that are too long to copy with other writes, on a full cache."""
+    rng, keys = Random(seed), (b"a", b"b", b"c", b"d", b"lock:")
+    log = Log(f"long strings {seed}", policy=[*RULES][seed], budget_bytes=60_000)
+
+    def write() -> Any:
+        key, other = rng.sample(keys, 2)
+        return rng.choice(
+            (
+                *[ops.Append(key, bytes(rng.choice((1, 3000))), 30_000)] * 4,
+                *[ops.Set(key, bytes(17_000), rng.choice((0, 9)))] * 2,
+                *(ops.Get(key), ops.Expire(key, 5), ops.Move(key, other)),
+            )
+        )
+
+    for _ in range(20):
+        log.write(write(), ops.Atomic((*(write() for _ in range(4)),), True), after_ms=1)
+        log.add("compare")
+    return log
+
+
 def _drawn(name: str, strategy: Any) -> list[Log]:
     logs: list[Log] = []
 
@@ -95,6 +116,7 @@ def _drawn(name: str, strategy: Any) -> list[Log]:
 def operations() -> Iterator[Log]:
     yield from map(_every_operation, range(40))
     yield from (_full_cache(*each) for each in product(RULES, (False, True)))
+    yield from map(_long_strings, range(len(RULES)))
     yield from _drawn("strings", strategies.logs(strategies.operations))
     yield from _drawn("transactions", strategies.logs(strategies.fastpath_transactions))
     yield from _drawn("invalid operations", strategies.wild_logs())

@@ -216,6 +216,21 @@ def _eviction() -> Iterator[Log]:
         log.write(Set(key, b""), touched=(*keys[::30],))
     yield log
 
+    for size in 0, 5000, 50_000:  # the write must first classify entries
+        log = Log(f"policy change with a lower budget, {size}")
+        log.write(*(Set(key, b"") for key in keys[:2000]))
+        change = replace(log.machine.settings, policy="allkeys-lfu", budget_bytes=100_000)
+        log.write(change, Set(keys[-2001], bytes(size)))
+        yield log
+
+    log = Log("headroom", budget_bytes=3400, near_cache_prefixes=(b"k",))
+    for size in *range(2975, 2990), 3150, 3280:
+        log.write(ops.Clear(), Set(b"a", b""), Set(b"k", bytes(size)))
+    page = records.encode_page([records.StringRecord(b"k", 0, bytes(3280))])
+    for policy in "allkeys-lru", "noeviction":
+        log.write(ops.Clear(), ops.ConfigOverride(policy=policy), ops.Restore(b"k", page))
+    yield log
+
     log = Log("ghosts of a large budget", policy="cache-s3fifo", budget_bytes=2 * MB)
     log.write(Set(b"session", bytes(2 * MB - 200_000)), *(Set(key, b"") for key in keys))
     yield log
@@ -254,6 +269,10 @@ def _splits() -> Iterator[Log]:
         log.write(replace(log.machine.settings, budget_bytes=budget), ops.Detach(1))
         log.append(log.entry(Set(b"before Adopt", b""), ops.Adopt((0, 8), seed=1)), "adopt")
         yield log
+    log = Log("split far above the budget")
+    log.write(*(Set(key, b"") for key in _keys(2000)), ops.Divide())
+    log.write(replace(log.machine.settings, budget_bytes=9000), Set(b"new", bytes(500)))
+    yield log
     for policy, near, size in (
         ("cache-lru", (), 0),
         ("volatile-random", (), 0),
@@ -399,7 +418,7 @@ def _transactions() -> Iterator[Log]:
         log.write(ops.Forget((name,)), *queries, replace(vote, txn=b"again" + name))
     for after_ms in _around(2):
         name = b"e%d" % after_ms
-        vote = _prepare(log, name, Delete(b"e"), Delete(b"0"), Set(b"e", b"", 2))
+        vote = _prepare(log, name, Delete(b"e"), Delete(b"t0"), Set(b"e", b"", 2))
         log.write(Set(b"e", b"old"), vote, ops.Forget((name,)), ops.QueryVote(name, 0))
         log.write(ops.Decide(name, 0, True), ops.Decide(name, 0, False), after_ms=after_ms)
     for used in _around(4, 10):
@@ -516,7 +535,19 @@ def _collections() -> Iterator[Log]:
     for key in b"hash", b"set", b"numbers", b"zset", b"list", b"long", b"stream":
         entry: Any = log.machine.cache.table.get(key)
         restores = [ops.Restore(b"k", x) for x in records.pages([(b"k", entry.value, 0, 0)])]
-        log.write(restores[-1], *restores, restores[-1], ops.Export(b"k"), ops.Expire(key, 9))
+        log.write(
+            restores[-1],
+            Delete(b"k"),
+            restores[-1],
+            *restores,
+            restores[-1],
+            ops.Export(b"k"),
+            ops.Expire(key, 9),
+        )
+    stream: Any = records.decode_page(restores[0].value)[0]
+    for before, start in product((1, 0), (0, 1, 251)):  # repeated and misplaced rows
+        part = replace(stream, before=before, rows=stream.rows[start:])
+        log.write(ops.Restore(b"k", records.encode_page([part])))
     for count in _around(records.MAX_ROWS):
         rows = [records.ListRecord(b"k", 0, 0, 0, x) for x in ([], names[1:count], [b"a"])]
         restore = ops.Restore(b"k", records.encode_page(rows), whole=b"request")
