@@ -127,7 +127,7 @@ def start_browser(url: str, port: int, directory: Path) -> subprocess.Popen[byte
     """Start a headless browser that displays ``/ui`` and accepts DevTools connections on
     ``port``.
     """
-    flags = ["--window-size=1240,1250", f"--remote-debugging-port={port}"]
+    flags = ["--window-size=1240,1600", f"--remote-debugging-port={port}"]
     return subprocess.Popen([*browser(directory), *flags, f"{url}/ui"], stderr=subprocess.DEVNULL)
 
 

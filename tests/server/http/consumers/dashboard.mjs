@@ -64,6 +64,26 @@ await see("#usage", "Missing: the traffic of n3.");
 await see("#prefixes", "~1,234");
 await see("#listing", prefix + "44");
 
+// Navigation keeps the selected prefix.
+await click("nav", "Raft groups");
+assert((await page.locator("#groups-title").boundingBox()).y < 100);
+assert.equal((await page.locator("nav").boundingBox()).y, 0);
+assert.match(page.url(), /#prefix=.+4$/);
+
+// The table of groups gains a column for each new node.
+const overview = await page.evaluate(() => request("/v1/cluster/overview"));
+overview.nodes.push(...["n2", "n3", "n4"].map(id => ({ ...overview.nodes[0], id, connected: id !== "n3" })));
+Object.assign(overview.groups[1], { replicas: ["n4", "n3", "n1"], leader: "n4" });
+overview.move = { group: 0, target: "n2", copied_bytes: 1, bytes: 2, moves_left: 1, total_moves: 1 };
+await page.route("**/overview", route => route.fulfill({ json: overview }));
+await see("#group-columns", "n4");
+assert.deepEqual(await page.locator(".replica").allInnerTexts(), [
+  "n1", "n2", "n3", "n4",
+  "leader", "incoming", "", "",
+  "follower", "", "down", "leader"]);
+await click("#groups", "follower");
+await see("#transfer-status", "n1 is now the leader of group 1.");
+
 await logIn("shop");
 await see("#usage", /Only the prefixes that you may read/);
 await click("#listing", "shop:cart");

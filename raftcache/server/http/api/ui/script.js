@@ -17,12 +17,8 @@ const formatBytes = bytes => {
   for (; bytes >= 1024 && unit < 4; unit++) bytes /= 1024;
   return bytes.toFixed(unit && bytes < 100 ? 1 : 0) + " " + ["B", "KB", "MB", "GB", "TB"][unit];
 };
-const formatUsage = (bytes, total) => {
-  const [number, unit] = formatBytes(total).split(" ");
-  const used = total ? number * bytes / total : 0;
-  const text = `${used.toFixed(used < 100 ? 1 : 0)} of ${Number(number)} ${unit}`;
-  return text.replaceAll(" ", "\u00a0");  // prevent line breaks
-};
+const formatUsage = (bytes, total) =>  // a line must not break before a unit
+  [bytes, total].map(each => formatBytes(each).replace(" ", "\u00a0")).join(" of ");
 const formatLatency = ms => ms === null ? "–"
   : ms < 1000 ? Number(ms.toPrecision(2)) + " ms" : (ms / 1000).toFixed(1) + " s";
 const formatRatio = ratio => ratio === null ? "–" : (100 * ratio).toFixed(ratio < 1 ? 1 : 0) + "%";
@@ -259,12 +255,12 @@ function renderNodes({node: localId, nodes, groups}) {
       : ledGroups.length > 6 ? `leads ${ledGroups.length} groups`
       : `leads group${ledGroups.length > 1 ? "s" : ""} ${formatList(ledGroups)}`);
     setField("resident", !up || !node.resident_bytes ? ""
-      : `process ${formatUsage(node.resident_bytes, node.resident_bound_bytes)}`);
+      : `process uses ${formatUsage(node.resident_bytes, node.resident_bound_bytes)}`);
     cells.get(node.id + " resident").className =
       node.resident_bytes > node.resident_bound_bytes ? "degraded" : "";
     setField("memory", !up ? ""
       : !groups.some(group => group.replicas.includes(node.id)) ? "no replicas"
-      : `keys ${formatUsage(node.bytes, node.capacity_bytes)}`);
+      : `data uses ${formatUsage(node.bytes, node.capacity_bytes)}`);
     cells.get(node.id + " bar").parentNode.hidden = !up;
     cells.get(node.id + " bar").style.width = 100 * node.bytes / (node.capacity_bytes || 1) + "%";
   }
@@ -292,40 +288,52 @@ function renderMemory({nodes, groups: placement, memory: {groups}}) {
   byId("rejected-now").className = sum(groups, "recent_rejected_writes") ? "stat down" : "stat";
 }
 
+const GROUP_FIGURES = ["Keys", "Memory", "Protected", "Evictions", "Rejected", "State", "Policy"];
+let groupLayout = "";
+
+// Builds a row per group and a column per node, unless the table already has them.
+function layOutGroups(groups, nodeIds) {
+  const layout = JSON.stringify([groups.length, nodeIds]), className = "replica";
+  if (layout === groupLayout) return;
+  groupLayout = layout;
+  byId("group-columns").replaceChildren(create("tr", {}, create("th", {}, "Group"),
+    ...nodeIds.map(node => create("th", {className}, node)),
+    ...GROUP_FIGURES.map(title => create("th", {}, title))));
+  byId("groups").replaceChildren(...groups.map(({id}) => create("tr", {}, create("td", {}, id),
+    ...nodeIds.map(node => create("td", {className}, createCell(`group ${id} on ${node}`, "button"))),
+    ...GROUP_FIGURES.map(title => createCell(`group ${id} ${title.toLowerCase()}`, "td")))));
+}
+
 function renderGroups({nodes, groups, move, memory}) {
   const replication = Math.min(...groups.map(({replicas}) => replicas.length));
   setText(byId("groups-help"), (groups.length === 1 ? "All keys are in one group. "
     : `Keys are sharded across ${groups.length} groups. `) + (replication > 1
-    ? `Each group has ${replication} replicas. Writes go through the leader (highlighted), and` +
-      " failover is automatic. Click a replica to transfer leadership to it."
+    ? `Each group has ${replication} replicas. Writes go through the leader, and` +
+      " failover is automatic. Click a follower to transfer leadership to it."
     : "Each group has a single replica."));
-  for (const {id} of groups) {
-    const row = "group " + id;
-    if (cells.has(row + " keys")) continue;
-    byId("groups").append(create("tr", {}, create("td", {}, id),
-      createCell(row + " replicas", "td"), createCell(row + " keys", "td"),
-      ...["memory", "protected", "evictions", "rejected", "state", "policy"]
-        .map(column => createCell(`${row} ${column}`, "td"))));
-  }
+  const columns = [...new Set([...nodes.map(({id}) => id), ...groups.flatMap(x => x.replicas)])];
+  layOutGroups(groups, columns);
   const ready = nodes.filter(node => node.connected && !node.not_ready_reason).map(node => node.id);
+  const down = nodes.filter(node => !node.connected).map(node => node.id);
   for (const group of groups) {
     const row = "group " + group.id;
-    const incoming =
-      move?.group === group.id && move.target && !group.replicas.includes(move.target)
-        ? [move.target] : [];
-    syncChildren(cells.get(row + " replicas"), [...group.replicas, ...incoming].map(node => {
-      const button = cells.get(`${row} on ${node}`) ?? createCell(`${row} on ${node}`, "button");
-      const isLeader = node === group.leader, isIncoming = incoming.includes(node);
-      setText(button, node);
+    for (const node of columns) {
+      const button = cells.get(`${row} on ${node}`), isReplica = group.replicas.includes(node);
+      const role = !isReplica ? "incoming" : down.includes(node) ? "down"
+        : node === group.leader ? "leader" : "follower";
+      setText(button, role);
+      button.hidden = !isReplica && !(move?.group === group.id && move.target === node);
       button.onclick = () => transferLeadership(group.id, node);
-      button.className = isIncoming ? "incoming" : "";
-      button.ariaPressed = isLeader;
-      button.ariaLabel = isLeader ? `${node} is the leader of group ${group.id}`
-        : isIncoming ? `${node} is receiving a replica of group ${group.id}`
-        : `Transfer leadership of group ${group.id} to ${node}`;
-      button.disabled = isIncoming || (!isLeader && (!ready.includes(node) || !group.leader));
-      return button;
-    }));
+      button.className = role;
+      button.ariaPressed = role === "leader";
+      button.ariaLabel = {
+        leader: `${node} is the leader of group ${group.id}`,
+        follower: `Transfer leadership of group ${group.id} to follower ${node}`,
+        incoming: `${node} is receiving a replica of group ${group.id}`,
+        down: `The replica of group ${group.id} on ${node} is down`,
+      }[role];
+      button.disabled = role !== "leader" && !(isReplica && ready.includes(node) && group.leader);
+    }
     setText(cells.get(row + " keys"), formatInteger(group.entries));
     const usage = memory.groups[group.id], [label, className] = MEMORY_STATES[usage.state];
     setText(cells.get(row + " memory"), formatBytes(usage.bytes));
@@ -402,7 +410,7 @@ async function show(id, load) {
 
 // -- prefixes
 
-const currentPrefix = () => unescape(location.hash.replace(/^#(prefix=)?/, ""));
+const currentPrefix = () => unescape(location.hash.match(/^#prefix=(.*)/)?.[1] ?? "");
 let usageDueAt = 0;
 
 async function loadUsage() {
@@ -544,6 +552,18 @@ byId("search").onsubmit = event => {
 };
 addEventListener("hashchange", showPrefix);
 showPrefix();
+
+// -- navigation
+
+// The URL's fragment holds the selected prefix, so scroll without changing it.
+for (const link of document.querySelectorAll("nav a[href^='#']")) {
+  link.onclick = event => {
+    event.preventDefault();
+    const target = Object.assign(byId(link.hash.slice(1)), {tabIndex: -1});
+    target.focus({preventScroll: true});
+    target.scrollIntoView();
+  };
+}
 
 // -- polling
 
