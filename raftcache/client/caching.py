@@ -335,7 +335,7 @@ def _name_of(function: Callable[..., Any]) -> str:
 
 
 def _release_request(claim: _Claim, name: bytes) -> Request:
-    target = key_target(name, b"/release?recache_owner=%d" % claim.owner)
+    target = key_target(name, b"/release?recache_token=0&recache_owner=%d" % claim.owner)
     request = Request(Retry.REPEATABLE, b"POST", target, body=b"").named("release_lease")
     request.ignores_close = True
     return request

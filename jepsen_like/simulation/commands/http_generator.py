@@ -125,7 +125,7 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
         return request._replace(headers=self._headers(key) + self._idempotency(key), key=key)
 
     def _release(self) -> HttpRequest:
-        query = {"recache_owner": self._rng.choice(LEASE_OWNERS)}
+        query = {"recache_token": 0, "recache_owner": self._rng.choice(LEASE_OWNERS)}
         return HttpRequest("POST", f"{_path(self._rng.choice(self.keys))}/release", query)
 
     def _listing(self) -> HttpRequest:

@@ -30,6 +30,8 @@ CACHE_CONTROL: Final[Json] = {"Cache-Control": {"schema": {"type": "string"}}}
 """OpenAPI description of the ``Cache-Control`` header, for ``Content.headers``."""
 EXAMPLE_KEY: Final = "docs-example"
 """The start of every key in the examples."""
+EXAMPLE_NODE: Final = "n1"
+"""The node in the examples. A running node substitutes the leader of group 0."""
 AUTHORIZED_BY_HANDLER: Final = ""
 """The ``acl_command`` of an endpoint whose handler checks the permissions itself."""
 

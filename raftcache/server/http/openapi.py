@@ -16,7 +16,7 @@ import msgspec
 
 from raftcache import __version__
 from raftcache.config.limits import Limits
-from raftcache.server.http.endpoint import ENDPOINTS, Content, Endpoint, Json
+from raftcache.server.http.endpoint import ENDPOINTS, EXAMPLE_NODE, Content, Endpoint, Json
 from raftcache.server.http.problems import REQUEST_PROBLEMS, ProblemDocument, ProblemType
 from raftcache.server.http.query import schema_of
 
@@ -85,13 +85,13 @@ _EXCLUSIVE_FIELDS: Final = (("key", "key_base64"), ("value", "value_base64"))
 
 
 @lru_cache(maxsize=8)
-def encode_document(limits: Limits, has_auth: bool) -> bytes:
+def encode_document(limits: Limits, has_auth: bool, node: str) -> bytes:
     """Return the document as JSON. It takes about 15 ms to build, so it is cached."""
-    return msgspec.json.encode(build_document(limits, has_auth))
+    return msgspec.json.encode(build_document(limits, has_auth, node))
 
 
-def build_document(limits: Limits, has_auth: bool = False) -> Json:
-    """Build the OpenAPI document. Security schemes are included if ``has_auth`` is set."""
+def build_document(limits: Limits, has_auth: bool = False, node: str = EXAMPLE_NODE) -> Json:
+    """Build the document, with ``node`` in its examples and security schemes if ``has_auth``."""
     contents = [content for each in ENDPOINTS for content in (*each.responses.values(), each.body)]
     types = [
         each.body_type
@@ -106,10 +106,11 @@ def build_document(limits: Limits, has_auth: bool = False) -> Json:
     paths: Json = {}
     documented = (each for each in ENDPOINTS if not each.path.startswith("/docs/"))
     for each in sorted(documented, key=_position):
-        operation = _operation(each, schemas, limits, has_auth)
+        operation = _operation(each, schemas, limits, has_auth, node)
         path = paths.setdefault(each.path, {})
         path[each.method.lower()] = operation
-    paths["/v1/keys/{key}"]["head"] = _head_operation(paths["/v1/keys/{key}"]["get"])
+        if each.operation_id == "getKey":
+            path["head"] = _head_operation(operation)
     result: Json = {
         "openapi": "3.1.0",
         "info": {
@@ -130,20 +131,26 @@ def build_document(limits: Limits, has_auth: bool = False) -> Json:
     return result
 
 
-def _position(endpoint: Endpoint) -> tuple[bool, bool]:
-    """Return a sort key that puts the operations on one key first, and then those on a prefix."""
-    return "{key}" not in endpoint.path, endpoint.path != "/v1/keys"
+def _position(endpoint: Endpoint) -> tuple[bool, bool, bool]:
+    """Return a sort key that puts the operations on one key first, and then those on a prefix.
+
+    ``putKey`` creates the key that the following examples use.
+    """
+    path = endpoint.path
+    return endpoint.operation_id != "putKey", "{key}" not in path, path != "/v1/keys"
 
 
-def _operation(endpoint: Endpoint, schemas: Json, limits: Limits, has_auth: bool) -> Json:
+def _operation(
+    endpoint: Endpoint, schemas: Json, limits: Limits, has_auth: bool, node: str
+) -> Json:
     limit_values = {name: getattr(limits, name) for name in Limits.model_fields}
     summary, _, description = (inspect.getdoc(endpoint.handler) or "").partition("\n\n")
     summary = summary.rstrip(".")
     problems = [*REQUEST_PROBLEMS, *endpoint.problems]
     parameters = [*_path_parameters(endpoint.path, limits), *_query_parameters(endpoint)]
     for parameter in parameters:
-        if parameter["name"] in endpoint.examples:
-            parameter["example"] = endpoint.examples[parameter["name"]]
+        if (example := endpoint.examples.get(parameter["name"])) is not None:
+            parameter["example"] = node if example == EXAMPLE_NODE else example
     operation: Json = {
         "tags": [
             next(tag for path, tag in _TAG_BY_PREFIX.items() if endpoint.path.startswith(path))

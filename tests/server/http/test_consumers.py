@@ -69,14 +69,13 @@ def test_docs_page_executes_every_operation(
         if password:
             rules = "on", ">reader", "+command|docs", "+lease"
             cluster.client().command("ACL", "SETUSER", "reader", *rules)
-        cluster.client().set("docs-example", "stored earlier")
         url = cluster.http_url.replace("127.0.0.1", host)
         output = json.loads(node("docs_page.mjs", browser, url, password))
     responses = output["responses"]
     assert output["errors"] == []
     assert len(responses) == sum(map(len, build_document(Limits())["paths"].values()))
     others = {name: text[:3] for name, text in responses.items() if not text.startswith("20")}
-    expected = EXAMPLE_REJECTIONS | {"holdLeases": 101, "headKey": 404}  # after deleteKey
+    expected = EXAMPLE_REJECTIONS | {"holdLeases": 101}
     assert others == {name: str(status) for name, status in expected.items()}
     assert "event: resync" in responses["watch"]
     assert '"holder"' in responses["holdLeases"]

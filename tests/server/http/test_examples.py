@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 from urllib.parse import urlencode
 
 import aiohttp
+import msgspec
+import pytest
 
 import raftcache.compat.install  # noqa: F401  (declares /v1/commands)
 from raftcache.config.limits import Limits
@@ -29,8 +31,8 @@ HANDSHAKE = {
 }
 
 
-def operations() -> Iterator[Json]:
-    for path, item in build_document(Limits())["paths"].items():
+def operations(document: Json | None = None) -> Iterator[Json]:
+    for path, item in (document or build_document(Limits()))["paths"].items():
         for method, operation in item.items():
             yield operation | {"method": method.upper(), "path": path}
 
@@ -79,32 +81,77 @@ def test_sending_a_default_equals_omitting_it() -> None:
     assert checked == json.dumps(build_document(Limits())).count('"default":') > 0
 
 
-async def test_every_example_is_accepted_and_spares_other_keys(served: Served) -> None:
+@pytest.fixture
+async def session(served: Served) -> AsyncIterator[aiohttp.ClientSession]:
     server = HttpServer(served.server.context, served.node.metrics.front_end("http"))
     async with (
         listening(server) as port,
         aiohttp.ClientSession(f"http://127.0.0.1:{port}") as session,
     ):
-        wire = await served.connect()
-        for operation in operations():
-            name = operation["operationId"]
-            optional = [
-                {each["name"]: example}
-                for each in operation["parameters"]
-                for example in each["schema"].get("examples", ())
-            ]
-            for extra in ({}, *optional):
-                await wire.call("MSET", EXAMPLE_KEY, 1, f"{EXAMPLE_KEY}-visits", 1, "greeting", 1)
-                status = await status_of(session, operation, extra)
-                if name in EXAMPLE_REJECTIONS:
-                    assert status == EXAMPLE_REJECTIONS[name], (name, extra)
-                else:
-                    assert status < 400 or (extra and status == 412), (name, extra)
-                assert name == "flush" or await wire.call("GET", "greeting") == b"$1\r\n1\r\n"
+        yield session
+
+
+async def test_examples_succeed_in_order_on_an_empty_cache(session: aiohttp.ClientSession) -> None:
+    rejected = {}
+    for operation in operations():
+        if (status := await status_of(session, operation, {})) >= 400:
+            rejected[operation["operationId"]] = status
+            assert f"returns {status}" in operation["description"], operation["operationId"]
+    assert rejected == EXAMPLE_REJECTIONS
+
+
+async def test_required_parameters_make_a_valid_request(session: aiohttp.ClientSession) -> None:
+    """Some tools ignore the examples of optional parameters."""
+    invalid = []
+    for operation in operations():
+        operation["parameters"] = [x for x in operation["parameters"] if x.get("required")]
+        if await status_of(session, operation, {}) == 400:
+            invalid.append(operation["operationId"])
+    assert invalid == ["watch"]  # OpenAPI cannot require exactly one of `key` and `prefix`
+
+
+async def test_transfer_example_names_the_current_leader(
+    served: Served, session: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    overview = served.server.context.service.overviews.overview()
+    group = msgspec.structs.replace(overview.groups[0], leader="cache-7")
+    overview = msgspec.structs.replace(overview, groups=(group,))
+    monkeypatch.setattr(served.server.context.service.overviews, "overview", lambda: overview)
+    document = await (await session.get("/openapi.json")).json()
+    (transfer,) = (x for x in operations(document) if x["operationId"] == "transferLeadership")
+    assert parameters(transfer, "query", {}) == {"to": "cache-7"}
+
+
+async def test_binary_get_refers_plain_keys_to_batch(session: aiohttp.ClientSession) -> None:
+    problem = await (await session.post("/v1/batch/get", json={"keys": ["a"]})).json()
+    body = problem["detail"].partition("POST /v1/batch with operations such as ")[2].rstrip(".")
+    async with session.post("/v1/batch", json=json.loads(body)) as response:
+        assert response.status == 200
+
+
+async def test_every_example_is_accepted_and_spares_other_keys(
+    served: Served, session: aiohttp.ClientSession
+) -> None:
+    wire = await served.connect()
+    for operation in operations():
+        name = operation["operationId"]
+        optional = [
+            {each["name"]: example}
+            for each in operation["parameters"]
+            for example in each["schema"].get("examples", ())
+        ]
+        for extra in ({}, *optional):
+            await wire.call("MSET", EXAMPLE_KEY, 1, f"{EXAMPLE_KEY}-visits", 1, "greeting", 1)
+            status = await status_of(session, operation, extra)
+            if name in EXAMPLE_REJECTIONS:
+                assert status == EXAMPLE_REJECTIONS[name], (name, extra)
+            else:
+                assert status < 400 or (extra and status == 412), (name, extra)
+            assert name == "flush" or await wire.call("GET", "greeting") == b"$1\r\n1\r\n"
 
 
 def test_document_starts_with_keys_and_omits_files() -> None:
     names = [each["operationId"] for each in operations()]
-    assert names[:2] == ["getKey", "putKey"]
+    assert names[:2] == ["putKey", "getKey"]
     declared = {each.operation_id for each in ENDPOINTS}
     assert declared ^ {*names} == {"headKey", "getDocsScript", "getDocsStyle"}

@@ -121,10 +121,10 @@ async def test_lease_is_repeated_and_released_only_for_its_owner(http: RunningSe
         return response.headers.get("raftcache-recache-token")
 
     assert (first := await token_for(1))
-    await http.send("POST", "/v1/keys/k/release?recache_owner=2")
+    await http.send("POST", "/v1/keys/k/release?recache_token=0&recache_owner=2")
     assert (await token_for(2), await token_for(1)) == (None, first)
     await http.send("DELETE", "/v1/keys/k")
     assert await token_for(1) not in (None, first)
-    await http.send("POST", "/v1/keys/k/release?recache_owner=1")
+    await http.send("POST", "/v1/keys/k/release?recache_token=0&recache_owner=1")
     assert await token_for(2)
     assert (await http.send("GET", "/v1/keys/k?recache_owner=2")).code == 400

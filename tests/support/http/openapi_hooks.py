@@ -16,7 +16,6 @@ REASONS = (
     "requires a linearizable read",
     "requires consistency=stale",
     "recache_owner requires recache",
-    "Pass its recache_token or recache_owner",
     "are mutually exclusive",
     "cannot be combined with a tag list",
     "check (operation )?requires",

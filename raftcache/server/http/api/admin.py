@@ -15,7 +15,7 @@ from raftcache.cache.ops import Status
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.status_schema import ClusterStatus, Overview
 from raftcache.server.http.api.dashboard import PAGE, POLICY
-from raftcache.server.http.endpoint import CACHE_CONTROL, Content, endpoint
+from raftcache.server.http.endpoint import CACHE_CONTROL, EXAMPLE_NODE, Content, endpoint
 from raftcache.server.http.openapi import encode_document
 from raftcache.server.http.problems import (
     OPERATION_PROBLEMS,
@@ -233,7 +233,8 @@ async def force_recovery(request: web.Request, query: RecoveryQuery) -> web.Resp
 
     Restarts groups from this node's replicas after a majority has lost its data. Writes that this
     node lacks are lost, even if they were acknowledged. The recovery tokens tie the request to the
-    state that the operator inspected, so a retry has no effect.
+    state that the operator inspected, so a retry has no effect. Any other token, such as the
+    example, returns 409.
     """
     service = server_of(request).service
     try:
@@ -271,7 +272,8 @@ async def remove_members(request: web.Request, query: RemoveQuery) -> web.Respon
     """Remove members.
 
     Moves the members' replicas to the remaining nodes, then removes the members from the cluster.
-    Only protected keys must fit on the remaining nodes. Other keys are evicted as needed.
+    Only protected keys must fit on the remaining nodes. Other keys are evicted as needed. An ID
+    that is not a member, such as the example, returns 409.
     """
     nodes = _split_commas(unquote(request.match_info["ids"])) or ("",)
     removal = RemoveRequest(nodes, query.allow_under_replication)
@@ -296,7 +298,7 @@ async def remove_members(request: web.Request, query: RemoveQuery) -> web.Respon
     "POST /v1/cluster/groups/{group}/transfer",
     acl_command="cluster|failover",
     audited=True,
-    examples={"group": 0, "to": "n1"},
+    examples={"group": 0, "to": EXAMPLE_NODE},
     responses={204: Content(None, "Leadership was transferred")},
     problems=(*OPERATION_PROBLEMS, ProblemType.NOT_FOUND),
 )
@@ -335,7 +337,7 @@ async def skip_entry(request: web.Request, query: SkipQuery) -> web.Response:
     """Skip a log entry that cannot be applied.
 
     Skips the entry at which all replicas of a group are stopped, and discards its writes. Send the
-    request to the group's leader.
+    request to the group's leader. If the group is not stopped, the request returns 409.
     """
     group = request.match_info["group"]
     if not (group.isdecimal() and len(group) < 10):
@@ -422,8 +424,9 @@ async def openapi(request: web.Request, query: Query) -> web.Response:
     The limits in the document reflect this node's configuration.
     """
     server = server_of(request)
+    leader = server.service.overviews.overview().groups[0].leader or EXAMPLE_NODE
     return json_response(
-        msgspec.Raw(encode_document(server.limits, server.context.access.has_logins))
+        msgspec.Raw(encode_document(server.limits, server.context.access.has_logins, leader))
     )
 
 

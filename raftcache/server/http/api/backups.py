@@ -45,7 +45,7 @@ from raftcache.cluster.service import results_from_arcs
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES, MAX_GROUPS, Limits
 from raftcache.server.acl import READ, WRITE, Access, RequiredPermissions, rules
 from raftcache.server.acl.user import DEFAULT, DEFAULT_USER
-from raftcache.server.http.endpoint import CACHE_CONTROL, Content, endpoint
+from raftcache.server.http.endpoint import CACHE_CONTROL, EXAMPLE_NODE, Content, endpoint
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
     OPERATION_PROBLEMS,
@@ -380,7 +380,7 @@ def _saved_users(value: bytes) -> list[SavedUser]:
     "GET /v1/backups/{backup}",
     acl_command="backup",
     all_keys=READ,
-    examples={"backup": "example-backup", "group": 0, "node": "n1", "page": 0},
+    examples={"backup": "example-backup", "group": 0, "node": EXAMPLE_NODE, "page": 0},
     responses={
         200: Content(
             PAGE_TYPE,
@@ -395,6 +395,9 @@ async def backup_page(request: web.Request, query: PageQuery) -> web.Response:
     """Get a page of a backup.
 
     The pages of a group must be read in order. To retry, request the most recent page again.
+
+    Take `backup` and `node` from the response of `POST /v1/backups`. Any other backup ID, such as
+    the example, returns 410.
     """
     with _as_problems():
         page = await server_of(request).service.backups.page(

@@ -307,11 +307,16 @@ class ExpireQuery(WriteQuery, frozen=True, kw_only=True):
     ]
 
 
-class ReleaseQuery(TimeoutQuery, frozen=True):
+class ReleaseQuery(TimeoutQuery, frozen=True, kw_only=True):
     recache_token: Annotated[
-        Token | None,
-        Meta(description="Release the lease if it has this `Raftcache-Recache-Token`."),
-    ] = None
+        int,
+        Meta(
+            description="Release the lease if it has this `Raftcache-Recache-Token`. If the"
+            " response with the token was lost, pass 0 and `recache_owner`.",
+            ge=0,
+            le=INT64_MAX,
+        ),
+    ]
     recache_owner: Annotated[
         Token | None,
         Meta(description="Release the lease if it was requested with this `recache_owner`."),
@@ -520,12 +525,9 @@ async def release(request: web.Request, query: ReleaseQuery) -> web.Response:
     """Release a refresh lease.
 
     Lets the next read with `recache` obtain the lease, for example after a computation has failed.
-    The key does not change. Requires `recache_token` or `recache_owner`.
+    The key does not change.
     """
-    key, token, owner = key_of(request), query.recache_token or 0, query.recache_owner or 0
-    if not (token or owner):
-        raise bad_request("No lease was released. Pass its recache_token or recache_owner.")
-    operation = ReleaseRefreshLease(key, token, owner)
+    operation = ReleaseRefreshLease(key_of(request), query.recache_token, query.recache_owner or 0)
     result = await execute(request, context_of(request, query), operation)
     if result.status is not Status.OK:
         raise problem_for_result(result)

@@ -80,7 +80,10 @@ _decode: Final = msgspec.json.Decoder(GetManyRequest).decode
     ),
 )
 async def get_many(request: web.Request, query: GetManyQuery) -> web.Response:
-    """Get several keys.
+    """Get values in binary form.
+
+    This endpoint is for client libraries, and takes only base64-encoded keys. To read several keys
+    as JSON, send `get` operations to `POST /v1/batch`.
 
     Each key is read linearizably, but the result is not a snapshot. If one read fails, the request
     fails.
@@ -113,7 +116,10 @@ def _parse(body: bytes, limits: Limits) -> list[bytes]:
         keys = _decode(body).keys_base64
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         reason = describe_json_error(error, body, "key")
-        raise bad_request(f"The list of keys is malformed: {reason}.") from None
+        raise bad_request(
+            f"The list of keys is malformed: {reason}. Send keys_base64, or use POST /v1/batch"
+            ' with operations such as [{"op":"get","key":"a"}].'
+        ) from None
     if len(keys) > MAX_KEYS:
         text = f"The request has {len(keys)} keys; the limit is {MAX_KEYS}. Split the request."
         raise ProblemError(ProblemType.BATCH_TOO_LARGE, text)

@@ -29,7 +29,7 @@ for (const block of await page.locator(".opblock").all()) {
   await click(".execute");
   const response = block.locator(".live-responses-table .response, .validation-errors");
   // The page displays a binary value after the rest of the response.
-  if (name === "getKey") await response.getByText("stored earlier").waitFor();
+  if (name === "getKey") await response.getByText("hello").waitFor();
   responses[name] = (await response.innerText()).trim();
   await click(".opblock-summary-control");
 }
