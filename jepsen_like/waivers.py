@@ -7,30 +7,31 @@ narrow as the documented exception. ``sim --coverage`` lists the counts.
 from collections import Counter
 from typing import Final
 
-_UNKNOWN: Final = "concepts/consistency.md#unknown-outcomes-and-repeated-writes"
-_WEAKER: Final = "concepts/consistency.md#features-with-weaker-guarantees"
-_INTOLERABLE: Final = "concepts/consistency.md#faults-that-raft-does-not-tolerate"
+_LOST_CONNECTION: Final = "concepts/consistency.md#a-lost-connection-can-hide-or-repeat-a-write"
+_REVOCATION: Final = "concepts/consistency.md#an-isolated-node-can-honor-a-revoked-permission"
+_WALL_CLOCKS: Final = "concepts/consistency.md#wrong-wall-clocks-can-change-when-keys-expire"
+_DATA_LOSS: Final = "concepts/consistency.md#a-majority-can-lose-its-data"
 
 WAIVERS: Final = {
     # Outcomes and timeouts
-    "client's node or connection failed": _UNKNOWN,
-    "element of an unknown pop": _UNKNOWN,
-    "timeout extended": "reference/redis-compatibility.md#large-commands",
+    "client's node or connection failed": _LOST_CONNECTION,
+    "element of an unknown pop": _LOST_CONNECTION,
+    "timeout extended": "concepts/consistency.md#timeouts",
     # Keys
     "group clock behind": "concepts/eviction.md#expiration",
-    "no majority of correct wall clocks": _INTOLERABLE,
-    "majority of the wall clocks stepped": _INTOLERABLE,
+    "no majority of correct wall clocks": _WALL_CLOCKS,
+    "majority of the wall clocks stepped": _WALL_CLOCKS,
     # Clients' observations
     "message of a script lost": "reference/redis-compatibility.md#exceptions",
-    "revoked permission within its lease": _WEAKER,
+    "revoked permission within its lease": _REVOCATION,
     # Membership and repair
     "voter removed for a shutdown": "operate/rolling-upgrades.md#shutdown-of-an-in-memory-node",
-    "lease during a forced recovery": _INTOLERABLE,
+    "lease during a forced recovery": _DATA_LOSS,
     "corrupted replica": "concepts/failure-modes.md#state-divergence",
     # Disasters
-    "write lost in a disaster": _INTOLERABLE,
-    "transaction torn in a disaster": _INTOLERABLE,
-    "revocation lost in a disaster": _INTOLERABLE,
+    "write lost in a disaster": _DATA_LOSS,
+    "transaction torn in a disaster": _DATA_LOSS,
+    "revocation lost in a disaster": _DATA_LOSS,
 }
 """The section in ``docs/`` that permits each waiver."""
 

@@ -97,7 +97,7 @@ _CONSTANTS: Final = {
     "Receipts": {
         "cluster.replica.receipts:MAX_REPLY_BYTES": "Replies in one write receipt. Beyond this or"
         " any of the following limits, a failover can leave an"
-        " [outcome unknown](../concepts/consistency.md#exceptions).",
+        " [outcome unknown](../concepts/consistency.md#the-result-of-a-write-can-be-discarded).",
         "cache.engine.reply_limit:EAGER_ELEMENTS": "Elements that a single-group transaction with"
         " a write can read, for its reply to be in the write receipt",
         "cluster.replica.receipts:MAX_RETAINED_BYTES": "Write receipts per replica",

@@ -12,6 +12,7 @@ ADMISSION = re.compile(
     r"|part(ial)?ly applied|(lose|discard|erase)s? (acknowledged|a job|data|writes))\b"
 )
 GENERATED_FROM_HELP = ROOT / "docs/reference/cli.md"
+EXCEPTIONS = (ROOT / "docs/concepts/consistency.md").read_text().partition("\n## Exceptions\n")[2]
 
 
 def test_warnings_about_weaker_guarantees_link_to_exceptions() -> None:
@@ -23,4 +24,12 @@ def test_warnings_about_weaker_guarantees_link_to_exceptions() -> None:
     ]
     admissions = [text for text in warnings if ADMISSION.search(text)]
     assert admissions
-    assert [text for text in admissions if ".md#exceptions" not in text] == []
+    headings = ["Exceptions", *re.findall(r"^#+ (.+)", EXCEPTIONS, re.MULTILINE)]
+    links = [f".md#{heading.lower().replace(',', '').replace(' ', '-')})" for heading in headings]
+    assert [text for text in admissions if not any(link in text for link in links)] == []
+
+
+def test_every_exception_has_a_remedy() -> None:
+    cases = EXCEPTIONS.split("\n#### ")[1:]
+    assert cases
+    assert [case for case in cases if "**What to do:**" not in case] == []

@@ -16,6 +16,7 @@ import pytest
 from raftcache.config import load
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from raftcache.testing.ports import free_ports
+from tests.support.clients import packages
 from tests.support.clients.runner import Example
 from tests.support.clients.runner import run as run_use
 from tests.support.docs.commands import (
@@ -228,6 +229,14 @@ while work_once("ann", done.append, 0.01):
     pass
 assert done == ["first", "second"]
 """
+CELERY = """
+import os
+from tasks import add
+
+assert add.delay(2, 3).get(timeout=30) == 5
+os.kill({pid}, 9)
+assert [add.delay(n, n).get(timeout=30) for n in range(20)] == [*range(0, 40, 2)]
+"""
 TRANSFER = """
 import contextlib
 
@@ -272,7 +281,7 @@ def http_program(page: str, language: str) -> str:
     return "\n".join(
         block.text
         for block in blocks(page, language)
-        if block.heading not in (*RECIPE_CHECKS, "Express")
+        if block.heading not in (*RECIPE_CHECKS, "Celery", "Express")
     )
 
 
@@ -379,6 +388,28 @@ def test_recipe_survives_node_failure(
     path.write_text(recipe(heading) + worker + RUN_WORKERS)
     result = run_use(Example(path, heading, "", None), failover_cluster)
     assert result.works, result.output
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("password", [False, True])
+def test_celery_recipe_survives_failure_of_its_node(
+    password: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = recipe("Celery")
+    if password:
+        url, option = re.findall(r"`([^`\n]*PASSWORD[^`\n]*)`", read("docs/develop/queues.md"))
+        text = text.replace("sentinel://", url).replace('kwargs": {', f'kwargs": {{{option}, ')
+        monkeypatch.setenv("RAFTCACHE_PASSWORD", "PASSWORD")
+    libraries = packages.directory("celery", "celery[redis]==5.7.0")
+    with LocalCluster(ClusterSpec(port=0, memory=True)) as cluster:
+        cluster.wait_until_ready()
+        (tmp_path / "tasks.py").write_text(with_cluster_ports(cluster, text))
+        monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{libraries}")
+        with subprocess.Popen([PYTHON, "-m", "celery", "-A", "tasks", "worker", "-c1"]) as worker:
+            try:
+                run_python(cluster, CELERY.format(pid=cluster.nodes[0].process.pid))
+            finally:
+                worker.terminate()
 
 
 @pytest.mark.e2e
