@@ -103,6 +103,13 @@ def test_restored_row_hides_no_writer(site: Site, offset: int) -> None:
     reader.check()
     writer.sql("COMMIT")
     reader.warm()
+    writer.write()
+    reader.warm()
+
+
+def test_restored_row_can_have_local_id(site: Site) -> None:
+    site.sql("INSERT INTO raftcache.changes SELECT tag, id, '2000-01-01' FROM raftcache.changes")
+    site.reader().warm()
 
 
 def test_restored_row_differs_from_original(site: Site) -> None:

@@ -100,7 +100,7 @@ def test_unsupported_relation_is_not_cached(site: Site, kind: str) -> None:
 UNCACHEABLE = {  # an earlier statement of the transaction, the query, and the reason
     "unlisted": ("", "SELECT count(*) FROM item, unlisted", "unlisted tables: unlisted"),
     "no table": (TOTAL, "SELECT 1", "read no table"),
-    "temporary": ("CREATE TEMP VIEW t AS TABLE item", "TABLE t", "temporary tables: t"),
+    "temporary": ("CREATE TEMP VIEW t AS TABLE item; TABLE t", "TABLE t", "temporary tables: t"),
     "row lock": ("", "SELECT n FROM item FOR SHARE", "locked"),
     "table lock": (TOTAL, "SELECT (SELECT n FROM item LIMIT 0 FOR SHARE) FROM other", "locked"),
     "sequence": (

@@ -50,7 +50,7 @@ def test_autocommit_keeps_its_meaning(site: Site, driver: str) -> None:
         [fail, BUMP],
         [BUMP, "VACUUM item"],
         [BUMP, "BEGIN ISOLATION LEVEL SERIALIZABLE", BUMP, "ROLLBACK"],
-        [TOTAL, "SET TRANSACTION READ ONLY", BUMP],
+        [TOTAL, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", BUMP],
         [BUMP, reader.rollback],
         [TOTAL, reader.commit, BUMP],
     ]:

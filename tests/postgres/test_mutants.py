@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import re
 import uuid
 from collections.abc import Callable
 from pathlib import Path
@@ -31,7 +32,7 @@ PAST = " AND id < pg_snapshot_xmax(pg_current_snapshot())"
 MUTANTS: dict[Callable[..., None], list[tuple[Any, ...]]] = {
     # A text, its replacement, and the test's last arguments.
     versions.test_every_kind_of_write_invalidates: [
-        (" OR TRUNCATE", ""),
+        ("SECURITY DEFINER", ""),
         ('versions[x] != self._status["versions"][x]', "False"),
     ],
     versions.test_commits_invalidate_in_any_order: [
@@ -60,7 +61,10 @@ MUTANTS: dict[Callable[..., None], list[tuple[Any, ...]]] = {
         ("WHEN serialization_failure", "WHEN no_data_found", "REPEATABLE READ"),
         ("OR current_setting('transaction_isolation') = 'serializable'", "", "SERIALIZABLE"),
     ],
-    versions.test_writers_prune: [("added & 63 = 0", "false", "READ COMMITTED")],
+    versions.test_writers_prune: [
+        ("added & 63 = 0", "false", "READ COMMITTED"),
+        ("target" + PAST, "target", "READ COMMITTED"),
+    ],
     versions.test_miss_prunes_for_serializable_writers: [
         ("WHERE is_serializable", "WHERE false"),
         ("OR current_setting('transaction_read_only')::bool", ""),
@@ -183,11 +187,11 @@ MUTANTS: dict[Callable[..., None], list[tuple[Any, ...]]] = {
     ],
     copies.test_copied_database_has_its_own_results: [("current_database(),", "")],
     copies.test_restored_row_hides_no_writer: [
-        ("(tag, id, started)", "(tag, id)", 0),
         ("pg_visible_in_snapshot(running, n.seen)", "false", 1),
         ("tag = $1" + PAST, "tag = $1", 1000),
         ("($2)" + PAST, "($2)", 1000),
     ],
+    copies.test_restored_row_can_have_local_id: [("(tag, id, started)", "(tag, id)")],
     copies.test_restored_row_differs_from_original: [(" # c.inserter::text::bigint", "")],
     copies.test_subscribed_table_is_not_cached: [
         ("everything = 0", "false", "TABLE item", "unlisted tables"),
@@ -200,6 +204,7 @@ MUTANTS: dict[Callable[..., None], list[tuple[Any, ...]]] = {
     operations.test_other_role_can_only_invalidate_keys: [
         ("tag BETWEEN -{key_tags} AND -1", "true"),
         ("REVOKE EXECUTE", "--"),
+        ("SET search_path = pg_catalog, pg_temp", ""),
     ],
     operations.test_migration_invalidates_everything: [
         ("everything IS NULL", "false"),
@@ -213,7 +218,7 @@ MUTANTS: dict[Callable[..., None], list[tuple[Any, ...]]] = {
     ],
 }
 CASES = [
-    pytest.param(test, old, new, arguments, id=old.strip()[:40])
+    pytest.param(test, old, new, arguments, id=re.sub(r"\W+", " ", old).strip()[:40])
     for test, mutants in MUTANTS.items()
     for old, new, *arguments in mutants
 ]
@@ -244,6 +249,5 @@ def test_mutant_fails(
     site.prefix = uuid.uuid4().hex
     names = [*inspect.signature(test).parameters]
     fixtures = [*map(request.getfixturevalue, names[: len(names) - len(arguments)])]
-    with pytest.raises((AssertionError, pytest.fail.Exception, psycopg.DatabaseError)) as failure:
+    with pytest.raises((AssertionError, pytest.fail.Exception, psycopg.DatabaseError)):
         test(*fixtures, *arguments)
-    print(failure.exconly().partition("\n")[0])

@@ -134,7 +134,7 @@ def test_old_snapshot_bypasses_cache(site: Site, level: str) -> None:
 def test_explicit_keys_invalidate_at_commit(site: Site) -> None:
     reader, writer = site.reader(), site.reader(autocommit=False)
     query = f"SELECT ({UNLISTED}) + ({TOTAL})"
-    reader.warm(query, tags=["earlier"])
+    reader.warm(query, tags=["result"])
     for keys in ["tag"], ["result"], ["tag", *map(str, range(2000))]:
         writer.write(table="unlisted")
         writer.invalidate(*keys)
@@ -207,6 +207,8 @@ def test_writers_neither_wait_nor_conflict(site: Site, level: str) -> None:
     for row, writer in enumerate(writers[:2], 5):
         writer.sql(f"INSERT INTO item VALUES ({row}); {PRUNE}")
         writer.invalidate("tag")
+    assert not site.sql("""SELECT relname FROM pg_locks JOIN pg_class ON oid = relation
+        WHERE mode = 'SIReadLock' AND relnamespace = 'raftcache'::regnamespace""")
     for writer in writers:
         writer.sql(f"{PRUNE}; COMMIT")
 
@@ -214,6 +216,8 @@ def test_writers_neither_wait_nor_conflict(site: Site, level: str) -> None:
 @pytest.mark.parametrize("level", LEVELS[:2])
 def test_writers_prune(site: Site, level: str) -> None:
     site.sql(f"SET default_transaction_isolation = '{level}'")
+    # A restored dump can have a position in the future.
+    site.sql("INSERT INTO raftcache.pruned VALUES ('item'::regclass::bigint, '9999999')")
     commit_many(site, 1500)
     assert site.sql(ROWS) < 1400
 
@@ -247,6 +251,8 @@ def test_work_is_bounded_beside_old_snapshot(site: Site) -> None:
 
     site.write()
     site.sql("ANALYZE raftcache.changes")
+    for _ in range(6):  # PostgreSQL then keeps its plans
+        buffers_after(1)
     site.begin("REPEATABLE READ")
     early = buffers_after(500)
     assert buffers_after(10_000) < 1.5 * early
