@@ -12,6 +12,7 @@ from typing import Any, Final
 from raftcache.client.drivers import BLOCKING, Driver
 
 _IDLE: Final = 0  # libpq's transaction status
+_NO_TRANSACTION: Final = "25P01"
 
 
 class Database(abc.ABC):
@@ -70,7 +71,9 @@ class Database(abc.ABC):
             return json.loads(await self.query(statement))[0]
         try:
             row = await self.query("SAVEPOINT raftcache", statement, "RELEASE raftcache")
-        except BaseException:
+        except BaseException as error:
+            if getattr(error, "sqlstate", None) == _NO_TRANSACTION:
+                raise  # another task has ended it, and a rollback could abort that task's next one
             with contextlib.suppress(Exception):  # a hook may have rejected the first savepoint
                 await self.control("SAVEPOINT raftcache")
             with contextlib.suppress(Exception):  # the transaction may have failed before

@@ -102,7 +102,7 @@ def test_shared_connection_prevents_storing(site: Site) -> None:
 
 def test_tasks_can_share_connection(site: Site, autocommit: bool) -> None:
     reader, queries = site.reader("async-psycopg", autocommit=autocommit), [TOTAL, OTHER] * 2
-    for table in ["item", "other"] * 3:
+    for table in ["item", "other"] * 5:
         site.write(table=table)
         calls = [reader.call(query, key=str(key)) for key, query in enumerate(queries)]
         assert site.wait(asyncio.gather(*calls)) == [*map(site.sql, queries)]

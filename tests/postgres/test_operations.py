@@ -64,7 +64,7 @@ def test_other_role_can_only_invalidate_keys(site: Site) -> None:
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
             reader.uncached(step)
     site.sql("CREATE FUNCTION unnest(bigint[]) RETURNS int LANGUAGE sql AS 'SELECT 1 / 0'")
-    reader.invalidate("tag")  # runs as the owner, so it must ignore the caller's search_path
+    site.reader().invalidate("tag")  # runs as the owner, so it ignores the caller's search_path
 
 
 def test_owner_needs_no_superuser(site: Site) -> None:
