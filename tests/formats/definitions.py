@@ -195,7 +195,7 @@ def constants() -> dict[str, Any]:
     """Return the constants that are numbers, short byte strings or sets of either."""
     found: dict[str, Any] = {}
     for module, name in _names():
-        value = getattr(import_module(f"raftcache.{module}"), name, None)
+        value: Any = getattr(import_module(f"raftcache.{module}"), name, None)
         items = value if type(value) in (tuple, frozenset) else (value,)
         if module in OTHER_CONSTANTS or all(
             isinstance(x, int) or (isinstance(x, bytes) and len(x) < 100) for x in items

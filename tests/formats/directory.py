@@ -153,7 +153,8 @@ def _run_scenario(directory: Path) -> dict[str, list[Any]]:
         url = f"{second.url}/v1/cluster/members/{first.id}?allow_under_replication=true"
         urlopen(Request(url, method="DELETE"), timeout=20).close()
         wait_until(
-            lambda: len(cluster_status(second.url)["members"]) == 1, "the first node has left"
+            lambda: len((cluster_status(second.url) or {}).get("members", ())) == 1,
+            "the first node has left",
         )
         _populate(second, "after")
         return keys(second)

@@ -314,7 +314,7 @@ def _sessions() -> Iterator[Log]:
             for offset in _around(0, ahead_us, oldest_us, spare_us + ahead_us):
                 log.write(Idempotent(prefix + b"%d" % offset, log.now_us + offset, write))
         log.wait_around(sessions.CLIENT_TTL_MS)
-        sent, date = [], log.now_us
+        sent, date = list[Idempotent](), log.now_us
         for gap_us in (
             *_around(horizons.MIN_GAP_US),
             *(10**8 * n for n in (1, 5, 2, 2, 9, 1, 3) * 2),
@@ -470,7 +470,7 @@ def _work() -> Iterator[Log]:
     yield log
 
 
-def conversions() -> Iterator[list[list[Any]]]:
+def conversions() -> Iterator[list[Any]]:
     """Yield series of commands that take the key ``k`` across the limits of an encoding."""
     forms: list[tuple[str, str, Any]] = [
         ("hset", "hdel", lambda name: (name, "v")),
