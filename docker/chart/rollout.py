@@ -96,11 +96,14 @@ def blocked_reason(pod: Any, pods: list[Any], old: str, new: str, port: int = 80
     if updated is None or old == new or (pod and image(pod) not in old_images):
         return None
     try:
-        return not_ready_reason(updated, "compared", port)
+        reason = not_ready_reason(updated, "compared", port) or ""
     except (OSError, ValueError) as error:
         if image(updated) in old_images:
             return None
         return f"the state check of {updated['metadata']['name']} cannot be queried: {error}"
+    # Any other reason may be due to ``pod`` itself, because two replicas need both for a quorum.
+    compares = "computed different states" in reason or "have not been compared" in reason
+    return reason if reason and (compares or is_ready(pod)) else None
 
 
 def request(method: str, path: str, body: Any = None) -> Any:

@@ -6,10 +6,11 @@ import runpy
 import ssl
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
+from raftcache.cluster.control.upgrades import Upgrades
 from raftcache.testing.cluster import Cluster
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.paths import ROOT
@@ -70,6 +71,10 @@ def test_plan_never_stops_a_second_pod(pods: str, recreated_from: str, deleted: 
         ("old old new", "new", "unreachable", "OLD", set()),
         ("old old tuned", "tuned", "unreachable", "NEW", {1}),
         ("old missing new", "new", "fails", "OLD", set()),
+        ("old missing new", "new", "waits", "OLD", set()),
+        ("old missing new", "new", "no quorum", "NEW", set()),
+        ("old:terminating old new", "new", "no quorum", "NEW", set()),
+        ("old old new", "new", "no quorum", "OLD", set()),
         ("old:unready old new", "new", "fails", "OLD", set()),
         ("old tuned new", "new", "fails", "OLD", set()),
         ("old failed old", "old", "fails", "NEW", {1}),
@@ -97,7 +102,13 @@ def test_state_check_stops_an_upgrade_but_no_rollback(
     def not_ready_reason(*_: object) -> str | None:
         if check == "unreachable":
             raise TimeoutError
-        return "releases differ" if check == "fails" else None
+        return {
+            "fails": Upgrades.blocked_reason(Mock(differing_releases=lambda: "ab")),
+            "waits": Upgrades.blocked_reason(
+                Mock(differing_releases=str, _topology=Mock(listed="n"))
+            ),
+            "no quorum": "group 0 has no leader",
+        }.get(check)
 
     step = ROLLOUT["Controller"]("shop", "n", "1").step
     with patch.dict(step.__globals__, request=request, not_ready_reason=not_ready_reason):

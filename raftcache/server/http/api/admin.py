@@ -393,8 +393,8 @@ async def ready(request: web.Request, query: ReadyQuery) -> web.Response:
     reason = "The node is shutting down." if server.draining else reporter.check_readiness()
     if reason is None and query.replicated:
         reason = reporter.unsafe_to_stop_reason()
-    if reason is None and query.compared:
-        reason = reporter.upgrade_blocked_reason()
+    if query.compared:
+        reason = reporter.upgrade_blocked_reason() or reason
     if reason is not None:
         raise ProblemError(ProblemType.NOT_READY, reason, headers={"Retry-After": "1"})
     return web.Response(headers=_TEXT, body=b"ready\n")
