@@ -73,9 +73,11 @@ def status(
         try:
             queried_url, queried = http_client.fetch_cluster_status(urls)
             nodes, errors = fetch_member_views(queried, queried_url)
-            ok = is_healthy(queried, nodes) and not (wait_s and is_changing(nodes))
+            excused = excused_members(queried, queried_url, errors)
+            judged = {name: view for name, view in nodes.items() if name not in excused}
+            ok = is_healthy(queried, judged) and not (wait_s and is_changing(nodes))
             code = 0 if ok else EXIT_FAILURE
-            settled = ok or awaits_rollback(nodes)
+            settled = ok or awaits_rollback(judged)
         except http_client.UnavailableError as error:
             code, failure, settled = EXIT_UNAVAILABLE, str(error), False
         now = time.monotonic()
@@ -113,6 +115,22 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
     return has_leaders and all(
         x is not None and x["ready"] and not any(map(x.get, problems)) for x in all_views
     )
+
+
+def excused_members(queried: ClusterView, url: str, errors: Mapping[str, Exception]) -> set[str]:
+    """Return the ready members that cannot be queried because of credentials with a warning."""
+    warned = {x["node"] for x in queried["warnings"] if x["kind"] in ("reload", "authentication")}
+    explained = {
+        name
+        for name, error in errors.items()
+        if isinstance(error, http_client.TlsHandshakeError | PermissionError)
+        and warned & {name, queried["node"]}
+    }
+    if not explained:
+        return set()
+    response = http_client.request([url], "GET", "/v1/cluster/overview", timeout_s=3)
+    members = response.json["nodes"] if response.status == 200 else ()
+    return explained & {x["id"] for x in members if x["connected"] and not x["not_ready_reason"]}
 
 
 def awaits_rollback(nodes: Mapping[str, ClusterView | None]) -> bool:
@@ -161,13 +179,13 @@ def is_changing(nodes: Mapping[str, ClusterView | None]) -> bool:
 
 def fetch_member_views(
     queried: ClusterView, url: str
-) -> tuple[dict[str, ClusterView | None], dict[str, str]]:
+) -> tuple[dict[str, ClusterView | None], dict[str, Exception]]:
     """Query each member that is listed in ``queried``, which was fetched from ``url``.
 
-    Return the views (None if unreachable) and the error messages, both by member ID.
+    Return the views (None if unreachable) and the errors, both by member ID.
     """
     found: dict[str, ClusterView | None] = {}
-    errors: dict[str, str] = {}
+    errors: dict[str, Exception] = {}
     for member in queried["members"]:
         if member["self"]:
             found[member["id"]] = queried
@@ -177,13 +195,19 @@ def fetch_member_views(
                 http_client.member_url(member, url), "GET", "/v1/cluster", timeout_s=2
             )
             if response.status != 200:
-                raise ValueError(f"{response.url}: {response.detail}")
+                kind = PermissionError if response.status in (401, 403) else ValueError
+                raise kind(f"{response.url}: {response.detail}")
             view = found[member["id"]] = response.json
             if (view.get("cluster"), view.get("node")) != (queried["cluster"], member["id"]):
                 raise ValueError(f"{response.url}: the address belongs to another node")
-        except (http_client.UnavailableError, http_client.OutcomeUnknownError, ValueError) as error:
+        except (
+            http_client.UnavailableError,
+            http_client.OutcomeUnknownError,
+            PermissionError,
+            ValueError,
+        ) as error:
             found[member["id"]] = None
-            errors[member["id"]] = str(error)
+            errors[member["id"]] = error
     return found, errors
 
 
@@ -197,7 +221,7 @@ def unreachable_peers(view: ClusterView) -> list[str]:
 
 
 def print_status(
-    queried: ClusterView, nodes: Mapping[str, ClusterView | None], errors: Mapping[str, str]
+    queried: ClusterView, nodes: Mapping[str, ClusterView | None], errors: Mapping[str, object]
 ) -> None:
     """Print the status report. ``errors`` holds the error for each unreachable member."""
     from rich.markup import escape  # Rich would parse ``[fd00::1]`` as a style
@@ -261,8 +285,8 @@ def print_status(
         rejected = memory["groups"][memory["fullest_group"]]["recent_rejected_writes"]
         problem = "Writes were rejected recently" if rejected else "Low memory"
         console.print(f"[red]{problem}[/red]: {escape(memory['alarm'])}\n")
-    for name, reason in errors.items():
-        console.print(f"[red]{name} is unreachable[/red]: {escape(reason)}\n")
+    for name, error in errors.items():
+        console.print(f"[red]{name} is unreachable[/red]: {escape(str(error))}\n")
     console.print(groups_table(queried, nodes, wide=wide))
     for note in (*memory_notes(memory, nodes), *placement_notes(queried)):
         console.print(note, markup=False, soft_wrap=True)

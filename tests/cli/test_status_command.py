@@ -85,7 +85,29 @@ def test_status_ignores_other_node_at_member_address(stub: StubFactory) -> None:
     for member in queried["members"]:
         member["url"] = url
     views, errors = status_command.fetch_member_views(queried, url)
-    assert views["n3"] is None and errors == {"n3": f"{url}: the address belongs to another node"}
+    assert views["n3"] is None and [*errors] == ["n3"]
+    assert str(errors["n3"]) == f"{url}: the address belongs to another node"
+
+
+@pytest.mark.parametrize(
+    ("warning", "error", "peer_report", "excused"),
+    [
+        ("n1 reload", http_client.TlsHandshakeError, {}, True),
+        ("n2 authentication", PermissionError, {}, True),
+        ("n3 authentication", PermissionError, {}, False),
+        ("n2 expiration", http_client.TlsHandshakeError, {}, False),
+        ("n2 reload", http_client.UnavailableError, {}, False),
+        ("n2 reload", PermissionError, {"not_ready_reason": "the node is stopping"}, False),
+        ("n2 reload", PermissionError, {"connected": False}, False),
+    ],
+)
+def test_warning_excuses_only_ready_member_with_other_credentials(
+    stub: StubFactory, warning: str, error: Any, peer_report: dict[str, Any], excused: bool
+) -> None:
+    member = {"id": "n2", "connected": True, "not_ready_reason": None} | peer_report
+    url = stub(200, msgspec.json.encode({"nodes": [member]})).url
+    queried = view_of("n1") | {"warnings": [{"node": warning[:2], "kind": warning[3:]}]}
+    assert bool(status_command.excused_members(queried, url, {"n2": error("")})) == excused
 
 
 def test_status_shows_zones_releases_leaving_nodes_and_remote_groups(

@@ -52,7 +52,7 @@ def test_warnings_reveal_no_password_and_do_not_fail_status(
         cluster.add_node(settings("n2"))
         monkeypatch.setenv("RAFTCACHE_PASSWORD", "sesame")
         cluster.wait_until_ready()
-        (tmp_path / "n2.password").write_text("sesame-2\nsesame\n")
+        (tmp_path / "n2.password").write_text("sesame-2\n")
         (tmp_path / "n2.users").write_text("user app on sesame-mistyped\n")
         expect("n1 the passwo", "n2 cannot rel", "n2 the passwo")
         result = invoke("status", "--url", cluster.urls[0], "--wait", "60")
@@ -60,6 +60,7 @@ def test_warnings_reveal_no_password_and_do_not_fail_status(
         assert "sesame" not in result.output + get("/v1/cluster")
         assert 'raftcache_warnings{kind="authentication"} 1.0' in get("/metrics")
 
+        (tmp_path / "n2.password").write_text("sesame-2\nsesame\n")
         (tmp_path / "n1.password").write_text("sesame\nsesame-2\n")
         (tmp_path / "n2.users").write_text("user app on >sesame-other\n")
         expect("n1 users_file", "n2 users_file")
