@@ -35,12 +35,15 @@ class _Summary(NamedTuple):
     version: int
     keys: int
     used_bytes: int
+    condemned_bytes: int
     work: int
 
 
 def _summary(machine: Machine) -> _Summary:
     table = machine.cache.table
-    return _Summary(table.version, len(table), table.used, machine.cache.meter.work)
+    return _Summary(
+        table.version, len(table), table.used, table.condemned_bytes, machine.cache.meter.work
+    )
 
 
 class StateChecker:

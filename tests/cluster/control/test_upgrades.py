@@ -168,6 +168,16 @@ def test_entry_that_fails_in_one_release_is_a_difference() -> None:
     assert not stage.passes()
 
 
+def test_entry_that_crashes_one_release_in_the_replay_is_a_difference() -> None:
+    stage = Rollout()
+    entry = "n2", 1, stage.node(stage.leader(1)).replicas[1].raft.applied_index
+    stage.set(stage.key_of(1), b"second")
+    stage.wait(1.0)
+    stage.cluster.apply_faults.append(lambda node, *at: (node.name, *at) == entry)
+    stage.install("n2", BAD)
+    assert not stage.passes()
+
+
 def test_trial_waits_for_a_slow_voter(monkeypatch: pytest.MonkeyPatch) -> None:
     stage = Rollout()
     stage.install("n2", GOOD)

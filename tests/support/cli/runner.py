@@ -14,7 +14,8 @@ from collections.abc import Iterator
 
 from typer.testing import CliRunner, Result
 
-from raftcache.cli import build
+# ``options`` copies ``NODE_CONFIG_PATH`` into help texts, so import it before a test patches that.
+from raftcache.cli import build, options  # noqa: F401
 
 PYTHON = sys.executable
 TIMEOUT_S = 60
