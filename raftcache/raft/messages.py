@@ -365,6 +365,8 @@ class Introduction(msgspec.Struct, array_like=True):
     """The sender's ``members`` if ``fixed_membership`` is set, otherwise empty."""
     superseded: tuple[int, ...] = ()
     """Earlier incarnations of the receiver, which must check that it has recorded them."""
+    guessed: bool = False
+    """See ``AddressBook.guessed``."""
 
 
 MAGIC: Final = "raftcache-peer"

@@ -43,6 +43,7 @@ class AddressBook:
         self._reported: dict[str, _AddressEntry] = {}
         """Addresses from handshakes, which may be newer than the membership list."""
         self._relayed: dict[str, tuple[str, int]] = {}
+        self._dialed: dict[str, tuple[str, int]] = {}
 
     def __iter__(self) -> Iterator[str]:
         return iter({**self._seeds, **self._listed, **self._reported})
@@ -50,14 +51,29 @@ class AddressBook:
     def __contains__(self, node: str) -> bool:
         return node in self._seeds or node in self._listed or node in self._reported
 
-    def candidates(self, node: str) -> list[tuple[str, int]]:
+    def next_address(self, node: str) -> tuple[str, int]:
+        """Return the address to dial now."""
+        addresses, last = self._candidates(node), self._dialed.get(node)
+        following = addresses.index(last) + 1 if last in addresses else 0
+        address = self._dialed[node] = addresses[following % len(addresses)]
+        return address
+
+    def guessed(self, node: str) -> bool:
+        """Return whether the last dial tried an alternative to the configured address."""
+        seed = self._seeds.get(node)
+        if seed is None or self._dialed.get(node, seed) == seed:
+            return False
+        return seed in self._candidates(node)
+
+    def _candidates(self, node: str) -> list[tuple[str, int]]:
         """Return the possible addresses of ``node``, the most likely one first."""
         entry = self._reported.get(node) or self._listed.get(node)
         if entry is None or (node in self._seeds and not entry.explicit):
             return [self._seeds[node]]
         if entry.first_hand:
             return [entry.address]
-        return [*filter(None, (self._relayed.get(node), entry.address, self._seeds.get(node)))]
+        known = self._relayed.get(node), entry.address, self._seeds.get(node)
+        return [*dict.fromkeys(filter(None, known))]
 
     def moved(self, nodes: Iterable[str]) -> dict[str, tuple[str, int]]:
         """Return the reported addresses of those ``nodes`` that are listed with another one."""
@@ -99,3 +115,4 @@ class AddressBook:
                 self._reported[node] = entry._replace(seen_at=now)
             elif now - entry.seen_at > GUEST_TTL_S:
                 del self._reported[node]
+        self._dialed = {node: x for node, x in self._dialed.items() if node in self}

@@ -37,6 +37,8 @@ class ConflictDetector:
 
     def on_introduction(self, node: str, introduction: Introduction, cluster_id: str) -> None:
         """Record any claim in a peer's handshake. ``cluster_id`` is the local cluster's ID."""
+        if introduction.guessed:
+            return  # the other cluster may have moved away from this address
         self._claims.pop(node, None)
         if not cluster_id or introduction.cluster_id in ("", cluster_id):
             return

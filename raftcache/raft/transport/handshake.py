@@ -55,6 +55,7 @@ class Handshake:
             options.colocate_prefixes,
             options.fixed_members,
             membership.superseded.get(receiver, ()),
+            self._addresses.guessed(receiver),
         )
 
     def check_introduction(self, node: str, introduction: wire.Introduction) -> None:

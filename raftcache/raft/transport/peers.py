@@ -200,7 +200,6 @@ class Peers:
         self._dialing: set[str] = set()
         """Nodes with an open or scheduled outbound connection."""
         self._backoff: dict[str, float] = {}
-        self._dials: Counter[str] = Counter()
         self.survivor = False
         """Whether this node is the survivor of a forced recovery."""
         self._logged_failures: dict[str, dict[str, float]] = {}
@@ -411,9 +410,7 @@ class Peers:
         if self._stopped or node in self._links or node not in self._addresses:
             self._dialing.discard(node)
         else:
-            addresses = self._addresses.candidates(node)
-            address = addresses[self._dials[node] % len(addresses)]
-            self._dials[node] += 1
+            address = self._addresses.next_address(node)
             self.runtime.spawn(self._connect(node, *address), f"dial {node}")
 
     async def _connect(self, node: str, host: str, port: int) -> None:
@@ -570,7 +567,6 @@ class Peers:
                 self.membership.forget(node)
                 for each in (
                     self._backoff,
-                    self._dials,
                     self._logged_failures,
                     self._failure_reasons,
                     self._disconnected_since,

@@ -142,6 +142,25 @@ def test_moved_members_connect_despite_strangers_at_old_addresses(
     assert sum(line["event"] == "peer unreachable" for line in logs) == 1
 
 
+@pytest.mark.parametrize("configured", ["c", "old-c", "an alias of old-c"])
+def test_other_cluster_is_claimed_only_at_the_configured_address(
+    configured: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    net = Net("abc")
+    connect = net.network.connect
+    monkeypatch.setattr(
+        net.network, "connect", lambda own, host, *rest: connect(own, host.split()[-1], *rest)
+    )
+    twin = net.start("c", MembershipState("other"), host="old-c", seeds={}, address=("old-c", PORT))
+    old = (NodeProfile(x, f"old-{x}:{PORT}", f"old-{x}:80", explicit_address=True) for x in "abc")
+    members = MemberList(1, (*map(MemberEntry, old),))
+    for name in "ab":
+        start(net, name, members, explicit_address=True, seeds={"c": (configured, PORT)})
+    for _ in range(10):
+        net.run(1.0)
+        assert twin.handshake.conflicts.claimed_by_majority == (configured != "c")
+
+
 @pytest.mark.parametrize(("new", "joins"), [("a", False), ("z", False), ("x1", True)])
 def test_peer_allowed_names_restricts_connections(new: str, joins: bool) -> None:
     net = Net("bc")
