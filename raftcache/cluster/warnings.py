@@ -38,7 +38,7 @@ class Warnings:
         """Values that all members should share, by setting. Empty means that it is not set."""
         self._confidential: dict[str, bytes] = {}
         self._hashes: dict[str, asyncio.Future[bytes]] = {}
-        self._own = CredentialReport([], {}, (b"", b""))
+        self._own = CredentialReport([], {})
         self._reports: dict[str, CredentialReport] = {}
         self._due_at = 0.0
 
@@ -68,7 +68,7 @@ class Warnings:
         own, members = self.fingerprints | self.credentials.fingerprints(), self._topology.members
         others = {x: self._reports[x].fingerprints for x in members if x in self._reports}
         found = [*(each for source in self.sources for each in source()), *differences(own, others)]
-        report = CredentialReport([*found], own, self.credentials.announced())
+        report = CredentialReport([*found], own)
         if report != self._own:
             for kind, message in found:
                 if kind != "reload" and (kind, message) not in self._own.warnings:
@@ -78,7 +78,7 @@ class Warnings:
 
     @handles(CredentialReport)
     def on_report(self, node: str, report: CredentialReport) -> None:
-        self._reports[node], self.credentials.of_peers[node] = report, report.peer_files
+        self._reports[node] = report
 
     @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
@@ -87,7 +87,6 @@ class Warnings:
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         self._reports.pop(node, None)
-        self.credentials.of_peers.pop(node, None)
 
 
 def differences(

@@ -6,17 +6,14 @@ critical basic constraints, and key usages. Times are Unix times in seconds.
 
 from __future__ import annotations
 
-import contextlib
 import datetime
 import ipaddress
 import ssl
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import product
 from typing import Final, cast
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes as Key
@@ -138,17 +135,6 @@ def revocation_list(
 
 def parse(pem: bytes | None) -> list[x509.Certificate]:
     return x509.load_pem_x509_certificates(pem) if pem else []
-
-
-def trusts(ca: bytes, cert: bytes) -> bool:
-    """Return whether a CA in ``ca`` signed a certificate in ``cert``. This is no verification."""
-    with contextlib.suppress(ValueError, x509.InvalidVersion):  # either may come from a peer
-        for issuer, certificate in product(parse(ca), parse(cert)):
-            with contextlib.suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
-                if certificate != issuer:
-                    certificate.verify_directly_issued_by(issuer)
-                return True
-    return False
 
 
 def revoked_by(crl: bytes | None) -> frozenset[CertificateId]:

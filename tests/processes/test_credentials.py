@@ -167,19 +167,22 @@ async def test_secret_and_ca_rotate_under_load_and_revocation_is_reported(
 
 
 @pytest.mark.integration
-def test_new_ca_and_certificate_wait_until_all_nodes_have_them(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", ["ca", pytest.param("secret", marks=pytest.mark.nightly)])
+def test_credentials_replaced_outright_exclude_only_nodes_without_them(
+    tmp_path: Path, kind: str
+) -> None:
     old, new = create_ca(tmp_path / "old"), create_ca(tmp_path / "new")
-    with Nodes(tmp_path / "nodes", {x: peer_files(old, x) for x in ("n1", "n2", "n3")}) as nodes:
+
+    def files(ca: CaDirectory, secret: bytes, *names: str) -> dict[str, dict[str, bytes]]:
+        return {x: peer_files(ca, x) if kind == "ca" else {"secret_file": secret} for x in names}
+
+    with Nodes(tmp_path / "nodes", files(old, OLD, "n1", "n2", "n3")) as nodes:
         nodes.wait_until_ready()
         wait_until(lambda: not (nodes.reasons(0) or nodes.reasons(1)), "all nodes are connected")
-        for node, awaited in ("n1", "n2, n3"), ("n2", "n3"), ("n3", ""):
-            assert nodes.count("file reloaded") == [0, 0, 0]
-            nodes.files[node] = peer_files(new, node)
-            nodes._write(node)
-            text = f"not trusted by {awaited};" if awaited else "'warnings': []"
-            wait_until(lambda x=text: x in str(cluster_status(nodes.urls[2])), text)
-        wait_until(lambda: all(nodes.count("file reloaded")), "the files are reloaded")
-        nodes.wait_until_ready()
+        nodes.change(files(new, NEW, "n1", "n2"))
+        wait_until(lambda: [*nodes.reasons(0)] == ["n3"] and is_ready(nodes.urls[0]), "n3 is out")
+        nodes.change(files(new, NEW, "n3"))
+        wait_until(lambda: not nodes.reasons(2), "n3 has returned")
 
 
 @pytest.mark.nightly

@@ -199,26 +199,6 @@ async def test_certificate_is_accepted_once_it_becomes_valid(start: Start) -> No
     assert node.warnings == started_early.warnings == ""
 
 
-async def test_rotation_steps_wait_for_peers(start: Start) -> None:
-    node, both = start("peer tls"), trust(OLD, NEW)
-    peers = node.peer.of_peers
-    peers["n2"] = peers["n3"] = GOOD["cert"], GOOD["ca"]
-    assert await node.change(NEXT) == GOOD and "not trusted by n2, n3" in node.warnings
-    assert node.peer.announced() == (NEXT["cert"], NEXT["ca"])
-    peers["n2"] = GOOD["cert"], both["ca"]
-    assert await node.change(both) == GOOD | both and "not trusted by n3" in node.warnings
-    peers["n3"] = peers["n2"]
-    assert await node.change({}) == NEXT | both
-    assert await node.change(NEXT) == NEXT | both and "still used by n2, n3" in node.warnings
-    peers["n2"], peers["n4"] = (NEXT["cert"], both["ca"]), (b"garbage", b"garbage")
-    assert await node.change({}) == NEXT and not node.warnings
-
-
-async def test_key_in_certificate_file_is_not_announced(start: Start) -> None:
-    node = start("peer", GOOD | {x: GOOD[x] + GOOD["key"] for x in ("cert", "ca")})
-    assert node.peer.announced() == (GOOD["cert"], GOOD["ca"])
-
-
 @pytest.mark.parametrize("port", ["peer", "tls"])
 async def test_expiration_causes_warning(start: Start, port: str) -> None:
     for name, files in (

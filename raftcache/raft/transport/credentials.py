@@ -11,7 +11,6 @@ from raftcache.credential_format import parse_credentials
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.file_watcher import Problem, WatchedFiles, check_last_line, lines
 from raftcache.runtime.mutual_tls import Credentials, Tls
-from raftcache.runtime.tls import certificates_in
 
 if TYPE_CHECKING:
     from raftcache.runtime.tls_files import TlsFiles
@@ -30,14 +29,6 @@ class _Loaded(NamedTuple):
     files: TlsFiles | None
 
 
-class _PeersNotReadyError(ValueError):
-    """``credentials`` are valid, but must wait for the files of other nodes."""
-
-    def __init__(self, message: str, credentials: Credentials) -> None:
-        super().__init__(message)
-        self.credentials = credentials
-
-
 class NodeCredentials:
     """This node's peer credentials, reloaded when their files change.
 
@@ -53,8 +44,6 @@ class NodeCredentials:
         # Use a random secret. Otherwise any node could join and read all keys.
         if settings.requires_auth and not settings.authenticates_peers:
             self._secrets = (runtime.random.randbytes(32),)
-        self.of_peers: dict[str, tuple[bytes, bytes]] = {}
-        """What each connected peer has ``announced``."""
         paths = [getattr(settings, name) for name in FILE_SETTINGS]
         self._setting_names = ", ".join(name for name in FILE_SETTINGS if getattr(settings, name))
         self.watched = WatchedFiles(
@@ -74,15 +63,6 @@ class NodeCredentials:
     def tls(self) -> Tls:
         """TLS configuration built from the last valid credentials."""
         return self.watched.value.tls
-
-    def announced(self) -> tuple[bytes, bytes]:
-        """Return the latest valid certificate and CAs, even if they still wait for other nodes.
-
-        Otherwise, nodes whose files are all replaced at once would wait for each other forever.
-        """
-        error = self.watched.error
-        latest = (error if isinstance(error, _PeersNotReadyError) else self.tls).credentials
-        return _certificates(latest.cert), _certificates(latest.ca)
 
     def fingerprints(self) -> dict[str, bytes]:
         """Return the values that all members should share (see ``cluster.warnings``)."""
@@ -105,25 +85,6 @@ class NodeCredentials:
     def _check(self, old: _Loaded, new: _Loaded) -> None:
         if old.files and new.files:
             new.files.check_replaces(old.files, self._runtime.wall())
-            self._check_peers(old.tls.credentials, new.tls.credentials)
-
-    def _check_peers(self, old: Credentials, new: Credentials) -> None:
-        """Reject a step of a CA rotation that comes too early."""
-        from raftcache.runtime.certificates import trusts
-
-        peers = sorted(self.of_peers.copy().items())  # this runs in a thread
-        if lost := [x for x, (_, ca) in peers if trusts(ca, old.cert) > trusts(ca, new.cert)]:
-            raise _PeersNotReadyError(
-                f"the certificate's CA is not trusted by {', '.join(lost)}; append it to"
-                " peer_ca_file there",
-                new,
-            )
-        lost = [x for x, (cert, _) in peers if trusts(old.ca, cert) > trusts(new.ca, cert)]
-        if 2 * len(lost) > len(peers):  # a minority must not be able to keep its CA trusted
-            raise _PeersNotReadyError(
-                f"a removed CA is still used by {', '.join(lost)}; replace peer_cert_file there",
-                new,
-            )
 
     def _load(self, secret_file: bytes | None, *peer_files: bytes | None) -> _Loaded:
         if b"" in peer_files:
@@ -139,8 +100,3 @@ class NodeCredentials:
 
         files = credentials.cert, credentials.key, credentials.ca, credentials.crl
         return _Loaded(tls, TlsFiles(*files, peer=self._settings.node))
-
-
-def _certificates(pem: bytes) -> bytes:
-    """Return only the certificates, because the file may also contain a private key."""
-    return pem and b"".join(certificates_in(pem, "the file"))
