@@ -119,7 +119,8 @@ def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) ->
 
 def excused_members(queried: ClusterView, url: str, errors: Mapping[str, Exception]) -> set[str]:
     """Return the ready members that cannot be queried because of credentials with a warning."""
-    warned = {x["node"] for x in queried["warnings"] if x["kind"] in ("reload", "authentication")}
+    warnings = queried.get("warnings", ())
+    warned = {x["node"] for x in warnings if x["kind"] in ("reload", "authentication")}
     explained = {
         name
         for name, error in errors.items()
