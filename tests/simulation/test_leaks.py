@@ -96,7 +96,7 @@ BOUNDS: dict[str, Callable[[Any], int]] = {
     """
     Topology.* Reports.* NodeReport.* ClusterState.* Budgets.* _Policy.* LeaderHints.* Membership*
     PeerRanking.* Followers.* Thrifty.* SyncObj.* FastPath.led_groups DataDirectory.groups
-    Forwarder._unresolved StateCheck._digests Upgrades._faults Peers._logged_failures
+    Forwarder._unresolved StateCheck._digests Upgrades._faults Peers._logged_failures*
     """: lambda _: NODES * GROUPS,
     "file:group-N file:group-N/state open:log/journal-N": lambda _: GROUPS,
     "file:group-N/snapshot-N": lambda _: 2 * GROUPS,
