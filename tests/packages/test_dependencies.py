@@ -43,7 +43,7 @@ EXTRAS_BY_PATH = {
     r"": ["dev"],
 }
 """The first matching prefix gives the extras that a file may use."""
-OWN_ENVIRONMENT = r"tests/(works_with/\w+|client/hosts|postgres/wagtail_site)/|benchmarks/jobs/"
+OWN_ENVIRONMENT = r"tests/(works_with/\w+|client/hosts|postgres/\w+_site)/|benchmarks/jobs/"
 """Programs whose packages are installed by the code that runs them."""
 DIRECTORIES = ("raftcache", "jepsen_like", "benchmarks", "docs", "examples", "tests")
 

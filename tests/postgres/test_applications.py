@@ -1,4 +1,4 @@
-"""Runs the examples of the database guide and the README in a new Django project."""
+"""Runs the examples of the database guide and the README, and a django-tenants project."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import psycopg
 import pytest
 
 from raftcache.testing.cluster import Cluster
+from tests.support.django_sites import Project
 from tests.support.docs.pages import blocks
 
 pytestmark = pytest.mark.e2e
@@ -58,3 +59,7 @@ def test_documented_examples_run(secure: Cluster, database_url: str, tmp_path: P
         check=True,
         timeout=300,
     )
+
+
+def test_django_tenants_are_separate(secure: Cluster, database_url: str, tmp_path: Path) -> None:
+    Project("tenants", secure, database_url, tmp_path).run(sys.executable, "check.py")

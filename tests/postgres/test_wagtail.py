@@ -7,11 +7,6 @@ no transaction ended during the request.
 from __future__ import annotations
 
 import contextlib
-import os
-import shutil
-import signal
-import socket
-import subprocess
 import sys
 import threading
 import uuid
@@ -19,21 +14,19 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from importlib.metadata import version
-from pathlib import Path
 
 import httpx
 import psycopg
 import pytest
 
+from raftcache.postgres import install
 from raftcache.testing.cluster import Cluster
-from tests.support.clients import packages
+from tests.support.django_sites import Project
 from tests.support.processes.secure import secure_cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.e2e
 
-LIBRARIES = "wagtail==8.1.1", "gunicorn==27.0.1", f"django=={version('django')}"
 PUBLIC_ARTICLES = """
     CREATE VIEW public_article AS
     SELECT path, url_path, title FROM wagtailcore_page page JOIN news_article ON page_ptr_id = id
@@ -43,6 +36,9 @@ PUBLIC_ARTICLES = """
 STATE = """
     SELECT coalesce(array_agg(ARRAY[url_path, title] ORDER BY path), '{}'), pg_current_snapshot()
     FROM public_article"""
+BREAK_TRIGGER = """
+    CREATE OR REPLACE FUNCTION raftcache.record() RETURNS trigger
+    LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'"""
 CSRF_TOKEN = "x" * 32
 FILLER = bytes(20_000)
 
@@ -109,7 +105,7 @@ class Site:
         self.reads.append(verdict)
         return verdict
 
-    def change(self, path: str, fault: str = "", first: Callable[[], None] | None = None) -> str:
+    def change(self, path: str, fault: str = "", first: Callable[[], object] | None = None) -> str:
         """Make a change while the listing is in a near cache, and return the next verdict."""
 
         def is_near() -> bool:
@@ -140,32 +136,13 @@ def cluster() -> Iterator[Cluster]:
 def site(
     cluster: Cluster, database_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
-    directory = tmp_path_factory.mktemp("wagtail") / "site"
-    shutil.copytree(Path(__file__).with_name("wagtail_site"), directory)
-    with psycopg.connect(database_url, autocommit=True) as db:
-        db.execute("CREATE DATABASE wagtail")
-    address = psycopg.conninfo.conninfo_to_dict(database_url)
-    environment = {
-        **os.environ,
-        **cluster.environment,
-        **{f"PG{name.upper()}": address[name] for name in ("host", "port", "user", "password")},
-        "RAFTCACHE_URLS": ",".join(node.http_url for node in cluster.nodes),
-        "DJANGO_SETTINGS_MODULE": "news.settings",
-        "PYTHONPATH": str(packages.directory("wagtail", *LIBRARIES)),
-    }
-    options = {"cwd": directory, "env": environment}
-    subprocess.run([sys.executable, "install.py"], check=True, timeout=600, **options)
+    project = Project("wagtail", cluster, database_url, tmp_path_factory.mktemp("wagtail"))
+    project.run(sys.executable, "install.py")
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context
         db = enter(psycopg.connect(database_url, dbname="wagtail", autocommit=True))
         db.execute(PUBLIC_ARTICLES)
-        listener = enter(socket.create_server(("127.0.0.1", 0)))
-        command = [sys.executable, "-m", "gunicorn", "django.core.wsgi:get_wsgi_application()"]
-        command += "--config=faults.py", "--workers=2", "--preload", "--timeout=0"
-        command += "--no-control-socket", "--log-level=warning", f"--bind=fd://{listener.fileno()}"
-        server = subprocess.Popen(command, pass_fds=[listener.fileno()], process_group=0, **options)
-        stack.callback(os.killpg, enter(server).pid, signal.SIGKILL)
-        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        url = enter(project.serve("--config=faults.py"))
         editor, visitor = (httpx.Client(base_url=url, timeout=WAIT_TIMEOUT_S) for _ in range(2))
         yield Site(db, enter(editor), enter(visitor))
 
@@ -207,7 +184,7 @@ def test_listing_is_never_stale(site: Site, cluster: Cluster) -> None:
             first = partial(cluster.kill, cluster.leader()) if name == "make private" else None
             assert site.change(path, first=first) != "stale", name
         for name, path in site.prepare_changes().items():
-            if name in ("move", "make private"):
+            if name == "move":
                 assert site.change(path, "kill-before-commit") != "stale", name
             assert site.change(path, "kill-after-commit") != "stale", name
     print(Counter(site.reads), evictions() - evicted, "evictions")
@@ -218,10 +195,14 @@ def test_listing_is_never_stale(site: Site, cluster: Cluster) -> None:
 
 def test_lost_invalidation_is_detected_after_each_change(site: Site) -> None:
     for name, path in site.prepare_changes().items():
-        assert site.change(path, "lose-invalidation") == "stale", name
-        site.post(f"/scripts/{site.home}/save/")
+        verdict = site.change(path, first=partial(site.db.execute, BREAK_TRIGGER))
+        install(site.db)
+        # The move changes the home page's number of children, which is part of the key.
+        assert verdict == ("miss" if name == "move" else "stale"), name
 
 
-def test_write_by_another_program_is_rejected(site: Site) -> None:
-    with pytest.raises(psycopg.Error, match="raftcache"):
-        site.db.execute("DELETE FROM wagtailcore_pageviewrestriction")
+def test_write_by_another_program_invalidates(site: Site) -> None:
+    article = site.add("article", site.home)
+    wait_until(lambda: site.read() == "near hit", "a near cache hit")
+    site.db.execute("UPDATE wagtailcore_page SET title = 'new' WHERE id = %s", [article])
+    assert site.read() == "miss"

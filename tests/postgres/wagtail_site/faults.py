@@ -1,17 +1,12 @@
 """Gunicorn hooks that inject the fault in a request's ``Fault`` header."""
 
-import contextlib
 import signal
-from unittest import mock
 
 import psycopg
 from django.db import connection
 from django.urls import resolve
 
-import raftcache
-
 LISTING = "SELECT url_path, title FROM public_article ORDER BY path"
-patches = contextlib.ExitStack()
 
 
 def when_ready(server):
@@ -19,19 +14,12 @@ def when_ready(server):
 
 
 def pre_request(worker, request):
-    fault = dict(request.headers).get("FAULT")
-    if fault == "lose-invalidation":
-        patches.enter_context(mock.patch.object(raftcache.AsyncNamespace, "delete_many"))
-    elif fault:
+    if fault := dict(request.headers).get("FAULT"):
         kill_at_commit(after=fault == "kill-after-commit")
 
 
-def post_request(worker, request):
-    patches.close()
-
-
 def kill_at_commit(after):
-    """Kill the worker at the first ``COMMIT`` that changes the listing."""
+    """Kill the worker at the first commit that changes the listing."""
     connection.ensure_connection()
     db, execute, commit = connection.connection, psycopg.Cursor.execute, psycopg.Connection.commit
     listing = db.execute(LISTING).fetchall()
@@ -43,9 +31,10 @@ def kill_at_commit(after):
             signal.raise_signal(signal.SIGKILL)
 
     def execute_or_die(cursor, query, *args, **kwargs):
-        if query == "COMMIT":
+        execute(cursor, query, *args, **kwargs)
+        if db.autocommit and cursor.statusmessage.startswith(("INSERT", "UPDATE", "DELETE")):
             die_if_changed()
-        return execute(cursor, query, *args, **kwargs)
+        return cursor
 
     psycopg.Cursor.execute = execute_or_die
     db.commit = lambda: die_if_changed() or commit(db)

@@ -1,0 +1,1 @@
+"""An Oscar shop whose menu and product cards are cached. It contains no invalidation."""

@@ -1,0 +1,34 @@
+"""Cached forms of two of Oscar's template tags. With the header ``Uncached``, the originals run."""
+
+from types import SimpleNamespace
+
+from django.template import Context, Library
+from django.utils.safestring import mark_safe
+from oscar.apps.basket.models import Basket
+from oscar.apps.partner.strategy import Selector
+from oscar.templatetags import category_tags, product_tags
+
+from raftcache.postgres.django import cached
+
+register = Library()
+menu = cached(category_tags.get_annotated_list)
+
+
+@cached
+def card(product):
+    request = SimpleNamespace(basket=Basket(), strategy=Selector().strategy(), session={})
+    request.basket.strategy = request.strategy
+    context = Context({"request": request, "csrf_token": "{token}"})
+    return product_tags.render_product(context, product)
+
+
+@register.simple_tag(takes_context=True)
+def category_tree(context, **options):
+    return (menu.__wrapped__ if "Uncached" in context.request.headers else menu)(**options)
+
+
+@register.simple_tag(takes_context=True)
+def render_product(context, product):
+    if "Uncached" in context.request.headers:
+        return product_tags.render_product(context, product)
+    return mark_safe(card(product).replace("{token}", str(context["csrf_token"])))

@@ -1,0 +1,1 @@
+"""The shared application of a django-tenants project."""

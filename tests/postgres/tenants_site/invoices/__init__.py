@@ -1,0 +1,1 @@
+"""The application that has a table in the schema of each tenant."""
