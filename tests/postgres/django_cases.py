@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import io
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
@@ -30,6 +31,7 @@ from raftcache import Unavailable
 from raftcache.postgres import NotCached
 from raftcache.postgres.django import cached, invalidate, read, reads, stats
 
+connection.ensure_connection()  # as if an earlier application had queried
 django.setup()
 
 from tests.support.shop.models import (  # noqa: E402
@@ -93,7 +95,7 @@ def problems():
 
 @pytest.fixture(scope="module", autouse=True)
 def tables():
-    assert problems() == ["W002"]
+    assert connection.execute_wrappers and problems() == ["W002"]
     for alias in "default", "tenant", "sqlite":
         call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
     sql(f"CREATE FUNCTION increase() RETURNS void LANGUAGE sql AS '{INCREASE}'")
@@ -343,6 +345,23 @@ def test_read_in_rolled_back_savepoint_is_not_stored(mode):
     assert price() == 11
 
 
+def test_miss_keeps_a_raw_transaction_open():
+    sql(f"BEGIN; {INCREASE}")
+    assert prices() == [11]
+    sql("ROLLBACK")
+    assert prices() == [10]
+
+
+def kill():
+    assert issubclass(outcome(sql, "SELECT pg_terminate_backend(pg_backend_pid())"), Error)
+
+
+def test_health_check_replaces_a_killed_persistent_session():
+    kill()
+    connection.health_check_enabled, connection.health_check_done = True, False
+    assert is_hit(prices)
+
+
 def test_nested_function_adds_its_tables():
     outer = cached(lambda: (prices(), Product.sellers.through.objects.count()))
     assert outer() == ([10], 0) and is_hit(outer)
@@ -351,15 +370,23 @@ def test_nested_function_adds_its_tables():
 
 
 def test_killed_connection_can_be_replaced():
-    def kill():
-        assert issubclass(outcome(sql, "SELECT pg_terminate_backend(pg_backend_pid())"), Error)
-
     assert cached(lambda: (prices(), kill(), connection.close(), prices()))()[-1] == [10]
     assert cached(lambda: (prices(), kill()))() == ([10], None)
     with pytest.raises(Error):
         prices()
     connection.close_if_unusable_or_obsolete()
     assert is_hit(prices)
+
+
+@in_both_modes
+def test_lost_connection_raises_the_usual_error(mode):
+    for function in prices.__wrapped__, prices:
+        with pytest.raises(django.db.OperationalError), mode():
+            connection.ensure_connection()
+            with socket.socket(fileno=socket.dup(connection.connection.fileno())) as stream:
+                stream.shutdown(socket.SHUT_RDWR)
+            function()
+        connection.close_if_unusable_or_obsolete()
 
 
 def add_comment(execute, statement, *args):
@@ -560,14 +587,16 @@ def test_decorators_and_parameter_names_select_the_result():
     assert first(a=1, b=2) != second(a=1, b=2)
 
 
-def test_defaults_and_called_names_select_the_result():
+def test_defaults_and_inner_code_select_the_result():
+    def decorate(function):
+        return cached(functools.wraps(function)(lambda: [*function()]))
+
     for x in 1, 2:
         assert cached(lambda n=x: prices() * n)() == [10] * x
         assert cached(lambda *, n=x: prices() * n)() == [10] * x
     assert cached(lambda: len(prices()))() != cached(lambda: sum(prices()))()
-    first, second = (transaction.atomic(x) for x in (lambda: prices() * 1, lambda: prices() * 2))
-    with transaction.atomic():
-        assert cached(first)() != cached(second)()
+    first, second = map(decorate, [lambda: prices() * 1, lambda: prices() * 2])
+    assert first() != second()
 
 
 def test_fields_of_captured_instance_select_the_result():
@@ -581,7 +610,8 @@ def test_fields_of_captured_instance_select_the_result():
 
 def test_releases_and_locales_have_own_results():
     releases = using_cache("next release"), using_cache("other site")
-    for context in *releases, translation.override("de"), timezone.override("UTC"):
+    unversioned = using_cache("unversioned 1"), using_cache("unversioned 2")
+    for context in *releases, *unversioned, translation.override("de"), timezone.override("UTC"):
         with context:
             assert not is_hit(prices) and is_hit(prices)
     with (

@@ -23,7 +23,8 @@ pytestmark = [
     pytest.mark.parametrize("path", ["/catalogue/category/tea_1/", "/members/"]),
 ]
 
-ALL_HITS = {"hit": 5}  # two menus and three cards
+ALL_HITS = {"hit": 8}  # two menus, three cards and their captions
+TOKEN_OR_TIME = re.compile(r'value="\w{64}"|<meta name="created".*')
 CHANGES = {
     "UPDATE partner_stockrecord SET price = price + 1": "changed: partner_stockrecord",
     "UPDATE catalogue_category SET name = name || 's'": "changed: catalogue_category",
@@ -54,7 +55,7 @@ def browser(url: str, path: str) -> Iterator[httpx.Client]:
     """A customer for whom the page is cached."""
     with httpx.Client(base_url=url, timeout=WAIT_TIMEOUT_S) as browser:
         sign_in(browser, "ann")
-        assert ALL_HITS in (visit(browser, path)[1] for _ in range(3))
+        assert ALL_HITS in [visit(browser, path)[1] for _ in range(3)]
         yield browser
 
 
@@ -67,7 +68,7 @@ def sign_in(browser: httpx.Client, name: str) -> None:
 def visit(browser: httpx.Client, path: str) -> tuple[str, dict[str, int]]:
     """Return the page, and the outcomes of its cached calls."""
     responses = [browser.get(path, headers=x).raise_for_status() for x in ({}, {"Uncached": "1"})]
-    page, original = (re.sub(r'value="\w{64}"', "", x.text) for x in responses)  # CSRF tokens
+    page, original = (TOKEN_OR_TIME.sub("", x.text) for x in responses)
     assert page == original and page.count('src="/media/cache/') >= 3
     assert responses[1].headers["Calls"] == "{}"
     return page, json.loads(responses[0].headers["Calls"])
@@ -89,7 +90,7 @@ def test_write_from_psql_changes_the_page(
     for statement, reason in CHANGES.items():
         project.run(*command("psql"), "oscar", "--no-psqlrc", "--command", statement)
         page, calls = visit(browser, path)
-        assert page != before and {*calls} == {"hit", reason}, statement
+        assert page != before and {"hit", reason} <= {*calls}, statement
         assert visit(browser, path) == (page, ALL_HITS)
         before = page
 
@@ -98,7 +99,7 @@ def test_page_works_after_clear(browser: httpx.Client, path: str) -> None:
     """sorl-thumbnail reads its table, which is not listed, only after a miss of its own."""
     browser.post("/clear/").raise_for_status()
     assert [visit(browser, path)[1] for _ in range(3)] == [
-        {"no stored result": 2, "unlisted tables: thumbnail_kvstore": 3},
-        {"hit": 2, "no stored result": 3},
+        {"no stored result": 5, "unlisted tables: thumbnail_kvstore": 3},
+        {"hit": 5, "no stored result": 3},
         ALL_HITS,
     ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-from django.db import Error
+from django.db import Error, InterfaceError, OperationalError
 from django.db.backends.utils import CursorWrapper
 
 from raftcache.client.drivers import BLOCKING
@@ -17,6 +17,7 @@ class Django(Database):
     """A ``DatabaseWrapper``. The adapter's statements do not count in ``assertNumQueries``."""
 
     errors = (Error,)
+    _failure: Exception | None = None
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection, BLOCKING)
@@ -32,7 +33,17 @@ class Django(Database):
         return self.connection.get_autocommit() and psycopg_autocommits(self.connection.connection)
 
     async def call(self, load: Any, argument: Any) -> Any:
-        return load()  # unlike the driver, this accepts a coroutine as the result
+        try:
+            return load()  # unlike the driver, this accepts a coroutine as the result
+        except InterfaceError as error:  # psycopg2 reports the loss of a connection only once
+            raise self._failure or error  # noqa: B904
+
+    async def select(self, expression: str, *, savepoint: bool = False) -> Any:
+        try:
+            return await super().select(expression, savepoint=savepoint)
+        except OperationalError as error:
+            self._failure = error
+            raise
 
     async def query(self, *statements: str) -> Any:
         with self.connection.cursor() as cursor:

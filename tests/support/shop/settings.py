@@ -28,6 +28,8 @@ CACHES = {
     "default": CACHE,
     "next release": CACHE | {"VERSION": 2},
     "other site": CACHE | {"KEY_PREFIX": "other"},
+    "unversioned 1": CACHE | {"KEY_FUNCTION": lambda key, *_: key},
+    "unversioned 2": CACHE | {"KEY_FUNCTION": lambda key, *_: key, "VERSION": 2},
     "disabled": CACHE | {"TIMEOUT": 0},
     "down": CACHE | {"LOCATION": "https://127.0.0.1:1"},
     "local": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},

@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 from django.template import Context, Library
+from django.utils.html import escape
 from django.utils.safestring import mark_safe
 from oscar.apps.basket.models import Basket
 from oscar.apps.partner.strategy import Selector
@@ -22,6 +23,11 @@ def card(product):
     return product_tags.render_product(context, product)
 
 
+@cached
+def caption(product):
+    return ", ".join(product.categories.values_list("name", flat=True))
+
+
 @register.simple_tag(takes_context=True)
 def category_tree(context, **options):
     return (menu.__wrapped__ if "Uncached" in context.request.headers else menu)(**options)
@@ -30,5 +36,7 @@ def category_tree(context, **options):
 @register.simple_tag(takes_context=True)
 def render_product(context, product):
     if "Uncached" in context.request.headers:
-        return product_tags.render_product(context, product)
-    return mark_safe(card(product).replace("{token}", str(context["csrf_token"])))
+        return product_tags.render_product(context, product) + escape(caption.__wrapped__(product))
+    # Oscar has prefetched so much that the card of its own instance would read no table.
+    html = card(type(product).objects.get(pk=product.pk))
+    return mark_safe(html.replace("{token}", str(context["csrf_token"]))) + escape(caption(product))
