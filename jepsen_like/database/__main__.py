@@ -49,7 +49,9 @@ def measure(application: Application, cluster: Cluster, options: argparse.Namesp
                 else:
                     getattr(cluster, fault)(cluster.leader())
                 commits = total("commits")
+                application.has_fault.value = True
                 time.sleep(FAULT_S)
+                application.has_fault.value = False
                 print(
                     f"  {total('reads'):7,} reads, {total('stale'):,} stale,"
                     f" writers killed: {total('kills')}; {FAULTS[fault]},"

@@ -31,6 +31,8 @@ TTL_S: Final = 300
 CACHE_TIMEOUT_S: Final = 1
 WRITE_INTERVAL_S: Final = 0.5
 READ_INTERVAL_S: Final = 0.001
+READS_PER_COMMIT: Final = 100
+"""Limits the writes between faults. The hit ratio would otherwise drop on a slow machine."""
 STALL_S: Final = 0.05
 STALL_RATE: Final = 0.05
 PREVIEW_RATE: Final = 0.002
@@ -138,6 +140,7 @@ class Application:
     def __init__(self, strategy: str, database_url: str, cache_urls: list[str]) -> None:
         self._strategy, self._database_url, self._cache_urls = strategy, database_url, cache_urls
         self._records = multiprocessing.RawArray(Record, READERS + WRITERS)
+        self.has_fault = multiprocessing.RawValue(ctypes.c_bool)
         self.stopped = False
 
     def total(self, counter: str) -> int:
@@ -178,9 +181,11 @@ class Application:
                 if is_reader:
                     (worker.preview if random.random() < PREVIEW_RATE else worker.browse)(product)
                     time.sleep(READ_INTERVAL_S)
-                else:
+                    continue
+                time.sleep(WRITE_INTERVAL_S)
+                is_due = self.total("commits") * READS_PER_COMMIT <= self.total("reads")
+                if is_due or self.has_fault.value:
                     worker.write(product)
-                    time.sleep(WRITE_INTERVAL_S)
         except raftcache.Error:
             if not is_aside:
                 raise  # the read should have used the database

@@ -35,7 +35,7 @@ def run_demo(options: str) -> str:
 
 @pytest.mark.e2e
 def test_demo_finds_stale_reads_and_failed_writes_only_in_cache_aside() -> None:
-    aside, *others = re.findall(r"(\S+) +\S+ +\S+% +\S+ +(\S+)", run_demo("--reads 3000"))
+    aside, *others = re.findall(r"(\S+) +\S+ +\S+% +\S+ +(\S+)", run_demo("--reads 1000"))
     assert "0" not in aside
     assert others == [("0", "0")] * 2
 
