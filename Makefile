@@ -28,6 +28,7 @@ TEST_JOBS ?= 2
 PYTEST_FLAGS ?=
 DEMO_FLAGS ?=
 FAULTS_FLAGS ?=
+COMPARE_FLAGS ?=
 LARGE_FLAGS ?=
 BENCH_FLAGS ?=
 SIM_FLAGS ?=
@@ -60,7 +61,7 @@ endif
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly test-large faults sim same-trace mutants spec lint format bench constraints wheel dist docs docs-serve clean
+.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly test-large faults compare sim same-trace mutants spec lint format bench constraints wheel dist docs docs-serve clean
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -79,6 +80,9 @@ demo-database: $(call with,server) $(VENV)/extra-postgres ## Cache PostgreSQL un
 
 faults: $(call with,server) ## Kill and partition real nodes under load, and check the history (1 minute)
 	@$(BIN)/python -m jepsen_like run --faults kill-leader,partition-leader --seconds 45 --rate 100 $(FAULTS_FLAGS)
+
+compare: $(call with,server) ## Isolate the leaders of raftcache, etcd and Redis, and count the lost writes (3 minutes)
+	@$(BIN)/python -m jepsen_like.controls.comparison $(COMPARE_FLAGS)
 
 test: $(call with,test) ## Run the default tests (about 5 minutes)
 	@$(PYTEST) $(PYTEST_FLAGS)

@@ -15,7 +15,7 @@ from jepsen_like.checkers import cycles, staleness
 from jepsen_like.checkers.history import HistoryError, Operation, load
 from jepsen_like.checkers.linearizability import LinearizabilityReport, Verdict, check
 from jepsen_like.checkers.models import CacheModel, Tolerance
-from jepsen_like.report.timeline import render_page
+from jepsen_like.report.timeline import Explained, render_page
 from raftcache.installation import server_problem
 
 
@@ -146,20 +146,26 @@ def _check_file(options: argparse.Namespace) -> int:
         print(f"{options.path}: {error}", file=sys.stderr)
         return int(Verdict.UNDECIDED)
     if options.cycles:
-        return _check_cycles(history, started)
+        return _check_cycles(history, started, options)
     tolerance = Tolerance(int(options.ttl_slack_ms * 1e6))
     report = check(history, model=CacheModel(tolerance), seconds=options.seconds)
     too_stale = staleness.check(history, tolerance)
     print_report(report, time.monotonic() - started)
     for read in too_stale:
         print(f"TOO STALE: {read}")
+    verdict = Verdict.INVALID if too_stale else report.verdict
+    return _finish(options, verdict, [*report.invalid_keys, *too_stale])
+
+
+def _finish(options: argparse.Namespace, verdict: Verdict, violations: Sequence[Explained]) -> int:
     if options.html is not None:
-        options.html.write_text(render_page(report, options.path.name), encoding="utf-8")
+        title = f"{options.path.name}: {verdict.name.lower()}"
+        options.html.write_text(render_page(title, violations), encoding="utf-8")
         print(f"timeline: {options.html}")
-    return int(Verdict.INVALID if too_stale else report.verdict)
+    return int(verdict)
 
 
-def _check_cycles(history: Sequence[Operation], started: float) -> int:
+def _check_cycles(history: Sequence[Operation], started: float, options: argparse.Namespace) -> int:
     gc.disable()  # the check creates no cyclic garbage, and collection would take half the time
     try:
         report = cycles.check(history)
@@ -175,7 +181,7 @@ def _check_cycles(history: Sequence[Operation], started: float) -> int:
         verdict = Verdict.INVALID
     elapsed_s = time.monotonic() - started
     print(f"{verdict.name.lower()}: {len(history)} operations, {elapsed_s:.2f} s")
-    return int(verdict)
+    return _finish(options, verdict, report.anomalies)
 
 
 def print_report(report: LinearizabilityReport, seconds: float) -> None:

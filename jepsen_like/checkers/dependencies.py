@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
-from jepsen_like.checkers.history import Operation
+from jepsen_like.checkers.history import Evidence, Operation
 
 
 class Dependency(enum.IntEnum):
@@ -75,6 +75,11 @@ class Anomaly:
     operations: tuple[Operation, ...]
     """The transactions involved. ``proof`` calls the first one T1, the second one T2, and so on."""
     proof: tuple[str, ...]
+
+    @property
+    def evidence(self) -> Evidence:
+        named = [(x, f"T{number}") for number, x in enumerate(self.operations, 1)]
+        return tuple(sorted(named, key=lambda each: -each[0].start))
 
     def __str__(self) -> str:
         names = [f"  T{number} = {x}" for number, x in enumerate(self.operations, 1)]

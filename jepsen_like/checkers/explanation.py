@@ -13,32 +13,41 @@ from dataclasses import replace
 from itertools import accumulate
 from typing import Any, Final
 
-from jepsen_like.checkers.history import INITIAL_TIME, Operation
+from jepsen_like.checkers.history import INITIAL_TIME, Evidence, Operation
 from jepsen_like.checkers.models import INITIAL, CacheModel, State
 
 MULTI_KEY_OPS: Final = ("txn", "commands")
 MAX_OMITTED_WRITES: Final = 30
 """Number of recent writes that are each left out of a replay, which takes quadratic time."""
 MAX_TEXT_LENGTH: Final = 160
+MAX_CONCURRENT: Final = 6
+"""Number of concurrent operations in the evidence of a violation without a single cause."""
+
+_Finding = tuple[str, str, Evidence]
+"""The name of an anomaly, the reason in words, and the operations that contradict the culprit."""
 
 
 def explain(
     culprit: Operation, prefix: Sequence[Operation], history: Sequence[Operation], model: CacheModel
-) -> str:
+) -> tuple[str, Evidence]:
     """Describe a violation in one key's ``history``. ``prefix`` linearizes what came before."""
     replay = _Replay(culprit, prefix, history, model)
-    anomaly, evidence = (
+    anomaly, reason, others = (
         replay.rejected_write()
         or replay.late_expiration()
         or replay.earlier_state()
         or replay.omitted_write()
         or replay.impossible_result()
     )
-    return f"{anomaly} on key {culprit.key}: {_reply(culprit)}, {evidence}"
+    # The prefix lacks the results of the operations that ended after the culprit.
+    recorded = {x.index: x for x in history}
+    evidence = [(recorded[x.index], role) for x, role in others if x.index != culprit.index]
+    text = f"{anomaly} on key {culprit.key}: {_reply(culprit)}, {reason}"
+    return text, ((culprit, "Wrong result"), *evidence)
 
 
 class _Replay:
-    """Each public method returns the name of an anomaly and the evidence, if there is any."""
+    """Each public method returns a finding, if the history shows that anomaly."""
 
     def __init__(
         self,
@@ -61,19 +70,21 @@ class _Replay:
         ]
         """Positions of the writes that the culprit must reflect."""
 
-    def rejected_write(self) -> tuple[str, str] | None:
+    def rejected_write(self) -> _Finding | None:
         writers = self._writers_of(self._culprit.result) if self._culprit.op == "get" else []
         if not writers or any(write.ok is not False for write in writers):
             return None
-        return "rejected write applied", f"although {_call(writers[0])} was reported as not applied"
+        reason = f"although {_call(writers[0])} was reported as not applied"
+        return "rejected write applied", reason, ((writers[0], "Rejected write"),)
 
-    def late_expiration(self) -> tuple[str, str] | None:
+    def late_expiration(self) -> _Finding | None:
         state = self._states[-1]
         if self._fits(state, self._culprit) or not self._fits(State(state.value), self._culprit):
             return None
-        return "late expiration", "although the TTL had ended"
+        writes = ((x, "Write with a TTL (ms)") for x in self._history if x.index == state.expiry)
+        return "late expiration", "although the TTL had ended", (*writes,)
 
-    def earlier_state(self) -> tuple[str, str] | None:
+    def earlier_state(self) -> _Finding | None:
         """Find what has happened since the culprit's result was last correct."""
         culprit = self._culprit
         fitting = [at for at, state in enumerate(self._states) if self._fits(state, culprit)]
@@ -85,13 +96,14 @@ class _Replay:
         if culprit.op in MULTI_KEY_OPS:  # the later writes may concern other keys or elements
             missed = [position for position in missed if position == last]
         if missed:
-            return self._missed_write(missed[-1], state)
+            return self._missed_write(missed[-1], state, self._source(last))
         for other in self._prefix[last:]:
             if other.ok and not self._fits(self._model.step(state, culprit) or state, other):
-                return "conflicting results", f"although {_reply(other)}"
+                evidence = (*self._source(last), (other, "Conflicting result"))
+                return "conflicting results", f"although {_reply(other)}", evidence
         return None
 
-    def omitted_write(self) -> tuple[str, str] | None:
+    def omitted_write(self) -> _Finding | None:
         """Find a write that is missing although later writes, such as appends, are present."""
         candidates = []
         for position in self._acknowledged[-MAX_OMITTED_WRITES:]:
@@ -102,28 +114,54 @@ class _Replay:
             return None
         return self._missed_write(*candidates[0])
 
-    def impossible_result(self) -> tuple[str, str]:
-        evidence = "which no order of the operations explains"
-        if self._acknowledged:
-            evidence += f"; before it, {_reply(self._prefix[self._acknowledged[-1]])}"
-        return "impossible result", evidence
+    def impossible_result(self) -> _Finding:
+        reason = "which no order of the operations explains"
+        if not self._acknowledged:
+            return "impossible result", reason, self._concurrent(self._culprit)
+        write = self._prefix[self._acknowledged[-1]]
+        evidence = ((write, "Last acknowledged write"), *self._concurrent(write))
+        return "impossible result", f"{reason}; before it, {_reply(write)}", evidence
 
-    def _missed_write(self, position: int, seen: State) -> tuple[str, str]:
+    def _concurrent(self, since: Operation) -> Evidence:
+        """Return operations that overlap the time from ``since`` to the culprit, writes first."""
+        found = [
+            x
+            for x in self._history
+            if x.index not in (since.index, self._culprit.index)
+            and (x.end is None or x.end >= since.start)
+            and not _precedes(self._culprit, x)
+        ]
+        found.sort(key=lambda x: (self._model.is_read_only(x), -x.start))
+        role = "Concurrent" + f" (one of {len(found)})" * (len(found) > MAX_CONCURRENT)
+        return tuple((x, role) for x in found[:MAX_CONCURRENT])
+
+    def _source(self, position: int) -> Evidence:
+        """Return the write that produced the state before ``position``, if there is one."""
+        changes = [at for at in range(position) if self._states[at] != self._states[at + 1]]
+        if not changes or self._prefix[changes[-1]].op in ("expire", *MULTI_KEY_OPS):
+            return ()
+        return ((self._prefix[changes[-1]], "Older write"),)
+
+    def _missed_write(self, position: int, seen: State, source: Evidence = ()) -> _Finding:
         """Describe a culprit that saw the state ``seen``, which lacks the write at ``position``."""
         write, written = self._prefix[position], self._states[position + 1]
-        evidence = f"as if {_call(write)}, acknowledged {_time(write)}, had not happened"
+        reason = f"as if {_call(write)}, acknowledged {_time(write)}, had not happened"
+        evidence = (*source, (write, "Missed write"))
         if any(x.op == "incr" and x.args[0] < 0 for x in self._history):
-            return "wrong count", evidence  # a repeated decrement has the same effect
+            # A repeated decrement has the same effect.
+            return "wrong count", reason, ((write, "Acknowledged write"), *self._concurrent(write))
         if seen.value is None and written.expiry >= 0:
-            return "lost write, stale read or early expiration", evidence
+            return "lost write, stale read or early expiration", reason, evidence
         later = [x for x in self._history if x.ok and _precedes(self._culprit, x)]
         reads = [x for x in later if x.op == "get" and x.result == written.value]
         if reads and self._writers_of(written.value) == [write]:
-            return "stale read", f"{evidence}; a read {_time(reads[0])} returned that write"
+            reason += f"; a read {_time(reads[0])} returned that write"
+            return "stale read", reason, (*evidence, (reads[0], "Sees the write"))
         unchanged = all(self._model.step(seen, x) == seen for x in later)
-        if unchanged and any(not self._fits(self._states[-1], x) for x in later):
-            return "lost write", f"{evidence}; no later operation saw that write"
-        return "lost write or stale read", evidence
+        if unchanged and (missing := [x for x in later if not self._fits(self._states[-1], x)]):
+            reason += "; no later operation saw that write"
+            return "lost write", reason, (*evidence, (missing[-1], "Still misses the write"))
+        return "lost write or stale read", reason, evidence
 
     def _writers_of(self, value: str | None) -> list[Operation]:
         """Return the writes of ``value``, or none if it may have been computed."""
@@ -163,18 +201,29 @@ def _call(operation: Operation) -> str:
 
 
 def _reply(operation: Operation) -> str:
+    return f"{describe(operation)} {_time(operation)}"
+
+
+def describe(operation: Operation) -> str:
+    """Return the call and its outcome, such as ``get() found no value``."""
     match operation.op, operation.result:
-        case ("get", None) | ("set", True) | ("del", False):
+        case _ if not operation.ok:
+            result = "has an unknown outcome" if operation.ok is None else "was rejected"
+        case ("get" | "stale", None) | ("del", False):
             result = "found no value"
-        case ("set", False) | ("del", True):
-            result = "found an existing value"
+        case ("set", True):
+            result = "created the key"
+        case ("set", False):
+            result = "replaced a value"
+        case ("del", True):
+            result = "removed a value"
         case ("cas", False):
             result = "failed its comparison"
         case ("cas" | "set" | "del" | "append", None) | ("cas", True):
             result = "succeeded"
         case _:
             result = f"returned {_json(operation.result)}"
-    return f"{_call(operation)} {result} {_time(operation)}"
+    return f"{_call(operation)} {result}"
 
 
 def _time(operation: Operation) -> str:

@@ -69,6 +69,10 @@ class Operation:
         return json.dumps(fields)
 
 
+Evidence = tuple[tuple[Operation, str], ...]
+"""The operations that show a violation, each with its role. The first has the wrong result."""
+
+
 def parse(line: str, index: int) -> Operation:
     """Parse the line at the zero-based position ``index``, or raise ``HistoryError``."""
     try:

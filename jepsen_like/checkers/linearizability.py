@@ -41,7 +41,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from jepsen_like.checkers.explanation import explain
-from jepsen_like.checkers.history import Operation, by_key
+from jepsen_like.checkers.history import Evidence, Operation, by_key
 from jepsen_like.checkers.models import INITIAL, CacheModel, State
 from jepsen_like.checkers.pruning import is_unobserved
 
@@ -71,10 +71,7 @@ class KeyReport:
     """A valid linearization of the history before ``culprit`` returned."""
     culprit: Operation | None = None
     """First operation that cannot be linearized, or None if locating it exceeded the budget."""
-    stuck: tuple[Operation, ...] = ()
-    """Operations that could follow the longest linearization in real time, but lead nowhere."""
-    state: State = INITIAL
-    """State of the modeled key at the end of the longest linearization found."""
+    evidence: Evidence = ()
     explanation: str = ""
     """The violation in plain words, if there is a ``culprit``."""
 
@@ -161,7 +158,7 @@ class _Search:
         self.path: list[Operation] = []
         self.best: list[Operation] = []
         self.best_depth = -1
-        self.best_configuration: tuple[int, int, State] = (0, 0, INITIAL)
+        self.best_configuration = (0, 0)
 
     def run(self) -> bool:
         """Return whether a linearization exists. If so, ``path`` contains one."""
@@ -173,7 +170,7 @@ class _Search:
             if low == len(self.known):
                 return True
             if self._is_allowed(low, mask, state) and self._is_new(low, mask, used, state):
-                self._remember_best(low, mask, state)
+                self._remember_best(low, mask)
                 stack.append((self._moves(low, mask, used, state), mark))
             else:
                 del self.path[mark:]
@@ -296,12 +293,12 @@ class _Search:
         known = self.known
         return sorted(found, key=lambda index: (known[index].result is not True, ends[index]))
 
-    def _remember_best(self, low: int, mask: int, state: State) -> None:
+    def _remember_best(self, low: int, mask: int) -> None:
         depth = low + mask.bit_count()
         if depth > self.best_depth:
             self.best_depth = depth
             self.best = list(self.path)
-            self.best_configuration = (low, mask, state)
+            self.best_configuration = (low, mask)
 
 
 def _pipeline_predecessors(known: Sequence[Operation]) -> list[int]:
@@ -376,7 +373,8 @@ def check_key(
     if verdict is Verdict.INVALID:
         report = _find_culprit(report, operations, search, model, budget)
     if report.culprit is not None:
-        report = replace(report, explanation=explain(report.culprit, report.prefix, history, model))
+        explanation, evidence = explain(report.culprit, report.prefix, history, model)
+        report = replace(report, explanation=explanation, evidence=evidence)
     return report
 
 
@@ -407,9 +405,6 @@ def _find_culprit(
 
     Binary search works because no extension of a nonlinearizable prefix is linearizable.
     """
-    low, mask, state = search.best_configuration
-    stuck = tuple(search.known[index] for index in search.candidates(low, mask)[0])
-    report = replace(report, prefix=tuple(search.best), stuck=stuck, state=state)
     returns = sorted((x for x in search.known), key=lambda x: (x.end or 0, x.start))
     good, bad = -1, len(returns) - 1
     best: list[Operation] = []
@@ -421,13 +416,12 @@ def _find_culprit(
                 good, best = middle, attempt.path
             else:
                 bad = middle
-        final = _Search(_history_as_of(operations, returns[: bad + 1]), model, budget)
-        final.run()
     except _OutOfBudgetError:
-        return report
-    low, mask, state = final.best_configuration
-    stuck = tuple(final.known[index] for index in final.candidates(low, mask)[0])
-    return replace(report, prefix=tuple(best), culprit=returns[bad], stuck=stuck, state=state)
+        stuck, _ = search.candidates(*search.best_configuration)
+        evidence = [(search.known[index], "Cannot come next") for index in stuck]
+        evidence += [(x, "End of the longest valid order") for x in search.best[-1:]]
+        return replace(report, evidence=(*evidence,))
+    return replace(report, prefix=tuple(best), culprit=returns[bad])
 
 
 def check(

@@ -16,10 +16,11 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from jepsen_like.checkers.history import Operation, by_key
+from jepsen_like.checkers.explanation import describe
+from jepsen_like.checkers.history import Evidence, Operation, by_key
 from jepsen_like.checkers.models import Tolerance
 
 FOREVER: Final = math.inf
@@ -31,9 +32,11 @@ class StalenessViolation:
 
     read: Operation
     reason: str
+    evidence: Evidence
 
     def __str__(self) -> str:
-        return f"key {self.read.key}: {self.read}: {self.reason}"
+        at_s = (self.read.end or 0) / 1e9
+        return f"key {self.read.key}: {describe(self.read)} at {at_s:.3f} s: {self.reason}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,7 @@ class _WriteInterval:
 
     start: float
     latest: float
+    operation: Operation | None = None
 
 
 def check(
@@ -80,6 +84,7 @@ class _KeyChecker:
         observations = [x for x in others if x.ok is True and _observed_value(x) is not _UNKNOWN]
         self._tighten(observations)
         observations.sort(key=lambda x: x.end or 0)
+        self._observations = observations
         self._ends = [x.end or 0 for x in observations]
         self._latest_two = list(_latest_two(observations))
 
@@ -95,7 +100,9 @@ class _KeyChecker:
             value = operation.args[0] if operation.op == "set" else None
         if value is _UNKNOWN:
             return
-        self._writes.setdefault(value, []).append(_WriteInterval(operation.start, latest))
+        self._writes.setdefault(value, []).append(
+            _WriteInterval(operation.start, latest, operation)
+        )
         expires = operation.op == "set" and len(operation.args) == 2 and operation.args[1] > 0
         if expires or (value is not None and self._tolerance.evictable(operation.key)):
             self._writes[None].append(_WriteInterval(operation.start, FOREVER))
@@ -108,7 +115,7 @@ class _KeyChecker:
             if len(writes) == 1 and operation.end is not None:
                 write = writes[0]
                 if operation.end < write.latest:
-                    writes[0] = _WriteInterval(write.start, operation.end)
+                    writes[0] = replace(write, latest=operation.end)
 
     def violations(self) -> Iterator[StalenessViolation]:
         for read in self._reads:
@@ -119,7 +126,23 @@ class _KeyChecker:
                 window = read.start - bound * 1e6 * (1.0 + tolerance.drift) - tolerance.slack_ns
             reason = self._violation_reason(read.result, window, read.end or 0)
             if reason is not None:
-                yield StalenessViolation(read, reason)
+                yield StalenessViolation(read, reason, self._evidence(read, window))
+
+    def _evidence(self, read: Operation, window: float) -> Evidence:
+        bound = "" if read.args[0] is None else f" (may be {read.args[0]:g} ms old)"
+        evidence = [(read, f"Wrong result{bound}")]
+        writes = self._writes.get(read.result, [])
+        started = [x for x in writes if x.start <= (read.end or 0)]
+        write = max(started or writes, key=lambda x: x.latest, default=None)
+        if write is not None:
+            if write.operation is not None:
+                evidence.append((write.operation, "Write of that value"))
+            evidence += [
+                (x, "Newer value")
+                for x in self._observations[: bisect_left(self._ends, window)]
+                if x.start > write.latest and _observed_value(x) != read.result
+            ][:1]
+        return (*evidence,)
 
     def _violation_reason(self, value: Any, window: float, end: float) -> str | None:
         if value is not None and self._any_number_from <= end and _is_number(value):

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Coroutine
 from typing import Any, Final, TypeVar
 
+from jepsen_like.checkers.history import Evidence
 from jepsen_like.clients.connection import REQUEST_TIMEOUT_S, PipelinedConnection
 from jepsen_like.clients.http_connection import HttpConnection, Response
 from jepsen_like.clients.resp_client import RespClient
@@ -63,7 +64,7 @@ class ClientHost(ABC):
         """Return a new random generator that is derived from the run's seed and ``purpose``."""
 
     @abstractmethod
-    def violation(self, kind: str, details: str) -> None:
+    def violation(self, kind: str, details: str, evidence: Evidence = ()) -> None:
         """Report a violation, which fails the run."""
 
     @abstractmethod

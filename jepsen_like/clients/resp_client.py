@@ -21,7 +21,7 @@ from jepsen_like.clients.target import OutcomeUnknown, Rejected, StorageFull
 
 STORAGE_FULL: Final = b"MISCONF"
 """Error code for a command that was not applied because the disk is not writable."""
-NOT_APPLIED: Final = (*NOT_APPLIED_CODES, b"LOADING", b"READONLY")
+NOT_APPLIED: Final = (*NOT_APPLIED_CODES, b"LOADING", b"READONLY", b"NOREPLICAS")
 """Error codes of raftcache and Redis for commands that were not applied and are safe to retry."""
 MODELED_ERRORS: Final = (b"ERR no such key", b"NOGROUP", b"BUSYGROUP")
 """Errors that result from a collection's contents, and are checked like successful replies."""

@@ -4,6 +4,7 @@
 - ``redis_replicated``: Debian's redis-server, with asynchronous replication and Sentinel.
 - ``stock_pysyncobj``: a ``ReplDict`` of unmodified PySyncObj.
 - ``stock_node``: the process of one PySyncObj node.
+- ``comparison``: ``make compare``, which isolates the leaders of raftcache, etcd and Redis.
 
 ``schedules/`` contains fault schedules that reproduce in seconds what random faults trigger only
 occasionally:

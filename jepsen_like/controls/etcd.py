@@ -217,13 +217,13 @@ class Etcd(ProcessSystem):
         return bool(await self._with_client(node, lambda client: client.is_healthy()))
 
     async def leaders(self) -> list[str]:
-        """Return the members that consider themselves leader, highest term first."""
+        """Return the leader with the highest term."""
         terms: dict[str, int] = {}
         for node in self.nodes:
             status = await self._status(node)
             if status and status.get("leader") == status["header"]["member_id"]:
                 terms[node] = int(status["raftTerm"])
-        return sorted(terms, key=lambda node: -terms[node])
+        return sorted(terms, key=lambda node: -terms[node])[:1]
 
     async def transfer(self, group: int, target: str | None) -> None:
         """Transfer leadership to ``target``, or to any other member if it is None."""

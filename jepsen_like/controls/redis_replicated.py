@@ -4,12 +4,17 @@ The cluster consists of a primary and its replicas, with a Sentinel on each node
 
 Replication is asynchronous, which is the default, so a write is acknowledged before any replica has
 it. Like common client libraries, clients query their node's Sentinel for the primary when they
-connect, after an error, and once per second. Redis does not claim that this setup is consistent,
+connect, after an error, and every 0.1 s. Redis does not claim that this setup is consistent,
 but it is often assumed to be.
 
 Data is stored in an append-only file that is synced before every acknowledgment (``appendfsync
-always``), so only a failover can lose writes, and a restart cannot. ``--setting
-down_after_ms=5000`` increases Sentinel's failure detection timeout.
+always``), so only a failover can lose writes, and a restart cannot.
+
+``--setting`` accepts these integers:
+
+- ``down_after_ms``: the time without a reply after which a Sentinel considers the primary down.
+- ``min_replicas``: the primary rejects writes unless this many replicas lag by at most 1 s.
+- ``wait``: a write counts as acknowledged only once ``WAIT`` reports this many replicas.
 """
 
 from __future__ import annotations
@@ -27,11 +32,10 @@ from jepsen_like.live.systems.namespaces import NamespaceNetwork
 from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem
 
 STATUS_TIMEOUT_S: Final = 0.5
-PRIMARY_REFRESH_INTERVAL_S: Final = 1.0
-DOWN_AFTER_MS: Final = 500
-"""Default time without a reply after which a Sentinel considers the primary down."""
+PRIMARY_REFRESH_INTERVAL_S: Final = 0.1
+DEFAULT_SETTINGS: Final = {"down_after_ms": 500, "min_replicas": 0, "wait": 0}
 FAILOVER_TIMEOUT_MS: Final = 3000
-PROGRAMS: Final = {"redis-server": "redis-server", "redis-sentinel": "redis-sentinel"}
+PROGRAMS: Final = {"redis-server": "redis-server"}
 
 
 class SentinelClient:
@@ -49,7 +53,10 @@ class SentinelClient:
         if primary is None or time.monotonic() - self._refreshed_at > PRIMARY_REFRESH_INTERVAL_S:
             primary = await self._refresh_primary(min(timeout_s, STATUS_TIMEOUT_S))
         try:
-            return await primary.invoke(op, key, args, timeout_s)
+            result = await primary.invoke(op, key, args, timeout_s)
+            if op != "get" and (replicas := self._system.settings["wait"]):
+                await _wait_for_replicas(primary, replicas, timeout_s)
+            return result
         except (Rejected, OutcomeUnknown):
             # The server may no longer be the primary.
             await primary.close()
@@ -73,10 +80,19 @@ class SentinelClient:
             await self._primary.close()
 
 
+async def _wait_for_replicas(primary: RespClient, replicas: int, timeout_s: float) -> None:
+    try:
+        (reply,) = await primary.send([("WAIT", replicas, 0)], timeout_s)
+    except Rejected as error:
+        reply = error
+    if not isinstance(reply, int) or reply < replicas:
+        raise OutcomeUnknown(f"WAIT failed: {reply}")
+
+
 class RedisServers(ProcessSystem):
     """A Redis primary on the first node and replicas on the others, without failover."""
 
-    programs: Mapping[str, str] = {"redis-server": "redis-server"}
+    programs: Mapping[str, str] = PROGRAMS
     services: Sequence[str] = ("redis",)
 
     def __init__(self, options: SystemOptions, network: Network) -> None:
@@ -115,11 +131,6 @@ class RedisServers(ProcessSystem):
         role = await self._query(node, "redis", ("ROLE",))
         return isinstance(role, list) and (role[0] == "master" or role[3] == "connected")
 
-    async def leaders(self) -> list[str]:
-        """Return the nodes that consider themselves the primary."""
-        roles = [(node, await self._query(node, "redis", ("ROLE",))) for node in self.nodes]
-        return [node for node, role in roles if isinstance(role, list) and role[0] == "master"]
-
     async def _query(self, node: str, service: str, command: tuple[str, ...]) -> Any:
         """Send a command to a node and return the reply, or None on any failure."""
         if not self.running(node) or node in self._paused:
@@ -138,7 +149,6 @@ class RedisReplicated(RedisServers):
     """Redis with Sentinel failover as the system under test."""
 
     name = "redis-replicated"
-    programs = PROGRAMS
     operations = frozenset(
         {"get", "set", "ttl", "cas", "incr", "del", "txn", "append", "batch", "order", "commands"}
     )
@@ -153,9 +163,13 @@ class RedisReplicated(RedisServers):
         # Wipes are not supported: Redis gives no guarantees after the loss of a disk.
         supported = (PROCESS_FAULTS - {FaultKind.WIPE}) | {FaultKind.TRANSFER}
         self.faults = supported | self.network.faults
-        self._down_after_ms = options.settings.get("down_after_ms", str(DOWN_AFTER_MS))
-        if not self._down_after_ms.isdigit():
-            raise StartError(f"down_after_ms must be an integer, got {self._down_after_ms}")
+        self.settings = dict(DEFAULT_SETTINGS)
+        for name, value in options.settings.items():
+            if name not in self.settings or not value.isdigit():
+                raise StartError(
+                    f"{name}={value}: expected an integer for one of {', '.join(self.settings)}"
+                )
+            self.settings[name] = int(value)
 
     async def prepare(self) -> None:
         """Write the configuration files, which Redis and Sentinel rewrite after a failover."""
@@ -165,7 +179,7 @@ class RedisReplicated(RedisServers):
             host, port = self.network.reach(node, self.nodes[0], "redis")
             lines = [
                 f"sentinel monitor cache {host} {port} {quorum}",
-                f"sentinel down-after-milliseconds cache {self._down_after_ms}",
+                f"sentinel down-after-milliseconds cache {self.settings['down_after_ms']}",
                 f"sentinel failover-timeout cache {FAILOVER_TIMEOUT_MS}",
                 "sentinel parallel-syncs cache 5",
             ]
@@ -176,7 +190,10 @@ class RedisReplicated(RedisServers):
             self._write_config(node, "sentinel", lines)
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
-        return [*super().commands(node), ["redis-sentinel", str(self._config(node, "sentinel"))]]
+        (server,) = super().commands(node)
+        limits = f"--min-replicas-to-write {self.settings['min_replicas']} --min-replicas-max-lag 1"
+        sentinel = ["redis-server", str(self._config(node, "sentinel")), "--sentinel"]
+        return [[*server, *limits.split()], sentinel]
 
     def connect(self, node: str, protocol: str) -> SentinelClient:
         del protocol
@@ -197,13 +214,21 @@ class RedisReplicated(RedisServers):
 
     async def is_serving(self, node: str) -> bool:
         """Return whether the server is serving and its Sentinel has discovered all peers."""
-        replies = await self._query(node, "sentinel", ("SENTINEL", "master", "cache"))
-        if not isinstance(replies, list):
+        if not (info := await self._sentinel_view(node)):
             return False
-        info = dict(zip(replies[::2], replies[1::2], strict=True))
         others = str(len(self.nodes) - 1)
         complete = info["num-other-sentinels"] == info["num-slaves"] == others
         return complete and await super().is_serving(node)
+
+    async def leaders(self) -> list[str]:
+        """Return the primary of the newest configuration that a Sentinel has."""
+        views = [view for node in self.nodes if (view := await self._sentinel_view(node))]
+        newest = max(views, key=lambda view: int(view["config-epoch"]), default={})
+        return [x for x in self.nodes if self.network.reach(x, x, "redis")[0] == newest.get("ip")]
+
+    async def _sentinel_view(self, node: str) -> dict[str, str]:
+        fields = await self._query(node, "sentinel", ("SENTINEL", "master", "cache")) or []
+        return dict(zip(fields[::2], fields[1::2], strict=True))
 
     async def transfer(self, group: int, target: str | None) -> None:
         """Force a failover on the first Sentinel that accepts it. Sentinel selects the primary."""

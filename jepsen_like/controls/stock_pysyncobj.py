@@ -115,10 +115,10 @@ class StockPySyncObj(ProcessSystem):
         return bool((await self._status(node)).get("ready"))
 
     async def leaders(self) -> list[str]:
-        """Return the leaders reported by the nodes, most frequently reported first."""
+        """Return the leader that most nodes report."""
         reported = [(await self._status(node)).get("leader") for node in self.nodes]
         known = [name for name in reported if name is not None]
-        return sorted(set(known), key=lambda name: (-known.count(name), name))
+        return sorted(set(known), key=lambda name: (-known.count(name), name))[:1]
 
     async def _status(self, node: str) -> dict[str, Any]:
         client = StockClient(self.network.client(node, "lines"))

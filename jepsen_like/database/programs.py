@@ -1,4 +1,4 @@
-"""Finds the programs of PostgreSQL and PgBouncer, and downloads those that are missing.
+"""Finds programs such as PostgreSQL and etcd, and downloads those that are missing.
 
 Debian packages are unpacked into a cache directory, because installing them would require root and
 start a system service. Other systems use conda-forge. ``POSTGRES_BIN`` selects a directory instead.
@@ -34,7 +34,7 @@ def command(name: str, package: str = "postgresql") -> list[str]:
             _download(package, prefix)
     if not (found := _find(name, prefix)):
         raise ProgramError(f"cannot find {name}; install {package} and add {name} to PATH")
-    libraries = ":".join(map(str, prefix.glob("usr/lib/*-linux-*")))
+    libraries = ":".join(map(str, prefix.glob("**/lib/*-linux-*")))
     return ["env", f"LD_LIBRARY_PATH={libraries}", found]
 
 
@@ -47,7 +47,7 @@ def run(*arguments: str | Path, user: str | None = None) -> None:
 
 def _find(name: str, prefix: Path) -> str | None:
     versions = sorted(prefix.glob("usr/lib/postgresql/*/bin"), reverse=True)
-    directories = [*versions, prefix / "usr/sbin", prefix / "bin"]
+    directories = [*versions, prefix / "usr/sbin", prefix / "usr/bin", prefix / "bin"]
     return shutil.which(name, path=":".join(map(str, directories)))
 
 
@@ -63,6 +63,11 @@ def _download(package: str, prefix: Path) -> None:
             prefix.mkdir()
             for archive in Path(scratch).rglob("*.deb"):
                 run("dpkg", "--extract", archive, prefix)
+        for link in prefix.glob("usr/bin/*"):
+            if not link.exists():  # its target is in a package that is already installed
+                target = "/usr/bin" / link.readlink()
+                link.unlink()
+                link.symlink_to(target)
     elif conda := shutil.which("micromamba") or shutil.which("conda"):
         run(conda, "create", "-qy", "-p", prefix, "--override-channels", "-cconda-forge", package)
     else:

@@ -70,8 +70,8 @@ def _print_problems(key: KeyVerdict) -> None:
         print(f"undecided (the check did not finish): key {key.key}, {key.operations} operations")
     if key.report is not None and key.report.verdict is Verdict.INVALID:
         print(f"NOT LINEARIZABLE: {key.report}")
-    for text in key.too_stale:
-        print(f"STALE READ TOO OLD: {text}")
+    for read in key.too_stale:
+        print(f"STALE READ TOO OLD: {read}")
 
 
 def _check_keys(

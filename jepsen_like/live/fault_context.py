@@ -8,6 +8,7 @@ same time never exceeds ``System.tolerated_losses``.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 import time
 from collections import Counter
@@ -25,6 +26,9 @@ Action = Callable[["FaultContext", random.Random, float], Awaitable[None]]
 READY_TIMEOUT_S: Final = 120.0
 """Time allowed for a node to become ready once no fault is active."""
 POLL_INTERVAL_S: Final = 0.05
+LEADER_INTERVAL_S: Final = 0.1
+"""Interval between queries for the leaders, for ``FAILOVER_S`` after a fault begins."""
+FAILOVER_S: Final = 3.0
 REFILL_INTERVAL_S: Final = 0.3
 """A full disk is filled again at this interval, because the node may delete files."""
 
@@ -61,6 +65,8 @@ class FaultContext:
         self.faults: list[InjectedFault] = []
         self.no_quorum_spans: list[tuple[float, float]] = []
         """Intervals during which faults left some group without a quorum."""
+        self.leaders: list[tuple[float, frozenset[str]]] = []
+        """See ``RunOutcome.leaders``."""
         self.pressure = 0
         """Number of active memory pressure faults, during which the ``Filler`` forces evictions."""
         self.finished = False
@@ -101,8 +107,23 @@ class FaultContext:
 
     async def leader(self, rng: random.Random) -> str:
         """Return the node that leads the most groups, or a random node if that is unknown."""
-        leaders = await self.system.leaders()
+        leaders = await self._observe_leaders()
         return leaders[0] if leaders else rng.choice(self.nodes)
+
+    async def watch_leaders(self) -> None:
+        """Record changes of leadership. The queries add load, so they are rarer between faults."""
+        for tick in itertools.count():
+            recent = self.faults and self._clock() < self.faults[-1].start_s + FAILOVER_S
+            if recent or tick % 5 == 0:
+                await self._observe_leaders()
+            await asyncio.sleep(LEADER_INTERVAL_S)
+
+    async def _observe_leaders(self) -> list[str]:
+        leaders = await self.system.leaders()
+        if leaders and not (self.leaders and self.leaders[-1][1] == {*leaders}):
+            self.leaders.append((self._clock(), frozenset(leaders)))
+            self.log(f"leaders: {' '.join(leaders)}")
+        return leaders
 
     @asynccontextmanager
     async def fault(self, family: str, description: str) -> AsyncIterator[None]:

@@ -18,6 +18,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, cast
 
+from jepsen_like.checkers.history import Evidence
 from jepsen_like.clients.host import ClientHost
 from jepsen_like.clients.resp_client import Command
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
@@ -37,6 +38,8 @@ SCAN_COUNT: Final = 1000
 CYCLE_S: Final = 3.0
 """Length of the cycle in which each workload sends requests for a while and then pauses."""
 _NAMESPACE: Final = re.compile(r"~\d+~")
+_WORKLOAD: Final = ContextVar("workload", default="")
+"""The name of the workload to which the current task belongs."""
 _CYCLE_OFFSET_S: Final = ContextVar("cycle offset", default=0.0)
 """Offset within ``CYCLE_S`` at which the current task's workload starts sending requests."""
 
@@ -51,6 +54,7 @@ class LiveHost(ClientHost):
     def __init__(
         self,
         faults: FaultContext,
+        report: Callable[[str, str, str, Evidence], None],
         now: Callable[[], int],
         seed: int,
         number: int,
@@ -58,6 +62,7 @@ class LiveHost(ClientHost):
         duty_cycle: float,
     ) -> None:
         self._faults, self._now, self._seed = faults, now, seed
+        self._report = report
         self._active_s = duty_cycle * CYCLE_S
         self._featured = cast(Featured, faults.system)
         self.counts, self.namespace = counts, f"~{number}~"
@@ -86,8 +91,8 @@ class LiveHost(ClientHost):
     def make_rng(self, purpose: str) -> random.Random:
         return random.Random(f"run/{self._seed}/{self.namespace}/{purpose}")
 
-    def violation(self, kind: str, details: str) -> None:
-        self._faults.violation(kind, details)
+    def violation(self, kind: str, details: str, evidence: Evidence = ()) -> None:
+        self._report(kind, details, _WORKLOAD.get(), evidence)
 
     def log(self, message: str) -> None:
         """Do nothing, because the trace of a real run has no individual requests."""
@@ -141,16 +146,18 @@ class FeatureRounds:
     def __init__(
         self,
         faults: FaultContext,
+        report: Callable[[str, str, str, Evidence], None],
         now: Callable[[], int],
         seed: int,
         names: Sequence[str],
         duty_cycle: float = 1.0,
     ) -> None:
         self._faults, self._now, self._seed, self._names = faults, now, seed, names
+        self._report = report
         self._counts: Counter[str] = Counter()
         self._rounds, self._duty_cycle = 0, duty_cycle
         self._host: LiveHost | None = None
-        self._workloads: list[FeatureWorkload] = []
+        self._workloads: list[tuple[str, FeatureWorkload]] = []
 
     @property
     def checks(self) -> dict[str, int]:
@@ -162,23 +169,32 @@ class FeatureRounds:
             return
         self._rounds += 1
         self._host = LiveHost(
-            self._faults, self._now, self._seed, self._rounds, self._counts, self._duty_cycle
+            self._faults,
+            self._report,
+            self._now,
+            self._seed,
+            self._rounds,
+            self._counts,
+            self._duty_cycle,
         )
-        self._workloads = [FEATURES[name].create(self._host) for name in self._names]
+        self._workloads = [(name, FEATURES[name].create(self._host)) for name in self._names]
         # Different workloads overlap in each round.
         self._host.make_rng("order").shuffle(self._workloads)
-        for position, workload in enumerate(self._workloads):
+        for position, (name, workload) in enumerate(self._workloads):
             _CYCLE_OFFSET_S.set(CYCLE_S * position / len(self._workloads))
-            workload.start()  # its tasks inherit the offset
+            _WORKLOAD.set(name)
+            workload.start()  # its tasks inherit both variables
 
     async def finish(self) -> None:
         """End the current round, check it and delete its data. The cluster must have recovered."""
         if (host := self._host) is None:
             return
-        for workload in self._workloads:
+        for name, workload in self._workloads:
+            _WORKLOAD.set(name)
             workload.stop()
         await host.drain(DRAIN_TIMEOUT_S)
-        for workload in self._workloads:
+        for name, workload in self._workloads:
+            _WORKLOAD.set(name)
             if hasattr(workload, "check"):
                 workload.check()
         # The next round deletes whatever a failure leaves behind.

@@ -26,6 +26,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, cast
 
+from jepsen_like.checkers.history import Evidence
+from jepsen_like.checkers.linearizability import Verdict
 from jepsen_like.clients.keys import BoundedKeyPool, Key, KeyPool
 from jepsen_like.clients.measurements import Measurements
 from jepsen_like.clients.worker import Pacing, Worker, WorkerContext
@@ -39,6 +41,7 @@ from jepsen_like.live.injector import Injector
 from jepsen_like.live.program import UserProgram, redacted
 from jepsen_like.live.system import FaultKind, Measurable, System, Usage
 from jepsen_like.live.systems.existing import ExistingCluster
+from jepsen_like.live.verdict import checks
 from jepsen_like.live.verdict.history_checker import HistoryChecker, KeyVerdict, tolerance_of
 from jepsen_like.live.verdict.outcome import (
     LIVENESS_VIOLATIONS,
@@ -47,6 +50,7 @@ from jepsen_like.live.verdict.outcome import (
     RunPlan,
     Violation,
 )
+from jepsen_like.live.verdict.saturation import SaturationMeter
 from jepsen_like.live.verdict.usage import HARNESS, RESTART_SHARE, UsageLog
 from jepsen_like.workloads.registry import FEATURES
 
@@ -85,7 +89,9 @@ class LiveRun:
             else KeyPool(kinds, system.evicts, self._on_closed)
         )
         features = [name for name in plan.workloads if name in FEATURES]
-        self.features = FeatureRounds(self.faults, self._now, plan.seed, features, plan.duty_cycle)
+        self.features = FeatureRounds(
+            self.faults, self.violation, self._now, plan.seed, features, plan.duty_cycle
+        )
         self.usage = UsageLog(plan.seconds) if plan.soak else None
         self._origin_ns = time.monotonic_ns()
         self._stop = asyncio.Event()
@@ -93,6 +99,7 @@ class LiveRun:
         self._workers: list[Worker] = []
         self._load_s = (0.0, 0.0)
         self._stalled_s = 0.0
+        self._saturation = SaturationMeter()
 
     def clock(self) -> float:
         """Return the seconds elapsed since the start of the run."""
@@ -106,7 +113,9 @@ class LiveRun:
         """End the run early. The history recorded so far is still checked."""
         self._stop.set()
 
-    def violation(self, kind: str, description: str) -> None:
+    def violation(
+        self, kind: str, description: str, check: str = "", evidence: Evidence = ()
+    ) -> None:
         """Record a violation, unless it concerns liveness that the system does not guarantee."""
         if kind in LIVENESS_VIOLATIONS and not self.system.guarantees_liveness:
             self._log(
@@ -114,8 +123,9 @@ class LiveRun:
             )
             return
         self._log(f"VIOLATION: {kind}: {description}")
-        if len(self.violations) < MAX_VIOLATIONS:
-            self.violations.append(Violation(self.clock(), kind, description))
+        check = check or checks.BY_VIOLATION.get(kind, kind)
+        if len(self.violations) < MAX_VIOLATIONS or all(x.check != check for x in self.violations):
+            self.violations.append(Violation(self.clock(), kind, description, check, evidence))
 
     def _log(self, text: str) -> None:
         self.trace.append((self.clock(), text))
@@ -124,10 +134,10 @@ class LiveRun:
         self.checker.submit(key.operations)
 
     def _on_invalid(self, key: KeyVerdict) -> None:
-        if key.report is not None:
-            self.violation("not linearizable", str(key.report))
-        for text in key.too_stale:
-            self.violation("stale read too old", text)
+        if (report := key.report) is not None and report.verdict is Verdict.INVALID:
+            self.violation("not linearizable", str(report), checks.of_key(key.key), report.evidence)
+        for read in key.too_stale:
+            self.violation("stale read too old", str(read), evidence=read.evidence)
 
     async def execute(self) -> RunOutcome:
         """Execute the run. Raise ``StartError`` if the system fails to start."""
@@ -168,6 +178,8 @@ class LiveRun:
             usage=self.usage,
             unread_keys=unread_keys,
             stalled_s=self._stalled_s,
+            saturated_s=self._saturation.saturated_s,
+            leaders=self.faults.leaders,
         )
 
     async def _load(self) -> None:
@@ -177,6 +189,7 @@ class LiveRun:
         self._workers = self._make_workers()
         filler = Filler(self.system, self.faults, self.plan.seed, self._is_warming_up)
         helpers = [asyncio.create_task(self._housekeeping()), asyncio.create_task(filler.run())]
+        helpers.append(asyncio.create_task(self.faults.watch_leaders()))
         if self.usage is not None:
             helpers.append(asyncio.create_task(self._sample(self.usage)))
         self.features.start()
@@ -344,6 +357,7 @@ class LiveRun:
             await asyncio.sleep(POLL_INTERVAL_S)
             if not self.keys.ending:
                 self._stalled_s += max(0.0, self.clock() - now - POLL_INTERVAL_S)
+                self._saturation.sample(self.clock())
 
 
 def _own_usage() -> Usage:

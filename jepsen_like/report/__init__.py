@@ -2,7 +2,7 @@
 
 The generated HTML uses no scripts or external libraries.
 
-- ``timeline``: an HTML timeline of the operations around a violation.
+- ``timeline``: an HTML timeline of the operations that show a violation.
 - ``charts``: time series of a run, overlaid with its faults.
 - ``record``: files that accumulate the results of long test campaigns.
 - ``progress``: the terminal progress line.

@@ -1,172 +1,97 @@
-"""A static HTML timeline of the operations around a linearizability violation.
+"""A static HTML timeline of the few operations that show a violation.
 
-Time runs from left to right. Each bar spans an operation from its invocation to its completion, or
-to the right edge if its outcome is unknown. Each process has as many rows as its labels need. The
-number before a label is the operation's position in the longest valid linearization. The operation
-that cannot be linearized is red.
+The axis keeps the order of events but not their distances, because operations take a millisecond
+and may be a minute apart.
 """
 
 from __future__ import annotations
 
-import html
-import json
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from html import escape
+from typing import Final, Protocol
 
-from jepsen_like.checkers.history import INITIAL_TIME, Operation
-from jepsen_like.checkers.linearizability import KeyReport, LinearizabilityReport
+from jepsen_like.checkers.explanation import describe
+from jepsen_like.checkers.history import INITIAL_TIME, Evidence, Operation
 
-WIDTH: Final = 1200
-LEFT: Final = 90
-RIGHT: Final = 190
-"""Width of the right margin in pixels. It leaves space for the labels of the last operations."""
-ROW_HEIGHT: Final = 24
-CHAR_WIDTH: Final = 6.7
-MAX_OPERATIONS: Final = 32
-"""Maximum number of operations in a timeline. Only the last ones before the violation are shown."""
-
+LEGEND: Final = (
+    "<p class='note'>Each bar runs from a request to its reply, in order but not to scale. What"
+    " ends left of the red line was complete before the red operation began. A pipeline must"
+    " apply from top to bottom.</p>"
+)
 STYLE: Final = """
-body { font: 14px system-ui, sans-serif; margin: 2em; max-width: 1250px; color: #1d2330 }
-svg.timeline { background: #fafbfc; border: 1px solid #d6dae2; display: block; margin: 1em 0 }
-text { font: 11px ui-monospace, monospace }
-.explained { fill: #cfe3f7; stroke: #5b8fc4 }
-.other { fill: #e8eaee; stroke: #9aa3b2 }
-.unknown { fill: #fbeecb; stroke: #c9a13b; stroke-dasharray: 4 2 }
-.axis { fill: #6b7385 }
-.culprit { fill: #f8c8c4; stroke: #c0392b; stroke-width: 2 }
-.stuck { stroke: #c0392b; stroke-width: 2 }
-code { background: #f0f2f5; padding: 0 .3em }
-li { margin: .2em 0 }
+body { font: 14px/1.4 system-ui, sans-serif; margin: 2em auto; padding: 0 2em; max-width: 1150px;
+  color: #1d2330 }
+h1 { font-size: 1.5em } h2 { font-size: 1.2em; margin: 1.4em 0 .4em } p { margin: .5em 0 }
+.note, small { color: #5a6375 } summary { cursor: pointer }
+table { border-collapse: collapse; width: 100% }
+th, td { text-align: left; padding: .25em 1em .25em 0; border-bottom: 1px solid #e6e9ef }
+pre { white-space: pre-wrap; background: #f6f7f9; padding: .6em .8em }
+.violation { border-left: 3px solid #c0392b; padding-left: 1em; margin: 1.4em 0;
+  overflow-wrap: anywhere }
+.timeline { margin: .5em 0 } .timeline .track { position: relative; width: 52%; padding: 0 }
+.track div { position: absolute; top: calc(50% - 9px); height: 16px; min-width: 3px;
+  box-sizing: border-box; border: 1px solid #5b8fc4; border-radius: 3px; background: #cfe3f7 }
+.track .unknown { background: #fbeecb; border: 1px dashed #c9a13b; border-right: 0 }
+.track .rejected { background: #e8eaee; border-color: #9aa3b2 }
+.track .culprit { background: #ee9d95; border-color: #c0392b }
+.track span { position: absolute; top: 0; bottom: 0; border-left: 1px dashed #c0392b }
 """
 
 
-def render_page(report: LinearizabilityReport, title: str = "history") -> str:
-    """Render a page with the verdict and a timeline for each key that is not linearizable."""
-    verdict = report.verdict.name.lower()
-    total = sum(key.operations for key in report.keys)
+class Explained(Protocol):
+    """A violation that a checker found. ``str`` describes it."""
+
+    @property
+    def evidence(self) -> Evidence: ...
+
+
+def render_page(title: str, violations: Sequence[Explained]) -> str:
     parts = [
         "<!doctype html><html lang='en'><meta charset='utf-8'>",
-        f"<title>{html.escape(title)}: {verdict}</title><style>{STYLE}</style>",
-        f"<h1>{html.escape(title)}: {verdict}</h1>",
-        f"<p>{total} operations on {len(report.keys)} keys; not linearizable:"
-        f" {', '.join(html.escape(x.key) for x in report.invalid_keys) or 'none'}.</p>",
+        f"<title>{escape(title)}</title><style>{STYLE}</style><h1>{escape(title)}</h1>",
+        LEGEND if violations else "<p>No violation was found.</p>",
+        *(render_violation(str(x), x.evidence) for x in violations),
     ]
-    parts.extend(render_section(key) for key in report.invalid_keys)
     return "\n".join(parts) + "</html>\n"
 
 
-def render_section(report: KeyReport) -> str:
-    """Render the timeline of an invalid key, and the operations that cannot come next."""
-    operations = _visible_operations(report)
-    value = json.dumps(report.state.value)
-    lines = [f"<h2>Key <code>{html.escape(report.key)}</code></h2>"]
-    lines.append(f"<p>{html.escape(str(report))}.</p>")
-    lines.append(_render_timeline(report, operations))
-    lines.append(
-        f"<p>The longest linearization ends with the value <code>{html.escape(value)}</code>."
-        " None of these operations can follow it:</p><ul>"
-    )
-    lines.extend(f"<li><code>{html.escape(str(x))}</code></li>" for x in report.stuck)
-    return "\n".join(lines) + "</ul>"
-
-
-def _visible_operations(report: KeyReport) -> list[Operation]:
-    """Return the operations to display, ordered by start time."""
-    shown = {x.index: x for x in (*report.prefix, *report.stuck) if x.op != "expire"}
-    if report.culprit is not None:
-        shown[report.culprit.index] = report.culprit
-    end = report.culprit.end if report.culprit is not None else None
-    timed = (x for x in shown.values() if x.start != INITIAL_TIME)
-    operations = sorted(timed, key=lambda x: (x.start, x.index))
-    if end is not None:
-        operations = [x for x in operations if x.start <= end]
-    return operations[-MAX_OPERATIONS:]
-
-
-def _render_timeline(report: KeyReport, operations: Sequence[Operation]) -> str:
-    if not operations:
-        return ""
-    positions = {x.index: position for position, x in enumerate(report.prefix, 1)}
-    stuck = {x.index for x in report.stuck}
-    culprit = -1 if report.culprit is None else report.culprit.index
-    first = min(x.start for x in operations)
-    last = max(x.start if x.end is None else x.end for x in operations)
-    scale = (WIDTH - LEFT - RIGHT) / max(1, last - first)
-    bars = [_bar(x, positions, LEFT + (x.start - first) * scale, scale, last) for x in operations]
-    rows = _assign_rows(bars)
-    labels = {row: f"process {bar.operation.process}" for bar, row in zip(bars, rows, strict=True)}
-    height = ROW_HEIGHT * (1 + max(rows)) + 30
-    lines = [
-        f"<svg class='timeline' width='{WIDTH}' height='{height}' role='img' aria-label='timeline'>"
+def render_violation(text: str, evidence: Evidence, context: str = "") -> str:
+    """Render ``text``, which has the form ``name: details``. ``context`` is HTML."""
+    first, _, rest = text.partition("\n")
+    name, colon, details = first.partition(":")
+    parts = [
+        f"<p><b>{escape(name[:1].upper() + name[1:])}{colon}</b>{escape(details)}</p>",
+        f"<pre>{escape(rest)}</pre>" if rest else "",
+        f"<p class='note'>{context}</p>" if context else "",
+        _render_timeline(evidence) if evidence else "",
     ]
-    shown = ""
-    for row, label in sorted(labels.items()):
-        if label != shown:
-            lines.append(
-                f"<text class='axis' x='4' y='{row * ROW_HEIGHT + 19}'>{html.escape(label)}</text>"
-            )
-        shown = label
-    for bar, row in zip(bars, rows, strict=True):
-        style, y = _style(bar.operation, culprit, stuck, positions), 5 + row * ROW_HEIGHT
-        lines.append(
-            f"<g><title>{html.escape(str(bar.operation))}</title>"
-            f"<rect class='{style}' x='{bar.x:.1f}' y='{y}' width='{bar.width:.1f}'"
-            f" height='{ROW_HEIGHT - 5}' rx='3'/>"
-            f"<text x='{bar.x + 3:.1f}' y='{y + 14}'>{html.escape(bar.name)}</text></g>"
+    return f"<div class='violation'>{''.join(parts)}</div>"
+
+
+def _render_timeline(evidence: Evidence) -> str:
+    culprit = evidence[0][0]
+    times = sorted({at for x, _ in evidence for at in (x.start, x.end) if at is not None})
+    percent: dict[int | None, float] = {at: 100 * i / len(times) for i, at in enumerate(times)}
+    rows, records = [], []
+    for x, role in sorted(evidence, key=lambda x: (x[0].start, x[0].index, x[0] is culprit)):
+        style = "culprit" if x is culprit else {True: "", False: "rejected", None: "unknown"}[x.ok]
+        left, right = percent[x.start], percent.get(x.end, 100)
+        rows.append(
+            f"<tr><td><b>{escape(role)}</b> <small>{_origin(x)}</small><br>"
+            f"<code>{escape(describe(x))}</code></td><td class='track'>"
+            f"<div class='{style}' style='left:{left:.1f}%;width:{right - left:.1f}%'></div>"
+            f"<span style='left:{percent[culprit.start]:.1f}%'></span></td></tr>"
         )
-    for at, x, anchor in ((first, LEFT, "start"), (last, WIDTH - RIGHT, "end")):
-        lines.append(
-            f"<text class='axis' x='{x}' y='{height - 8}' text-anchor='{anchor}'>"
-            f"{at / 1e9:.6f} s</text>"
-        )
-    return "\n".join(lines) + "</svg>"
+        records.append(escape(x.to_json(), quote=False) + "\n")
+    return (
+        f"<table class='timeline'>{''.join(rows)}</table><details><summary class='note'>As"
+        f" recorded</summary><pre>{''.join(records)}</pre></details>"
+    )
 
 
-class _Bar(NamedTuple):
-    """One operation in the timeline. ``right_edge`` includes its label."""
-
-    operation: Operation
-    name: str
-    x: float
-    width: float
-    right_edge: float
-
-
-def _bar(
-    operation: Operation, positions: dict[int, int], x: float, scale: float, last: int
-) -> _Bar:
-    end = last if operation.end is None else operation.end
-    width = max(3.0, (end - operation.start) * scale)
-    position = f"{positions[operation.index]}. " if operation.index in positions else ""
-    result = "?" if operation.ok is None else json.dumps(operation.result)
-    arguments = ",".join(map(json.dumps, operation.args))
-    name = f"{position}{operation.op}({arguments})→{result}"
-    return _Bar(operation, name, x, width, max(x + width, x + 3 + len(name) * CHAR_WIDTH) + 4)
-
-
-def _assign_rows(bars: Sequence[_Bar]) -> list[int]:
-    """Return each bar's row, such that nothing overlaps and a process's rows are adjacent."""
-    rows: list[tuple[int, float]] = []  # (process, right edge of its last bar)
-    chosen: list[int] = []
-    for bar in bars:
-        process = bar.operation.process
-        for row, (owner, busy_until) in enumerate(rows):
-            if owner == process and busy_until <= bar.x:
-                rows[row] = (process, bar.right_edge)
-                chosen.append(row)
-                break
-        else:
-            rows.append((process, bar.right_edge))
-            chosen.append(len(rows) - 1)
-    order = sorted(range(len(rows)), key=lambda row: (rows[row][0], row))
-    position = {row: at for at, row in enumerate(order)}
-    return [position[row] for row in chosen]
-
-
-def _style(operation: Operation, culprit: int, stuck: set[int], positions: dict[int, int]) -> str:
-    if operation.index == culprit:
-        return "culprit"
-    style = "explained" if operation.index in positions else "other"
-    if operation.ok is None:
-        style = "unknown"
-    return f"{style} stuck" if operation.index in stuck else style
+def _origin(operation: Operation) -> str:
+    if operation.start == INITIAL_TIME:
+        return "initial value"
+    end = "" if operation.end is None else f" to {operation.end / 1e9:.4f}"
+    pipeline = "" if operation.pipeline is None else f", pipeline {operation.pipeline}"
+    return f"client {operation.process}{pipeline}, from {operation.start / 1e9:.4f}{end} s"

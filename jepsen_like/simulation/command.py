@@ -384,7 +384,10 @@ def _run_one(arguments: argparse.Namespace, options: Options, faults: list[Fault
         dump(outcome.history, arguments.history)
     if arguments.html is not None:
         arguments.html.write_text(
-            render_page(outcome.report, f"seed {outcome.seed}"), encoding="utf-8"
+            render_page(
+                f"seed {outcome.seed}: keys that are not linearizable", outcome.report.invalid_keys
+            ),
+            encoding="utf-8",
         )
     return total.finish(coverage=arguments.coverage)
 

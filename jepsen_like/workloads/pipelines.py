@@ -29,7 +29,7 @@ from itertools import count, groupby, islice
 from typing import Any, Final
 
 from jepsen_like.checkers import cycles
-from jepsen_like.checkers.history import Operation
+from jepsen_like.checkers.history import Evidence, Operation
 from jepsen_like.checkers.transactions import MicroOp
 from jepsen_like.clients.host import ClientHost
 from jepsen_like.clients.resp import (
@@ -107,12 +107,12 @@ class KeySet:
         """The keys, one of each type for each tag."""
         return [(tag + kind).decode() for tag in self.tags for kind in TYPES]
 
-    def find_violation(self) -> tuple[str, str] | None:
-        """Return the kind and details of an anomaly in the history, or None if there is none."""
+    def find_violation(self) -> tuple[str, str, Evidence] | None:
+        """Return the kind, details and evidence of an anomaly in the history, if there is one."""
         report = cycles.check(self.history)
         assert not report.skipped, report.skipped
         for anomaly in report.anomalies:
-            return "pipelined units not serializable", str(anomaly)
+            return "pipelined units not serializable", str(anomaly), anomaly.evidence
         longest: dict[str, str] = {}
         applied = [each for each in self.history if each.ok]
         for unit in applied:
@@ -126,7 +126,8 @@ class KeySet:
                     before, earlier = latest.get(key, (0, unit))
                     if position < before:
                         details = f"on {key}, {unit} took effect before {earlier}"
-                        return "pipeline reordered", details
+                        evidence = (unit, "Applied first"), (earlier, "Sent first")
+                        return "pipeline reordered", details, evidence
                     latest[key] = position, unit
         return None
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from jepsen_like.checkers import staleness
 from jepsen_like.checkers.history import Operation
 from jepsen_like.checkers.linearizability import check
 from jepsen_like.checkers.models import CacheModel, Tolerance
@@ -103,3 +104,24 @@ def test_visible_rejected_write_is_named() -> None:
 def test_culprit_is_found_within_a_pipeline() -> None:
     history = [replace(x, start=0, end=SECOND, pipeline=1) for x in serial(SET_A, SET_B, GET_A)]
     assert 'get() returned "a" at 1.000 s, as if set("b")' in describe(history)
+
+
+@pytest.mark.parametrize(
+    ("steps", "ends"),
+    [
+        ([SET_A, GET_A, SET_B, GET_B, GET_A, GET_B], [5, 1, 3, 6]),
+        ([SET_A, GET_A, GET_NONE, GET_NONE, GET_NONE], [3, 1, 5]),
+        ([SET_B, ("set", ("a", 1), None), GET_A], [3, 2]),
+        ([("incr", (1,), 1), ("incr", (1,), 2), ("incr", (1,), 4), SET_A], [3, 2]),
+        ([append("x", "1"), append("y", "2"), ("txn", (("get", "x"),), (None,))], [3, 1]),
+        ([SET_A, GET_A, SET_B, GET_B, ("stale", (10,), "a")], [5, 1, 3]),
+        ([SET_A, ("stale", (10,), None)], [2, 1]),
+        ([("stale", (10,), "a"), SET_A], [1, 2]),
+        ([("set", ("a", 1), None), ("stale", (10,), "a")], [2, 1]),
+    ],
+)
+def test_evidence_has_only_the_relevant_operations(steps: list[Step], ends: list[int]) -> None:
+    history, tolerance = serial(*steps), Tolerance(strict_expiry_from=0)
+    invalid = check(history, model=CacheModel(tolerance)).invalid_keys
+    evidence = (invalid or staleness.check(history, tolerance))[0].evidence
+    assert [x.end for x, _ in evidence] == [end * SECOND for end in ends]

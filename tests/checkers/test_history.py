@@ -52,9 +52,8 @@ def test_history_declares_initial_values(tmp_path: Path) -> None:
     dump(history, tmp_path / "again")
     assert load(tmp_path / "again") == history
     invalid = load(write(tmp_path, INITIAL_VALUE_HISTORY.replace('"abü"', '"ab"')))
-    html = render_page(check(invalid), "test")
-    # the time axis excludes initial values
-    assert "append" in html and ">0.000000 s<" in html
+    html = render_page("test", check(invalid).invalid_keys)
+    assert "append" in html and "initial value" in html
 
 
 def test_initial_value_must_be_certain_and_have_no_ttl(tmp_path: Path) -> None:
@@ -134,11 +133,29 @@ def test_html_report_shows_culprit_and_is_self_contained(tmp_path: Path) -> None
     target = tmp_path / "picture.html"
     assert main(["check", write(tmp_path, INVALID_HISTORY), "--html", str(target)]) == 1
     text = target.read_text()
-    assert "<svg" in text and "class='culprit'" in text
+    assert "class='culprit'" in text
     assert "http" not in text and "<script" not in text and "src=" not in text
-    assert "<b>" not in text and "&lt;b&gt;" in text
+    assert "&quot;<b>" not in text and '"<b>' not in text and "&lt;b&gt;" in text
 
 
-def test_html_report_is_rendered_for_valid_history() -> None:
-    history = [Operation(0, "get", "k", (), None, 0, 1, True)]
-    assert "valid" in render_page(check(history))
+@pytest.mark.parametrize(
+    ("read", "flags", "expected"),
+    [
+        (("get", "k", (), "a "), [], "No violation"),
+        (("get", "k", (), None), ["--cycles"], "<b>T2</b>"),
+        (("stale", "other", (0,), "b"), [], "class='culprit'"),
+    ],
+)
+def test_html_report_covers_every_checker(
+    read: tuple[str, str, tuple[int, ...], str | None],
+    flags: list[str],
+    expected: str,
+    tmp_path: Path,
+) -> None:
+    history, page = tmp_path / "history", tmp_path / "page"
+    dump(
+        [Operation(0, "append", "k", ("a ",), None, 0, 1, True), Operation(1, *read, 2, 3, True)],
+        history,
+    )
+    main(["check", str(history), "--html", str(page), *flags])
+    assert expected in page.read_text()

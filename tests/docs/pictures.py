@@ -1,4 +1,4 @@
-"""Generator of ``ui.png``, ``harness-report.png`` and ``violation.svg`` in docs/images.
+"""Generator of ``ui.png``, ``harness-report.png`` and ``violation.png`` in docs/images.
 
 ``python -m tests.docs.pictures [NAME ...]`` takes about 3 minutes for all three. It requires
 chromium and an idle machine.
@@ -11,7 +11,6 @@ import base64
 import io
 import os
 import random
-import re
 import subprocess
 import sys
 import tempfile
@@ -47,51 +46,45 @@ VIOLATION: Final = (
     (0, "set", ("b",), None, 6, 9),
     (2, "get", (), "b", 7, 11),
     (1, "get", (), "a", 12, 15),
+    (2, "get", (), "b", 16, 18),
 )
 """A history with a stale read: client, operation, arguments, result, start and end in ms."""
 
 
 def main() -> None:
-    pictures = {"violation.svg": violation, "ui.png": failover, "harness-report.png": fault_report}
+    pictures = {"violation.png": violation, "ui.png": failover, "harness-report.png": fault_report}
     for name in sys.argv[1:] or pictures:
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
             content = pictures[name](Path(directory))
-        if isinstance(content, str):
-            (IMAGES / name).write_text(content)
-        else:
-            image = Image.open(io.BytesIO(content)).convert("RGB")
-            image.save(IMAGES / name, optimize=True)
+        Image.open(io.BytesIO(content)).convert("RGB").save(IMAGES / name, optimize=True)
 
 
 def fault_report(directory: Path) -> bytes:
     """Run ``make faults``, and return the first screen of its report in PNG format."""
     subprocess.run(["make", "faults", f"FAULTS_FLAGS=--out {directory}/run"], cwd=ROOT, check=True)
-    picture, page = directory / "report.png", directory / "run" / "report.html"
-    flags = ["--window-size=1100,720", "--force-device-scale-factor=1.5", f"--screenshot={picture}"]
+    return capture(directory / "run" / "report.html", 1000)
+
+
+def capture(page: Path, height: int) -> bytes:
+    directory, picture = page.parent, page.with_suffix(".png")
+    flags = [
+        f"--window-size=1100,{height}",
+        "--force-device-scale-factor=1.5",
+        f"--screenshot={picture}",
+    ]
     subprocess.run([*browser(directory), *flags, page.as_uri()], capture_output=True, check=True)
     return picture.read_bytes()
 
 
-def violation(directory: Path) -> str:
-    """Return the timeline from the report of ``VIOLATION``, as a standalone SVG image."""
+def violation(directory: Path) -> bytes:
+    """Return the timeline from the report of ``VIOLATION``, in PNG format."""
     history = [
         Operation(client, op, "r1", args, result, start * 10**6, end * 10**6, True, index=index)
         for index, (client, op, args, result, start, end) in enumerate(VIOLATION)
     ]
-    found = re.search(
-        r"<svg class='timeline' width='(\d+)' height='(\d+)'.*?>(.*?)</svg>",
-        timeline.render_page(check(history), ""),
-        re.S,
-    )
-    assert found
-    width = int(found[1]) - timeline.RIGHT + 20  # no label of this history needs the margin
-    height, content = found[2], found[3]
-    style = "\n".join(re.findall(r"^(?:text|\.\w+) .*", timeline.STYLE, re.MULTILINE))
-    return (
-        f"<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {width} {height}' role='img'>\n"
-        f"<style>\n{style}\n</style>\n"
-        f"<rect width='{width}' height='{height}' fill='#fff'/>{content}</svg>\n"
-    )
+    page = directory / "timeline.html"
+    page.write_text(timeline.render_page("Violations", check(history).invalid_keys))
+    return capture(page, 400)
 
 
 def failover(directory: Path) -> bytes:

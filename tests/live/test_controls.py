@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 
-from jepsen_like.controls import etcd, redis_replicated
+from jepsen_like.controls import comparison, etcd, redis_replicated
 from jepsen_like.live.systems.namespaces import PROGRAMS, unavailable_reason
+from tests.support.docs.pages import read
 from tests.support.programs import program
 
 SCHEDULES = Path(redis_replicated.__file__).parent / "schedules"
@@ -180,3 +181,28 @@ def test_raftcache_passes_in_network_namespaces(namespaces: None, tmp_path: Path
     result = run(tmp_path / "out", "netns", *flags, seconds=16.0)
     assert_valid(result, operations=500)
     assert set(result.verdict["faults"]) >= {"partition-one-way", "reset", "loss"}
+
+
+def test_comparison_counts_a_lost_write_neither_as_stale_nor_as_recovery() -> None:
+    acknowledged = {"a": 1.0, "lost": 3.0, "b": 6.0}
+    assert comparison.evaluate(acknowledged, ["lost", "b", "b"], {"lost"}) == (3, 1, 2, 5.0)
+
+
+def test_comparison_replaces_its_table_in_the_readme() -> None:
+    trials = [comparison.Result(1000, 1, 2, seconds) for seconds in (0.5, 9.0, 0.7)]
+    table = comparison.render_table(
+        [trials] * len(comparison.CONTENDERS), {"etcd": "3", "redis": "7"}
+    )
+    readme = comparison.render_readme(read("README.md"), table)
+    assert "|3,000|3|6|0.7s|" in readme.replace(" ", "")
+    assert comparison.render_readme(readme, table) == readme
+
+
+@pytest.mark.e2e
+def test_comparison_finds_losses_only_in_redis(namespaces: None) -> None:
+    """Sentinel can miss a failover after a split vote, so one Redis configuration suffices."""
+    command = [sys.executable, "-m", comparison.__name__, "--runs", "1"]
+    lines = subprocess.check_output(command, text=True, timeout=600).splitlines()
+    anomalies = [[int(cell) for cell in line.split("|")[4:6]] for line in lines[2:7]]
+    assert anomalies[0] == anomalies[1] == [0, 0]
+    assert all(anomalies[2]) or all(anomalies[3])

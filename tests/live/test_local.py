@@ -180,7 +180,7 @@ async def test_feature_round_deletes_only_keys_and_users_of_rounds(system: Raftc
     setup = [("MSET", "a~7~1", "x", "other", "x"), ("ACL", "SETUSER", "user~7~1")]
     assert await client.send(setup, 5.0) == ["OK", "OK"]
     faults = FaultContext(system, time.monotonic, print, pytest.fail, durable=True)
-    rounds = FeatureRounds(faults, time.monotonic_ns, 0, ["scan"])
+    rounds = FeatureRounds(faults, print, time.monotonic_ns, 0, ["scan"])
     rounds.start()
     await rounds.finish()
     assert await client.send([("KEYS", "*"), ("ACL", "USERS")], 5.0) == [["other"], ["default"]]

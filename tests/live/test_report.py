@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import re
 from html.parser import HTMLParser
@@ -9,10 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from jepsen_like.clients.host import ClientHost
+from jepsen_like.clients.keys import KeyKind
 from jepsen_like.clients.measurements import Measurements
-from jepsen_like.live.verdict import results
-from jepsen_like.live.verdict.outcome import InjectedFault
+from jepsen_like.live.run import MAX_VIOLATIONS, LiveRun
+from jepsen_like.live.verdict import checks, results, saturation
+from jepsen_like.live.verdict.outcome import InjectedFault, RunOutcome, RunPlan
 from jepsen_like.report.charts import ChartSpan, Curve, assign_lanes, render_chart, ticks
+from jepsen_like.workloads.registry import FEATURES, Feature
 from tests.support.jepsen.fake_system import FakeSystem
 from tests.support.jepsen.runs import run_fake
 
@@ -119,8 +124,95 @@ def test_html_report_is_self_contained(defect: str, tmp_path: Path) -> None:
     tags = Tags()
     tags.feed(text)
     assert tags.open == []
-    assert tags.fetched == [] and "script" not in tags.seen
+    assert tags.fetched == ["verdict.json", "history.jsonl", "trace.txt", "nodes/"]
+    assert "script" not in tags.seen and "requests_due" not in text
+    assert [nodes for _, nodes in outcome.leaders] == [{"n1", "n2"}]
     assert "fake &lt;1&gt;" in text
     assert not re.search(r"https?://", text)
     assert ("had not happened" in text) is bool(defect)
     assert ("violation" if defect else "valid") in text
+
+
+def idle_run(directory: Path, *workloads: str) -> tuple[LiveRun, RunOutcome]:
+    run = LiveRun(FakeSystem(), RunPlan(20.0, 0, True, workloads, ()), directory)
+    return run, RunOutcome(run.violations, [], run.measurements, run.checker, [], [], (0, 20), {})
+
+
+def report_text(run: LiveRun, outcome: RunOutcome) -> str:
+    summary = results.summarize("fake", run.system, run.plan, outcome, 0.0)
+    results.write(run.directory, summary, outcome)
+    return re.sub(r"(<.*?>|\s)+", " ", (run.directory / "report.html").read_text())
+
+
+def test_fault_table_names_the_successor(tmp_path: Path) -> None:
+    run, outcome = idle_run(tmp_path)
+    outcome.faults = [InjectedFault("kill-one", "n1", 2, 5), InjectedFault("clock", "n3", 10, 11)]
+    changes = {0: "n1", 2.2: "n1 n2", 2.4: "n2", 4.9: "n1", 15: "n3"}
+    outcome.leaders = [(at, frozenset(nodes.split())) for at, nodes in changes.items()]
+    outcome.measurements.add(3.0, 3.1, True)
+    outcome.measurements.add(5.5, 6.5, False)
+    text = report_text(run, outcome)
+    assert "2.0 s kill-one n1 3.0 s n1 n2 0.4 s 100% 1.5 s" in text
+    assert "clock n3 1.0 s n1 no change" in text
+
+
+def test_check_passes_only_if_it_ran_without_violations(tmp_path: Path) -> None:
+    run, outcome = idle_run(tmp_path, "register", "counter", "set", "eviction")
+    run.measurements.acknowledged_writes = 1
+    run.checker.by_prefix.update(r=5, c=5, v=5)
+    outcome.undecided = ["c12"]
+    for _ in range(MAX_VIOLATIONS):
+        run.violation("invalid response", "garbage")
+    run.violation("node exited", "n2 exited unexpectedly")
+    run.violation("no growth", "the groups did not split")
+    assert {x["name"]: x["result"] for x in checks.summarize(run.system, run.plan, outcome)} == {
+        "register": "passed",
+        "counter": "undecided",
+        "set": "not exercised",
+        "eviction": "not exercised",
+        **dict.fromkeys(["protocol", "liveness", "no growth"], "failed"),
+    }
+    (tmp_path / "nodes").mkdir()
+    (tmp_path / "nodes" / "n2.log").touch()
+    assert "See nodes/n2.log" in report_text(run, outcome)
+
+
+def test_every_workload_states_its_guarantee() -> None:
+    assert {*FEATURES, *(checks.of_key(x.prefix) for x in KeyKind)} <= {*checks.GUARANTEES}
+
+
+def test_feature_violation_names_its_workload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Failing:
+        def __init__(self, host: ClientHost) -> None:
+            self.host = host
+
+        def start(self) -> None:
+            asyncio.get_running_loop().call_soon(self.host.violation, "wrong", "reply")
+
+        stop = start
+
+    async def start() -> None:
+        run.features.start()
+        await asyncio.sleep(0)
+
+    for name in "scan", "watch":
+        monkeypatch.setitem(FEATURES, name, Feature(Failing, ""))
+    run, _ = idle_run(tmp_path, "scan", "watch")
+    asyncio.run(start())
+    assert {x.check for x in run.violations} == {"scan", "watch"}
+
+
+@pytest.mark.parametrize(("busy_s", "warns"), [(3, False), (12, True)])
+def test_report_warns_about_a_saturated_machine(
+    busy_s: int, warns: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ticks = ((50 * max(0, second - busy_s), 100 * second) for second in range(21))
+    monkeypatch.setattr(saturation, "cpu_ticks", ticks.__next__)
+    meter = saturation.SaturationMeter()
+    for tenth in range(201):
+        meter.sample(tenth / 10)
+    run, outcome = idle_run(tmp_path)
+    outcome.saturated_s = meter.saturated_s
+    assert ("machine was overloaded" in report_text(run, outcome)) is warns

@@ -53,12 +53,17 @@ def test_run_passes_correct_system(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("defect", DEFECTS)
 def test_run_detects_defect(defect: str, tmp_path: Path) -> None:
-    outcome, _ = run_fake(FakeSystem(defect), tmp_path, operations=4000)
+    outcome, run = run_fake(FakeSystem(defect), tmp_path, operations=4000)
     assert results.verdict(outcome) is Verdict.INVALID
     kinds = {violation.kind for violation in outcome.violations}
     expected = "stale read too old" if defect == "too stale" else "not linearizable"
     assert expected in kinds, outcome.violations
     assert kinds <= {"not linearizable", "stale read too old"}
+    assert all(1 <= len(violation.evidence) <= 8 for violation in outcome.violations)
+    summary = results.summarize("fake", run.system, run.plan, outcome, 0.0)
+    assert {x["name"] for x in summary["checks"] if x["result"] == "failed"} <= {*DEFECTS[defect]}
+    results.write(tmp_path, summary, outcome)
+    assert "class='culprit'" in (tmp_path / "report.html").read_text()
 
 
 def test_unexpected_node_exit_is_a_violation(tmp_path: Path) -> None:

@@ -131,7 +131,7 @@ async def test_duty_cycle_delays_requests_until_the_next_cycle(
     duty_cycle: float, think_s: float, slept_s: float
 ) -> None:
     context = FaultContext(local(SystemOptions()), lambda: 0.0, print, print, durable=True)
-    host = LiveHost(context, lambda: 0, 0, 1, Counter(), duty_cycle)
+    host = LiveHost(context, print, lambda: 0, 0, 1, Counter(), duty_cycle)
     with patch("asyncio.sleep") as sleep:
         await host.think(think_s)
     sleep.assert_awaited_once_with(slept_s)

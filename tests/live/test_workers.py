@@ -96,7 +96,7 @@ def test_healthy_system_is_fully_available() -> None:
     summary = VirtualRun().summarize()
     assert (summary["verdict"], summary["availability"]) == ("valid", 1.0)
     assert summary["latency_ms"]["p50"] == pytest.approx(1.0, rel=0.05)
-    assert summary["client_overload"] is None
+    assert summary["overload"] is None
 
 
 @pytest.mark.parametrize("workload", ["register", "batch"])
@@ -111,7 +111,7 @@ def test_outage_counts_every_request_that_was_due(
     assert summary["availability"] == pytest.approx(0.5, abs=0.02)
     assert summary["latency_ms"]["p99"] > 3000
     assert 0 < summary["unsent"] < summary["failed"]
-    assert summary["client_overload"] is None
+    assert summary["overload"] is None
 
 
 def test_short_outage_delays_the_requests_behind_it() -> None:

@@ -158,7 +158,7 @@ class CensusStage(Stage):
 class UncheckedTarget(SimTarget):
     """A host for workloads that only provide load."""
 
-    def violation(self, kind: str, details: str) -> None:
+    def violation(self, kind: str, details: str, evidence: object = ()) -> None:
         pass
 
     def is_healthy(self, node: str, since: float) -> bool:

@@ -110,6 +110,7 @@ class RaftcacheSystem(ProcessSystem):
         self._context: ssl.SSLContext | None = None
         self._versions = VersionCache()
         self._status_clients: dict[str, HttpClient] = {}
+        self._last_leaders: dict[int, str] = {}
         self.replicas = tuple(
             tuple(nodes) for nodes in place_groups(self.groups, self.nodes, self._replication)
         )
@@ -271,10 +272,16 @@ class RaftcacheSystem(ProcessSystem):
         return self._small_memory and self._slots.group_of(key.encode()) == self.groups - 1
 
     async def leaders(self) -> list[str]:
-        status = await self.status()
-        if status is None:
-            return []
-        leader_counts = Counter(group["leader"] for group in status["placement"])
+        """Query every node, because an isolated one does not know its successor."""
+        claims = sorted(
+            (group["term"], group["id"], status["node"])
+            for status in await asyncio.gather(*map(self.status_of, self.nodes))
+            if status is not None
+            for group in status["groups"]
+            if group["role"] == "leader"
+        )
+        self._last_leaders |= {group: node for _, group, node in claims}
+        leader_counts = Counter(self._last_leaders.values())
         return [node for node, _ in leader_counts.most_common() if node in self.nodes]
 
     async def status(self) -> dict[str, Any] | None:

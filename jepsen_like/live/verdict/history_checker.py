@@ -10,12 +10,14 @@ import asyncio
 import os
 import signal
 import time
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from multiprocessing import get_context
 from pathlib import Path
+from string import digits
 from typing import IO, Final
 
 from jepsen_like.checkers import staleness
@@ -34,8 +36,6 @@ KEY_TIME_LIMIT_S: Final = 60.0
 """CPU time limit per key. Most keys take milliseconds, but highly concurrent ones take seconds."""
 MAX_STALE_READS: Final = 5
 """Maximum number of staleness-bound violations to report per key."""
-MAX_REPORTS: Final = 50
-"""Maximum number of keys whose detailed report is kept in memory."""
 
 
 def tolerance_of(system: System) -> Tolerance:
@@ -60,8 +60,7 @@ class KeyVerdict:
     operations: int
     report: KeyReport | None
     """The linearizability report, or None if the key is linearizable."""
-    too_stale: tuple[str, ...]
-    """Descriptions of stale reads that exceeded their staleness bound."""
+    too_stale: tuple[staleness.StalenessViolation, ...]
     seconds: float
 
 
@@ -81,7 +80,7 @@ def check_history(
     too_stale = staleness.check(ordered, tolerance)
     verdict = Verdict.INVALID if too_stale else report.verdict
     failure_report = report if report.verdict is not Verdict.VALID else None
-    stale_reads = tuple(map(str, too_stale[:MAX_STALE_READS]))
+    stale_reads = tuple(too_stale[:MAX_STALE_READS])
     return KeyVerdict(
         key, verdict, len(history), failure_report, stale_reads, time.monotonic() - started
     )
@@ -121,7 +120,8 @@ class HistoryChecker:
     seconds: float = 0.0
     """Sum of the check durations of all keys, in seconds."""
     slowest_s: float = 0.0
-    invalid: list[KeyVerdict] = field(default_factory=list)
+    by_prefix: Counter[str] = field(default_factory=Counter)
+    """Number of checked operations, by ``KeyKind.prefix``."""
     undecided: list[str] = field(default_factory=list)
     """Keys whose check exceeded a time or memory limit, or whose process failed."""
     on_invalid: Callable[[KeyVerdict], None] = lambda verdict: None
@@ -172,12 +172,11 @@ class HistoryChecker:
             verdict = future.result()
             self.keys += 1
             self.operations += verdict.operations
+            self.by_prefix[verdict.key.rstrip(digits)] += verdict.operations
             self.seconds += verdict.seconds
             self.slowest_s = max(self.slowest_s, verdict.seconds)
             if verdict.verdict is Verdict.INVALID:
                 self.on_invalid(verdict)
-                keep_report = len(self.invalid) < MAX_REPORTS
-                self.invalid.append(verdict if keep_report else replace(verdict, report=None))
             elif verdict.verdict is Verdict.UNDECIDED:
                 self.undecided.append(verdict.key)
 

@@ -1,13 +1,15 @@
-"""Generation of ``report.html``, a self-contained page with a run's summary and charts."""
+"""Generation of ``report.html``, a self-contained page that explains a run's verdict."""
 
 from __future__ import annotations
 
-import html
-import json
 import math
+import re
+from collections.abc import Iterable, Sequence
+from html import escape
+from pathlib import Path
 from typing import Any, Final
 
-from jepsen_like.live.verdict.outcome import RunOutcome
+from jepsen_like.live.verdict.outcome import RunOutcome, Violation
 from jepsen_like.report import timeline
 from jepsen_like.report.charts import STYLE, ChartSpan, Curve, render_chart
 
@@ -36,14 +38,21 @@ SPAN_LABELS: Final = {
 }
 CHART_HEIGHT: Final = 130
 VERDICT_LABELS: Final = {"valid": "valid", "invalid": "violation", "undecided": "undecided"}
-MAX_TIMELINES: Final = 8
-"""Maximum number of invalid keys shown as timelines."""
+MAX_OPEN_VIOLATIONS: Final = 3
+MAX_OPEN_FAULTS: Final = 30
+RAW_DATA: Final = {
+    "verdict.json": "all results, for scripts",
+    "history.jsonl": "every operation",
+    "trace.txt": "faults, leaders and violations in order",
+    "schedule.jsonl": "the faults, which --schedule repeats",
+    "nodes/": "the logs and data of the nodes",
+}
 REPORT_STYLE: Final = """
-h1 { font-size: 1.5em } h2 { font-size: 1.15em; margin-bottom: 0 }
 .verdict { display: inline-block; padding: .2em .7em; border-radius: .3em; color: #fff }
 .verdict.valid { background: #23705a } .verdict.invalid { background: #c0392b }
 .verdict.undecided { background: #b07a10 }
-pre { white-space: pre-wrap; background: #f6f7f9; padding: .6em .8em }
+.warning { background: #fdf3d7; border-left: 3px solid #b07a10; padding: .5em 1em }
+.result { color: #8a5d05; font-weight: 600 } .passed { color: #23705a } .failed { color: #c0392b }
 """
 
 
@@ -68,31 +77,182 @@ def fault_spans(outcome: RunOutcome) -> list[ChartSpan]:
     ]
 
 
+def obscurity(description: str) -> tuple[bool, int]:
+    """Return a sort key that puts the violations first that are easiest to understand."""
+    return not description.startswith(("lost write on", "stale read on")), len(description)
+
+
 def render_report(
-    run_summary: dict[str, Any], summary: str, details: str, outcome: RunOutcome
+    run_summary: dict[str, Any], reason: str, outcome: RunOutcome, directory: Path
 ) -> str:
-    """Render the report. ``summary`` is the text that is printed to the terminal."""
+    """Render the report for ``directory``. ``reason`` explains the verdict."""
     verdict = run_summary["verdict"]
     subject = f"{run_summary['system']}, {run_summary['nodes']} nodes, seed {run_summary['seed']}"
     label = VERDICT_LABELS[verdict]
     if existing := run_summary["existing_cluster"]:
         subject = ", ".join(existing["urls"])
         label += "" if existing["losses_checked"] else ", losses not checked"
-    title = html.escape(f"Fault test: {subject}")
-    reports = [key.report for key in outcome.checker.invalid if key.report is not None]
+    title = escape(f"Fault test: {subject}")
     parts = [
         "<!doctype html><html lang='en'><meta charset='utf-8'>",
         f"<title>{title}: {label}</title>",
         f"<style>{timeline.STYLE}{STYLE}{REPORT_STYLE}</style>",
         f"<h1><b class='verdict {verdict}'>{label}</b> {title}</h1>",
-        f"<pre>{html.escape(summary)}</pre>",
-        *(_render_charts(outcome) if run_summary["requests_due"] else ()),
-        *(timeline.render_section(report) for report in reports[:MAX_TIMELINES]),
-        f"<h2>Details</h2><pre>{html.escape(details)}</pre>",
-        "<h2>verdict.json</h2>"
-        f"<pre>{html.escape(json.dumps(run_summary, indent=2, default=list))}</pre>",
+        f"<p><b>{escape(reason[0].upper() + reason[1:])}.</b> {_overview(run_summary)}</p>",
     ]
-    return "\n".join(parts) + "</html>\n"
+    if overload := run_summary["overload"]:
+        parts.append(
+            "<p class='warning'><b>Availability and times are distorted</b>, because"
+            f" {escape(overload)}. Overload does not explain a lost write or a stale read.</p>"
+        )
+    parts += [
+        *_render_violations(outcome, directory),
+        *_render_faults(run_summary["fault_log"]),
+        *_render_checks(run_summary["checks"]),
+        *(_render_charts(outcome) if run_summary["requests_due"] else ()),
+        *_render_details(run_summary),
+        "<h2>Raw data</h2><ul>",
+        *(
+            f"<li>{_link(x)}: {text}</li>"
+            for x, text in RAW_DATA.items()
+            if (directory / x).exists()
+        ),
+    ]
+    return "\n".join(parts) + "</ul></html>\n"
+
+
+def _overview(run_summary: dict[str, Any]) -> str:
+    ending = "was stopped after" if run_summary["stopped_early"] else "lasted"
+    text = f"The run {ending} {run_summary['load_s']:,.0f} s."
+    if due := run_summary["requests_due"]:
+        text += f" Of {due:,} requests, {_percent(run_summary['availability'])} succeeded."
+    if unsent := run_summary["unsent"]:
+        text += (
+            f" Of the {run_summary['failed']:,} that failed, {unsent:,} were never sent, because"
+            " earlier requests were still in progress."
+        )
+    return text
+
+
+def _render_violations(outcome: RunOutcome, directory: Path) -> list[str]:
+    """Show the simplest violation of a few checks, and collapse the others."""
+    if not outcome.violations:
+        return []
+    shown: dict[str, str] = {}
+    others = []
+    for x in sorted(outcome.violations, key=lambda x: obscurity(x.description)):
+        text = x.description if x.kind == "not linearizable" else f"{x.kind}: {x.description}"
+        section = timeline.render_violation(text, x.evidence, _context(x, outcome, directory))
+        if x.check in shown or len(shown) == MAX_OPEN_VIOLATIONS:
+            others.append(section)
+        else:
+            shown[x.check] = section
+    return [
+        "<h2>Violations</h2>",
+        timeline.LEGEND if any(x.evidence for x in outcome.violations) else "",
+        *shown.values(),
+        _collapsed(f"{len(others)} more", "\n".join(others)) if others else "",
+    ]
+
+
+def _context(violation: Violation, outcome: RunOutcome, directory: Path) -> str:
+    """Return the time of a violation, the faults at that time, and the logs of its nodes."""
+    at_s, verb = violation.at_s, "Detected"
+    if violation.evidence:
+        culprit = violation.evidence[0][0]
+        at_s, verb = (culprit.end or culprit.start) / 1e9, "Occurred"
+    text = f"Check: {violation.check}. {verb} at {at_s:.1f} s"
+    if past := [x for x in outcome.faults if x.start_s <= at_s]:
+        active = [x for x in past if x.end_s is None or at_s <= x.end_s]
+        names = " and ".join(f"{x.family} {x.description}" for x in active or past[-1:])
+        text += f", {'during' if active else 'after'} {names}"
+    words = re.findall(r"\w+", violation.description)
+    logs = [x.name for x in sorted(directory.glob("nodes/*.log")) if x.stem in words]
+    return f"{escape(text)}." + "".join(f" See {_link(f'nodes/{log}')}." for log in logs)
+
+
+def _render_faults(faults: list[dict[str, Any]]) -> list[str]:
+    if not faults:
+        return ["<h2>Faults</h2><p>The harness injected no fault.</p>"]
+    header = ["Start", "Fault", "Target", "Duration", "Leader", "New leader", "Failover time"]
+    rows = [
+        (
+            _seconds(x["start_s"]),
+            escape(x["family"]),
+            escape(x["target"]),
+            _seconds(x["seconds"]),
+            escape(", ".join(x["leaders"])) or "unknown",
+            escape(", ".join(x["new_leaders"])) or ("no change" if x["leaders"] else "unknown"),
+            _seconds(x["failover_s"]),
+            _percent(x["availability"]),
+            _seconds(x["recovery_s"]),
+        )
+        for x in faults
+    ]
+    table = _table([*header, "Availability", "Recovery time"], rows)
+    return [
+        "<h2>Faults</h2>",
+        _collapsed(f"{len(rows)} faults", table) if len(rows) > MAX_OPEN_FAULTS else table,
+        "<p class='note'>Failover time runs from the start of a fault until the harness saw the new"
+        " leader. Recovery time runs from its end until no request failed or was slow. Faults that"
+        " overlap share their effects. Clients keep trying isolated nodes, which lowers"
+        " availability. A partition drops packets (stall) or resets connections (refuse)."
+        " Each Raft group has its own leader, so several nodes can lead at a time.</p>",
+    ]
+
+
+def _render_checks(checks: list[dict[str, str]]) -> list[str]:
+    rows = (
+        (
+            *(escape(x[column]) for column in ("name", "guarantee", "extent")),
+            f"<span class='result {x['result']}'>{x['result']}</span>",
+        )
+        for x in checks
+    )
+    return ["<h2>What was checked</h2>", _table(("Check", "Guarantee", "Extent", "Result"), rows)]
+
+
+def _render_details(run_summary: dict[str, Any]) -> list[str]:
+    latencies = (f"{name} {ms:,g} ms" for name, ms in run_summary["latency_ms"].items() if ms)
+    full, with_quorum = run_summary["storage_full"], run_summary["availability_with_majority"]
+    details = {
+        "Started": run_summary["started"],
+        "Storage": {True: "durable", False: "in memory"}.get(run_summary["durable"]),
+        "Latency": ", ".join(latencies),
+        "Availability while every group had a quorum": with_quorum is not None
+        and _percent(with_quorum),
+        "Most frequent error": next(iter(run_summary["failed_attempts"]), None),
+        "Rejected because of full disks": full["attempts"] and f"{full['operations']} operations",
+        "Reads from a near cache": run_summary["near_cache_hits"],
+        "Reads with a lease": run_summary["by_operation"].get("lease"),
+        "Keys whose check did not finish": ", ".join(run_summary["undecided_keys"][:20]),
+        "Resource usage": run_summary["resource_usage"],
+        "Cleanup": (run_summary["existing_cluster"] or {}).get("cleanup"),
+    }
+    items = (f"<li>{name}: {escape(str(value))}</li>" for name, value in details.items() if value)
+    return ["<h2>Details</h2><ul>", *items, "</ul>"]
+
+
+def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    body = "\n".join(f"<tr><td>{'</td><td>'.join(row)}</td></tr>" for row in rows)
+    return f"<table><tr><th>{'</th><th>'.join(header)}</th></tr>{body}</table>"
+
+
+def _collapsed(label: str, content: str) -> str:
+    return f"<details><summary>{label}</summary>{content}</details>"
+
+
+def _link(path: str) -> str:
+    return f"<a href='{path}'>{path}</a>"
+
+
+def _seconds(value: float | None) -> str:
+    return "&ndash;" if value is None else f"{value:.1f} s"
+
+
+def _percent(ratio: float | None) -> str:
+    """Round down, so that 100% means that no request failed."""
+    return "&ndash;" if ratio is None else f"{math.floor(ratio * 1000) / 10:g}%"
 
 
 def _render_charts(outcome: RunOutcome) -> list[str]:

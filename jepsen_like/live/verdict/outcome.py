@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from jepsen_like.checkers.history import Evidence
 from jepsen_like.clients.measurements import Measurements
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.live.verdict.history_checker import HistoryChecker
@@ -49,6 +50,9 @@ class Violation:
     at_s: float
     kind: str
     description: str
+    check: str
+    """The name of the check that failed (see ``checks``)."""
+    evidence: Evidence = ()
 
 
 @dataclass(slots=True)
@@ -112,3 +116,7 @@ class RunOutcome:
     """Number of keys whose final reads did not complete."""
     stalled_s: float = 0.0
     """Time for which the clients' own event loop was late."""
+    saturated_s: float = 0.0
+    """Time for which the machine had no CPU to spare."""
+    leaders: list[tuple[float, frozenset[str]]] = field(default_factory=list)
+    """Each change of the nodes that lead a group, with the time at which it was observed."""

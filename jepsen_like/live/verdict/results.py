@@ -16,7 +16,7 @@ from jepsen_like.checkers.linearizability import Verdict
 from jepsen_like.clients.measurements import Measurements
 from jepsen_like.live.system import System
 from jepsen_like.live.systems.existing import ExistingCluster
-from jepsen_like.live.verdict import html_report
+from jepsen_like.live.verdict import checks, html_report, saturation
 from jepsen_like.live.verdict.outcome import InjectedFault, ProgramExit, RunOutcome, RunPlan
 
 RunSummary = dict[str, Any]
@@ -27,6 +27,8 @@ MAX_LISTED_VIOLATIONS: Final = 3
 MAX_STALLED_SHARE: Final = 0.1
 MAX_WORKER_UTILIZATION: Final = 0.5
 """Above this, requests typically wait longer for their worker than for the cluster."""
+ELECTION_S: Final = 1.0
+"""A new leader within this time after a fault has ended is still attributed to it."""
 TimeSpan = tuple[float, float]
 """Start and end times, in seconds since the start of the run."""
 
@@ -49,6 +51,7 @@ def summarize(
             {"at_s": round(x.at_s, 3), "kind": x.kind, "description": x.description}
             for x in outcome.violations
         ],
+        "checks": checks.summarize(system, plan, outcome),
         "undecided_reason": _undecided_reason(outcome),
         "undecided_keys": outcome.undecided,
         "system": name,
@@ -73,7 +76,7 @@ def summarize(
         "requests_due": total,
         "failed": failed,
         "unsent": measurements.unsent,
-        "client_overload": _client_overload(plan, outcome),
+        "overload": _overload(plan, outcome),
         "availability": _success_rate(total, failed),
         "availability_with_majority": _success_rate(total_with_quorum, failed_with_quorum),
         "without_majority_s": None if existing else round(no_quorum_s, 3),
@@ -86,6 +89,7 @@ def summarize(
             "max": round(max(found), 3) if found else None,
         },
         "episodes": episodes,
+        "fault_log": [describe_fault(fault, outcome, episodes) for fault in outcome.faults],
         "faults": family_statistics(measurements, outcome.faults, outcome.no_quorum_spans),
         "cpu_s": {name: round(seconds, 1) for name, seconds in outcome.cpu_s.items()},
         "keys_checked": checker.keys,
@@ -127,8 +131,10 @@ def _describe_existing(cluster: ExistingCluster) -> RunSummary:
     }
 
 
-def _client_overload(plan: RunPlan, outcome: RunOutcome) -> str | None:
-    """Return why the clients could not generate the requested load, if that is the case."""
+def _overload(plan: RunPlan, outcome: RunOutcome) -> str | None:
+    """Return how the machine or the clients distorted the figures, if they did."""
+    if warning := saturation.warning(outcome.saturated_s, outcome.load_s[1]):
+        return warning
     if plan.rate and outcome.stalled_s > MAX_STALLED_SHARE * outcome.load_s[1]:
         return f"the harness itself was delayed for {outcome.stalled_s:.1f} s; lower --rate"
     typical_ms = outcome.measurements.service.latency_ms(0.5)
@@ -150,6 +156,31 @@ def _usage_verdict(outcome: RunOutcome) -> str | None:
     if {trend.phase for trend in checked} != outcome.usage.phases.keys():
         return "not fully checked, because the run was too short"
     return "leveled off"
+
+
+def describe_fault(
+    fault: InjectedFault, outcome: RunOutcome, episodes: list[RunSummary]
+) -> RunSummary:
+    """Return a fault with its effects. Faults that overlap share them."""
+    start, end = fault.span
+    before = next((nodes for at, nodes in reversed(outcome.leaders) if at <= start), frozenset())
+    changes = [x for x in outcome.leaders if before and start < x[0] <= end + ELECTION_S]
+    # Groups fail over one by one, so prefer the change in which a node loses its last group.
+    change = min(changes, key=lambda x: before <= x[1], default=None)
+    recoveries = (
+        x["recovery_s"] for x in episodes if x["start_s"] <= round(start, 2) <= x["end_s"]
+    )
+    return {
+        "family": fault.family,
+        "target": fault.description,
+        "start_s": round(start, 2),
+        "seconds": round(end - start, 2),
+        "leaders": sorted(before),
+        "new_leaders": sorted(change[1]) if change else [],
+        "failover_s": round(change[0] - start, 2) if change else None,
+        "availability": _success_rate(*outcome.measurements.availability([fault.span])),
+        "recovery_s": next(recoveries, None),
+    }
 
 
 def family_statistics(
@@ -232,12 +263,8 @@ def write(directory: Path, run_summary: RunSummary, outcome: RunOutcome) -> None
     (directory / "verdict.json").write_text(text + "\n", encoding="utf-8")
     trace = "".join(f"{at:10.3f} s  {text}\n" for at, text in outcome.trace)
     (directory / "trace.txt").write_text(trace, encoding="utf-8")
-    (directory / "report.html").write_text(
-        html_report.render_report(
-            run_summary, format_summary(run_summary), format_details(run_summary), outcome
-        ),
-        encoding="utf-8",
-    )
+    page = html_report.render_report(run_summary, _explain_verdict(run_summary), outcome, directory)
+    (directory / "report.html").write_text(page, encoding="utf-8")
 
 
 def describe_program_exit(
@@ -273,7 +300,9 @@ def format_percent(ratio: float | None) -> str:
 
 def format_summary(run_summary: RunSummary) -> str:
     """Return a few lines with the simplest violations, the verdict and the main figures."""
-    violations = sorted(run_summary["violations"], key=_obscurity)
+    violations = sorted(
+        run_summary["violations"], key=lambda x: html_report.obscurity(x["description"])
+    )
     lines = [f"{x['kind'].upper()}: {x['description']}" for x in violations[:MAX_LISTED_VIOLATIONS]]
     lines.append(f"{run_summary['verdict']}: {_explain_verdict(run_summary)}")
     if faults := run_summary["faults"]:
@@ -285,7 +314,7 @@ def format_summary(run_summary: RunSummary) -> str:
             f" that were due in {run_summary['load_s']:.0f} s",
             f"latency: {', '.join(latencies)}",
         ]
-        if overload := run_summary["client_overload"]:
+        if overload := run_summary["overload"]:
             lines.append(f"warning: these figures may understate the cluster, because {overload}")
     elif not run_summary["rate"]:
         lines.append("availability and latency: not measured with --rate 0")
@@ -296,11 +325,6 @@ def format_summary(run_summary: RunSummary) -> str:
             lines.append(f"most frequent error: {next(iter(errors))}")
         lines.append(f"cleanup: {existing['cleanup']}")
     return "\n".join(lines)
-
-
-def _obscurity(violation: RunSummary) -> tuple[bool, int]:
-    text = violation["description"]
-    return not text.startswith(("lost write on", "stale read on")), len(text)
 
 
 def _explain_verdict(run_summary: RunSummary) -> str:

@@ -112,8 +112,8 @@ def render_markdown(run_summary: RunSummary, usage: UsageLog, arguments: Sequenc
         "Latency": f"p50 {latency['p50']} ms, p99 {latency['p99']} ms",
         "Recovery time after a fault": f"median {recovery['median']} s, max {recovery['max']} s",
     }
-    if overload := run_summary["client_overload"]:
-        overview["Client overload"] = overload
+    if overload := run_summary["overload"]:
+        overview["Overload"] = overload
     faults = [
         (
             f"`{family}`",

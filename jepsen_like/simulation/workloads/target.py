@@ -11,6 +11,7 @@ from math import inf
 from typing import Any, Final, Unpack
 from unittest.mock import patch
 
+from jepsen_like.checkers.history import Evidence
 from jepsen_like.clients.host import HANG_S, ClientHost
 from jepsen_like.clients.http_client import VersionCache
 from jepsen_like.clients.protocols import PROTOCOLS
@@ -227,7 +228,7 @@ class SimTarget(ClientHost):
     def make_rng(self, purpose: str) -> random.Random:
         return self._scheduler.make_rng(purpose)
 
-    def violation(self, kind: str, details: str) -> None:
+    def violation(self, kind: str, details: str, evidence: Evidence = ()) -> None:
         self._scheduler.violation(kind, details)
 
     def address(self, node: str, protocol: str) -> tuple[str, int]:
