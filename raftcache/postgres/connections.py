@@ -48,6 +48,10 @@ class Database(abc.ABC):
     async def connect(self) -> None:  # noqa: B027
         """Do what the library does before any query."""
 
+    def is_idle(self) -> bool:
+        """Return whether no transaction is open, in a library whose queries can begin one."""
+        return False
+
     def problem(self) -> str | None:
         """Return why this connection cannot use the cache."""
         return None if self.vendor == "postgresql" else "the database is not PostgreSQL"

@@ -33,6 +33,19 @@ class _Psycopg(Database):
     def autocommits(self) -> bool:
         return psycopg_autocommits(self.connection)
 
+    def is_idle(self) -> bool:
+        return bool(self.connection.pgconn.transaction_status == psycopg.pq.TransactionStatus.IDLE)
+
+    async def connect(self) -> None:
+        self._begins = self.is_idle() and not self.connection.autocommit
+
+    async def call(self, load: Any, argument: Any) -> Any:
+        self.connection._raftcache_seems_idle |= self._begins  # reads can be nested
+        try:
+            return await super().call(load, argument)
+        finally:
+            self.connection._raftcache_seems_idle = False
+
     async def query(self, *statements: str) -> Any:
         cursor = self.connection.cursor(row_factory=tuple_row)
         await self.driver.call(cursor.execute, ";".join(statements), prepare=False)
@@ -45,11 +58,18 @@ class _Psycopg(Database):
         await self.driver.call(cursor.execute, ";".join(statements), prepare=False)
 
 
+def _observe(connection: Any, statement: Any) -> Any:
+    seems_idle, connection._raftcache_seems_idle = connection._raftcache_seems_idle, False
+    if seems_idle and statement == "BEGIN":
+        return connection.commit()  # or the function's block would be a savepoint, and not commit
+    return observe(connection, statement)
+
+
 def _observed(method: Any, statement: str | None) -> Any:
     """Wrap a method that runs ``statement``, or else its first argument."""
 
     def report(self: Any, query: Any = "", *_: Any, **__: Any) -> Any:
-        return observe(self.connection, statement or query)
+        return _observe(self.connection, statement or query)
 
     def call(*args: Any, **kwargs: Any) -> Any:
         report(*args, **kwargs)
@@ -68,13 +88,13 @@ def _observed_block(method: Any, statement: str) -> Any:
 
     @contextlib.contextmanager
     def block(self: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
-        observe(self.connection, statement)
+        _observe(self.connection, statement)
         with method(self, *args, **kwargs) as value:
             yield value
 
     @contextlib.asynccontextmanager
     async def block_async(self: Any, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        if pending := observe(self.connection, statement):
+        if pending := _observe(self.connection, statement):
             await pending
         async with method(self, *args, **kwargs) as value:
             yield value
@@ -95,6 +115,7 @@ def _cursor_class(base: Any) -> type:
 @functools.cache
 def _connection_class(base: Any) -> type:
     class Connection(base):  # type: ignore[misc]
+        _raftcache_seems_idle = False  # only the cache has used the transaction
         rollback = _observed(base.rollback, "ROLLBACK")
         set_autocommit = _observed(base.set_autocommit, "BEGIN")
         transaction = _observed_block(base.transaction, "BEGIN")

@@ -221,7 +221,8 @@ class Read:
             with self._attempt(_CACHE_FAILED):
                 await self._cache.set(self._name, b"%b\n%b" % (header.encode(), data))
         # Nobody should wait for a function whose results are not stored.
-        self._function.needs_lease = self._load_s >= SLOW_S and self._miss.level < logging.WARNING
+        is_storable = self._miss.level < logging.WARNING and not self._status.get("changed")
+        self._function.needs_lease = is_storable and self._load_s >= SLOW_S
 
     async def _observe_call(self) -> bytes:
         load = Load(self._database, self._explicit_keys)
@@ -236,7 +237,10 @@ class Read:
                     return await self._call()
             finally:
                 self._refuse(load.obstacle)
-                await self._update_status("end_load")  # also restores a setting
+                if self._database.is_idle():  # the caller would not end a new transaction
+                    self._refuse("the function ended the transaction")
+                else:
+                    await self._update_status("end_load")  # also restores a setting
 
     def _obstacle(self, relations: dict[str, Any], names: dict[str, str]) -> Miss | None:
         """Return why the result of a function that has used these relations must not be stored."""

@@ -80,6 +80,10 @@ def install(connection: Any, *tables: str) -> None:
         connection,
         f"IF NOT {_EXISTS} THEN PERFORM pg_advisory_xact_lock({_EXISTENCE_LOCK}); END IF",
         f"EXECUTE $script${script}$script$",
+        """IF current_schema() = 'raftcache' THEN  -- as for a role of that name
+            RAISE 'Cannot install, because new tables would be created in the schema raftcache.'
+            USING HINT = 'Run ALTER ROLE CURRENT_USER SET search_path = public, and reconnect.';
+            END IF""",
         "DELETE FROM raftcache.migrations WHERE schema = current_schema()",
         f"""IF pg_try_advisory_xact_lock({_PRUNE_LOCK}) THEN
             DELETE FROM raftcache.changes; DELETE FROM raftcache.pruned; END IF""",

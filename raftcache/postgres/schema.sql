@@ -189,6 +189,10 @@ BEGIN
     END IF;
     IF NOT is_first_statement THEN
         earlier := (SELECT jsonb_object_agg(id, uses) FROM raftcache.locked());
+    ELSE  -- without the cache, the function would have no transaction
+        PERFORM set_config(x, '0', true)
+        FROM unnest(ARRAY['idle_in_transaction_session_timeout', 'transaction_timeout']) x
+        WHERE current_setting(x, true) <> '0';
     END IF;
     PERFORM set_config('raftcache.load', jsonb_build_object('seen', seen, 'earlier', earlier,
         'workers', current_setting('max_parallel_workers'))::text, true);

@@ -5,17 +5,20 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import re
 from collections.abc import AsyncIterator, Callable, Iterator
+from types import SimpleNamespace
 from typing import Any, Final
 
 from sqlalchemy import Engine, event, exc, orm
-from sqlalchemy.util import await_only, greenlet_spawn
+from sqlalchemy.util import await_only, greenlet_spawn, immutabledict
 
 from raftcache.client.drivers import BLOCKING, Driver
 from raftcache.postgres.connections import Database, psycopg_autocommits
 from raftcache.postgres.loads import current_load, observe
 
 _DRIVERS: Final = ("psycopg", "psycopg2", "asyncpg")
+_TRANSACTION_EVENTS: Final = re.compile("begin|commit|rollback|transaction")
 
 
 class _Connection(Database):
@@ -29,6 +32,10 @@ class _Connection(Database):
         self._given, self._dialect = given, bind.dialect
         self.vendor = bind.dialect.name
         self.errors = exc.SQLAlchemyError, bind.dialect.loaded_dbapi.Error
+        self._was_idle = self.is_idle()
+
+    def is_idle(self) -> bool:
+        return not self._given.in_transaction()
 
     async def _call(self, function: Callable[[], Any]) -> Any:
         """Call a function that uses SQLAlchemy's blocking interface."""
@@ -96,7 +103,13 @@ class _Connection(Database):
 
     @contextlib.asynccontextmanager
     async def argument(self) -> AsyncIterator[Any]:
-        yield self._given
+        connection, begin = self.connection, self.connection.begin
+        if self._was_idle:  # the function may take over the transaction that the cache has begun
+            connection.begin = lambda: connection.get_transaction() or begin()
+        try:
+            yield self._given
+        finally:
+            vars(connection).pop("begin", None)
 
 
 class _Session(_Connection):
@@ -117,13 +130,31 @@ class _Session(_Connection):
         bind = self._session.get_bind(*args, **kwargs)
         return self._session.connection(bind_arguments={"bind": bind})
 
-    def _end(self, fresh: Any, method: str) -> None:
-        """Pass a commit or rollback by ``load`` on to the caller's session."""
-        _observe(self.connection, None, method)
+    def _rollback(self, fresh: Any) -> None:
+        _observe(self.connection)
+        self._session.rollback()
         if transaction := fresh.get_transaction():
             transaction._connections.clear()  # a second rollback would cause a warning
-        getattr(orm.Session, method)(fresh)
-        getattr(self._session, method)()
+        orm.Session.rollback(fresh)
+
+    def _after_commit(self, fresh: Any) -> None:
+        if not fresh.in_nested_transaction():
+            _observe(self.connection, None, "COMMIT")
+            self._session.commit()
+
+    def _after_rollback(self, fresh: Any) -> None:
+        if self._was_idle and not (self.is_idle() or fresh.in_nested_transaction()):
+            self._session.get_transaction().close()
+
+    def _listeners(self) -> SimpleNamespace:
+        """Omit those of transactions: a second ``after_begin`` could select another tenant."""
+        events = self._session.dispatch
+        kept = {
+            name: _ignore if _TRANSACTION_EVENTS.search(name) else getattr(events, name)
+            for name in orm.Session.dispatch._event_names
+        }
+        kept.update(after_commit=self._after_commit, after_rollback=self._after_rollback)
+        return SimpleNamespace(**kept)
 
     @contextlib.asynccontextmanager
     async def argument(self) -> AsyncIterator[Any]:
@@ -136,9 +167,14 @@ class _Session(_Connection):
             expire_on_commit=False,
             join_transaction_mode="rollback_only",
         )
-        fresh.get_bind = self._get_bind
-        for method in "commit", "rollback":
-            setattr(fresh, method, functools.partial(self._end, fresh, method))
+        fresh.get_bind, fresh.dispatch = self._get_bind, self._listeners()
+        fresh.rollback = functools.partial(self._rollback, fresh)
+        fresh.identity_map._kill = _ignore  # a lazy result stays readable after ``close``
+        options = getattr(fresh, "execution_options", {})
+        changeable = options.keys() - self._dialect.connection_characteristics  # in a transaction
+        fresh.execution_options = immutabledict({name: options[name] for name in changeable})
+        if not self._was_idle:
+            fresh.begin()  # a block in the function must not commit the caller's transaction
         if self._given is not self._session:
             argument = type(self._given)(sync_session_class=lambda **_: fresh)
         try:
@@ -146,6 +182,10 @@ class _Session(_Connection):
             await self._call(fresh.flush)
         finally:
             await self._call(fresh.close)
+
+
+def _ignore(*_: object) -> None:
+    pass
 
 
 @event.listens_for(Engine, "before_cursor_execute")

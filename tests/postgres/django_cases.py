@@ -369,6 +369,16 @@ def test_nested_function_adds_its_tables():
     assert outer() == ([11], 0)
 
 
+@in_both_modes
+@pytest.mark.skipif(settings.DRIVER != "pool", reason="needs server-side binding")
+def test_connection_may_prepare_every_statement(mode, monkeypatch):
+    monkeypatch.setattr(connection.connection, "prepare_threshold", 0)
+    sql(INCREASE)
+    twice = cached(lambda: prices() + prices())
+    with mode():
+        assert twice() == [11, 11] and is_hit(twice)
+
+
 def test_killed_connection_can_be_replaced():
     assert cached(lambda: (prices(), kill(), connection.close(), prices()))()[-1] == [10]
     assert cached(lambda: (prices(), kill()))() == ([10], None)
@@ -769,6 +779,14 @@ def test_failed_migration_prevents_hits_until_the_next(migrate, atomic, expected
     assert fee() == expected and "migration" in refusal(fee) and problems() == ["W005"]
     migrate(target="zero")
     assert fee() == expected and is_hit(fee)
+
+
+def test_migrate_lists_table_with_deferred_checks():
+    sql("DROP TRIGGER raftcache ON shop_book")
+    with transaction.atomic():  # as when a request creates a tenant
+        Book.objects.update(publisher=-1)
+        call_command("migrate", verbosity=0)
+    assert problems() == []
 
 
 def test_migrate_without_changes_keeps_the_results():

@@ -132,6 +132,21 @@ def test_fresh_session_writes_in_callers_transaction(site: Site, driver: str) ->
     assert (reader.sql(TOTAL), site.sql(TOTAL)) == (3, 2)
 
 
+def test_fresh_session_does_not_begin_again(site: Site) -> None:
+    reader, events = site.reader(SESSIONS[0], autocommit=False), []
+    options = {"isolation_level": "READ COMMITTED"}
+    with orm.Session(reader.connection.bind, execution_options=options) as reader.connection:
+        for name in "after_begin", "after_transaction_end":
+            sqlalchemy.event.listen(reader.connection, name, lambda *_: events.append(1))
+        reader.warm()
+        assert len(events) == 1
+
+
+def test_lazy_result_outlives_fresh_session(site: Site) -> None:
+    reader = site.reader(SESSIONS[0])
+    assert len(reader.read(lambda: reader.connection.scalars(sqlalchemy.select(Item))).all()) == 4
+
+
 def test_schema_translation_has_its_own_results(site: Site) -> None:
     site.sql("CREATE TABLE tenant.item AS SELECT 1 id, 7 n")
     site.install("tenant.item")

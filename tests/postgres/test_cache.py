@@ -109,7 +109,7 @@ def test_awaited_result_is_validated(site: Site, monkeypatch: pytest.MonkeyPatch
     assert site.reader().check() == "changed: item"
 
 
-@pytest.mark.parametrize("case", ["writer", "serializable", "uncacheable"])
+@pytest.mark.parametrize("case", ["writer", "serializable", "uncacheable", "busy"])
 def test_reader_that_must_not_wait_takes_no_lease(
     site: Site, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
@@ -118,6 +118,7 @@ def test_reader_that_must_not_wait_takes_no_lease(
     {
         "writer": lambda: reader.write(table="other"),
         "serializable": lambda: reader.sql("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"),
+        "busy": lambda: reader.read(TOTAL, site.write),
         "uncacheable": lambda: reader.read("TABLE unlisted"),
     }[case]()
     monkeypatch.setattr(

@@ -12,6 +12,7 @@ from typing import Any
 
 import psycopg
 import pytest
+from sqlalchemy.exc import InvalidRequestError
 
 from tests.support.postgres import DRIVERS, ERRORS, TOTAL, Reader, Site, elsewhere
 from tests.support.waiting import wait_until
@@ -57,6 +58,33 @@ def test_autocommit_keeps_its_meaning(site: Site, driver: str) -> None:
         before = site.sql(TOTAL)
         reader.read(*steps)
         assert (site.sql(TOTAL), site.sql(OPEN)) == (before + 1, 0), steps
+
+
+def test_transaction_of_miss_has_no_timeout(site: Site) -> None:
+    timeouts = "FROM pg_settings WHERE name ~ 'transaction.*timeout'"
+    (reader := site.reader()).sql(f"SELECT set_config(name, '60000', false) {timeouts}")
+    assert reader.read(f"SELECT max(setting) {timeouts}") == "0"
+    assert reader.sql(f"SELECT min(setting) {timeouts}") == "60000"
+
+
+def test_function_can_begin_transaction(site: Site, driver: str) -> None:
+    reader = site.reader(driver, autocommit=False)
+
+    def block(statement: str = BUMP) -> None:
+        db = reader.connection
+        with site.entered(db.begin() if "+" in driver else db.transaction()):
+            reader.sql(statement)
+
+    for total in 1, 2:
+        with pytest.raises(ERRORS, match="division by zero"):
+            reader.read(lambda: block("SELECT 1 / 0"))
+        reader.read(block)
+        assert (site.sql(TOTAL), site.sql(OPEN)) == (total, 0)
+        site.package.begin_migration(site.connection)  # the next calls bypass the cache
+    reader.write()
+    with contextlib.suppress(InvalidRequestError):  # SQLAlchemy's blocks cannot be nested
+        reader.read(block)
+    assert site.sql(TOTAL) == 2
 
 
 def test_failed_commit_raises_usual_error(site: Site, driver: str) -> None:

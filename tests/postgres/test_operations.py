@@ -67,6 +67,13 @@ def test_other_role_can_only_invalidate_keys(site: Site) -> None:
     site.reader().invalidate("tag")  # runs as the owner, so it ignores the caller's search_path
 
 
+def test_install_does_not_capture_new_tables(site: Site) -> None:
+    site.package.remove(site.connection)
+    site.sql("BEGIN; CREATE ROLE raftcache SUPERUSER; SET ROLE raftcache")
+    with pytest.raises(psycopg.Error, match="search_path"):
+        site.package.install(site.connection)
+
+
 def test_owner_needs_no_superuser(site: Site) -> None:
     owner = site.reader(url=site.new_database("OWNER app"))
     owner.sql("SET ROLE app; CREATE TABLE item AS SELECT 1 id, 0 n")

@@ -148,8 +148,10 @@ class Site(Plain):
     @contextlib.contextmanager
     def entered(self, manager: Any) -> Iterator[Any]:
         if hasattr(manager, "__aenter__"):
-            yield self.wait(manager.__aenter__())
-            self.wait(manager.__aexit__(None, None, None))
+            value = self.wait(manager.__aenter__())
+            with contextlib.ExitStack() as stack:
+                stack.push(lambda *error: self.wait(manager.__aexit__(*error)))
+                yield value
         else:
             with manager as value:
                 yield value

@@ -45,15 +45,19 @@ class Django(Database):
             self._failure = error
             raise
 
+    def _can_join(self) -> bool:
+        """psycopg2 keeps only the last result, and joined statements cannot be prepared."""
+        return getattr(self.connection.connection, "prepare_threshold", 0) != 0
+
     async def query(self, *statements: str) -> Any:
         with self.connection.cursor() as cursor:
-            if hasattr(cursor, "pgresult"):
+            if self._can_join():
                 CursorWrapper.execute(cursor, ";".join(statements))
                 if hasattr(cursor, "set_result"):  # an execute wrapper may have skipped results
                     cursor.set_result(0)
                 return await last_value(cursor, BLOCKING)
             value = None
-            for statement in statements:  # psycopg2 keeps only the last result
+            for statement in statements:
                 CursorWrapper.execute(cursor, statement)
                 value = cursor.fetchone()[0] if cursor.description else value
             return value
@@ -61,7 +65,8 @@ class Django(Database):
     async def control(self, *statements: str) -> None:
         if raw := self.connection.connection:  # the function may have closed it
             with self.connection.wrap_database_errors, raw.cursor() as cursor:
-                cursor.execute(";".join(statements))
+                for statement in [";".join(statements)] if self._can_join() else statements:
+                    cursor.execute(statement)
 
 
 def attach(connection: Any, **_: Any) -> None:

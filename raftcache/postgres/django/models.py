@@ -75,6 +75,8 @@ def surplus_tables(db: Django) -> list[str]:
 def install(db: Django) -> None:
     schema.install(db)
     if missing := _missing_tables(db):
+        if db.connection.in_atomic_block:
+            db.connection.check_constraints()  # a table with deferred checks cannot be altered
         schema.install(db, *missing)
 
 
