@@ -23,6 +23,7 @@ _QUERY: Final = re.compile(
     r"|set(?!\s+transaction))\b"
 )
 _CONTROL: Final = re.compile(rf"(?is);{_SPACE}(?:begin|start|commit|end|abort|rollback)\b")
+_SAMPLE: Final = re.compile(r"(?i)\btablesample\b")
 _SAVEPOINT: Final = "SAVEPOINT raftcache_load"
 
 LOAD: Final[ContextVar[Load]] = ContextVar("raftcache.postgres.load")
@@ -73,6 +74,8 @@ class Load:
         elif not _QUERY.match(statement) or _CONTROL.search(statement):
             # A rollback to a savepoint releases the locks that show what was read.
             await self._abandon("the function writes or controls a transaction")
+        elif _SAMPLE.search(statement):  # one that selects no page changes no counter
+            await self._abandon("the function uses TABLESAMPLE")
         elif self.owns_transaction:
             release = [f"RELEASE {_SAVEPOINT}"] if self._has_savepoint else []
             self._has_savepoint = True

@@ -51,6 +51,8 @@ class Function:
         self.tables: set[str] = set()
         """The tags that the next result probably has, so that a hit needs only one query."""
         self.needs_lease = True
+        self.was_overtaken = False
+        """Whether a write has outdated the last result before it could be stored."""
         self._hits = 0
         self._reasons: collections.Counter[str] = collections.Counter()
         self._hit_s = self._miss_s = self._load_s = 0.0

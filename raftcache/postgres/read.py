@@ -221,8 +221,10 @@ class Read:
             with self._attempt(_CACHE_FAILED):
                 await self._cache.set(self._name, b"%b\n%b" % (header.encode(), data))
         # Nobody should wait for a function whose results are not stored.
-        is_storable = self._miss.level < logging.WARNING and not self._status.get("changed")
-        self._function.needs_lease = is_storable and self._load_s >= SLOW_S
+        function, is_overtaken = self._function, bool(self._status.get("changed"))
+        is_futile = self._miss.level == logging.WARNING or (is_overtaken and function.was_overtaken)
+        function.needs_lease = self._load_s >= SLOW_S and not is_futile
+        function.was_overtaken = is_overtaken
 
     async def _observe_call(self) -> bytes:
         load = Load(self._database, self._explicit_keys)

@@ -184,6 +184,23 @@ class _Session(_Connection):
             await self._call(fresh.close)
 
 
+class _UnboundSession(_Connection):
+    """A session that selects an engine for each query."""
+
+    errors = (exc.SQLAlchemyError,)
+
+    def __init__(self, session: Any, driver: Driver) -> None:
+        Database.__init__(self, session, driver)
+
+    def problem(self) -> str:
+        return "the session has no default bind"
+
+    def _connect(self) -> Any:
+        raise TypeError(f"Pass a connection, because {self.problem()}.")
+
+    argument = Database.argument
+
+
 def _ignore(*_: object) -> None:
     pass
 
@@ -209,5 +226,9 @@ def attach(engine: Any) -> None:
 
 def adapt(connection: Any, driver: Driver) -> Database:
     if hasattr(connection, "get_bind"):
+        try:
+            connection.get_bind()
+        except Exception:  # a sharded session has no specific error
+            return _UnboundSession(connection, driver)
         return _Session(connection, driver)
     return _Connection(connection, driver, getattr(connection, "sync_connection", connection))

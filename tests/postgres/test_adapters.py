@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import sqlite3
 from typing import Any
 
@@ -172,22 +173,29 @@ def test_scoped_session_keeps_its_filters_and_binds(site: Site) -> None:
     engine = reader.connection.bind
     with orm.Session(engine, binds={Item: second}) as reader.connection:
         assert "another connection" in reader.check(count, TOTAL)
+    with orm.Session(binds={Item: second}) as reader.connection:
+        assert "no default bind" in reader.check(count)
     with contextlib.closing(orm.scoped_session(orm.sessionmaker(engine))) as reader.connection:
         sqlalchemy.event.listen(reader.connection(), "do_orm_execute", hide_items)
         reader.warm(count)
 
 
 def test_alembic_migration_invalidates(site: Site, libraries: None) -> None:
-    from alembic.migration import MigrationContext, StampStep
-    from alembic.operations import Operations
+    migration, operations = map(
+        importlib.import_module, ["alembic.migration", "alembic.operations"]
+    )
 
     def migrate(old: str | None, new: str) -> None:
         def upgrade() -> None:
-            Operations(context).execute(f"CREATE OR REPLACE VIEW v AS SELECT {new} n FROM item")
+            operations.Operations(context).execute(
+                f"CREATE OR REPLACE VIEW v AS SELECT {new} n FROM item"
+            )
 
-        step = StampStep(old, new, is_upgrade=True, branch_move=old is None)
+        step = migration.StampStep(old, new, is_upgrade=True, branch_move=old is None)
         step.migration_fn = upgrade
-        context = MigrationContext.configure(owner.connection, opts={"fn": lambda *_: [step]})
+        context = migration.MigrationContext.configure(
+            owner.connection, opts={"fn": lambda *_: [step]}
+        )
         with context.begin_transaction():
             context.run_migrations()
 

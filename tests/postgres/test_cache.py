@@ -118,7 +118,7 @@ def test_reader_that_must_not_wait_takes_no_lease(
     {
         "writer": lambda: reader.write(table="other"),
         "serializable": lambda: reader.sql("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"),
-        "busy": lambda: reader.read(TOTAL, site.write),
+        "busy": lambda: [reader.read(TOTAL, site.write) for _ in range(2)],
         "uncacheable": lambda: reader.read("TABLE unlisted"),
     }[case]()
     monkeypatch.setattr(

@@ -53,6 +53,11 @@ def test_scan_of_locked_table_is_noticed(site: Site, scan: str) -> None:
     assert reader.warm("EXECUTE query", OTHER) == "changed: item"
 
 
+def test_empty_sample_of_locked_table_is_not_stored(site: Site) -> None:
+    (reader := site.reader()).sql("BEGIN; TABLE item")
+    assert "TABLESAMPLE" in reader.check(f"{TOTAL} TABLESAMPLE SYSTEM (0)", OTHER)
+
+
 def test_earlier_statements_add_no_dependency(site: Site) -> None:
     site.sql("CREATE TABLE log (id serial); CREATE TABLE empty (); CREATE VIEW v AS TABLE unlisted")
     reader = site.reader(autocommit=False)

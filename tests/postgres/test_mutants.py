@@ -179,7 +179,7 @@ MUTANTS: dict[Callable[..., None], list[tuple[Any, ...]]] = {
     ],
     cache.test_reader_that_must_not_wait_takes_no_lease: [
         ('self._status["has_written"]', "False", "writer"),
-        ("self._miss.level < logging.WARNING", "True", "uncacheable"),
+        ("self._miss.level == logging.WARNING", "False", "uncacheable"),
     ],
     copies.test_standby_serves_its_own_state: [("pg_is_in_recovery()", "false")],
     copies.test_failover_that_loses_commit_invalidates: [
