@@ -273,7 +273,7 @@ def _users() -> Iterator[object]:
     line = b"on >secret %R~a* %W~b ~c &d +@read -get +config|get (~e +set)"
     user = rules.with_rules(User(b"ann", identity=7), line.split())
     yield UserTable.create(2, 3, rules.pack_all({b"ann": user})).encode(), session_scope(user)
-    yield passwords.slow_hash(b"digest", b"salt")
+    yield passwords.slow_hash(passwords.digest_of(b"secret"), b"5a" * passwords.SALT_BYTES)
 
 
 def _peer_secret() -> Iterator[object]:

@@ -9,8 +9,10 @@ from random import Random
 from typing import Any
 
 from hypothesis import HealthCheck, given, settings
+from msgspec.structs import replace
 
 from raftcache.cache import ops
+from raftcache.cache.engine.sessions import CLIENT_PREFIX
 from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
@@ -21,6 +23,7 @@ from tests.compat.redis.same_as_valkey.family import Draw
 from tests.formats import limits, replies
 from tests.formats.logs import Log
 from tests.support.cache import strategies
+from tests.support.cache.overlay import call
 from tests.support.cache.workload import CLOCK_ORIGIN_MS, Workload
 from tests.support.reference.comparison import Comparison
 from tests.support.reference.generator import BYTES, EntryGenerator
@@ -96,6 +99,57 @@ def _long_strings(seed: int) -> Log:
     return log
 
 
+def _delayed(seed: int) -> Log:
+    """Log operations late or twice, and reuse the names of records that expire out of order."""
+    rng, delayed = Random(seed), list[Any]()
+    log = Log(f"delayed operations {seed}", CLOCK_ORIGIN_MS, idempotency_key_ttl_ms=20)
+    for _ in range(80):
+        key, name = b"k%d" % rng.randrange(6), b"%d" % rng.randrange(6)
+        ms, stamp = rng.choice((2, 10, 60)), len(log.steps)
+        until_ms, date = log.machine.time_ms + ms, log.now_us // 1000 + ms
+        writes = ops.Set(key, b"1", ms), ops.Set(key, b"1", at_ms=date), ops.Expire(key, ms)
+        write = rng.choice((*writes, ops.Incr(key)))
+        part = ops.Atomic((write, *[call("llen", b"list")] * rng.randrange(2)))
+        vote = ops.Prepare(name, ((0, until_ms),), until_ms, part, stamps=(stamp, stamp + ms))
+        choices = (
+            *(part, ops.Idempotent(name, stamp, part)),
+            ops.Idempotent(CLIENT_PREFIX + name, log.now_us, part),
+            *(ops.TakeRefreshLease(x, log.machine.read(x).version, ms) for x in (key, name)),
+            *(vote, ops.QueryVote(name, until_ms), ops.Fence(stamp - 30, stamp - ms)),
+            *(ops.Decide(name, until_ms, rng.random() < 0.7), ops.Forget((name,))),
+        )
+        delayed += as_logged(log.machine, log.entry(*rng.sample(choices, 3)))[0].ops
+        rng.shuffle(delayed)
+        log.origin_ms += rng.choice((0, 0, 0, 0, 11, -11))
+        log.write(*delayed[3:], after_ms=rng.choice((-1, 0, 1, 5)))
+        del delayed[rng.choice((3, 4)) :]
+    return log
+
+
+def _backlog(policy: str, change: str, budget: int) -> Log:
+    """Write while expiration, eviction and a ``change`` all exceed their limits per log entry."""
+    log = Log(f"backlog, {policy}, {change}, {budget} bytes", CLOCK_ORIGIN_MS, policy=policy)
+    rng, keys = Random(log.name), [b"k%d" % number for number in range(3000)]
+    log.write(*(ops.Set(key, b"0", (0, 1, 1, 2, 99)[n % 5]) for n, key in enumerate(keys)))
+    near = (b"k1",) * policy.startswith("cache")
+    reduced = replace(log.machine.settings, budget_bytes=budget, near_cache_prefixes=near)
+    if "policy" in change:
+        reduced = replace(reduced, policy=rng.choice([x for x in RULES if x != policy]))
+    if "split" in change:
+        log.write(ops.Divide())
+        for _ in range(5):
+            log.write()
+    log.write(reduced)
+    log.write(after_ms=1)
+    workload = Workload(rng, log.machine)
+    workload.keys = keys
+    for index in range(12):
+        log.append(log.entry() if index % 4 == 3 else as_logged(log.machine, workload.entry())[0])
+        if index == 1:
+            log.add("restart")
+    return log
+
+
 def _drawn(name: str, strategy: Any) -> list[Log]:
     logs: list[Log] = []
 
@@ -120,6 +174,10 @@ def operations() -> Iterator[Log]:
     yield from _drawn("strings", strategies.logs(strategies.operations))
     yield from _drawn("transactions", strategies.logs(strategies.fastpath_transactions))
     yield from _drawn("invalid operations", strategies.wild_logs())
+    yield from map(_delayed, range(8))
+    backlogs = product(("cache-lru", "volatile-ttl"), ("split", "policy"), (30_000, 330_000))
+    yield from (_backlog(*each) for each in backlogs)
+    yield _backlog("allkeys-s3fifo", "split and policy", 330_000)
 
 
 def _call(log: Log, *argv: Any, resp3: bool = False) -> Reply:

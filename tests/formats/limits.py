@@ -377,9 +377,13 @@ def _sessions() -> Iterator[Log]:
     yield log
 
     log = Log("sessions of many users")
-    names = enumerate(_keys(horizons.MAX_USERS + 3, sessions.CLIENT_PREFIX), log.now_us + 1)
-    log.write(*(Idempotent(name + b" ", date, write) for date, name in names))
-    late = [Idempotent(sessions.CLIENT_PREFIX, log.now_us + n, write) for n in range(8)]
+    names = _keys(horizons.MAX_USERS + 3, sessions.CLIENT_PREFIX)
+    sent = [Idempotent(x + b" ", log.now_us + 2 * n, write) for n, x in enumerate(names, 1)]
+    log.write(sent[0], replace(sent[0], seq=sent[0].seq + sessions.SPARE_OFFSET_US), *sent[1:])
+    log.write(ops.Divide())
+    log.write(ops.Detach(1))
+    log.follow_child()
+    late = [Idempotent(sessions.CLIENT_PREFIX, log.now_us + n, write) for n in range(12)]
     log.write(replace(log.machine.settings, max_idempotency_keys=1), *late)
     yield log
 
@@ -398,7 +402,9 @@ def _leases() -> Iterator[Log]:
     for length in 256, 255, 0:
         log.write(ops.RevokeRefreshLeases(b"a" * length))
     log.write(*(take(key, 0, 5) for key in _keys(refresh_leases.MAX_LEASES + 1)))
-    log.wait_around(5)
+    log.write(take(b"short", 0, 1))
+    log.write(take(b"short", 0, 1), after_ms=1)  # replaces an expired lease in a full table
+    log.wait_around(4)
     yield log
 
 
@@ -599,6 +605,7 @@ def _varied_effects(log: Log) -> list[ops.Effects]:
         ),
         *(replace(op, entries=x, unix_ms=ms) for x in range(4) for ms in _around(unix_ms)),
         *(replace(op, time_ms=x) for x in (None, -1, *_around(time_ms + 2))),
+        replace(op, unix_ms=unix_ms - 20, changes=(replace(change, ttl_ms=0, at_ms=unix_ms + 9),)),
         *(replace(op, reads=((b"old", ~x),)) for x in _around(version - 2)),
         *(replace(op, leases=((b"k", x),)) for x in (0, version)),
         *(replace(op, steps=x) for x in _around(0, 2**32)),

@@ -7,6 +7,7 @@ A replay reads only the recorded bytes, so the generators may change freely.
 from __future__ import annotations
 
 import lzma
+import re
 import sys
 from collections.abc import Iterable, Sequence
 from itertools import islice
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
 from zlib import crc32
 
-from msgspec import msgpack
+from msgspec import MsgspecError, msgpack
 from msgspec.structs import replace
 
 from raftcache.cache import Machine, ops
@@ -32,7 +33,7 @@ SEED: Final = 2**62 + 1
 SMALL_STATE_BYTES: Final = 12_000
 """A state up to this size is compared in full after every log entry."""
 
-Action = Literal["apply", "evaluate", "read", "compare", "install", "adopt"]
+Action = Literal["apply", "evaluate", "read", "compare", "restart", "install", "adopt"]
 """The methods of ``Player``."""
 
 
@@ -110,6 +111,11 @@ class Player:
 
     def compare(self, _: bytes) -> bytes:
         return b"".join(self.machine.snapshot())
+
+    def restart(self, _: bytes) -> bytes:
+        """Like ``install``, but with the replica's own snapshot, which keeps the file small."""
+        snapshot = self.compare(b"")
+        return snapshot if self.leads else self.install(snapshot)
 
     def install(self, snapshot: bytes) -> bytes:
         if not self.leads:
@@ -196,7 +202,7 @@ class Log:
 def encode(logs: Iterable[Log]) -> bytes:
     content = {}
     for log in logs:
-        log.add("compare")
+        log.add("restart")
         assert log.name not in content
         content[log.name] = log.steps
     return lzma.compress(msgpack.encode(content), preset=3)
@@ -206,19 +212,28 @@ def load(path: Path) -> dict[str, list[Step]]:
     return msgpack.decode(lzma.decompress(path.read_bytes()), type=dict[str, list[Step]])
 
 
+def _describe(step: Step) -> str:
+    """Return the input with the names of its operations and fields, and long values shortened."""
+    try:
+        text = repr(ops.decode_command(step.data))
+    except (MsgspecError, ValueError):  # a read, or the encoding has changed
+        text = repr(msgpack.decode(step.data))
+    return re.sub(r"([^ ]{60})[^ ]{20,}", r"\1...", text)[:2000]
+
+
 def replay(path: Path, *, leads: bool) -> None:
     """Raise an error at the first step whose outcome differs from the recorded one."""
     for name, steps in load(path).items():
-        player, last = Player(leads=leads), b""
+        player, last = Player(leads=leads), steps[0]
         for index, step in enumerate(steps):
-            last = step.data if step.action in ("apply", "evaluate", "read") else last
+            last = step if step.action in ("apply", "evaluate", "read") else last
             try:
                 actual = player.play(step.action, step.data)
                 assert actual.state == step.state, "the state differs"
                 assert not leads or actual.results == step.results, "the results differ"
             except Exception as error:
                 error.add_note(f"{path}: log {name!r}, step {index} ({step.action})")
-                error.add_note(f"Last input: {msgpack.decode(last)!r:.1000}\n{ADVICE}")
+                error.add_note(f"Last input: {_describe(last)}\n{ADVICE}")
                 raise
 
 
