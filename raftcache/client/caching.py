@@ -38,6 +38,7 @@ from raftcache.client.drivers import BLOCKING, Driver, propagate_interruption
 from raftcache.client.errors import (
     Conflict,
     Error,
+    Forbidden,
     InvalidRequest,
     NotApplied,
     OutcomeUnknown,
@@ -388,7 +389,8 @@ class CachedFunction(Generic[P, R]):
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Delete the cached result for these arguments.
 
-        A call in progress does not store its result. The errors are those of `Namespace.delete`.
+        It also deletes the results for the same text in another type, such as `"7"` for `7`. A call
+        in progress does not store its result. The errors are those of `Namespace.delete_many`.
 
         Returns:
             Whether a result was cached. For an `async def` function, await it.
@@ -396,12 +398,8 @@ class CachedFunction(Generic[P, R]):
         keys = self._recaching.keys
         if args and not self._bound:
             _check_receiver(self._function, args[0])
-        key = self.key(*args, **kwargs)
-
-        async def delete() -> bool:
-            return key is not None and await keys.delete(key)
-
-        return keys._driver.expose(delete())
+        names = self._key_format.variants(self._bound + args, kwargs)
+        return keys._driver.expose(keys._resumable(lambda: _delete_variants(keys, names)))
 
     @overload
     def __get__(self, instance: None, owner: Any = None) -> CachedFunction[P, R]: ...
@@ -422,6 +420,17 @@ class CachedFunction(Generic[P, R]):
         if self._bound:
             return getattr, (self._bound[0], self._function.__name__)
         return self._function.__qualname__
+
+
+async def _delete_variants(keys: Operations[Any], names: list[Key]) -> bool:
+    if len(names) != 1:
+        with contextlib.suppress(Forbidden):  # ``~tenant:7:*`` permits only some of the variants
+            return await keys.delete_many(names) > 0
+    existed = await keys.delete(names[0])
+    for name in names[1:]:
+        with contextlib.suppress(Forbidden):
+            existed |= await keys.delete(name)
+    return existed
 
 
 def _check_receiver(method: Callable[..., object], receiver: object) -> None:

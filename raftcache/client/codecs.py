@@ -122,16 +122,20 @@ def _reject_iterators(value: Any, seen: set[int]) -> None:
 class _Untyped:
     """Stores ``bytes`` unchanged, and other values as marked JSON."""
 
-    def __init__(self) -> None:
+    def __init__(self, may_be_bytes: bool) -> None:
         import json
 
-        self._json = json
+        self._json, self._may_be_bytes = json, may_be_bytes
 
     def dumps(self, value: Any) -> bytes:
         return value if type(value) is bytes else _JSON + self._json.dumps(value).encode()
 
     def loads(self, data: bytes) -> Any:
-        return self._json.loads(data[len(_JSON) :]) if data.startswith(_JSON) else data
+        if data.startswith(_JSON):
+            return self._json.loads(data[len(_JSON) :])
+        if data.startswith(COMPRESSED) or not self._may_be_bytes:
+            raise ValueError("The value was stored with another codec.")
+        return data
 
 
 class Declared:
@@ -166,7 +170,7 @@ class Declared:
             # Pydantic may be missing, or may not support the type.
             with contextlib.suppress(ImportError, TypeError, RuntimeError, NameError):
                 return _codec_of_type(kind)
-        return _Untyped() if codec is None else codec
+        return _Untyped(may_be_bytes=not is_typed) if codec is None else codec
 
 
 class Compressing:

@@ -68,7 +68,9 @@ def is_faithful(original: Any, decoded: Any) -> bool:
 def _matches(a: Any, b: Any, seen: dict[tuple[int, int], object], is_state: bool) -> bool:
     """``seen`` ends cycles, and keeps objects alive so that their IDs stay unique."""
     if (kind := type(a)) is not type(b):
-        return kind is int and type(b) is float and a == b  # as in ``price: float = 0``
+        generic = getattr(type(b), "__pydantic_generic_metadata__", {})
+        if generic.get("origin") is not kind:  # ``Page`` may become the declared ``Page[Item]``
+            return kind is int and type(b) is float and a == b  # as in ``price: float = 0``
     if a is b or kind in (str, int, bytes, bool, NoneType, object):
         return a is b or bool(a == b)
     if kind in (float, datetime, time):  # a codec may use its own class for UTC offsets

@@ -6,7 +6,8 @@ A field has one of two forms, so a key can be parsed from left to right in only 
   and it ends at the first occurrence of the text before the next field.
 - The *exact* form starts with a quote or a bracket, unlike any plain form, and ends at its match.
 
-Both are the same in every process, because ``invalidate`` must find the key.
+Both are the same in every process, because ``invalidate`` must find the key. It also deletes the
+key's *variants*, because an ID often reaches a reader as ``"7"`` and a writer as ``7``.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ from __future__ import annotations
 import _string  # type: ignore[import-not-found]
 import hashlib
 import inspect
+import itertools
 import re
 import string
 from collections.abc import Callable, Iterable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, EnumType
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import PurePath
 from types import NoneType
@@ -33,6 +35,8 @@ from raftcache.client.operations import Key
 
 MAX_LENGTH: Final = 1024
 """The rest of a longer key is replaced by its digest."""
+MAX_VARIANTS: Final = 256
+"""Their number is exponential in the number of fields."""
 _OPENERS: Final = ("'", '"', "(", "[", "{", "<")
 _LITERALS: Final = frozenset((NoneType, bool, int, float, UUID, date, datetime, time))
 """Types that can be recognized by their text."""
@@ -42,12 +46,21 @@ _is_literal: Final = re.compile(
 ).fullmatch
 _SCALARS: Final = frozenset((str, bytes, Decimal, timedelta, IPv4Address, IPv6Address))
 """Types whose text identifies a value only if the type is known."""
+_is_identifier: Final = re.compile(r"[\w .:+/@-]*").fullmatch
+"""Excludes the text of a model, whose contents must not appear in a key."""
 _has_surrogate: Final = re.compile("[\ud800-\udfff]").search
 _has_address: Final = re.compile(r" at 0x[\da-fA-F]{6,}>").search
 
 
 def _digest(data: Key) -> str:
     return hashlib.sha256(ascii(data).encode()).hexdigest()
+
+
+def _shorten(key: Any) -> Key:
+    if len(key) > MAX_LENGTH:
+        digest = _digest(key)
+        key = key[:MAX_LENGTH] + (digest if isinstance(key, str) else digest.encode())
+    return key or "''"
 
 
 def _exact(value: Any) -> str:
@@ -79,9 +92,8 @@ def _exact(value: Any) -> str:
     return f"<{kind.__name__} {_digest(_exact([kind, text, state_of(value)]))}>"
 
 
-def _scalar_type(annotation: Any) -> Any:
+def _scalar_type(kinds: list[Any]) -> Any:
     """Return the type that has the plain form instead of ``_LITERALS``, if any."""
-    kinds = [x for x in alternatives(annotation) if x is not NoneType]
     kind = getattr(kinds[0], "__supertype__", kinds[0]) if len(kinds) == 1 else None
     if not isinstance(kind, type):
         return None
@@ -99,12 +111,44 @@ class _Field:
         self.parameter, path = _string.formatter_field_name_split(field)
         self.path, self.suffix, self.is_last = [*path], "", False
         self._spec, self._is_repr = spec, conversion in ("r", "a")
+        self.kinds: list[Any] = []
+        """The alternatives of the parameter's annotation, except None."""
         self.declared: Any = None
+
+    def value(self, arguments: Mapping[str, Any]) -> Any:
+        value = arguments[self.parameter]
+        for is_attribute, name in self.path:
+            value = getattr(value, name) if is_attribute else value[name]
+        if type(value) is str or type(value) in _LITERALS:
+            return value
+        if isinstance(value, Enum) and self.kinds == [type(value.value)] and value == value.value:
+            return value.value
+        return UUID(int=value.int) if isinstance(value, UUID) else value  # asyncpg has a subclass
+
+    def variants(self, value: Any) -> list[str]:
+        """Return the text of ``value``, and then those of its equivalents in other types."""
+        if (own := self.format(value)) is None:
+            return []
+        text = str(value.value if isinstance(value, Enum) else value)
+        if type(value) in (NoneType, bool) or not (isinstance(value, str) or _is_identifier(text)):
+            return [own]
+        values: list[Any] = [str.__str__(text)]
+        for parse in int, float, UUID, date.fromisoformat, datetime.fromisoformat:
+            try:
+                if str(parsed := parse(text)) == text:
+                    values.append(parsed)
+            except ValueError:
+                continue
+        if isinstance(self.declared, EnumType):
+            members: Any = self.declared
+            values += [x for x in members if str(x.value) == text]
+        texts = [own, *map(self.format, values)]
+        if self.declared not in (None, type(value)):
+            texts.append(text + self.suffix)
+        return [*dict.fromkeys(x for x in texts if x is not None)]
 
     def format(self, value: Any) -> str | None:
         """Return the text with the suffix, or None if ``value`` has no stable text."""
-        for is_attribute, name in self.path:
-            value = getattr(value, name) if is_attribute else value[name]
         try:
             if (plain := self._plain(value)) is not None:
                 text = plain + self.suffix
@@ -177,7 +221,9 @@ class KeyFormat:
             if "{" in (spec or ""):
                 raise TypeError(f"The field {{{name}}} contains another. Use a key function.")
             if not field.path:
-                field.declared = _scalar_type(annotation_of(function, name, scope))
+                kinds = alternatives(annotation_of(function, name, scope))
+                field.kinds = [x for x in kinds if x is not NoneType]
+                field.declared = _scalar_type(field.kinds)
         if self._fields:
             self._fields[-1].is_last = True
 
@@ -197,7 +243,7 @@ class KeyFormat:
         arguments = self._bind(args, kwargs)
         key: Any = self._prefix
         for field in self._fields:
-            if (text := field.format(arguments[field.parameter])) is None:
+            if (text := field.format(field.value(arguments))) is None:
                 return None
             key += text
         if self._function is not None:
@@ -205,7 +251,12 @@ class KeyFormat:
             key = self._function(*bound.args, **bound.kwargs)
             if _has_address(to_bytes(key, "key").decode("latin-1")):
                 return None
-        if len(key) > MAX_LENGTH:
-            digest = _digest(key)
-            key = key[:MAX_LENGTH] + (digest if isinstance(key, str) else digest.encode())
-        return key or "''"
+        return _shorten(key)
+
+    def variants(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[Key]:
+        """Return the keys to invalidate, starting with that of the call."""
+        if self._function is not None:
+            return [] if (key := self.key(args, kwargs)) is None else [key]
+        arguments = self._bind(args, kwargs)
+        texts = itertools.product(*(x.variants(x.value(arguments)) for x in self._fields))
+        return [_shorten(self._prefix + "".join(x)) for x in itertools.islice(texts, MAX_VARIANTS)]

@@ -11,21 +11,23 @@ import zlib
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
-from http import HTTPStatus
-from typing import Any
+from http import HTTPMethod, HTTPStatus
+from typing import Any, Generic, TypeVar
+from uuid import UUID
 
 import msgspec
 import pytest
 from pydantic import BaseModel, Field, SecretStr, TypeAdapter
 
-from raftcache import Error, Uncached
+from raftcache import Error, Forbidden, Uncached
 from raftcache.client import codecs
 from raftcache.testing.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.integration
+T = TypeVar("T")
 
 
 class Product(BaseModel):
@@ -36,6 +38,14 @@ class Product(BaseModel):
 
 
 class Special(Product):
+    pass
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T]
+
+
+class DriverUUID(UUID):
     pass
 
 
@@ -99,6 +109,57 @@ def test_ordinary_results_are_stored(keys: Any) -> None:
         assert repr(call_twice(keys, *case)) == repr(([case[2]] * 2, 1)), case
     result = 0, datetime(2026, 1, 1, tzinfo=UTC)
     assert call_twice(keys, None, tuple[float, datetime], result) == ([result] * 2, 1)
+
+
+def test_generic_model_needs_no_parameters(keys: Any) -> None:
+    page = Page(items=[Product()])
+    assert call_twice(keys, None, Page[Product], page) == ([page] * 2, 1)
+    assert call_twice(keys, None, Page[Product], Page(items=[Special()]))[1] == 2
+
+
+def test_value_of_another_codec_is_not_returned_as_bytes(keys: Any, monkeypatch: Any) -> None:
+    for compress in True, None:
+        assert keys.cached("a", compress=compress)(lambda: [0] * 1000)() == [0] * 1000
+
+    def prices() -> dict[str, float]:
+        return {}
+
+    keys.set("b", "{}")  # as by a process with Pydantic
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    assert keys.cached("b")(prices)() == {}
+
+
+def test_invalidate_accepts_the_same_value_in_another_type(keys: Any) -> None:
+    def function(a: Any, b: int) -> None:
+        if not b:
+            cached.invalidate(invalidated, "0")
+
+    uuid, day = UUID(int=1), date(2026, 1, 2)
+    for annotation, *values in [
+        *((kind, x, str(x)) for x in (7, 1.5, uuid, day) for kind in (Any, str)),
+        *((kind, HTTPMethod.GET, "GET") for kind in (HTTPMethod, str)),
+        *((kind, HTTPStatus.OK, 200) for kind in (HTTPStatus, int)),
+        (Decimal, Decimal("1.50"), "1.50"),
+        (UUID, uuid, DriverUUID(int=1)),
+    ]:
+        function.__annotations__["a"] = annotation
+        cached = keys.cached("{a}:{b}")(function)
+        for called, invalidated in values, values[::-1]:
+            cached(called, 1)
+            assert not cached.invalidate(invalidated, 2)
+            assert cached.invalidate(invalidated, 1) is True, (annotation, called)
+    cached(called, 0)  # invalidated during its computation
+    assert not [*keys.keys()]
+
+
+def test_invalidate_needs_permission_only_for_its_own_key(shared: Cluster) -> None:
+    shared.client().command("ACL", "SETUSER", "seven", "on", ">sesame", "~tenant:7:*", "+@all")
+    with shared.client(user="seven", password="sesame", near=None) as user:
+        cached = user.cached("tenant:{a}:{b}")(lambda a, b: b)
+        assert cached(7, "1") and cached.invalidate(7, 1)
+        with pytest.raises(Forbidden):
+            cached.invalidate(8, 1)
+    shared.client().command("ACL", "DELUSER", "seven")
 
 
 def test_changed_results_are_returned_and_logged_once(keys: Any, caplog: Any) -> None:
