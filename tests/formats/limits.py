@@ -377,8 +377,8 @@ def _sessions() -> Iterator[Log]:
     yield log
 
     log = Log("sessions of many users")
-    names = _keys(horizons.MAX_USERS + 3, sessions.CLIENT_PREFIX)
-    sent = [Idempotent(x + b" ", log.now_us + 2 * n, write) for n, x in enumerate(names, 1)]
+    users = _keys(horizons.MAX_USERS + 3, sessions.CLIENT_PREFIX)
+    sent = [Idempotent(x + b" ", log.now_us + 2 * n, write) for n, x in enumerate(users, 1)]
     log.write(sent[0], replace(sent[0], seq=sent[0].seq + sessions.SPARE_OFFSET_US), *sent[1:])
     log.write(ops.Divide())
     log.write(ops.Detach(1))
