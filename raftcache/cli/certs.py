@@ -99,4 +99,5 @@ def revoke(
     with _handle_errors():
         count = CaDirectory(directory).revoke(name)
     revoked = f"revoked {count} certificate{'s' if count > 1 else ''} for {name}"
-    echo(f"{directory / 'ca.crl'}: {revoked}; copy this file to tls_crl_file on every node")
+    remedy = "copy this file to tls_crl_file and peer_crl_file on every node"
+    echo(f"{directory / 'ca.crl'}: {revoked}; {remedy}")

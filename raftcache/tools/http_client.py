@@ -125,9 +125,10 @@ def configured_password() -> str | None:
 
 def describe_auth_failure() -> str:
     """Return the message for status 401."""
-    if configured_password() is None:
-        return "authentication required: set RAFTCACHE_PASSWORD"
     path, user = _getenv("PASSWORD_FILE"), configured_user()
+    if configured_password() is None:
+        cause = f"{path} is empty; correct it, or " if path else ""
+        return f"authentication required: {cause}set RAFTCACHE_PASSWORD"
     source = "RAFTCACHE_PASSWORD" if _getenv("PASSWORD") else f"password in {path}"
     return f"authentication failed: invalid {source}" + (f" for user {user}" if user else "")
 

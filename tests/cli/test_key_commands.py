@@ -227,6 +227,9 @@ def test_password_is_read_only_from_environment(stub: StubFactory, tmp_path: Pat
     (file := tmp_path / "password").write_text("x\n")
     wrong = raftcache("get", "k", "--url", node.url, RAFTCACHE_PASSWORD_FILE=str(file))
     assert f"invalid password in {file}" in wrong.stderr.decode()
+    file.write_text("\n")
+    empty = raftcache("get", "k", "--url", node.url, RAFTCACHE_PASSWORD_FILE=str(file))
+    assert f"{file} is empty" in empty.stderr.decode()
     output = raftcache("get", "k", "--url", node.url.replace("//", "//default:sesame@"))
     assert output.returncode == 2
     assert b"RAFTCACHE_PASSWORD" in output.stderr and b"sesame" not in output.stderr

@@ -12,6 +12,7 @@ import pytest
 from docs.generate.errors import RESP_CODES
 from docs.generate.pages import GENERATORS, render_page
 from raftcache.config import reference
+from raftcache.config.tuning import Tuning
 from tests.support.docs.pages import read
 from tests.support.paths import ROOT
 
@@ -41,6 +42,12 @@ def test_missing_entry_is_reported_with_its_remedy(
     monkeypatch.setattr("docs.generate.pages.GENERATORS", {tmp_path / "page.md": generator.render})
     with pytest.raises(SystemExit, match=f"{subject}.* {table} in docs/generate/{module}.py"):
         runpy.run_module("docs.generate")
+
+
+def test_operator_guides_name_no_internal_parameter() -> None:
+    """A node rejects them in its configuration."""
+    text = "".join(page.read_text() for page in (ROOT / "docs/operate").glob("*.md"))
+    assert not {*re.findall(r"`(\w+)", text)} & {*Tuning.model_fields}
 
 
 def test_setting_without_section_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -123,7 +123,8 @@ def test_revoke_by_name_includes_earlier_certificates(cert_directory: CaDirector
     earlier = Path(shutil.copy(cert_directory.files("app")[0], cert_directory.path / "earlier"))
     cert_directory.issue("app", node=False)
     assert "revoked 2 certificates for app" in certs(cert_directory.path, "revoke", "app")[1]
-    assert certs(cert_directory.path, "revoke", str(cert_directory.files("n1")[0]))[0] == 0
+    status, output = certs(cert_directory.path, "revoke", str(cert_directory.files("n1")[0]))
+    assert status == 0 and "peer_crl_file" in output
     revoked = {
         each.serial_number for each in x509.load_pem_x509_crl(cert_directory.crl.read_bytes())
     }
