@@ -65,6 +65,7 @@ def test_all_nodes_serve_despite_broken_link(size: int, groups: int, fault: str)
 
 def test_flapping_link_moves_leaders_once() -> None:
     stage = Stage()
+    stage.until(lambda: (stage.leader(0), stage.leader(1)) == ("n1", "n2"))
     ends, before = (stage.leader(0), stage.leader(1)), terms(stage)
     for _ in range(3):
         cut(stage, *ends, CutMode.REFUSE)
@@ -79,6 +80,7 @@ def test_flapping_link_moves_leaders_once() -> None:
 @pytest.mark.parametrize(("mode", "down_s"), [(CutMode.REFUSE, 1), (CutMode.STALL, 3)])
 def test_leaders_leave_link_with_short_outages(mode: CutMode, down_s: float) -> None:
     stage = Stage()
+    stage.until(lambda: (stage.leader(0), stage.leader(1)) == ("n1", "n2"))
     before = terms(stage)
     for _ in range(5):
         cut(stage, "n1", "n2", mode)

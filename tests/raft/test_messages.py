@@ -37,6 +37,7 @@ FIELDS: dict[Any, st.SearchStrategy[Any]] = {
     list[tuple[int, int, int]]: st.lists(st.tuples(NUMBERS, NUMBERS, NUMBERS), max_size=5),
     list[tuple[bytes, int]]: st.lists(st.tuples(st.binary(max_size=50), NUMBERS), max_size=5),
     dict[str, int]: st.dictionaries(st.text(max_size=10), NUMBERS, max_size=5),
+    dict[str, tuple[str, int]]: st.dictionaries(NAMES, st.tuples(NAMES, NUMBERS), max_size=3),
     tuple[int, int]: st.tuples(NUMBERS, NUMBERS),
     tuple[int, ...]: st.lists(NUMBERS, max_size=3).map(tuple),
     tuple[str, ...]: st.lists(NAMES, max_size=3).map(tuple),
