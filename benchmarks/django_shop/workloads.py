@@ -56,6 +56,7 @@ def reconnect() -> None:
 
 def execute(statement: str) -> None:
     """Run a statement unnoticed by Django, as another program would."""
+    connection.ensure_connection()
     connection.connection.execute(statement)
 
 

@@ -128,7 +128,7 @@ def _overview(run_summary: dict[str, Any]) -> str:
         text += f" Of {due:,} requests, {_percent(run_summary['availability'])} succeeded."
     if unsent := run_summary["unsent"]:
         text += (
-            f" Of the {run_summary['failed']:,} that failed, {unsent:,} were never sent, because"
+            f" Of the {run_summary['failed']:,} that failed, {unsent:,} could not be sent, because"
             " earlier requests were still in progress."
         )
     return text
