@@ -9,6 +9,8 @@ from typing import Final, NamedTuple
 from raftcache.client import Error
 
 MAX_FUNCTIONS: Final = 1000
+UNENCODABLE: Final = "the codec rejected the result"
+UNDECODABLE: Final = "the stored result cannot be decoded"
 log: Final = logging.getLogger("raftcache.postgres")
 
 
@@ -68,7 +70,11 @@ class Function:
         self._miss_s += seconds
         self._load_s += load_s
         event = "miss" if miss.level == logging.DEBUG else "result not stored"
-        reason = f"{miss.reason} ({miss.error!r})" if miss.error else miss.reason
+        reason = miss.reason
+        if reason in (UNENCODABLE, UNDECODABLE):  # the error's message can contain the result
+            reason += f" ({type(miss.error).__name__})"
+        elif miss.error:
+            reason += f" ({miss.error!r})"
         log.log(level, "%s: function=%s reason=%s", event, self.name, reason)
         if strict and miss.level == logging.WARNING:
             raise NotCached(f"Cannot cache {self.name}: {reason}.") from miss.error

@@ -17,12 +17,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftcache.client import AsyncNamespace, Conflict, Uncached
+from raftcache.client.codecs import ModelCodec
 from raftcache.client.drivers import propagate_interruption
+from raftcache.client.introspection import is_faithful
 from raftcache.client.options import Duration
 from raftcache.client.stats import Counters
 from raftcache.postgres.connections import Database
 from raftcache.postgres.loads import Load, is_nested
-from raftcache.postgres.outcomes import Function, Miss
+from raftcache.postgres.outcomes import UNDECODABLE, UNENCODABLE, Function, Miss
 from raftcache.postgres.schema import key_tag, numbers, texts
 
 FORMAT: Final = 2
@@ -177,7 +179,7 @@ class Read:
                 self._result = self._values._decode(data)
         except Exception as error:
             propagate_interruption(error)
-            self._miss = Miss("the stored result cannot be decoded", logging.DEBUG, error)
+            self._miss = Miss(UNDECODABLE, logging.DEBUG, error)
 
     def _predict(self, tables: Iterable[str]) -> None:
         both = self._function.tables.union(tables)
@@ -276,12 +278,16 @@ class Read:
             self._result = await self._database.call(self._load, argument)
             try:
                 data = self._values._encode(self._result)
-                self._result = self._values._decode(data)
+                decoded, codec = self._values._decode(data), self._values._format[0]
+                if isinstance(codec, ModelCodec) and not is_faithful(self._result, decoded):
+                    self._refuse("the result does not survive the codec")
+                else:
+                    self._result = decoded
             except self._database.errors:
                 raise
             except Exception as error:
                 propagate_interruption(error)
-                self._refuse("the codec rejected the result", error)
+                self._refuse(UNENCODABLE, error)
         self._load_s = self._driver.monotonic() - started_at
         return data
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from cachetools import LRUCache
+from pydantic import BaseModel, Field, SecretStr
 
 import raftcache
 from raftcache.client.request import Request
@@ -180,7 +181,38 @@ def test_unencodable_result_is_returned(site: Site) -> None:
     assert site.reader().check(lambda: lock, TOTAL) == "the codec rejected the result"
 
 
+class Account(BaseModel):
+    token: SecretStr | None = None
+    is_blocked: bool = Field(default=False, exclude=True)
+    extra: Any = None
+
+
+class Admin(Account):
+    pass
+
+
+def test_model_that_its_codec_changes_is_not_stored(site: Site) -> None:
+    reader = site.reader(codec=Account)
+    for model in (
+        Account(token=SecretStr("x")),
+        Account(is_blocked=True),
+        Account(extra=()),
+        Admin(),
+    ):
+        assert reader.check(model.model_copy, TOTAL) == "the result does not survive the codec"
+    reader.warm(Account, TOTAL)
+
+
 # -- Reports
+
+
+def test_log_omits_values_in_codec_errors(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "raftcache.postgres")
+    steps = "SELECT 'private'", TOTAL
+    assert site.reader(codec=Account).check(*steps) == "the codec rejected the result"
+    site.reader().warm(*steps)
+    assert site.reader(codec=Account).check(Account, TOTAL) == "the stored result cannot be decoded"
+    assert "ValidationError" in caplog.text and "private" not in caplog.text
 
 
 def test_each_read_is_counted_once(site: Site) -> None:

@@ -111,11 +111,16 @@ class Site(Plain):
         return plain
 
     def reader(
-        self, driver: str = "psycopg", url: str = "", autocommit: bool = True, **options: Any
+        self,
+        driver: str = "psycopg",
+        url: str = "",
+        autocommit: bool = True,
+        codec: Any = pickle,
+        **options: Any,
     ) -> Reader:
         connection = self.wait(_connect(driver, url or self.url, autocommit))
         self.stack.callback(lambda: self.wait(connection.close()))
-        values = self.client.namespace(self.prefix, codec=pickle, ttl=600)
+        values = self.client.namespace(self.prefix, codec=codec, ttl=600)
         if driver.startswith("async"):
             return Reader(self, connection, self.package.AsyncPostgresCache(values.aio, **options))
         return Reader(self, connection, self.package.PostgresCache(values, **options))
