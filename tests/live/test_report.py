@@ -46,6 +46,10 @@ class Tags(HTMLParser):
             assert self.open.pop() == tag
 
 
+def test_availability_is_not_rounded_up() -> None:
+    assert results.format_percent(results._success_rate(10**6, 1)) == "99.999%"
+
+
 def test_availability_is_attributed_by_due_time() -> None:
     measurements = Measurements()
     for at in (0.05, 1.05, 1.15, 1.25, 2.05):

@@ -249,7 +249,8 @@ def _subtract_spans(spans: list[TimeSpan], excluded: list[TimeSpan]) -> list[Tim
 
 
 def _success_rate(total: int, failed: int) -> float | None:
-    return round(1 - failed / total, 5) if total else None
+    """Round down, so that 1 means that no request failed."""
+    return (total - failed) * 10**5 // total / 10**5 if total else None
 
 
 def _significant(value: float) -> float | None:
