@@ -360,7 +360,7 @@ def build_options(
         raise UsageError("--tls requires --system local or netns")
     elastic = any(name.partition("-")[0] == "members" for name in families)
     needs_pressure = not {*workloads.NEEDS_MEMORY_PRESSURE}.isdisjoint(names)
-    if not arguments.soak or not {"all", "pressure"}.isdisjoint(families):
+    if not arguments.soak or not {"all", "pressure", "lag"}.isdisjoint(families):
         needs_pressure |= not {"all", "keys"}.isdisjoint(names)
     return SystemOptions(
         nodes=arguments.nodes,

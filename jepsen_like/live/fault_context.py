@@ -69,6 +69,8 @@ class FaultContext:
         """See ``RunOutcome.leaders``."""
         self.pressure = 0
         """Number of active memory pressure faults, during which the ``Filler`` forces evictions."""
+        self.filled_bytes = 0
+        """Total size of the acknowledged writes of the ``Filler``."""
         self.finished = False
         """Whether the fault injection phase has ended."""
         self.operator_lock = asyncio.Lock()

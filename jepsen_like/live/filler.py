@@ -74,6 +74,7 @@ class Filler:
                     clients[endpoint] = system.connect(*endpoint)
                 try:
                     await clients[endpoint].invoke("set", rng.choice(keys), (value,), TIMEOUT_S)
+                    context.filled_bytes += len(value)
                 except (Rejected, OutcomeUnknown):
                     pause_s = ERROR_PAUSE_S
                 await asyncio.sleep(pause_s)

@@ -23,6 +23,7 @@ from jepsen_like.faults.schedule import Fault
 from jepsen_like.live import membership
 from jepsen_like.live.fault_context import Action, FaultContext
 from jepsen_like.live.system import FaultKind, Link, System
+from raftcache.config.memory import MIN_RESERVE_BYTES
 
 NodeSelector = Callable[[FaultContext, random.Random], Awaitable[list[str]]]
 FIRST_FAULT_DELAY_S: Final = 2.0
@@ -30,6 +31,8 @@ MAX_EPISODE_S: Final = 8.0
 QUIET_S: Final = (2.0, 4.0)
 """Minimum and maximum length of the fault-free period between two sets of overlapping faults."""
 FULL_DISK_S: Final = 10.0
+LAG_STEP_S: Final = 4.0
+MAX_LAG_STEPS: Final = 8
 
 
 def _shuffled(context: FaultContext, rng: random.Random) -> list[str]:
@@ -219,6 +222,24 @@ async def _pressure(context: FaultContext, rng: random.Random, seconds: float) -
             context.pressure -= 1
 
 
+async def _lag(context: FaultContext, rng: random.Random, seconds: float) -> None:
+    """Keep a replica of the filled group down until it needs a snapshot to catch up."""
+    del seconds
+    if nodes := context.reserve_for_restart([rng.choice(context.system.replicas[-1])]):
+        async with context.fault("lag", " ".join(nodes)), context.down(nodes):
+            target = context.filled_bytes + MIN_RESERVE_BYTES
+            context.pressure += 1
+            try:
+                for _ in range(MAX_LAG_STEPS):
+                    before = context.filled_bytes
+                    await context.sleep(LAG_STEP_S)
+                    # Writes stop if another fault has removed the quorum.
+                    if context.filled_bytes >= target or context.filled_bytes == before:
+                        break
+            finally:
+                context.pressure -= 1
+
+
 async def _slow_disk(context: FaultContext, rng: random.Random, seconds: float) -> None:
     node, slow_s = rng.choice(context.nodes), rng.choice((0.02, 0.1, 0.5))
     async with context.fault("disk-slow", f"{node}: {slow_s * 1000:g} ms"):
@@ -293,6 +314,7 @@ NEMESES: Final[dict[str, Nemesis]] = {
     "transfer": Nemesis(_transfers("transfer", (0.3, 1.0)), _K.TRANSFER),
     "transfer-storm": Nemesis(_transfers("transfer-storm", (0.0, 0.02)), _K.TRANSFER),
     "pressure": Nemesis(_pressure, _K.PRESSURE, needs_peers=False),
+    "lag": Nemesis(_lag, _K.PRESSURE, _K.KILL),
     "disk-slow": Nemesis(_slow_disk, _K.SLOW_DISK),
     "disk-full-one": Nemesis(_full_disks("disk-full-one", _select_one), _K.FULL_DISK),
     "disk-full-majority": Nemesis(
@@ -324,7 +346,7 @@ def supported_families(system: System, *, durable: bool) -> tuple[str, ...]:
         if not nemesis.requires <= system.faults or (nemesis.needs_peers and len(system.nodes) < 2):
             continue
         loses_data = family == "wipe" or (
-            not durable and (family.startswith("kill") or family in ("rolling-restart", "upgrade"))
+            not durable and family.startswith(("kill", "lag", "rolling-restart", "upgrade"))
         )
         if loses_data and (system.tolerated_losses == 0 or family == "kill-all"):
             continue

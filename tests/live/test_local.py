@@ -77,6 +77,17 @@ def test_batches_pipelines_and_stale_reads_are_valid_on_all_protocols(tmp_path: 
     assert max(concurrent.values()) > 1
 
 
+@pytest.mark.e2e
+def test_lagging_node_installs_snapshot(tmp_path: Path) -> None:
+    out = tmp_path / "report"
+    schedule = write_schedule(tmp_path / "schedule.jsonl", [("lag", 1.0, 1.0)])
+    flags = ["--seconds", "32", "--rate", "50", *schedule, "--out", str(out)]
+    result = subprocess.run([*COMMAND, *flags], capture_output=True, text=True, timeout=200)
+    assert result.returncode == 0, result.stdout + result.stderr
+    (fault,) = json.loads((out / "verdict.json").read_text())["fault_log"]
+    assert "snapshot installed" in (out / "nodes" / f"{fault['target']}.log").read_text()
+
+
 def test_nodes_exit_when_run_is_killed(tmp_path: Path) -> None:
     out = tmp_path / "report"
     flags = ["--seconds", "60", "--faults", "none", "--rate", "50", "--out", str(out)]

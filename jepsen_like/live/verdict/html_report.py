@@ -23,6 +23,7 @@ FAULT_CATEGORIES: Final = {
     "kill": "process",
     "pause": "process",
     "wipe": "process",
+    "lag": "process",
     "rolling": "process",
     "members": "process",
     "upgrade": "process",
