@@ -27,7 +27,7 @@ from typing import Any, Final
 from jepsen_like.clients.resp import Error
 from jepsen_like.clients.resp_client import RespClient
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.live.system import FaultKind, Network, StartError, SystemOptions
+from jepsen_like.live.system import FaultKind, StartError, SystemOptions
 from jepsen_like.live.systems.namespaces import NamespaceNetwork
 from jepsen_like.live.systems.processes import PROCESS_FAULTS, ProcessSystem
 
@@ -89,17 +89,53 @@ async def _wait_for_replicas(primary: RespClient, replicas: int, timeout_s: floa
         raise OutcomeUnknown(f"WAIT failed: {reply}")
 
 
-class RedisServers(ProcessSystem):
-    """A Redis primary on the first node and replicas on the others, without failover."""
+class RedisReplicated(ProcessSystem):
+    """Redis with Sentinel failover as the system under test."""
 
+    name = "redis-replicated"
+    operations = frozenset(
+        {"get", "set", "ttl", "cas", "incr", "del", "txn", "append", "batch", "order", "commands"}
+    )
+    protocols: tuple[str, ...] = ("resp",)
     programs: Mapping[str, str] = PROGRAMS
-    services: Sequence[str] = ("redis",)
+    services = ("redis", "sentinel")
+    guarantees_liveness = False
+    ttl_slack_ms = 2.0
+    ttl_drift = 0.05
 
-    def __init__(self, options: SystemOptions, network: Network) -> None:
-        super().__init__(options.nodes, network)
+    def __init__(self, options: SystemOptions) -> None:
+        super().__init__(options.nodes, NamespaceNetwork())
         self._durable = options.durable
+        # Wipes are not supported: Redis gives no guarantees after the loss of a disk.
+        supported = (PROCESS_FAULTS - {FaultKind.WIPE}) | {FaultKind.TRANSFER}
+        self.faults = supported | self.network.faults
+        self.settings = dict(DEFAULT_SETTINGS)
+        for name, value in options.settings.items():
+            if name not in self.settings or not value.isdigit():
+                raise StartError(
+                    f"{name}={value}: expected an integer for one of {', '.join(self.settings)}"
+                )
+            self.settings[name] = int(value)
 
     async def prepare(self) -> None:
+        """Write the configuration files, which Redis and Sentinel rewrite after a failover."""
+        self._configure_servers()
+        quorum = len(self.nodes) // 2 + 1
+        for node in self.nodes:
+            host, port = self.network.reach(node, self.nodes[0], "redis")
+            lines = [
+                f"sentinel monitor cache {host} {port} {quorum}",
+                f"sentinel down-after-milliseconds cache {self.settings['down_after_ms']}",
+                f"sentinel failover-timeout cache {FAILOVER_TIMEOUT_MS}",
+                "sentinel parallel-syncs cache 5",
+            ]
+            for other in self.nodes[1:]:
+                # Otherwise Sentinel takes 10 s to discover the replicas.
+                host, port = self.network.reach(node, other, "redis")
+                lines.append(f"sentinel known-replica cache {host} {port}")
+            self._write_config(node, "sentinel", lines)
+
+    def _configure_servers(self) -> None:
         first = self.nodes[0]
         for node in self.nodes:
             lines = [
@@ -124,73 +160,7 @@ class RedisServers(ProcessSystem):
         return self.directory / f"{node}.{service}.conf"
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
-        return [["redis-server", str(self._config(node, "redis"))]]
-
-    async def is_serving(self, node: str) -> bool:
-        """Return whether the server is a primary, or a replica that has synchronized."""
-        role = await self._query(node, "redis", ("ROLE",))
-        return isinstance(role, list) and (role[0] == "master" or role[3] == "connected")
-
-    async def _query(self, node: str, service: str, command: tuple[str, ...]) -> Any:
-        """Send a command to a node and return the reply, or None on any failure."""
-        if not self.running(node) or node in self._paused:
-            return None
-        client = RespClient(self.network.client(node, service), ifeq=False)
-        try:
-            (reply,) = await client.send([command], STATUS_TIMEOUT_S)
-        except (Rejected, OutcomeUnknown):
-            return None
-        finally:
-            await client.close()
-        return None if isinstance(reply, Error) else reply
-
-
-class RedisReplicated(RedisServers):
-    """Redis with Sentinel failover as the system under test."""
-
-    name = "redis-replicated"
-    operations = frozenset(
-        {"get", "set", "ttl", "cas", "incr", "del", "txn", "append", "batch", "order", "commands"}
-    )
-    protocols: tuple[str, ...] = ("resp",)
-    services = ("redis", "sentinel")
-    guarantees_liveness = False
-    ttl_slack_ms = 2.0
-    ttl_drift = 0.05
-
-    def __init__(self, options: SystemOptions) -> None:
-        super().__init__(options, NamespaceNetwork())
-        # Wipes are not supported: Redis gives no guarantees after the loss of a disk.
-        supported = (PROCESS_FAULTS - {FaultKind.WIPE}) | {FaultKind.TRANSFER}
-        self.faults = supported | self.network.faults
-        self.settings = dict(DEFAULT_SETTINGS)
-        for name, value in options.settings.items():
-            if name not in self.settings or not value.isdigit():
-                raise StartError(
-                    f"{name}={value}: expected an integer for one of {', '.join(self.settings)}"
-                )
-            self.settings[name] = int(value)
-
-    async def prepare(self) -> None:
-        """Write the configuration files, which Redis and Sentinel rewrite after a failover."""
-        await super().prepare()
-        quorum = len(self.nodes) // 2 + 1
-        for node in self.nodes:
-            host, port = self.network.reach(node, self.nodes[0], "redis")
-            lines = [
-                f"sentinel monitor cache {host} {port} {quorum}",
-                f"sentinel down-after-milliseconds cache {self.settings['down_after_ms']}",
-                f"sentinel failover-timeout cache {FAILOVER_TIMEOUT_MS}",
-                "sentinel parallel-syncs cache 5",
-            ]
-            for other in self.nodes[1:]:
-                # Otherwise Sentinel takes 10 s to discover the replicas.
-                host, port = self.network.reach(node, other, "redis")
-                lines.append(f"sentinel known-replica cache {host} {port}")
-            self._write_config(node, "sentinel", lines)
-
-    def commands(self, node: str) -> Sequence[Sequence[str]]:
-        (server,) = super().commands(node)
+        server = ["redis-server", str(self._config(node, "redis"))]
         limits = f"--min-replicas-to-write {self.settings['min_replicas']} --min-replicas-max-lag 1"
         sentinel = ["redis-server", str(self._config(node, "sentinel")), "--sentinel"]
         return [[*server, *limits.split()], sentinel]
@@ -213,12 +183,14 @@ class RedisReplicated(RedisServers):
         raise Rejected(f"Sentinel reports no known primary: {address!r}")
 
     async def is_serving(self, node: str) -> bool:
-        """Return whether the server is serving and its Sentinel has discovered all peers."""
+        """Return whether the server has synchronized and its Sentinel has discovered all peers."""
         if not (info := await self._sentinel_view(node)):
             return False
         others = str(len(self.nodes) - 1)
-        complete = info["num-other-sentinels"] == info["num-slaves"] == others
-        return complete and await super().is_serving(node)
+        if not info["num-other-sentinels"] == info["num-slaves"] == others:
+            return False
+        role = await self._query(node, "redis", ("ROLE",))
+        return isinstance(role, list) and (role[0] == "master" or role[3] == "connected")
 
     async def leaders(self) -> list[str]:
         """Return the primary of the newest configuration that a Sentinel has."""
@@ -236,3 +208,16 @@ class RedisReplicated(RedisServers):
         for node in self.nodes:
             if await self._query(node, "sentinel", ("SENTINEL", "failover", "cache")) == "OK":
                 return
+
+    async def _query(self, node: str, service: str, command: tuple[str, ...]) -> Any:
+        """Send a command to a node and return the reply, or None on any failure."""
+        if not self.running(node) or node in self._paused:
+            return None
+        client = RespClient(self.network.client(node, service), ifeq=False)
+        try:
+            (reply,) = await client.send([command], STATUS_TIMEOUT_S)
+        except (Rejected, OutcomeUnknown):
+            return None
+        finally:
+            await client.close()
+        return None if isinstance(reply, Error) else reply
