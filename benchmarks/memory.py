@@ -36,6 +36,7 @@ from measuring.systems import start_valkey
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import Configure, LogCommand, Set, encode_command
+from raftcache.native import ENABLED, core
 from raftcache.tools.loadgen.protocols import resp_command
 
 CASES = [
@@ -51,14 +52,16 @@ CASES = [
 
 def resident_bytes() -> int:
     """Return the resident set size of this process in bytes, after releasing unused memory."""
+    while ENABLED and (core.release_huge() or core.release_extents(0)):
+        pass
     if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         trim(0)
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def in_new_process(function: Callable[..., Any], *args: object) -> Any:
-    """Call ``function`` in a forked process, and return its result."""
-    with multiprocessing.get_context("fork").Pool(1) as pool:
+    """Call ``function`` in a forked process with a node's allocator, and return its result."""
+    with multiprocessing.get_context("fork").Pool(1, core.install_allocator) as pool:
         return pool.apply(function, args)
 
 
