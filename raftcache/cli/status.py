@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -231,61 +231,8 @@ def print_status(
     wide, memory = console.width >= 140, memory_of(queried, nodes)
     console.print(f"Cluster [bold]{queried['cluster']}[/bold], as reported by {queried['node']}\n")
     console.print(members_table(queried, nodes, wide=wide))
-    for name, view in {queried["node"]: queried, **nodes}.items():
-        if view is not None and view.get("not_ready_reason"):
-            reason = escape(view["not_ready_reason"])
-            console.print(f"[yellow]{name} is not ready[/yellow]: {reason}\n")
-        elif view is not None and view.get("conflict"):
-            console.print(f"[red]{name} reports a conflict[/red]: {escape(view['conflict'])}\n")
-        elif view is not None and (lost := view.get("lost_group_reason")):
-            console.print(f"[red]{name} serves only some groups[/red]: {escape(lost)}\n")
-        elif view is not None and (missing := unreachable_peers(view)):
-            reason = escape("; ".join(missing))
-            console.print(f"[yellow]{name} cannot reach[/yellow] {reason}\n")
-    for member in queried["members"]:
-        if cause := member["degraded"]:
-            console.print(f"[red]{member['id']} is degraded[/red]: {escape(cause)}\n")
-    for name, view in nodes.items():
-        ahead_s = view["clock_error_s"] if view is not None else 0.0
-        if abs(ahead_s) > MAX_CLOCK_SKEW_S:
-            direction = "ahead of" if ahead_s > 0 else "behind"
-            console.print(
-                f"[yellow]{name} has clock skew[/yellow]: {abs(ahead_s):,.1f} s {direction}"
-                " cluster time\n"
-            )
-        if (
-            view is not None
-            and 0 < view["memory"]["resident_bound_bytes"] < view["memory"]["resident_bytes"]
-        ):
-            console.print(
-                f"[yellow]{name} exceeds its memory bound[/yellow]: {_format_resident(view)}."
-                " Check for very large commands and scripts.\n"
-            )
-        if view is not None and (pending := view["pending_settings"]):
-            console.print(
-                f"[yellow]{name} has settings that are not in effect[/yellow]:"
-                f" {format_list(pending)}. A majority of the members must have the same value.\n"
-            )
-    if releases := reported(nodes, "differing_releases"):
-        console.print(
-            f"[red]Releases {escape(format_list(releases))} computed different states[/red]:"
-            " clients may read wrong data. Stop the upgrade, and roll back the upgraded nodes.\n"
-        )
-    else:
-        for name in reported(nodes, "on_trial"):
-            console.print(
-                f"[yellow]{name} is on trial[/yellow]: its replicas have not been compared since it"
-                " changed its release. Wait before you upgrade another node.\n"
-            )
-    for group in diverged_groups(nodes):
-        console.print(
-            f"[red]Group {group} has diverged[/red]: the state digests of its replicas differ and"
-            " none has a majority\n"
-        )
-    if memory["alarm"]:
-        rejected = memory["groups"][memory["fullest_group"]]["recent_rejected_writes"]
-        problem = "Writes were rejected recently" if rejected else "Low memory"
-        console.print(f"[red]{problem}[/red]: {escape(memory['alarm'])}\n")
+    for problem in (*_member_problems(queried, nodes), *_data_problems(memory, nodes)):
+        console.print(f"{problem}\n")
     for name, error in errors.items():
         console.print(f"[red]{name} is unreachable[/red]: {escape(str(error))}\n")
     console.print(groups_table(queried, nodes, wide=wide))
@@ -294,10 +241,74 @@ def print_status(
     if warnings := warnings_of(queried, nodes):
         console.print("\n[bold]Warnings[/bold]")
     for each in warnings:
-        console.print(
-            f"[yellow]{each['node']}[/yellow]: {escape(each['message'])}",
-            soft_wrap=True,
+        console.print(f"[yellow]{each['node']}[/yellow]: {escape(each['message'])}", soft_wrap=True)
+
+
+def _member_problems(
+    queried: ClusterView, nodes: Mapping[str, ClusterView | None]
+) -> Iterator[str]:
+    from rich.markup import escape
+
+    for name, view in {queried["node"]: queried, **nodes}.items():
+        if view is not None and view.get("not_ready_reason"):
+            reason = escape(view["not_ready_reason"])
+            yield f"[yellow]{name} is not ready[/yellow]: {reason}"
+        elif view is not None and view.get("conflict"):
+            yield f"[red]{name} reports a conflict[/red]: {escape(view['conflict'])}"
+        elif view is not None and (lost := view.get("lost_group_reason")):
+            yield f"[red]{name} serves only some groups[/red]: {escape(lost)}"
+        elif view is not None and (missing := unreachable_peers(view)):
+            reason = escape("; ".join(missing))
+            yield f"[yellow]{name} cannot reach[/yellow] {reason}"
+    for member in queried["members"]:
+        if cause := member["degraded"]:
+            yield f"[red]{member['id']} is degraded[/red]: {escape(cause)}"
+    for name, view in nodes.items():
+        ahead_s = view["clock_error_s"] if view is not None else 0.0
+        if abs(ahead_s) > MAX_CLOCK_SKEW_S:
+            direction = "ahead of" if ahead_s > 0 else "behind"
+            yield (
+                f"[yellow]{name} has clock skew[/yellow]: {abs(ahead_s):,.1f} s {direction}"
+                " cluster time"
+            )
+        if (
+            view is not None
+            and 0 < view["memory"]["resident_bound_bytes"] < view["memory"]["resident_bytes"]
+        ):
+            yield (
+                f"[yellow]{name} exceeds its memory bound[/yellow]: {_format_resident(view)}."
+                " Check for very large commands and scripts."
+            )
+        if view is not None and (pending := view["pending_settings"]):
+            yield (
+                f"[yellow]{name} has settings that are not in effect[/yellow]:"
+                f" {format_list(pending)}. A majority of the members must have the same value."
+            )
+
+
+def _data_problems(memory: ClusterView, nodes: Mapping[str, ClusterView | None]) -> Iterator[str]:
+    from rich.markup import escape
+
+    if releases := reported(nodes, "differing_releases"):
+        yield (
+            f"[red]Releases {escape(format_list(releases))} computed different states[/red]:"
+            " clients may read wrong data. Stop the upgrade, and roll back the upgraded nodes."
         )
+    else:
+        for name in reported(nodes, "on_trial"):
+            yield (
+                f"[yellow]{name} is on trial[/yellow]: its replicas have not been compared since it"
+                " changed its release. Wait before you upgrade another node."
+            )
+    for group in diverged_groups(nodes):
+        yield (
+            f"[red]Group {group} has diverged[/red]: the state digests of its replicas differ and"
+            " none has a majority"
+        )
+    if memory["alarm"]:
+        rejected = memory["groups"][memory["fullest_group"]]["recent_rejected_writes"]
+        problem = "Writes were rejected recently" if rejected else "Low memory"
+        yield f"[red]{problem}[/red]: {escape(memory['alarm'])}"
 
 
 def warnings_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> list[ClusterView]:
