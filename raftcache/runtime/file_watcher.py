@@ -53,7 +53,7 @@ class WatchedFiles(Generic[T]):
         check_value: The same for the old and new values.
         parts: The indexes of the files that change together, most urgent first. If the files are
             rejected as a whole, the parts that pass without the others still take effect.
-        leader: Another watcher, which decides the content of the files that both have.
+        owner: Another watcher, which decides the content of the files that both have.
         confidential: Whether errors may quote a password, so that only the log may show them.
 
     Raises:
@@ -72,14 +72,14 @@ class WatchedFiles(Generic[T]):
         check_change: Callable[[Contents, Contents], None] = lambda old, new: None,
         check_value: Callable[[T, T], None] = lambda old, new: None,
         parts: Sequence[Sequence[int]] = ((0,),),
-        leader: WatchedFiles[Any] | None = None,
+        owner: WatchedFiles[Any] | None = None,
         confidential: bool = False,
     ) -> None:
         self._check_change, self._check_value = check_change, check_value
         self._parts, self._confidential = parts, confidential
         self._paths: Sequence[Path | None] = paths
-        self._leader = leader if leader and {*paths} & {*leader._paths} - {None} else None
-        self._follower: WatchedFiles[Any] | None = None
+        self._owner = owner if owner and {*paths} & {*owner._paths} - {None} else None
+        self._dependent: WatchedFiles[Any] | None = None
         self._runtime, self._name = runtime, name
         self._load, self._on_change, self._interval_s = load, on_change, interval_s
         self._task: Cancellable | None = None
@@ -96,14 +96,14 @@ class WatchedFiles(Generic[T]):
             raise UnusableFileError(f"{name}: {error}") from None
 
     def start(self) -> None:
-        if self._leader is not None:
-            self._leader._follower = self
+        if self._owner is not None:
+            self._owner._dependent = self
         elif self._task is None:
             self._task = self._runtime.spawn(self._watch(), f"watch {self._name}")
 
     def stop(self) -> None:
-        if self._leader is not None:
-            self._leader._follower = None
+        if self._owner is not None:
+            self._owner._dependent = None
         elif self._task is not None:
             self._task.cancel()
             self._task = None
@@ -118,10 +118,10 @@ class WatchedFiles(Generic[T]):
 
     def _read(self) -> tuple[Contents, str]:
         """Return the contents and any error. A file that cannot be read counts as unchanged."""
-        contents, unreadable, leader = [*self._contents], "", self._leader
+        contents, unreadable, owner = [*self._contents], "", self._owner
         for index, path in enumerate(self._paths):
-            if leader is not None and path in leader._paths:
-                contents[index] = leader._contents[leader._paths.index(path)]
+            if owner is not None and path in owner._paths:
+                contents[index] = owner._contents[owner._paths.index(path)]
             elif path is not None:
                 try:
                     contents[index] = self._runtime.disk.read(str(path))
@@ -168,8 +168,8 @@ class WatchedFiles(Generic[T]):
         files = zip(self._paths, contents, self._contents, strict=True)
         self._rejected = ", ".join(str(x) for x, new, old in files if new != old) or self._name
         self.error = error
-        if self._follower is not None:
-            await self._follower.poll()
+        if self._dependent is not None:
+            await self._dependent.poll()
 
     def _candidates(self, new: Contents) -> Iterator[Contents]:
         """Yield ``new`` if it is a change, and then its mixtures with the contents in effect."""

@@ -104,7 +104,7 @@ class TlsManager:
             interval_s,
             check_value=lambda old, new: new.files.check_replaces(old.files, runtime.wall()),
             parts=((3,), (2,), (0, 1)),
-            leader=peer_files,
+            owner=peer_files,
         )
         self.loaded = self.watched.value
         on_files(self.loaded.files)
