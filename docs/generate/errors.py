@@ -216,7 +216,7 @@ _EXIT_STATUSES: Final = {
     0: "Success.",
     EXIT_FAILURE: "The request failed or was rejected, the key does not exist, a"
     " condition is not met, or the cluster is unhealthy. For `serve`: an operational error, such"
-    " as an address in use or a corrupt data directory.",
+    " as an address in use, an unusable credential file or a corrupt data directory.",
     EXIT_USAGE: "An argument or a setting is invalid. Correct it.",
     EXIT_UNAVAILABLE: "The cluster is unreachable or unavailable. Commands on keys have"
     " applied nothing and are safe to retry.",
