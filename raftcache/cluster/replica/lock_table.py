@@ -171,7 +171,7 @@ class LockTable:
                 self.waiting.append((batch, holders))
 
     def expire_waiters(self, *, force: bool = False) -> None:
-        """Split the partly blocked batches and fail overdue ones, or fail all with ``force``."""
+        """Split partly blocked batches. Fail overdue and canceled ones, or all with ``force``."""
         if self._unsplit and not force:
             self.release(split=True)
         self._unsplit.clear()
@@ -180,7 +180,7 @@ class LockTable:
             for batch, _ in self.waiting:
                 if is_expiring(batch, batch.waiting_since, now):
                     expired[batch] = ProposalOutcome.BUSY
-                elif force or batch.waiting_since <= now - MAX_WAIT_S:
+                elif force or batch.is_canceled(now) or batch.waiting_since <= now - MAX_WAIT_S:
                     expired[batch] = ProposalOutcome.NOT_APPLIED
             self.waiting = [each for each in self.waiting if each[0] not in expired]
             for batch, outcome in expired.items():

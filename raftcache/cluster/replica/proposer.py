@@ -417,7 +417,7 @@ class Proposer:
             backpressure.charge(WritePath.PLAIN, growth)
             return batches, growth
         admitted = []
-        for batch in batches:
+        for batch in self._drop_canceled(batches):  # timed-out ones would use up the room
             if (part := backpressure.admit(batch)) is not None:
                 admitted.append(part)
             else:

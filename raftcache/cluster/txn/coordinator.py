@@ -26,6 +26,7 @@ from raftcache.cache.engine.sessions import fingerprint
 from raftcache.cache.ops import (
     ARC_SPLIT,
     BLOCKED,
+    REVOKED,
     TXN_BYTES,
     Atomic,
     Decide,
@@ -452,9 +453,11 @@ class Coordinator:
     # -- two-phase commit
 
     async def _commit(self, *, sequential: bool) -> Result:
-        """Attempt two-phase commit until a final result, the deadline or a split."""
-        runtime = self._owner.runtime
+        """Attempt two-phase commit until a final result, the deadline, a revocation or a split."""
+        runtime, caller = self._owner.runtime, self._context.caller
         while self._slots is self._owner.slots:
+            if caller is not None and caller.revoked:
+                return REVOKED
             started = runtime.now()
             result = await self._attempt(sequential)
             has_time = runtime.now() + 2 * BLOCKED_RETRY_S < self._context.deadline

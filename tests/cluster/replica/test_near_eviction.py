@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -15,6 +16,7 @@ from raftcache.cache.engine.records import StringRecord
 from raftcache.cache.keyspace.table import AnyTable
 from raftcache.cache.ops import (
     BLOCKED,
+    REVOKED,
     AcquireLease,
     Atomic,
     Clear,
@@ -30,6 +32,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster.replica import near_eviction, proposer
+from raftcache.cluster.replica.backpressure import RECENT_S
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn import sequencer
@@ -312,6 +315,55 @@ def test_no_writer_starves_while_eviction_lags(
 
     scene.until(write)
     assert min(sent.values()) > 7
+
+
+def test_timed_out_writes_are_freed_while_eviction_lags() -> None:
+    scene = Scene()
+    scene.lag()
+    assert scene.write(Set(b"a", VALUE), timeout_s=0.2) == BLOCKED
+    scene.wait(PROMPT_S)
+    assert scene.replica.backpressure.lags and not scene.replica.locks.waiting
+
+
+def test_timed_out_writes_leave_the_room_to_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Under overload, the oldest writes have always timed out since the last timer call."""
+    scene = Scene()
+    monkeypatch.setattr(scene.replica.locks, "expire_waiters", lambda: None)
+    _, until = scene.lag()
+    node = scene.node()
+    scene.wait(until - scene.scheduler.now - 0.5)
+    for number in range(50):
+        node.write(RequestContext(node.now() + 0.2), Set(b"%d" % number, 10 * VALUE))
+    assert scene.set(b"patient", 10 * VALUE).status is Status.CREATED
+    assert scene.scheduler.now < until + 3 * PROMPT_S
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_second_chance")
+@pytest.mark.parametrize("kind", ["plain", "sequenced", "coordinated"])
+@pytest.mark.parametrize("via", ["n1", "n2"])
+def test_revocation_ends_the_wait_for_eviction(
+    kind: str, via: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sequencer, "suits_sequencer", lambda _: kind == "sequenced")
+    scene = Scene(groups=2)
+    here, there = scene.key_of(0), scene.key_of(1)
+    keys = scene.fill(2.5, b"near:{%b}" % here)
+    scene.wait(RECENT_S)  # until plain writes have no quantum
+    scene.hold(keys)
+    scene.wait(0.3)  # for the touches of these reads
+    scene.set(b"session:{%b}" % here, bytes(scene.table.budget // 3))
+    node, caller = scene.node(via), SimpleNamespace(disconnected=False, revoked=False)
+    context = RequestContext(node.now() + 5, caller=caller)
+    future = node.batch(context, [Set(here, b"v"), Set(there, b"v")], atomic=kind != "plain")
+    scene.wait(0.2)
+    assert not future.done()
+    caller.revoked = True
+    node.router.revocations.begin()
+    assert scene.result(future)[0] == REVOKED
+    assert scene.replica.backpressure.lags
+    scene.wait(LEASE_S)
+    assert here not in scene.table
 
 
 def test_deletion_overtakes_more_waiting_writes_than_fit_into_an_entry(
