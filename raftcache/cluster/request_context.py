@@ -42,6 +42,11 @@ def expiry_margin_s(timeout_s: float) -> float:
     return min(EXPIRY_MARGIN_S, timeout_s / 4)
 
 
+def is_near_deadline(remaining_s: float, timeout_s: float) -> bool:
+    """Return whether a failure with ``remaining_s`` left counts as a timeout."""
+    return remaining_s <= DEADLINE_TOLERANCE_S + expiry_margin_s(timeout_s)
+
+
 class Caller(Protocol):
     """The client on whose behalf an operation is submitted."""
 
@@ -91,15 +96,12 @@ class RequestContext(msgspec.Struct, eq=False):
             traceparent=self.traceparent,
         )
 
-    def near_deadline(self, now: float) -> bool:
-        """Return whether a failure at ``now`` counts as a timeout."""
-        return self.deadline - now <= DEADLINE_TOLERANCE_S + expiry_margin_s(self.timeout_s)
-
     def reached_deadline(self, now: float, results: Sequence[Result]) -> bool:
         """Return whether a request that ends with ``results`` has used up its timeout."""
         remaining_s = self.deadline - now
         if remaining_s > DEADLINE_TOLERANCE_S + EXPIRY_MARGIN_S:
             return False
         return remaining_s <= DEADLINE_TOLERANCE_S or (
-            self.near_deadline(now) and any(each.status in TIMEOUTS for each in results)
+            is_near_deadline(remaining_s, self.timeout_s)
+            and any(each.status in TIMEOUTS for each in results)
         )

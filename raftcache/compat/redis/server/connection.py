@@ -41,7 +41,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Publication
-from raftcache.cluster.request_context import TIMEOUTS, RequestContext
+from raftcache.cluster.request_context import TIMEOUTS, RequestContext, is_near_deadline
 from raftcache.cluster.txn.epochs import Member
 from raftcache.compat.redis.commands.rendering import REVOKED_ERROR
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
@@ -710,7 +710,7 @@ class Connection(ClientConnection):
             # The successful steps of a failed command do not restart its pipeline's timeout.
             now = self.now()
             deadline = self.session.deadline(self.arrival.begin(now)) + self.session.blocked_s
-            if RequestContext(deadline, timeout_s=self.session.timeout_s).near_deadline(now):
+            if is_near_deadline(deadline - now, self.session.timeout_s):
                 self._context.deadline = now
         muted = self._muted and type(reply) is not Confirmations
         self._replies = [b"" if muted else bytes(reply)]

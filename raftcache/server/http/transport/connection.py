@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raftcache.cluster.request_context import RequestContext
+from raftcache.cluster.request_context import is_near_deadline
 from raftcache.runtime.buggify import buggify
 from raftcache.server.http.problems import ProblemError, ProblemType
 from raftcache.server.http.request import session_scope
@@ -286,12 +286,12 @@ class HttpConnection(ClientConnection):
         was served because its endpoint has no timeout. A long request that succeeded, such as a
         long poll, has not timed out.
         """
+        context = handler.context
         if handler.reports_timeout:
-            return handler.context.near_deadline(self.now())
+            return is_near_deadline(context.deadline - self.now(), context.timeout_s)
         # A very short timeout is near its deadline from the start.
-        timeout_s = max(handler.context.timeout_s, self.server.limits.default_timeout)
-        queued = RequestContext(handler.received_at + timeout_s, timeout_s=timeout_s)
-        return queued.near_deadline(handler.started_at)
+        timeout_s = max(context.timeout_s, self.server.limits.default_timeout)
+        return is_near_deadline(handler.received_at + timeout_s - handler.started_at, timeout_s)
 
     def write_through(self, data: bytes) -> None:
         """Write part of a stream to the socket. Earlier responses must have been written."""
