@@ -13,7 +13,6 @@ from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import Entry
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.metadata.clock import ClusterClock
-from raftcache.cluster.replica.proposer import Proposer
 from raftcache.compat.redis.server.connection import Connection
 from raftcache.raft.clock import GroupClock
 from raftcache.raft.group import RaftGroup
@@ -74,8 +73,8 @@ def _always_evictable(self: Cache, key: bytes, entry: Entry) -> bool:
     return False
 
 
-def _keep_expired_batches(self: Proposer, batches: list[Batch]) -> list[Batch]:
-    return batches
+def _never_canceled(_self: Batch, _now: float) -> bool:
+    return False
 
 
 def _ignore_disconnect(self: Connection) -> bool:
@@ -198,7 +197,7 @@ GUARDS: Final = (
         (),
         (10,),
         "a write blocked on a locked key is applied after it was reported as not applied",
-        ((Proposer, "_drop_canceled", _keep_expired_batches),),
+        ((Batch, "is_canceled", _never_canceled),),
     ),
     Guard(
         "pause-disconnect",
