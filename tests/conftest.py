@@ -21,6 +21,9 @@ pytest.register_assert_rewrite("tests.support")
 
 import raftcache.compat.install  # noqa: E402, F401  (declares all commands and endpoints)
 from raftcache.native import core  # noqa: E402
+from raftcache.raft import group  # noqa: E402
+from raftcache.raft.transport import link  # noqa: E402
+from raftcache.storage import group_log, segments  # noqa: E402
 from tests.support import programs  # noqa: E402
 from tests.support.cluster.busy import Load  # noqa: E402
 from tests.support.cluster.stage import Stage  # noqa: E402
@@ -86,6 +89,22 @@ settings.register_profile(
     derandomize="CI" in os.environ,
 )
 settings.load_profile("raftcache")
+
+
+def _restore_limits() -> Iterator[None]:
+    """Restore the limits that the start of a simulated node overwrites."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(group, "MAX_APPLY_ENTRIES", group.MAX_APPLY_ENTRIES)
+        patch.setattr(group_log, "SNAPSHOT_AFTER_BYTES", group_log.SNAPSHOT_AFTER_BYTES)
+        patch.setattr(link, "WRITE_HIGH_WATER_BYTES", link.WRITE_HIGH_WATER_BYTES)
+        patch.setattr(segments, "SEGMENT_BYTES", segments.SEGMENT_BYTES)
+        yield
+
+
+_test_limits = pytest.fixture(_restore_limits, autouse=True, name="_test_limits")
+_module_limits = pytest.fixture(
+    _restore_limits, autouse=True, name="_module_limits", scope="module"
+)
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,6 @@ from jepsen_like.guards import without
 from tests.components.cases import run_cases
 from tests.support.logs import discard_logs  # noqa: F401
 from tests.support.raft.fuzzer.scripts import fuzz, replay
-from tests.support.raft.limits import production_limits  # noqa: F401
 from tests.support.repetitions import nightly
 
 

@@ -12,7 +12,6 @@ from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.options import RaftOptions
 from raftcache.raft.replication.progress import SNAPSHOT
 from tests.support.raft.harness import RaftCluster
-from tests.support.raft.limits import production_limits  # noqa: F401
 from tests.support.raft.scenario import campaign, partition, slow_disk
 
 WAIT_S = 2.0

@@ -9,7 +9,6 @@ from raftcache.raft.leadership.election import CRASH_STAGGER_S
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.options import RaftOptions
 from tests.support.raft.harness import RaftCluster
-from tests.support.raft.limits import production_limits  # noqa: F401
 from tests.support.raft.scenario import slow_disk, wait_for_new_leader
 
 SYNC_S = 1.0
