@@ -30,12 +30,11 @@ sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))'; \
         && { python3 -c "$headers" || apt-get install -y --no-install-recommends python3-dev; }; }
 COPY README.md LICENSE setup.py ./
 COPY raftcache raftcache
-# To reduce the image size, remove lupa's runtimes other than Lua 5.1 and strip debug symbols from
-# the largest wheels.
+# To reduce the image size, remove lupa's sources and its runtimes other than Lua 5.1, and strip debug
+# symbols from the largest wheels.
 RUN LDFLAGS=-s RAFTCACHE_REQUIRE_EXTENSION=1 /opt/raftcache/bin/pip install --no-deps . \
     && /opt/raftcache/bin/python -Ic 'import raftcache.native' \
-    && rm /opt/raftcache/lib/python3*/site-packages/lupa/lua5[2-9]*.so \
-        /opt/raftcache/lib/python3*/site-packages/lupa/luajit*.so \
+    && find /opt/raftcache/lib/python3*/site-packages/lupa -name 'lua*' ! -name 'lua51*.so' -delete \
     && find /opt/raftcache/lib/python3*/site-packages/aiohttp \
         /opt/raftcache/lib/python3*/site-packages/uvloop -name '*.so' -exec strip --strip-debug {} + \
     && /opt/raftcache/bin/pip uninstall -y pip setuptools \
