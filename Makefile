@@ -50,7 +50,7 @@ with = $(VENV)/extra-$(1) $(PACKAGE)
 unexport PYTHONDONTWRITEBYTECODE
 
 # Every target uses the interpreter of $(VENV), so PYTHON cannot take effect once that exists.
-python_version = $(shell $(1) -c 'import sys; print("%d.%d" % sys.version_info[:2])')
+python_version = $(shell "$(1)" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 ifeq ($(origin PYTHON)$(filter clean,$(MAKECMDGOALS)),command line)
 ifneq ($(wildcard $(BIN)/python),)
 ifneq ($(call python_version,$(PYTHON)),$(call python_version,$(BIN)/python))
@@ -165,8 +165,8 @@ dist: wheel ## Build and smoke-test the wheel, then write an SBOM and checksums
 	@$(BIN)/python -m venv --clear --without-pip $(SMOKE_VENV)
 	@$(call step,Installing the wheel,$(BIN)/pip --python $(SMOKE_VENV) install $(PINNED) $(NO_COMPILER) "$$(ls dist/*.whl)[server]")
 	@$(SMOKE_VENV)/bin/python .ci/try_installed.py
-	@cd $(SMOKE_VENV) && $(abspath $(BIN))/cyclonedx-py environment -E --output-reproducible \
-	    --pyproject $(CURDIR)/pyproject.toml --output-file $(CURDIR)/dist/raftcache-$(VERSION).cdx.json .
+	@cd $(SMOKE_VENV) && "$(abspath $(BIN))/cyclonedx-py" environment -E --output-reproducible \
+	    --pyproject "$(CURDIR)/pyproject.toml" --output-file "$(CURDIR)/dist/raftcache-$(VERSION).cdx.json" .
 	@cd dist && sha256sum raftcache* $(CONSTRAINTS) >SHA256SUMS
 	@ls dist/*.json dist/SHA256SUMS
 
@@ -185,14 +185,14 @@ clean: ## Remove the virtual environment, build output and caches
 # Debian ships venv as a separate package. Without it, `python3 -m venv` leaves a partial directory.
 $(VENV)/bin/python:
 	@echo 'Creating $(VENV) ...'
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
+	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	    || { echo 'raftcache requires Python 3.11 or later; set PYTHON=python3.x'; exit 1; }
-	@$(PYTHON) -m venv $(VENV) >/dev/null 2>&1 || { \
+	@"$(PYTHON)" -m venv $(VENV) >/dev/null 2>&1 || { \
 	    rm -rf $(VENV); \
 	    if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
 	        echo 'Installing python3-venv ...'; \
 	        apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
-	            apt-get -qq -y install python3-venv >/dev/null && $(PYTHON) -m venv $(VENV); \
+	            apt-get -qq -y install python3-venv >/dev/null && "$(PYTHON)" -m venv $(VENV); \
 	    else \
 	        echo 'python3 -m venv failed. Install the venv module:'; \
 	        echo '    sudo apt-get install python3-venv'; exit 1; \

@@ -139,7 +139,7 @@ class RedisReplicated(ProcessSystem):
         first = self.nodes[0]
         for node in self.nodes:
             lines = [
-                f"dir {self.data_dir(node)}",
+                f'dir "{self.data_dir(node)}"',
                 'save ""',
                 f"appendonly {'yes' if self._durable else 'no'}",
                 "appendfsync always",

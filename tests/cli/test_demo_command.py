@@ -23,7 +23,7 @@ from tests.support.waiting import is_alive, wait_until
 
 pytestmark = pytest.mark.integration
 
-SHELL = f"alias raftcache='{PYTHON} -m raftcache'\n"
+SHELL = f'alias raftcache="{shlex.quote(PYTHON)} -m raftcache"\n'
 DEMO = ("demo", "--port", "0")
 
 
@@ -251,7 +251,7 @@ def test_demo_password_from_environment_applies_to_nodes_and_clients() -> None:
         "print(redis.Redis.from_url(f'redis://:sesame@{at}').get('k'))"
     )
     load = "raftcache bench --seconds 0.2 --warm-up 0.1 --keys 10 --protocol"
-    lines = ["set -e", "raftcache set k v", f'{PYTHON} -c "{program}"', f"{load} resp"]
+    lines = ["set -e", "raftcache set k v", f'{shlex.quote(PYTHON)} -c "{program}"', f"{load} resp"]
     lines += [f"{load} http", "raftcache status --wait 10", "export RAFTCACHE_PASSWORD=guess"]
     command = SHELL + "\n".join([*lines, "raftcache get k || exit 9"])
     result = raftcache(*DEMO, "--memory", "--run", command, RAFTCACHE_PASSWORD="sesame")
@@ -296,7 +296,7 @@ def test_demo_examples_can_be_pasted_from_narrow_terminal(
     for line in pasted:
         if line.startswith("redis-cli") and shutil.which("redis-cli") is None:
             continue
-        command = re.sub(r"^\S*raftcache ", f"{PYTHON} -m raftcache ", line)
+        command = re.sub(r"^\S*raftcache ", f"{shlex.quote(PYTHON)} -m raftcache ", line)
         result = subprocess.run(command, shell=True, capture_output=True, timeout=TIMEOUT_S)
         assert result.returncode == 0, (line, result.stderr)
         assert b"urn:raftcache:problem" not in result.stdout, (line, result.stdout)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 from pathlib import Path
 
@@ -42,7 +43,7 @@ def test_tutorial_runs_under_load(cluster: ComposeCluster) -> None:
 
 def test_harness_accepts_the_cluster(cluster: ComposeCluster, tmp_path: Path) -> None:
     (example,) = shell_examples(PAGE, "Check for lost writes and stale reads")
-    line = example.line.replace(".venv/bin/python", sys.executable)
+    line = example.line.replace(".venv/bin/python", shlex.quote(sys.executable))
     output = run_examples(cluster, [ShellExample(f"{line} --out {tmp_path}", example.output)])
     assert "exited with status 0" in output and "cleanup: removed all" in output
 

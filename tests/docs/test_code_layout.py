@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pkgutil
 import re
+import shlex
 import subprocess
 import sys
 
@@ -42,7 +43,7 @@ def test_debugging_commands_store_a_key() -> None:
         block.text.strip().replace(":7001", f":{peer}").replace(":8001", f":{http}")
         for block in blocks(PAGE, "sh")
     )
-    serve = serve.replace(".venv/bin/raftcache", f"{sys.executable} -m raftcache")
+    serve = serve.replace(".venv/bin/raftcache", f"{shlex.quote(sys.executable)} -m raftcache")
     with subprocess.Popen(f"exec env {serve}", shell=True) as node:
         try:
             wait_until(lambda: is_ready(f"http://127.0.0.1:{http}"), "the node is ready")

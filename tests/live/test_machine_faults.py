@@ -61,7 +61,8 @@ def machine(kind: FaultKind) -> MachineFaults:
 @pytest.mark.integration
 def test_clock_shift_affects_only_target_wall_clock(tmp_path: Path) -> None:
     faults = machine(FaultKind.CLOCK)
-    faults.prepare(tmp_path, {})
+    (directory := tmp_path / "with space").mkdir()
+    faults.prepare(directory, {})
     nodes = [Probe(READER, environment=faults.environment(node)) for node in ("n1", "n2")]
     try:
         for offset in (0.0, 86400.0, -3600.5, 0.0):

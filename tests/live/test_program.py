@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -112,7 +113,7 @@ def test_invalid_system_is_rejected(
 @pytest.mark.e2e
 def test_examples_behave_as_documented(capfd: pytest.CaptureFixture[str]) -> None:
     examples = ROOT / "tests/live/examples"
-    visits = f"{sys.executable} {examples / 'visits.py'}"
+    visits = shlex.join([sys.executable, str(examples / "visits.py")])
     assert main(["run", "--command", visits]) == 0
     assert "2000 visits, 2000 counted" in capfd.readouterr().out
     forgetful = ["--system", "tests.live.examples.forgetful:system", "--seconds", "10"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -41,7 +42,7 @@ class User:
             subprocess.run(["chown", "-R", f"{self._id}:{self._id}", home], check=True)
         self.run("git init && git add . && git -c user.name=a -c user.email=a@b commit -m first")
         # Root's interpreter may be in a private directory.
-        self.run(f"{'python3' if self._id else sys.executable} -m venv ~/venv")
+        self.run(f"{'python3' if self._id else shlex.quote(sys.executable)} -m venv ~/venv")
 
     def run(self, line: str, *, fails: bool = False, **variables: str) -> str:
         """Run a shell command in the checkout, and return its output."""

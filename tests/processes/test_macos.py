@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.e2e
-WRITE = f"{sys.executable} -c 'import raftcache; raftcache.Client().incr(\"a\")'"
+WRITE = f"{shlex.quote(sys.executable)} -c 'import raftcache; raftcache.Client().incr(\"a\")'"
 DEMO = ["demo", "--nodes", "1", "--port", "0", "--data-dir", "data", "--run", WRITE]
 FIXTURE = """
 from raftcache.testing import cluster, ports

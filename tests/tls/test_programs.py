@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import subprocess
 import sys
 import time
@@ -326,7 +327,7 @@ def test_demo_tls_examples_work() -> None:
 
 @pytest.mark.nightly
 def test_jepsen_like_run_supports_tls(tmp_path: Path) -> None:
-    command = f"{' '.join(RAFTCACHE)} set a b && echo $RAFTCACHE_URLS; sleep 8"
+    command = f"{shlex.join(RAFTCACHE)} set a b && echo $RAFTCACHE_URLS; sleep 8"
     options = "--tls --seconds=10 --rate=50 --concurrency=6 --faults=kill-one --workloads=all"
     result = run(
         sys.executable,

@@ -93,8 +93,10 @@ class MachineFaults:
     def environment(self, node: str) -> dict[str, str]:
         if self._compiler is None:
             return {}
+        paths = filter(None, [str(self._directory), os.environ.get("LD_LIBRARY_PATH")])
         return {
-            "LD_PRELOAD": str(self._directory / "wall_clock.so"),
+            "LD_PRELOAD": "wall_clock.so",  # the loader would split a path at its spaces
+            "LD_LIBRARY_PATH": ":".join(paths),
             "WALL_CLOCK_FILE": str(self._clock_file(node)),
         }
 

@@ -10,6 +10,7 @@ import base64
 import contextlib
 import os
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -49,7 +50,7 @@ class Pods:
         (directory / "hosts").write_text("\n".join(["127.0.0.1 localhost", *hosts, ""]))
         (directory / "bin").mkdir()
         command = directory / "bin" / "raftcache"
-        command.write_text(f'#!/bin/sh\nexec {sys.executable} -m raftcache "$@"\n')
+        command.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m raftcache "$@"\n')
         command.chmod(0o755)
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -42,9 +43,9 @@ def shorten_command(command: str) -> str:
     Long runs are shortened to seconds, or replaced with ``--help`` or a dry run.
     """
     if command.startswith("make "):
-        return command.replace("make ", f"make --dry-run --directory {ROOT} ", 1)
-    command = re.sub(r"^(\.venv/bin/)?raftcache ", f"{PYTHON} -m raftcache ", command)
-    command = re.sub(r"^(\.venv/bin/)?python ", f"{PYTHON} ", command)
+        return command.replace("make ", f"make --dry-run --directory {shlex.quote(str(ROOT))} ", 1)
+    command = re.sub(r"^(\.venv/bin/)?raftcache ", f"{shlex.quote(PYTHON)} -m raftcache ", command)
+    command = re.sub(r"^(\.venv/bin/)?python ", f"{shlex.quote(PYTHON)} ", command)
     command = re.sub(r"--seeds \d+", "--seeds 1", command)
     command = re.sub(r"--seconds \d+", "--seconds 2", command)
     return re.sub(r"(benchmarks/\w+\.py|tests\.(?:fuzz|works_with)).*", r"\1 --help", command)
