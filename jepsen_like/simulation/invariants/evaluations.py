@@ -80,9 +80,10 @@ class Evaluations:
             return [(op, result)]
         if not (waiting := self._pending.get(_identity(effects))):
             return []  # part of an evaluation over several groups
-        # A ``Prepare`` can be logged before an earlier evaluation with identical effects.
-        waiting.sort(key=lambda each: each.for_prepare != (type(op) is Prepare))
-        executed = waiting.pop(0).executed
+        # Evaluations can have identical effects. Those for a ``Prepare`` are logged in order. Any
+        # other one replaces the earlier ones, which the leader has discarded.
+        waiting.sort(key=lambda each: not each.for_prepare)
+        executed = waiting.pop(0 if type(op) is Prepare else -1).executed
         if result.status is not Status.OK:
             return []
         if type(op) is Prepare:

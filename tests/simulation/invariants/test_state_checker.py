@@ -63,6 +63,15 @@ def test_abandoned_evaluation_is_not_attributed_to_another_session() -> None:
     assert op.session == b"committed"
 
 
+def test_discarded_operation_without_effects_is_not_attributed_to_the_next_evaluation() -> None:
+    machine, evaluations = Machine(), Evaluations()
+    push, wrong_type = Execute("rpush", b"jobs", (b"job",)), Execute("sadd", b"jobs", (b"job",))
+    with evaluations.recording():
+        for ops in ((push, wrong_type), (push,)):
+            command, _ = evaluate(machine, LogCommand(1, (), ops))
+    assert [op for op, _ in evaluations.take(command.ops[0], *machine.apply(command))] == [push]
+
+
 def test_evaluations_with_equal_changes_keep_their_own_notifications() -> None:
     machine = Machine()
     notify = Configure(0, "allkeys-lru", 50, 3, events="KEA")
