@@ -39,6 +39,7 @@ from jepsen_like.live.verdict.usage import UsageLog
 from jepsen_like.report.progress import ProgressLine
 from jepsen_like.workloads.counters import CounterClient, WrongReplyError
 from raftcache.cluster.slots import SlotMap
+from raftcache.units import format_size, parse_size
 
 FAULTS: Final = {
     "dead-node": 4,
@@ -50,7 +51,8 @@ FAULTS: Final = {
     "full-disk": 3,
 }
 """The number of nodes for each fault. With 4 and 6, the survivors must evict to add replicas."""
-SETTINGS: Final = {"max_memory": "64mb", "dead_node_timeout": "10s"}
+SIZE, SOAK_SIZE = 64 * 2**20, 256 * 2**20
+"""The default ``max_memory``. That of a soak test is also the nodes' default."""
 ZONES: Final = 3
 DELAY_S: Final = 0.2
 SLOW_CYCLE_S: Final = (0.09, 0.01)
@@ -69,6 +71,8 @@ VALUE_BYTES: Final = {100: 50, 2_000: 30, 30_000: 17, 300_000: 3}
 RESUME_LIMIT_S: Final = 15.0
 WAIT_LIMIT_S: Final = 90.0
 """Time allowed for filling the cache or a disk, and for restoring redundancy."""
+MIN_WORKERS, MAX_WORKER_RATE = 20, 10
+"""A worker sends one request at a time, so a high ``--rate`` needs more workers."""
 TIMEOUT_S: Final = 12.0
 """Longer than two requests take to reach the nodes' ``default_timeout``, unless links are slow."""
 PAUSE_S: Final = 0.2
@@ -96,6 +100,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=float,
         help=f"minimum duration of a fault (default: 30), or of --soak (default: {SOAK_S:g})",
     )
+    parser.add_argument(
+        "--size", type=parse_size, help="max_memory of each node (default: 64mb, 256mb with --soak)"
+    )
+    parser.add_argument(
+        "--rate", type=int, default=60, help="checked requests per second (default: 60)"
+    )
     parser.add_argument("--seed", type=int, default=0, help="seed for victims and operations")
     parser.add_argument("--checkout", type=Path, help="run the nodes from another checkout")
     parser.set_defaults(run=command)
@@ -107,6 +117,10 @@ def command(arguments: argparse.Namespace) -> int:
         arguments.seconds = SOAK_S if arguments.soak else 30.0
     if arguments.seconds <= RESUME_LIMIT_S:
         return report_error("lasting", f"--seconds must exceed {RESUME_LIMIT_S:g}")
+    if arguments.size is None:
+        arguments.size = SOAK_SIZE if arguments.soak else SIZE
+    if min(arguments.size, arguments.rate) <= 0:
+        return report_error("lasting", "--size and --rate must be positive")
     if arguments.soak:
         return _test(SOAK, arguments)
     statuses = [_test(fault, arguments) for fault in arguments.faults]
@@ -121,14 +135,15 @@ def _test(fault: str, arguments: argparse.Namespace) -> int:
         durable=True,
         workloads=WORKLOADS,
         faults=(),
-        rate=60.0,
+        rate=arguments.rate,
+        concurrency=max(MIN_WORKERS, arguments.rate // MAX_WORKER_RATE),
         operation_timeout_s=TIMEOUT_S,
         attempt_timeout_s=TIMEOUT_S / 2,
         fault_free_s=0.0,
         soak=arguments.soak,
     )
     try:
-        system = FullCluster(fault, plan.seconds, arguments.checkout)
+        system = FullCluster(fault, plan.seconds, arguments.size, arguments.checkout)
         run = (SoakRun if plan.soak else LastingRun)(system, plan, directory)
         outcome = uvloop.run(run.execute())
     except StartError as error:
@@ -148,7 +163,7 @@ def _test(fault: str, arguments: argparse.Namespace) -> int:
 class FullCluster(RaftcacheSystem):
     """A cluster with default settings, whose workers use only protected keys."""
 
-    def __init__(self, fault: str, seconds: float, checkout: Path | None) -> None:
+    def __init__(self, fault: str, seconds: float, size: int, checkout: Path | None) -> None:
         nodes, spares = (3, 3) if fault == SOAK else (FAULTS[fault], 0)
         options = SystemOptions(
             nodes=nodes,
@@ -162,14 +177,21 @@ class FullCluster(RaftcacheSystem):
         if options.small_disks and FaultKind.FULL_DISK not in self.faults:
             raise StartError("mounting a tmpfs requires root")
         self.fault = fault
-        self._seconds = seconds
+        self._seconds, self._max_memory = seconds, format_size(size)
+        self.scale = math.ceil(size / SOAK_SIZE)
+        """Factor for ``WAIT_LIMIT_S`` and for the writes that replace the cache's contents."""
         self.zones = {node: f"z{i % ZONES}" for i, node in enumerate(self.machines)}
 
     def settings_for_test(self, node: str) -> dict[str, object]:
-        if self.fault == SOAK:  # in a test of one hour, these are the defaults
-            return {"groups": self.groups, "dead_node_timeout": f"{self._seconds / 6:.0f}s"}
+        if self.fault == SOAK:
+            return {
+                "max_memory": self._max_memory,
+                "groups": self.groups,
+                "dead_node_timeout": f"{self._seconds / 6:.0f}s",  # the default in a one-hour test
+            }
         return {
-            **SETTINGS,
+            "max_memory": self._max_memory,
+            "dead_node_timeout": "10s",
             "zone": self.zones[node] if self.fault == "dead-zone" else None,
             "election_timeout": f"{5 * 2 * DELAY_S:g}s" if self.fault == "delay" else None,
         }
@@ -209,7 +231,7 @@ class LastingRun(LiveRun):
         self._onset_s = self._slowest_s = 0.0
 
     async def _load(self) -> None:
-        deadline = self.clock() + WAIT_LIMIT_S
+        deadline = self.clock() + WAIT_LIMIT_S * self.system.scale
         clients = [self._evictable_client(node) for node in self.system.nodes * 4]
         while not await self._is_full():
             if self.clock() > deadline:
@@ -306,7 +328,7 @@ class LastingRun(LiveRun):
         return status is not None and not all(x["disk_writable"] for x in status["groups"])
 
     async def _wait_for(self, condition: Callable[[], Awaitable[Any]]) -> Any:
-        deadline = self.clock() + WAIT_LIMIT_S
+        deadline = self.clock() + WAIT_LIMIT_S * self.system.scale
         while not (result := await condition()) and self.clock() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(PAUSE_S)
         return result
@@ -413,7 +435,8 @@ class SoakRun(LastingRun):
 
     async def _inject(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            jobs = (self._churn(), self._watch(), show_progress(self, verbose=False))
+            writers = (self._churn() for _ in range(self.system.scale))
+            jobs = (*writers, self._watch(), show_progress(self, verbose=False))
             helpers = [tasks.create_task(job) for job in jobs]
             await self._run_episodes(minute_s=self.plan.seconds / 60)
             for helper in helpers:
