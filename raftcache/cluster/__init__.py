@@ -17,4 +17,5 @@ Layers, each of which may import only those listed after it:
 - ``messages``: messages between nodes, other than Raft's. ``slots``: the group of a key.
   ``placement``: replica placement at bootstrap. ``hint_file``: local copies of cluster metadata.
   ``request_context``: the deadline, caller and cancellation of a request.
+  ``prefixes``: an index that finds all stored prefixes of a name.
 """

@@ -15,13 +15,13 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from heapq import nlargest
 from operator import add, truediv
-from os.path import commonprefix
 from typing import Final
 
 from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.keyspace.table import MAX_SURVEYED, IndexItem, Table
 from raftcache.cluster.messages import UsageReply
+from raftcache.cluster.prefixes import common_prefix
 from raftcache.cluster.usage.traffic import (
     EVICTIONS,
     FIGURES,
@@ -67,7 +67,7 @@ class Summary:
 
     def _add_row(self, row: bytes, names: Sequence[bytes], figures: list[int]) -> None:
         shared, old = self.usage.rows.get(row) or (names[0], [0] * len(FIGURES))
-        shared = commonprefix([shared, *names]) or row  # noqa: RUF071  (these are not paths)
+        shared = common_prefix(min(shared, *names), max(shared, *names)) or row
         self.usage.rows[row] = shared, [*map(add, old, figures)]
 
     def _add_hot(self, name: bytes, reads: int, writes: int) -> None:

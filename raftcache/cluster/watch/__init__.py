@@ -4,5 +4,4 @@
 - ``cursors``: the tokens with which a client resumes a stream on any node.
 - ``recorder``: maintains this node's histories, from its replicas or from other nodes.
 - ``history``: the recent key changes of one group.
-- ``prefixes``: an index that finds all stored prefixes of a name.
 """

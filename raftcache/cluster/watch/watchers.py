@@ -28,6 +28,7 @@ from raftcache.cache.databases import database_of
 from raftcache.cache.ops import Result
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import LogPosition
+from raftcache.cluster.prefixes import PrefixIndex
 from raftcache.cluster.replica.manager import ReplicaOwner
 from raftcache.cluster.watch.cursors import (
     context_of,
@@ -37,7 +38,6 @@ from raftcache.cluster.watch.cursors import (
     parse_cursor,
 )
 from raftcache.cluster.watch.history import Versions, decode_versions
-from raftcache.cluster.watch.prefixes import PrefixIndex
 from raftcache.cluster.watch.recorder import Recorder
 from raftcache.config import Settings
 from raftcache.runtime.buggify import buggify, mark

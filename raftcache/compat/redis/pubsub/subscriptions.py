@@ -18,7 +18,7 @@ from typing import Final, Protocol
 
 from raftcache.cache.keyspace.glob import Glob, literal_prefix
 from raftcache.cluster.messages import Publication, Topic
-from raftcache.cluster.watch.prefixes import PrefixIndex
+from raftcache.cluster.prefixes import PrefixIndex
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.tick import Tick
 from raftcache.server.acl import User

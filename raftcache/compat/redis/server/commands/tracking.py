@@ -43,8 +43,8 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.cluster.messages import Interest
+from raftcache.cluster.prefixes import PrefixIndex
 from raftcache.cluster.watch.history import Versions
-from raftcache.cluster.watch.prefixes import PrefixIndex
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.spec import MAX_ATOMIC_KEYS, CommandSpec

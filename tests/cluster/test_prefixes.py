@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from raftcache.cluster.watch.prefixes import PrefixIndex
+from raftcache.cluster.prefixes import PrefixIndex
 
 
 def test_prefix_index_finds_exactly_the_prefixes_of_a_name() -> None:

@@ -44,11 +44,11 @@ class PrefixIndex(Generic[_Member]):
                 found.append(candidate)
             else:
                 # Every remaining match sorts before the candidate, so it is a prefix of both.
-                name = _common_prefix(name, candidate)
+                name = common_prefix(name, candidate)
         return found
 
 
-def _common_prefix(one: bytes, other: bytes) -> bytes:
+def common_prefix(one: bytes, other: bytes) -> bytes:
     length = min(len(one), len(other))
     difference = int.from_bytes(one[:length]) ^ int.from_bytes(other[:length])
     return one[: length - (difference.bit_length() + 7) // 8]
