@@ -10,6 +10,7 @@ from tests.support.paths import ROOT
 HIGHER = "enum { LIMIT };\nstatic int table[1] = {1};\nstatic int helper(void) { return 1; }\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("directory", "source", "message"),
     [

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from jepsen_like.simulation.cluster import PORTS
 from jepsen_like.simulation.env.client_driver import SimDriver
 from jepsen_like.simulation.env.process import Process
@@ -40,6 +42,7 @@ class Application:
         return sum(each.forwarded for each in metrics) - before
 
 
+@pytest.mark.slow
 def test_routes_avoid_forwarding_also_after_a_failover() -> None:
     application = Application()
     assert application.forwarded() > 0
@@ -52,6 +55,7 @@ def test_routes_avoid_forwarding_also_after_a_failover() -> None:
     assert application.forwarded() == 0
 
 
+@pytest.mark.slow
 def test_routes_are_unused_behind_a_load_balancer() -> None:
     application = Application()
     cluster = application.stage.cluster

@@ -16,6 +16,8 @@ from tests.support.cluster.stage import Stage
 from tests.support.logs import discard_logs, logs  # noqa: F401
 from tests.support.resp.simulated_client import Client
 
+pytestmark = pytest.mark.slow
+
 
 def cut(stage: Stage, one: str, other: str, mode: CutMode = CutMode.STALL) -> None:
     stage.cluster.network.block_all(bidirectional_links([one], [other]), mode)

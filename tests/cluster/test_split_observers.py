@@ -19,7 +19,7 @@ from tests.support.cluster.stage import Stage
 from tests.support.http.simulated_client import PendingRequest, close_requests, resume, watch  # noqa: F401
 from tests.support.resp.simulated_client import Client
 
-pytestmark = pytest.mark.usefixtures("close_requests")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("close_requests")]
 KEYS = [b"key-%d" % number for number in range(20)]
 KEPT, MOVED = (next(key for key in KEYS if SlotMap(2).group_of(key) == x) for x in (0, 1))
 LEADER, FOLLOWER, LATE = NODES = "n1", "n2", "n4"

@@ -106,6 +106,7 @@ def test_forced_recovery_without_replicas_starts_empty_group(durable: bool) -> N
 # -- preconditions
 
 
+@pytest.mark.slow
 def test_node_receives_group_only_after_budgets_shrink() -> None:
     """One of 4 nodes is removed from a cluster with 6 groups."""
     stage = Stage(size=4, groups=6, replication=3, durable=False)

@@ -390,6 +390,7 @@ def start_and_recover(c: RaftCluster, name: str) -> None:
     c.until(lambda: not c[name].group.recovery.active)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["abc", "abcde"])
 def test_any_minority_can_restart_at_any_time(names: str) -> None:
     """Followers and leaders restart under load. No write is lost, and all nodes recover fully."""

@@ -124,6 +124,7 @@ def test_peer_persists_incarnation_before_acknowledging(guarded: bool) -> None:
     assert all(kept) is guarded
 
 
+@pytest.mark.slow
 def test_restarted_peer_learns_missed_incarnation_before_ready() -> None:
     for seed in range(3):
         assert ThreeNodes(seed).run_rollback(n2_down=True)
@@ -139,6 +140,7 @@ def test_node_starts_while_peer_is_down(missing: str) -> None:
     nodes.until_ready("n3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disk_recovers", [False, True])
 def test_rollback_is_not_forgotten_if_recording_it_fails(disk_recovers: bool) -> None:
     """Node n3 detects its rollback, fails to write its ``state`` file, and restarts."""

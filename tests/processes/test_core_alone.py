@@ -22,6 +22,8 @@ from tests.support.paths import ROOT
 from tests.support.processes.cluster import busiest_leader, kill, until_replicated
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 GROUPS = 2
 KEYS = [f"key{number}" for number in range(8)]
 USERS = """\

@@ -40,7 +40,9 @@ async def _wait_for_writes(
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.parametrize("mode", ["memory_cluster", "durable_cluster"])
+@pytest.mark.parametrize(
+    "mode", [pytest.param("memory_cluster", marks=pytest.mark.slow), "durable_cluster"]
+)
 async def test_acknowledged_writes_survive_sigkill_of_leader(
     mode: str, request: pytest.FixtureRequest, http: aiohttp.ClientSession
 ) -> None:

@@ -73,6 +73,7 @@ def send(stage: Stage, port: int, template: str, number: int) -> Client:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REQUESTS)
 def test_node_retains_no_long_input_after_a_request(stage: Stage, name: str) -> None:
     clients = [send(stage, *REQUESTS[name], COUNT)]  # creates what is created lazily

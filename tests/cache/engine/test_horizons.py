@@ -60,6 +60,7 @@ class Group:
         return ops
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", [CLIENT_PREFIX, RESTORE_PREFIX])
 @pytest.mark.parametrize("users", [(b"a 1 ", b"b 2 "), (b"a 1 ", b""), (b"", b"b 2 ")])
 def test_dates_of_one_user_never_reject_writes_of_another(
@@ -135,6 +136,7 @@ def test_child_inherits_closed_dates() -> None:
     assert not group.accepts(first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_no_write_applies_twice_with_any_clock(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(horizons, "MAX_SPANS", 3)

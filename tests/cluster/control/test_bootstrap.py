@@ -231,6 +231,7 @@ def test_second_cluster_is_reported_and_not_ready_if_outvoted(callers: tuple[str
     assert "created a second cluster" in (stage.node("n2").peers.disconnect_reason("n1") or "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fixed", [False, True], ids=["dynamic", "fixed"])
 @pytest.mark.parametrize("size", [3, 4])
 def test_lost_majority_names_force_recovery_on_every_node(size: int, fixed: bool) -> None:

@@ -23,6 +23,8 @@ from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 from tests.support.resp.wire import strings
 
+pytestmark = pytest.mark.slow
+
 MB = 1024 * 1024
 CAPACITY = 2 * MB
 VALUE = bytes(8000)
@@ -101,7 +103,6 @@ BURSTS: dict[str, list[Command]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", BURSTS)
 def test_burst_into_empty_cluster_is_neither_rejected_nor_evicted(name: str) -> None:
     stage = start()
@@ -111,7 +112,6 @@ def test_burst_into_empty_cluster_is_neither_rejected_nor_evicted(name: str) -> 
     assert CAPACITY // 6 < max(budgets(stage)) < sum(budgets(stage)) <= CAPACITY
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{"size": 1}, {"size": 5, "replication": 3, "groups": 10}, {"durable": True}]
 )
@@ -163,7 +163,6 @@ def test_impossible_write_evicts_nothing() -> None:
     assert evictions(stage) == 0
 
 
-@pytest.mark.slow
 def test_budgets_fit_into_the_smallest_node() -> None:
     stage = start(groups=2, leader_placement="follow")
     stage.cluster.crash("n3", power=False)

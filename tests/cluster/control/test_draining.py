@@ -38,6 +38,7 @@ def assert_all_keys(stage: Stage, via: str) -> None:
     assert [each.value for each in stage.batch([Get(key) for key in KEYS], via)] == KEYS
 
 
+@pytest.mark.slow
 def test_readiness_of_joining_nodes_waits_for_redundancy() -> None:
     stage = filled_cluster(1, groups=6)
     assert "1 of 3" in str(stage.node().reporter.under_replication_reason())

@@ -106,6 +106,7 @@ def test_dead_node_is_replaced_under_other_policies(policy: str) -> None:
     stage.write_until(lambda: stage.is_replicated("n4"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["noeviction", "volatile-lru"])
 def test_repair_waits_until_the_protected_keys_fit(policy: str) -> None:
     stage = FullCache(policy=policy)

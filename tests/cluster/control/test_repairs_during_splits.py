@@ -20,6 +20,8 @@ from raftcache.raft.reconfiguration import Reconfiguration
 from tests.support.cache.strategies import snapshot_of
 from tests.support.cluster.stage import Stage
 
+pytestmark = pytest.mark.slow
+
 MEMORY = 2**19
 """The memory for keys, which is half of such a small ``max_memory``."""
 LOCKS = [b"lock:%d" % number for number in range(20)]

@@ -7,6 +7,8 @@ import pytest
 from raftcache.cache.ops import Get, Set
 from tests.support.cluster.stage import Stage
 
+pytestmark = pytest.mark.slow
+
 KEYS = [b"key-%d" % number for number in range(30)]
 MB = 1024**2
 

@@ -14,6 +14,8 @@ from tests.support.cluster.busy import also_busy_nightly
 from tests.support.cluster.stage import Stage
 from tests.support.logs import discard_logs  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 
 def leaders(stage: Stage) -> list[str]:
     return [stage.leader(group) for group in range(stage.cluster.groups)]

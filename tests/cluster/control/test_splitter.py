@@ -16,6 +16,8 @@ from raftcache.raft.member_list import MemberList, SplitStage
 from raftcache.storage.group_log import GroupLog
 from tests.support.cluster.stage import Stage
 
+pytestmark = pytest.mark.slow
+
 KEYS = [b"key-%d" % number for number in range(40)]
 
 
@@ -197,7 +199,6 @@ def test_split_waits_for_memory_and_disk(monkeypatch: pytest.MonkeyPatch) -> Non
     assert_reaches(stage, 2)
 
 
-@pytest.mark.slow
 def test_growth_splits_after_timeout_but_replacement_does_not() -> None:
     stage = filled(Stage(durable=False, dead_node_timeout=4.0))
     stage.wait(4.0)
@@ -210,7 +211,6 @@ def test_growth_splits_after_timeout_but_replacement_does_not() -> None:
     assert_reaches(stage, 4)
 
 
-@pytest.mark.slow
 def test_nodes_of_one_machine_never_share_a_group() -> None:
     """Each of the 12 nodes ends with one whole group, which is 4 times the capacity of 3 nodes."""
     zones = {f"n{n + 1}": "abc"[n // 4] for n in range(12)}

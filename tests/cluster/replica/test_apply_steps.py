@@ -73,6 +73,7 @@ def full_stage(durable: bool = False) -> Stage:
     return stage
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "write"),
     [(state, write) for state in ("steady", "sweep") for write in WRITES]
@@ -117,6 +118,7 @@ def test_scan_waits_for_partly_applied_entry(
     assert results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waiter", ["read", "scan", "snapshot"])
 def test_backlog_of_large_entries_starves_nothing(waiter: str, steps: list[int]) -> None:
     stage = full_stage(durable=True)

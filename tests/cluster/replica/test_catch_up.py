@@ -72,6 +72,7 @@ def test_next_leader_continues_after_a_completed_snapshot() -> None:
     assert follower.snapshots.received == 1
 
 
+@pytest.mark.slow
 def test_failed_leader_is_not_charged_for_the_lag_of_another_replica() -> None:
     stage = make_stage(size=5, replication=5)
     disconnect(stage, "n5")
@@ -98,6 +99,7 @@ def test_full_reserve_abandons_only_the_longest_log(monkeypatch: pytest.MonkeyPa
     assert [replica.raft.snapshots.received for replica in replicas] == [1, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["transfer", "crash"])
 def test_next_leader_continues_with_a_copied_learner(
     change: str, monkeypatch: pytest.MonkeyPatch

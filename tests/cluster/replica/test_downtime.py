@@ -14,6 +14,8 @@ from tests.support.cluster.busy import also_busy
 from tests.support.cluster.clocks import DAY_S, restart, step_all
 from tests.support.cluster.stage import Stage
 
+pytestmark = pytest.mark.slow
+
 TTL_S = 10_000
 IS_GONE: dict[str, Callable[[Stage, bytes, str], bool]] = {
     "get": lambda stage, key, via: stage.read(key, via).status is Status.NOT_FOUND,
@@ -55,7 +57,7 @@ def await_leader(stage: Stage, group: int = 0) -> None:
     ("operation", "busy_run"),
     [pytest.param(x, False, id=x) for x in IS_GONE]
     + [
-        pytest.param(x, True, id=f"{x}-busy", marks=pytest.mark.slow)
+        pytest.param(x, True, id=f"{x}-busy")
         for x in IS_GONE
         if x not in ("scan", "count")  # these would see the other keys
     ],

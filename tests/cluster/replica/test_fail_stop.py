@@ -65,6 +65,7 @@ def stopped_leader(stage: Stage) -> SimNode:
     return leaders()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_apply_failure_is_repaired_from_a_snapshot(durable: bool, role: str) -> None:

@@ -41,6 +41,8 @@ from tests.support.cluster.stage import Stage
 from tests.support.http.simulated_client import PendingRequest, close_requests  # noqa: F401
 from tests.support.resp.simulated_client import Client
 
+pytestmark = pytest.mark.slow
+
 LEASE_S = 2.0
 PROMPT_S = 0.1
 VALUE = bytes(5_000)
@@ -338,7 +340,6 @@ def test_timed_out_writes_leave_the_room_to_later_ones(monkeypatch: pytest.Monke
     assert scene.scheduler.now < until + 3 * PROMPT_S
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_second_chance")
 @pytest.mark.parametrize("kind", ["plain", "sequenced", "coordinated"])
 @pytest.mark.parametrize("via", ["n1", "n2"])

@@ -67,6 +67,7 @@ class Load:
         return median(self.latencies) / self.round_trip_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durable", [True, False])
 @pytest.mark.parametrize(("round_trip_s", "limit"), [(0.01, 1.3), (0.03, 1.1), (0.2, 1.2)])
 def test_write_takes_about_one_round_trip(round_trip_s: float, limit: float, durable: bool) -> None:

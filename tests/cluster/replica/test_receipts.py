@@ -82,6 +82,7 @@ def stage() -> Stage:
     return Stage(groups=1, real_retention=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_replica", [True, False])
 @pytest.mark.parametrize("kind", WRITES)
 def test_partly_applied_pipeline_completes_in_order(
@@ -218,6 +219,7 @@ def test_long_read_before_a_write_is_repeated_in_order(stage: Stage) -> None:
     assert results[1].value == b"*3001\r\n" + b"$1\r\nx\r\n" * 3001
 
 
+@pytest.mark.slow
 @also_busy_nightly
 @pytest.mark.parametrize("kind", WRITES)
 def test_write_that_times_out_behind_a_lock_is_not_applied(

@@ -111,6 +111,7 @@ def test_healthy_splits_transfer_no_snapshot(durable: bool) -> None:
     assert before.ttl_ms - after.ttl_ms == pytest.approx(elapsed_ms, abs=100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 def test_split_survives_power_failure_and_loss_of_leader(step: str) -> None:
     stage = splitting()
@@ -215,6 +216,7 @@ def test_lagging_node_replays_several_splits(monkeypatch: pytest.MonkeyPatch) ->
     check_finished(stage, groups=4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 def test_forced_recovery_completes_split(step: str) -> None:
     stage = splitting()
@@ -224,6 +226,7 @@ def test_forced_recovery_completes_split(step: str) -> None:
     check_finished(stage)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [(0,), (1,), (0, 1)])
 def test_forced_recovery_repeats_lost_steps(
     lost: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
@@ -298,6 +301,7 @@ def test_detach_waits_for_locks_and_delays_new_votes() -> None:
     assert stage.read(MOVED[0]).value == stage.read(MOVED[1]).value == b"new"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("groups", [2, 4])
 def test_split_that_forced_recovery_discarded_is_rejected(
     groups: int, monkeypatch: pytest.MonkeyPatch
@@ -350,6 +354,7 @@ def test_inherited_recovery_term_does_not_admit_a_stale_handoff() -> None:
         assert split._next_adopt() == Adopt(arc_of(group, 3), seed=ANY)
 
 
+@pytest.mark.slow
 def test_child_waits_for_handoff_of_forced_parent(monkeypatch: pytest.MonkeyPatch) -> None:
     stage = splitting()
     with pytest.MonkeyPatch.context() as patch:

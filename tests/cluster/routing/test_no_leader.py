@@ -65,6 +65,7 @@ def send_all(stage: Stage, via: str, group: int = 0) -> tuple[set[Status], float
     return {result.status for poll in waiting if (result := poll()) is not None}, elapsed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitioned", [False, True])
 @pytest.mark.parametrize("via_leader", [False, True])
 def test_without_majority_only_first_requests_wait(via_leader: bool, partitioned: bool) -> None:

@@ -26,6 +26,7 @@ def rejections(stage: Stage) -> list[int]:
     return [sum(x.group_metrics[group].rejected_writes for x in nodes) for group in (0, 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("native", sorted({False, ENABLED}))
 def test_rejected_write_names_its_group_and_is_counted_once(native: bool) -> None:
     stage = small_stage(native=native, policy="noeviction")

@@ -57,6 +57,7 @@ def test_vanished_leader_fails_no_write(durable: bool) -> None:
     assert found == client.sent
 
 
+@pytest.mark.slow
 def test_vanished_leader_is_replaced_for_node_without_replica() -> None:
     stage = Stage(size=5, groups=5, replication=3)
     placement = stage.node().topology.placement

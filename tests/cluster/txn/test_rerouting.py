@@ -43,6 +43,8 @@ from tests.support.cluster.transactions import run_transaction, start_transactio
 from tests.support.resp.simulated_client import Client, front_end
 from tests.support.server.transport import Transport
 
+pytestmark = pytest.mark.slow
+
 BOTH = "redis.call('INCR',KEYS[1]);return(redis.call('INCR',KEYS[2]))"
 UNDECLARED = "return(redis.call('INCR',ARGV[1]))"
 PIPELINES = {

@@ -131,6 +131,7 @@ def after_lost_reply(stage: Stage, *ops: Atomic) -> list[Result]:
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("native", sorted({False, ENABLED}))
 @pytest.mark.parametrize("size", [3, 5])
 def test_resolver_recovers_replies_of_committed_transactions(native: bool, size: int) -> None:
@@ -233,6 +234,7 @@ def test_missing_vote_is_awaited_until_the_deadline(stage: Stage, via: str) -> N
     assert numbers(results[0]) == [1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [("PING",), ("EVAL", "return 1", "0")])
 def test_large_transaction_survives_failover(stage: Stage, last: tuple[str, ...]) -> None:
     count, client = MAX_ATOMIC_OPERATIONS + 1, Client(stage, stage.followers(0)[0])
@@ -273,6 +275,7 @@ def test_coordinator_gets_results_after_recovery_has_finished(stage: Stage) -> N
     assert numbers(results[0]) == [1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_pipelines_apply_once_and_in_order_while_fences_race_with_votes(seed: int) -> None:
     stage, rng, length = Stage(groups=3), random.Random(seed), 12
@@ -488,6 +491,7 @@ def lose_vote(stage: Stage, name: str, resent_after_s: float) -> list[Result]:
     return lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resent_after_s", [0.6, 3.0])
 @pytest.mark.parametrize(
     "pipeline",
@@ -512,6 +516,7 @@ def test_vote_resent_after_its_deadline_commits_once(pipeline: str, resent_after
     assert [stage.read(key).value for key in keys.values()] == [b"1", b"1"]
 
 
+@pytest.mark.slow
 @also_busy_nightly
 @pytest.mark.parametrize("remaining_ms", [-500, 500])
 def test_transaction_renews_an_outdated_clock_reading(remaining_ms: int) -> None:

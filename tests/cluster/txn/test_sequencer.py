@@ -354,6 +354,7 @@ def test_del_across_groups_is_atomic(native: bool, count: int) -> None:
     assert client.pipeline(("GET", one)) == [b"$1\r\n1\r\n"]
 
 
+@pytest.mark.slow
 @both_paths
 @pytest.mark.parametrize("via", ["n1", "n2"])
 @pytest.mark.parametrize("writes", [False, True])

@@ -166,6 +166,7 @@ def test_validation_of_many_keys_does_not_use_up_the_timeout(
     assert client.unread == b":0\r\n"
 
 
+@pytest.mark.slow
 def test_wide_transaction_of_a_failed_coordinator_is_recovered_within_the_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

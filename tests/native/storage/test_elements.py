@@ -140,6 +140,7 @@ def test_modifying_copy_allocates_only_one_path() -> None:
     assert live_blocks() - before <= 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["queue", "stack", "middle", "thinned"])
 def test_element_overhead_is_small_for_any_access_pattern(pattern: str) -> None:
     elements = filled_elements(20_000 if pattern == "thinned" else 1_000)

@@ -106,6 +106,7 @@ def test_partitioned_node_rejects_key_access_after_lease() -> None:
     assert reader.call("GET a") == NO_KEY
 
 
+@pytest.mark.slow
 @also_busy
 @pytest.mark.usefixtures("stale_reads")
 @pytest.mark.parametrize("deletes_unknown_user", [False, True])

@@ -158,6 +158,7 @@ def was_rejected(client: Tenant) -> bool:
     return bool(re.search(rb"not applied|unavailable|HTTP/1.1 40[13]", client.data))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [LEADER, "n3"])
 @pytest.mark.parametrize("line", [*REVOCATIONS, HARMLESS_CHANGE], ids=lambda line: line[4:25])
 def test_revocation_rejects_only_queued_writes_of_its_user(

@@ -171,6 +171,7 @@ def test_parse_tags_round_trips_versions(versions: list[int], separator: str) ->
     assert parse_tags(text, strong=True) == tuple(versions)
 
 
+@pytest.mark.slow
 @given(st.text(alphabet='*"W/, \t19x\x80') | st.text())
 def test_parse_tags_matches_documented_pattern(text: str) -> None:
     try:

@@ -21,6 +21,7 @@ BUDGET = 8 * len(VALUE)
 UNFINISHED = request("PUT", "/v1/keys/a", VALUE, {})[:-1]
 
 
+@pytest.mark.slow
 async def test_largest_client_is_evicted_with_error(service: FakeService) -> None:
     memory = ClientMemoryBudget(BUDGET)
     server = http_server(service, Limits(), clients=ConnectionLimiter(memory=memory))

@@ -93,6 +93,7 @@ MULTI_STEP_DELETIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", MULTI_STEP_DELETIONS)
 def test_write_to_several_groups_survives_disconnect(case: str) -> None:
     port, request = MULTI_STEP_DELETIONS[case]
