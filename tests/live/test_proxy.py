@@ -48,11 +48,14 @@ class Net:
     def __init__(self) -> None:
         self.network = ProxyNetwork()
         self.listeners = {node: Listener() for node in NODES}
+        self.dialed: list[asyncio.StreamWriter] = []
 
     async def dial(
         self, source: str, target: str
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        return await asyncio.open_connection(*self.network.reach(source, target, "peer"))
+        reader, writer = await asyncio.open_connection(*self.network.reach(source, target, "peer"))
+        self.dialed.append(writer)
+        return reader, writer
 
 
 @pytest.fixture
@@ -65,6 +68,8 @@ async def net() -> AsyncIterator[Net]:
     ]
     yield net
     await net.network.close()
+    for writer in net.dialed:
+        writer.transport.abort()
     for server in servers:
         server.close()
     for listener in net.listeners.values():

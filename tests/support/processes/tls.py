@@ -58,6 +58,11 @@ class Node:
         """Wait for a log line that contains ``text``, starting at line number ``since``."""
         wait_until(lambda: any(text in str(line) for line in self.logged()[since:]), text)
 
+    def wait_for_certificate(self, file: Path) -> None:
+        """Wait until the node presents the certificate in ``file`` to clients."""
+        address = HOST, self.ports["resp"]
+        wait_until(lambda: ssl.get_server_certificate(address) == file.read_text(), str(file))
+
 
 class TlsCluster:
     """A running TLS cluster.
@@ -192,6 +197,8 @@ def replaced_files(secured: TlsCluster, changes: dict[Path, bytes]) -> Any:
             file.write_bytes(content)
         for node, line in zip(nodes, since, strict=True):
             node.wait_for_log("file reloaded", line)
+            # That line may concern the peer port, or only some of the files.
+            node.wait_for_certificate(secured.certs.files("node")[0])
 
     before = {file: file.read_bytes() for file in changes}
     write(changes)
