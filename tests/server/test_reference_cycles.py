@@ -119,7 +119,7 @@ def test_closed_websocket_is_freed(message: bytes) -> None:
         stage.wait(0.1)
     client.close()
     del client
-    stage.wait(10.0)
+    stage.wait(1.0)
     assert count_instances(web.WebSocketResponse) == before
 
 

@@ -116,6 +116,8 @@ async def leases(request: web.Request, query: Query) -> web.WebSocketResponse:
                 code, reason = await _receive(request, socket, holder)
         finally:
             sender.cancel()
+            # aiohttp would still ping a lost connection, and the failure forms a reference cycle.
+            socket._cancel_heartbeat()
     connection = connection_of(request)
     if connection.revoked:
         code, reason = _USER_MODIFIED if connection.access.current else _CUT_OFF
