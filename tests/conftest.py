@@ -32,10 +32,11 @@ from tests.support.repetitions import EXAMPLES  # noqa: E402
 TIERS: Final = frozenset({"integration", "e2e", "nightly"})
 """Each marker takes precedence over the previous ones, and over ``compat`` and ``slow``."""
 MARKERS_BY_PATH: Final = {
-    # The default tier keeps a sample of each protocol and of the simulator.
+    # The default tier keeps a sample of each protocol, the simulator and the harness.
     "tests/compat/memcached/test_commands.py": None,
     "tests/compat/redis/server/test_pipelines.py": None,
     "tests/compat/redis/server/commands/test_collections.py": None,
+    "tests/live/test_short_run.py": None,
     "tests/simulation/test_seeds.py": None,
     "tests/compat/": "compat",
     "tests/native/compat/": "compat",
@@ -60,6 +61,7 @@ LONG_FILES: Final = (
     "tests/runtime/test_buggify.py",
     "tests/native/test_sanitizers.py",
     "tests/simulation/test_seeds.py",
+    "tests/live/test_short_run.py",
     "tests/live/test_soak.py",
     "tests/test_properties.py",
     "tests/benchmarks/test_cluster_memory.py",
