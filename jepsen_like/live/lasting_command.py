@@ -38,6 +38,7 @@ from jepsen_like.live.verdict.outcome import RunPlan
 from jepsen_like.live.verdict.usage import UsageLog
 from jepsen_like.report.progress import ProgressLine
 from jepsen_like.workloads.counters import CounterClient, WrongReplyError
+from raftcache.client import Unavailable
 from raftcache.cluster.slots import SlotMap
 from raftcache.units import format_size, parse_size
 
@@ -491,6 +492,9 @@ class SoakRun(LastingRun):
     async def _watch(self) -> None:
         """Watch all keys, because nodes keep a watch history only while there is a watcher."""
         client = self.system.connect(self.system.nodes[0], PYTHON, protected=False)
-        async with cast(PythonClient, client).library.watch() as events:
-            async for _ in events:
-                pass
+        while True:
+            with contextlib.suppress(Unavailable):  # only an established stream reconnects
+                async with cast(PythonClient, client).library.watch() as events:
+                    async for _ in events:
+                        pass
+            await asyncio.sleep(PAUSE_S)
