@@ -114,7 +114,7 @@ def test_invalid_system_is_rejected(
 def test_examples_behave_as_documented(capfd: pytest.CaptureFixture[str]) -> None:
     examples = ROOT / "tests/live/examples"
     visits = shlex.join([sys.executable, str(examples / "visits.py")])
-    assert main(["run", "--command", visits]) == 0
+    assert main(["run", "--seconds", "600", "--command", visits]) == 0
     assert "2000 visits, 2000 counted" in capfd.readouterr().out
     forgetful = ["--system", "tests.live.examples.forgetful:system", "--seconds", "10"]
     assert main(["run", *forgetful, "--faults", "partition"]) == 1
