@@ -193,7 +193,7 @@ def has_number(samples: list[dict[str, Any]]) -> bool:
 
 def all_alerts_inactive(url: str) -> bool:
     """Ignore a lack of CPU, which the nodes rightly report on a busy machine."""
-    return not query(url, 'ALERTS{cause!="cpu"}')
+    return not query(url, 'ALERTS{cause!="starved of CPU"}')
 
 
 def query(url: str, expression: str) -> list[dict[str, Any]]:
