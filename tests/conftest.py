@@ -6,9 +6,11 @@ belongs to the default tier, which ``make test`` runs.
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import gc
 import os
+import warnings
 from collections.abc import Generator, Iterator
 from importlib.util import find_spec
 from typing import Any, Final
@@ -107,6 +109,28 @@ _test_limits = pytest.fixture(_restore_limits, autouse=True, name="_test_limits"
 _module_limits = pytest.fixture(
     _restore_limits, autouse=True, name="_module_limits", scope="module"
 )
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _report_open_connections() -> Iterator[None]:
+    """Report a leaked connection when its loop closes. The collector would blame a later test."""
+    close = asyncio.SelectorEventLoop.close
+
+    def checked_close(loop: Any) -> None:
+        leaked = {
+            x: type(x.get_protocol()) for x in loop._transports.values() if not x.is_closing()
+        }
+        for transport in leaked:
+            transport.abort()
+            loop.run_until_complete(asyncio.sleep(0))
+        close(loop)
+        for kind in leaked.values():
+            message = f"connection left open by {kind.__module__}.{kind.__name__}"
+            warnings.warn(message, ResourceWarning, stacklevel=2)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio.SelectorEventLoop, "close", checked_close)
+        yield
 
 
 @pytest.fixture(autouse=True)
