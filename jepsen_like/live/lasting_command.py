@@ -15,6 +15,7 @@ import shutil
 import sys
 import tempfile
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import permutations, product
@@ -84,6 +85,8 @@ CHURN_PAUSE_S: Final = 0.02
 """Pause between the writes that replace the contents of the cache during a soak test."""
 CHURN_KEY_BYTES: Final = 1000
 """Long keys fill the watch history before memory is measured."""
+READERS, READ_PIPELINE = 4, 25
+"""Connections for ``--reads``, and the reads in each of their pipelines."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -107,6 +110,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rate", type=int, default=60, help="checked requests per second (default: 60)"
     )
+    parser.add_argument(
+        "--reads", type=int, default=0, help="with --soak, further pipelined reads per second"
+    )
     parser.add_argument("--seed", type=int, default=0, help="seed for victims and operations")
     parser.add_argument("--checkout", type=Path, help="run the nodes from another checkout")
     parser.set_defaults(run=command)
@@ -122,6 +128,8 @@ def command(arguments: argparse.Namespace) -> int:
         arguments.size = SOAK_SIZE if arguments.soak else SIZE
     if min(arguments.size, arguments.rate) <= 0:
         return report_error("lasting", "--size and --rate must be positive")
+    if arguments.reads < 0 or (arguments.reads and not arguments.soak):
+        return report_error("lasting", "--reads must be positive, and requires --soak")
     if arguments.soak:
         return _test(SOAK, arguments)
     statuses = [_test(fault, arguments) for fault in arguments.faults]
@@ -145,7 +153,8 @@ def _test(fault: str, arguments: argparse.Namespace) -> int:
     )
     try:
         system = FullCluster(fault, plan.seconds, arguments.size, arguments.checkout)
-        run = (SoakRun if plan.soak else LastingRun)(system, plan, directory)
+        kind = partial(SoakRun, reads=arguments.reads) if plan.soak else LastingRun
+        run = kind(system, plan, directory)
         outcome = uvloop.run(run.execute())
     except StartError as error:
         return report_error("lasting", f"{fault}: {error}\nnode logs: {directory}")
@@ -230,6 +239,8 @@ class LastingRun(LiveRun):
         self._cleanup = contextlib.AsyncExitStack()
         self._observing = True
         self._onset_s = self._slowest_s = 0.0
+        self._recent: deque[tuple[str, str]] = deque(maxlen=1000)
+        """The latest evictable keys with small values, and those values. They never change."""
 
     async def _load(self) -> None:
         deadline = self.clock() + WAIT_LIMIT_S * self.system.scale
@@ -249,7 +260,10 @@ class LastingRun(LiveRun):
     async def _write(self, client: Client, key_bytes: int = 0) -> None:
         (size,) = self._rng.choices([*VALUE_BYTES], [*VALUE_BYTES.values()])
         value = self._rng.randbytes(size // 2).hex()
-        await client.invoke("set", f"page:{value[:16]}".ljust(key_bytes, "x"), (value,), TIMEOUT_S)
+        key = f"page:{value[:16]}".ljust(key_bytes, "x")
+        await client.invoke("set", key, (value,), TIMEOUT_S)
+        if size == min(VALUE_BYTES):
+            self._recent.append((key, value))
 
     async def _is_full(self) -> bool:
         statuses = await asyncio.gather(*map(self.system.status_of, self.system.nodes))
@@ -430,18 +444,22 @@ class LastingRun(LiveRun):
 class SoakRun(LastingRun):
     """One cluster under a series of lasting faults. No node restarts during the last one."""
 
-    def __init__(self, system: FullCluster, plan: RunPlan, directory: Path) -> None:
+    def __init__(self, system: FullCluster, plan: RunPlan, directory: Path, reads: int) -> None:
         super().__init__(system, plan, directory)
         self.usage = UsageLog(plan.seconds, expands=True)
+        self._reads, self._served_reads = reads, 0
 
     async def _inject(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             writers = (self._churn() for _ in range(self.system.scale))
-            jobs = (*writers, self._watch(), show_progress(self, verbose=False))
+            readers = (self._read() for _ in range(READERS if self._reads else 0))
+            jobs = (*writers, *readers, self._watch(), show_progress(self, verbose=False))
             helpers = [tasks.create_task(job) for job in jobs]
             await self._run_episodes(minute_s=self.plan.seconds / 60)
             for helper in helpers:
                 helper.cancel()
+        if self._reads:
+            print(f"pipelined reads: {self._served_reads / self.clock():,.0f} served per second")
 
     async def _run_episodes(self, minute_s: float) -> None:
         for fault in ("one-way-link", "slow-node", "stopped-node"):
@@ -488,6 +506,32 @@ class SoakRun(LastingRun):
                 await asyncio.sleep(PAUSE_S)
             finally:
                 await client.close()
+
+    async def _read(self) -> None:
+        interval_s = READERS * READ_PIPELINE / self._reads
+        while True:
+            node, started_s = self._rng.choice(self.system.nodes), self.clock()
+            client = self.system.connect(node, "resp", protected=False)
+            try:
+                for sent in range(1, 101):
+                    await self._read_recent(client)
+                    await asyncio.sleep(started_s + sent * interval_s - self.clock())
+            except (Rejected, OutcomeUnknown):
+                await asyncio.sleep(PAUSE_S)
+            finally:
+                await client.close()
+
+    async def _read_recent(self, client: Client) -> None:
+        """Require that each key of a pipeline has its value, unless it has been evicted."""
+        entries = self._rng.choices(self._recent, k=READ_PIPELINE)
+        parts = tuple(("get", key, ()) for key, _ in entries)
+        results = await client.invoke("batch", "", parts, TIMEOUT_S)
+        for (key, value), result in zip(entries, results, strict=True):
+            if isinstance(result, Exception):
+                raise result
+            if result not in (value, None):
+                self.violation("invalid response", f"{key:.30} has the value {result!r:.60}")
+            self._served_reads += 1
 
     async def _watch(self) -> None:
         """Watch all keys, because nodes keep a watch history only while there is a watcher."""
