@@ -235,7 +235,7 @@ class LastingRun(LiveRun):
         self._impaired: str | None = None
         """The node that may be unready."""
         self._unready_s = -math.inf
-        """When it was last seen unready, which excuses its failures around that time."""
+        """When it was seen ready again, or infinity until then. Earlier failures are excused."""
         self._cleanup = contextlib.AsyncExitStack()
         self._observing = True
         self._onset_s = self._slowest_s = 0.0
@@ -414,8 +414,8 @@ class LastingRun(LiveRun):
             if not (ready := response.status == 200):
                 raise Rejected(response.body.decode())
         finally:
-            if node == self._impaired and not ready:
-                self._unready_s = self._elapsed_s()
+            if node == self._impaired:  # it stays unready while a slow probe is pending
+                self._unready_s = min(self._unready_s, self._elapsed_s()) if ready else math.inf
 
     async def _probe(self, node: str, name: str, request: Callable[[], Awaitable[None]]) -> float:
         """Repeat ``request``, and return the time of its first success after its last failure."""
