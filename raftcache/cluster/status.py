@@ -105,6 +105,8 @@ class StatusReporter:
         if self._was_ready and leaderless and not self._node.reports.led_groups():
             self._reconnecting_until = now + RECONNECT_S + self._peers.slack_s
         previous_tick = now - self._node.settings.heartbeat_interval / 2
+        for group in self._last_serving.keys() - self._replicas.keys():
+            del self._last_serving[group]
         for group, replica in self._replicas.items():
             self._log_leader(replica)
             if replica.raft.has_leader and replica.raft.caught_up:
@@ -233,7 +235,9 @@ class StatusReporter:
             return f"group {group} has restarted, and {restart}{self._unreachable_suffix(nodes)}"
         if raft.is_leader and not raft.leader_ready:
             return f"group {group} has a new leader that is not ready"
-        return None if raft.caught_up else f"group {group} has not caught up"
+        # A new voter has stored the log. Until it has applied it, the node still forwards requests.
+        is_new = self._was_ready and group not in self._last_serving
+        return None if raft.caught_up or is_new else f"group {group} has not caught up"
 
     def unsafe_to_stop_reason(self) -> str | None:
         """Return why some group might lose its majority if any one node stopped now."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache.ops import Get, Set
+from raftcache.raft.group import RaftGroup
 from tests.support.cluster.stage import Stage
 
 pytestmark = pytest.mark.slow
@@ -113,6 +114,24 @@ def test_serving_nodes_stay_ready_during_replacement() -> None:
 
     stage.until(replaced)
     assert reasons == {None}
+
+
+def test_serving_node_stays_ready_while_new_replica_applies_its_log(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stage = Stage(durable=False, size=4, groups=4, replication=3, dead_node_timeout=3.0)
+    nodes = [stage.node(name) for name in ("n1", "n2", "n4")]
+    stage.until(lambda: not any(node.not_ready_reason() for node in nodes))
+    stage.wait(1.0)
+    current = [replica.raft for node in nodes for replica in node.replicas.values()]
+    monkeypatch.setattr(RaftGroup, "caught_up", property(current.__contains__))
+    stage.cluster.crash("n3", power=False)
+    stage.until(lambda: not groups_on(stage, "n3"))
+    stage.wait(1.0)
+    assert sum(len(node.replicas) for node in nodes) > len(current)
+    assert not any(node.not_ready_reason() for node in nodes)
+    current.clear()
+    assert all("has not caught up" in str(node.not_ready_reason()) for node in nodes)
 
 
 @pytest.mark.parametrize("memory", [2 * MB, MB])
