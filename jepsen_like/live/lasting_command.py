@@ -451,8 +451,8 @@ class SoakRun(LastingRun):
 
     async def _inject(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            writers = (self._churn() for _ in range(self.system.scale))
-            readers = (self._read() for _ in range(READERS if self._reads else 0))
+            writers = (self._repeat(self._churn) for _ in range(self.system.scale))
+            readers = (self._repeat(self._read) for _ in range(READERS if self._reads else 0))
             jobs = (*writers, *readers, self._watch(), show_progress(self, verbose=False))
             helpers = [tasks.create_task(job) for job in jobs]
             await self._run_episodes(minute_s=self.plan.seconds / 60)
@@ -493,33 +493,28 @@ class SoakRun(LastingRun):
         status = await self.system.status()
         return status is not None and len(status["placement"]) > self.system.groups
 
-    async def _churn(self) -> None:
+    async def _repeat(self, job: Callable[[Client], Awaitable[None]]) -> None:
+        """Run ``job`` repeatedly, each time on a new connection to a random node."""
         while True:
-            client = self.system.connect(
-                self._rng.choice(self.system.nodes), "resp", protected=False
-            )
+            node = self._rng.choice(self.system.nodes)
+            client = self.system.connect(node, "resp", protected=False)
             try:
-                for _ in range(100):
-                    await self._write(client, CHURN_KEY_BYTES)
-                    await asyncio.sleep(0 if self._is_warming_up() else CHURN_PAUSE_S)
+                await job(client)
             except (Rejected, OutcomeUnknown):
                 await asyncio.sleep(PAUSE_S)
             finally:
                 await client.close()
 
-    async def _read(self) -> None:
-        interval_s = READERS * READ_PIPELINE / self._reads
-        while True:
-            node, started_s = self._rng.choice(self.system.nodes), self.clock()
-            client = self.system.connect(node, "resp", protected=False)
-            try:
-                for sent in range(1, 101):
-                    await self._read_recent(client)
-                    await asyncio.sleep(started_s + sent * interval_s - self.clock())
-            except (Rejected, OutcomeUnknown):
-                await asyncio.sleep(PAUSE_S)
-            finally:
-                await client.close()
+    async def _churn(self, client: Client) -> None:
+        for _ in range(100):
+            await self._write(client, CHURN_KEY_BYTES)
+            await asyncio.sleep(0 if self._is_warming_up() else CHURN_PAUSE_S)
+
+    async def _read(self, client: Client) -> None:
+        started_s, interval_s = self.clock(), READERS * READ_PIPELINE / self._reads
+        for sent in range(1, 101):
+            await self._read_recent(client)
+            await asyncio.sleep(started_s + sent * interval_s - self.clock())
 
     async def _read_recent(self, client: Client) -> None:
         """Require that each key of a pipeline has its value, unless it has been evicted."""
