@@ -207,7 +207,7 @@ class MemoryReserve:
             elif raft.fail_stop.stop:
                 # Entries accumulate until the snapshot arrives. Before that, a new leader may
                 # need them acknowledged in order to start the repair.
-                throttled = lags and raft.snapshots.active and used > HIGH * self.limit
+                throttled = lags and raft.snapshots.expected and used > HIGH * self.limit
             else:
                 behind = lags and raft.applied_index < raft.commit_index
                 throttled = delay and behind and used > self.limit - FOLLOWER_HEADROOM_BYTES

@@ -5,6 +5,7 @@ vote are intact, so it still acknowledges entries and votes, and no acknowledged
 its repair. It can also win an election, because it may have the longest log. It then rejects
 proposals and transfers leadership as soon as a follower has caught up. A running leader repairs a
 stopped follower with a snapshot, and keeps sending it entries, because a quorum may need it.
+During the repair, the follower drops them if its memory reserve is full.
 
 A replica stops for one of five causes (``messages.StopCause``):
 
@@ -31,7 +32,7 @@ import structlog
 from raftcache.raft.log.apply_record import APPLYING, DIVERGED
 from raftcache.raft.log.log_entries import NO_OP, Skip
 from raftcache.raft.messages import ReplicaStop, StopCause
-from raftcache.raft.replication.progress import REPLICATE, Progress
+from raftcache.raft.replication.progress import Progress
 from raftcache.runtime.buggify import buggify, mark
 
 if TYPE_CHECKING:
@@ -243,7 +244,8 @@ class FailStop:
             self._transfer_leadership()
         else:
             for follower in [*group.followers.values()]:
-                if follower.stop is not None and follower.state is REPLICATE:
+                if follower.stop is not None and follower.awaits_repair:
+                    follower.awaits_repair = False
                     self._repair(follower, follower.stop)
 
     def _repair(self, follower: Progress, stop: ReplicaStop) -> None:

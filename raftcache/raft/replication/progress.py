@@ -55,6 +55,8 @@ class Progress:
         self.healthy = False
         """Whether the follower last reported that it may vote and is not stopped."""
         self.stop: ReplicaStop | None = None
+        self.awaits_repair = False
+        """Whether the follower has reported ``stop`` since the last attempt to repair it."""
         self.sent_at = NEVER
         """Time of the last AppendEntries. ``NEVER`` makes the next one due immediately."""
         self.last_reply_at = NEVER
@@ -88,7 +90,7 @@ class Progress:
     def disconnect(self) -> None:
         """Reset progress, because the follower may reconnect without its state."""
         self.state = ProgressState.DISCONNECTED
-        self.congested = self.deferred = self.healthy = False
+        self.congested = self.deferred = self.healthy = self.awaits_repair = False
         self.disk_writable = True
         self._engine.resume_after(self.node, self.acknowledged or self.sent)
         self._engine.forget(self.node, 0)

@@ -259,6 +259,7 @@ class Replication:
         follower.last_reply_at = self._now()
         follower.disk_writable, follower.healthy = writable, healthy
         follower.stop, follower.applied = stop, applied
+        follower.awaits_repair = stop is not None
         index = next_index - 1
         if not 0 <= index <= self._log.last_index:
             return

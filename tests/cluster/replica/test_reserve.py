@@ -5,7 +5,7 @@ catch up.
 from __future__ import annotations
 
 import itertools
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -120,6 +120,42 @@ def test_stopped_follower_limits_its_log_while_its_snapshots_stall() -> None:
     for _ in range(200):
         write(stage, 1)
         assert all(log_memory(stage, name) < RESERVE + MB for name in stage.cluster.names)
+
+
+def fill_log_during_failing_repair(patch: pytest.MonkeyPatch, step: str) -> Stage:
+    stage = make_stage(durable=step == "store")
+    write(stage, 1)
+    follower = stage.node("n3").hosted[0].raft
+    if step == "decode":
+        reader = Mock(add=Mock(side_effect=MemoryError))
+        patch.setattr(follower.snapshots, "_machine", Mock(snapshot_reader=lambda: reader))
+    elif step == "store":
+        patch.setattr(follower.log, "store_snapshot", AsyncMock(return_value=False))
+    else:
+        patch.setattr(follower.fail_stop, "install", Mock(return_value=False))
+    follower.fail_stop.discard_state()
+    for _ in range(200):
+        write(stage, 1)
+        stage.wait(0.03)
+        assert all(log_memory(stage, name) < RESERVE + MB for name in stage.cluster.names)
+    return stage
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("step", "crashed"), [("decode", None), ("store", "n1"), ("install", "n2")]
+)
+def test_stopped_follower_limits_its_log_until_a_repair_succeeds(
+    step: str, crashed: str | None
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        stage = fill_log_during_failing_repair(patch, step)
+        if crashed:
+            stage.cluster.crash(crashed, power=False)
+            stage.wait(5.0)
+    follower = stage.node("n3").hosted[0].raft
+    stage.until(lambda: follower.caught_up and not follower.throttled)
+    assert stage.stale(stage.key_of(0, 0), "n3").value == VALUE
 
 
 def start_transfer_with_full_reserve() -> Stage:
