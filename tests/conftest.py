@@ -60,6 +60,7 @@ SHARED_FIXTURE_DIRS: Final = (
 """Directories whose tests share an expensive fixture, and therefore run on one worker."""
 LONG_FILES: Final = (
     "tests/processes/test_rolling_upgrade.py",
+    "tests/components/test_raft.py",
     "tests/runtime/test_buggify.py",
     "tests/native/test_sanitizers.py",
     "tests/simulation/test_seeds.py",
@@ -109,6 +110,13 @@ _test_limits = pytest.fixture(_restore_limits, autouse=True, name="_test_limits"
 _module_limits = pytest.fixture(
     _restore_limits, autouse=True, name="_module_limits", scope="module"
 )
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_survivors() -> None:
+    """Exclude what earlier files left behind, such as simulated nodes, from garbage collection."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -217,7 +225,5 @@ def pytest_sessionstart() -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Exclude the collected modules from garbage collection, and collect less often."""
-    gc.collect()
-    gc.freeze()
+    """Collect garbage less often than by default."""
     gc.set_threshold(10_000)

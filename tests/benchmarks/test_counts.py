@@ -18,6 +18,7 @@ def run(*arguments: str) -> str:
     return subprocess.check_output(command, text=True, timeout=300)
 
 
+@pytest.mark.e2e
 def test_counts_are_repeatable_and_independent_of_other_workloads() -> None:
     assert run("put", "--clients", "48").splitlines()[-1] in run("--clients", "48").splitlines()
 

@@ -100,7 +100,7 @@ def test_benchmark_examples_run(cluster: LocalCluster, tmp_path: Path) -> None:
             run_example(cluster, example, directory, {})
 
 
-@pytest.mark.integration
+@pytest.mark.e2e
 def test_benchmark_scripts_have_documented_flags() -> None:
     scripts = sorted(ROOT.glob("benchmarks/[a-z]*.py"))
     output = subprocess.check_output(

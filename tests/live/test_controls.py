@@ -145,7 +145,7 @@ def test_pysyncobj_in_memory_loses_writes(tmp_path: Path) -> None:
     assert_not_linearizable(run_until_violation(tmp_path, "pysyncobj", *flags, seconds=15.5))
 
 
-@pytest.mark.integration
+@pytest.mark.e2e
 def test_raftcache_in_memory_passes_amnesia_schedule(tmp_path: Path) -> None:
     flags = ["--memory", "--rate", "400", *schedule("amnesia")]
     result = run(tmp_path / "out", "local", *flags, seconds=15.5)

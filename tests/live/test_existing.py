@@ -27,7 +27,7 @@ from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from raftcache.tools import http_client
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.e2e
 
 PASSWORD = "a-long-secret-password"
 FILLER_KEYS = 200

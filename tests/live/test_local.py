@@ -28,7 +28,7 @@ from jepsen_like.workloads.registry import FEATURES
 from tests.support.jepsen.runs import COMMAND, node_pids
 from tests.support.jepsen.schedules import write_schedule
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.e2e
 
 
 def test_short_run_with_faults_is_valid(tmp_path: Path) -> None:
@@ -55,7 +55,6 @@ def test_short_run_with_faults_is_valid(tmp_path: Path) -> None:
     assert node_pids(out) == []
 
 
-@pytest.mark.e2e
 def test_batches_pipelines_and_stale_reads_are_valid_on_all_protocols(tmp_path: Path) -> None:
     out = tmp_path / "report"
     faults = [("transfer-storm", 1.0, 2.0), ("partition-leader", 4.0, 1.0), ("kill-one", 6.0, 0.5)]
@@ -77,7 +76,6 @@ def test_batches_pipelines_and_stale_reads_are_valid_on_all_protocols(tmp_path: 
     assert max(concurrent.values()) > 1
 
 
-@pytest.mark.e2e
 def test_lagging_node_installs_snapshot(tmp_path: Path) -> None:
     out = tmp_path / "report"
     schedule = write_schedule(tmp_path / "schedule.jsonl", [("lag", 1.0, 1.0)])
@@ -109,7 +107,6 @@ def test_nodes_exit_when_run_is_killed(tmp_path: Path) -> None:
     raise AssertionError(f"nodes still running: {node_pids(out)}")
 
 
-@pytest.mark.e2e
 def test_interrupted_soak_has_checked_every_feature_workload(tmp_path: Path) -> None:
     out = tmp_path / "report"
     flags = ["--soak", "--nodes", "3", "--seconds", "100", "--faults", "none", "--rate", "50"]

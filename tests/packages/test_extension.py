@@ -15,7 +15,7 @@ import pytest
 from raftcache.native import ENABLED
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.e2e
 
 OPT_IN = "RAFTCACHE_PURE_PYTHON"
 NATIVE = "raftcache/native"

@@ -16,7 +16,7 @@ from tests.support.cluster.clocks import DAY_S
 TTL_S = 1000
 
 
-@pytest.mark.integration
+@pytest.mark.e2e
 def test_ttl_counts_idle_time_and_outages() -> None:
     with Cluster(replication=3) as cluster:
         for down, idle_s, down_s in (((1, 2, 3), 3, 0), ((1, 2, 3), 0, 3), ((1, 2), 0, 3)):

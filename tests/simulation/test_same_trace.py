@@ -33,7 +33,7 @@ def test_same_trace_fails_if_run_crashes(
     assert "broken base" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.e2e
 @pytest.mark.skipif(not shutil.which("git"), reason="requires Git")
 @pytest.mark.parametrize(
     ("old", "new", "status"),

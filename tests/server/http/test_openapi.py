@@ -28,7 +28,7 @@ from tests.support.http.server import RecordedMetrics, http_server, listening
 REAL_NODE_PATHS = "^/v1/(commands|backups|restore|watch)"
 
 
-@pytest.mark.integration
+@pytest.mark.e2e
 async def test_server_conforms_to_openapi_document(
     tmp_path: Path, observed: RecordedMetrics
 ) -> None:
