@@ -103,6 +103,24 @@ def test_usage_check_reports_only_sustained_growth(
     assert growing == [(phase, "resident memory") for phase in phases]
 
 
+@pytest.mark.parametrize(
+    ("log_mib", "grows"),
+    [
+        pytest.param(lambda t: 30 * ((t - 45) % 14), False, id="rare compaction"),
+        pytest.param(lambda t: 10 * t, True, id="no compaction"),
+        pytest.param(lambda t: 30 * (t % 5) + 20 * t, True, id="leak despite compaction"),
+    ],
+)
+def test_disk_check_of_full_cache_allows_for_compaction(
+    log_mib: Callable[[float], float], grows: bool
+) -> None:
+    log = UsageLog(HOUR_S, expands=True)
+    for at_s in range(1, HOUR_S, int(log.interval_s)):
+        snapshots_mib = 800 + 400 * (at_s % 300 < 30)
+        log.add(at_s, "n1", Usage(MIB, 50, int((snapshots_mib + log_mib(at_s / 60)) * MIB)))
+    assert [each.grows for each in log.trends()] == [False, False, grows]
+
+
 def test_usage_of_short_soak_is_not_checked() -> None:
     assert {each.grows for each in sampled(lambda t: 100 * t, 120).trends()} == {None}
 

@@ -12,7 +12,7 @@ import csv
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from pathlib import Path
 from statistics import median, quantiles
 from typing import Final, NamedTuple
@@ -28,6 +28,8 @@ MIN_SAMPLES: Final = 5
 """A node with fewer samples in a quarter of a phase is not checked."""
 GROWTH: Final = 0.03
 """Fraction by which usage may grow in the second half of a phase, beyond ``Resource.slack``."""
+SNAPSHOT_SAMPLES: Final = 6
+"""Writing a snapshot raises disk usage for fewer samples than this."""
 HARNESS: Final = "harness"
 """The name under which the harness's own process is sampled. Its usage is reported but not checked.
 """
@@ -44,10 +46,11 @@ class Resource(NamedTuple):
     """Growth that is always tolerated, in ``unit``."""
 
 
+DISK: Final = Resource("disk usage", " MiB", MIB, 8.0)
 RESOURCES: Final = (
     Resource("resident memory", " MiB", MIB, 2.0),
     Resource("file descriptors", "", 1, 8.0),
-    Resource("disk usage", " MiB", MIB, 8.0),
+    DISK,
 )
 """The resources, in the order of the fields of ``Usage``."""
 
@@ -128,10 +131,21 @@ class UsageLog:
             for slot in range(max(samples) + 1)
         ]
 
+    def _compacted_mib(self, first: int, last: int) -> float:
+        """Return the largest fall of a node's disk usage, ignoring snapshots in progress."""
+        falls = [0.0]
+        for node in self.samples:
+            series = [x for x in self.series(node, DISK)[first:last] if not math.isnan(x)]
+            lows = [min(series[i : i + SNAPSHOT_SAMPLES]) for i in range(len(series))]
+            falls += (peak - low for peak, low in zip(accumulate(lows, max), lows, strict=True))
+        return max(falls)
+
     def trends(self) -> Iterator[Trend]:
         """Yield the trend of each resource on each node that ran in all quarters of a phase."""
         for phase, (start, end) in self.phases.items():
             cuts = [int((start + (end - start) * x / 4) / self.interval_s) for x in (1, 2, 3, 4)]
+            # In a full cache, the log can grow for more than a quarter between two compactions.
+            compacted = self._compacted_mib(cuts[0], cuts[-1]) if self.expands else 0.0
             for node in sorted(self.samples, key=lambda name: (len(name), name)):
                 for resource in RESOURCES:
                     series = self.series(node, resource)
@@ -143,5 +157,6 @@ class UsageLog:
                         continue
                     enough = end - start >= MIN_PHASE_S and min(map(len, quarters)) >= MIN_SAMPLES
                     checked = enough and node != HARNESS
-                    grows = keeps_growing(quarters, resource.slack) if checked else None
+                    slack = resource.slack + (compacted if resource is DISK else 0.0)
+                    grows = keeps_growing(quarters, slack) if checked else None
                     yield Trend(phase, node, resource, (*map(median, quarters),), grows)
