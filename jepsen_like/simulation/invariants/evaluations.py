@@ -12,6 +12,8 @@ from msgspec.structs import replace
 
 from raftcache.cache.engine.effects import keys_of, rebase
 from raftcache.cache.ops import Effects, Prepare, Result, Status
+from raftcache.cluster.batches import Batch
+from raftcache.compat.redis.evaluation.evaluator import CommandEvaluator
 from raftcache.compat.redis.evaluation.overlay import Overlay, Savepoint
 
 Executed = tuple[tuple[Any, Result], ...]
@@ -21,6 +23,7 @@ Executed = tuple[tuple[Any, Result], ...]
 class _Evaluation(NamedTuple):
     executed: Executed
     for_prepare: bool
+    proposed: bool = False
 
 
 class Evaluations:
@@ -32,7 +35,7 @@ class Evaluations:
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
         """Record the evaluations of all groups for the duration of the context."""
-        pending = self._pending
+        pending, finish = self._pending, CommandEvaluator.finish
 
         class RecordingOverlay(Overlay):
             def __init__(self, *args: Any) -> None:
@@ -70,8 +73,21 @@ class Evaluations:
                 pending.setdefault(_identity(effects), []).append(evaluation)
                 return effects
 
-        with patch(f"{Overlay.__module__}.Overlay", RecordingOverlay):
+        def recording_finish(evaluator: CommandEvaluator) -> tuple[list[Batch], int]:
+            batches, operations = finish(evaluator)
+            if batches and type(effects := batches[0].ops[0]) is Effects:
+                self.on_proposed(effects)
+            return batches, operations
+
+        with (
+            patch(f"{Overlay.__module__}.Overlay", RecordingOverlay),
+            patch.object(CommandEvaluator, "finish", recording_finish),
+        ):
             yield
+
+    def on_proposed(self, effects: Effects) -> None:
+        if waiting := self._pending.get(_identity(effects)):
+            waiting[-1] = waiting[-1]._replace(proposed=True)
 
     def take(self, op: Any, result: Result) -> list[tuple[Any, Result]]:
         """Return the submitted operations that the logged ``op`` executed, with their results."""
@@ -80,10 +96,10 @@ class Evaluations:
             return [(op, result)]
         if not (waiting := self._pending.get(_identity(effects))):
             return []  # part of an evaluation over several groups
-        # Evaluations can have identical effects. Those for a ``Prepare`` are logged in order. Any
-        # other one replaces the earlier ones, which the leader has discarded.
-        waiting.sort(key=lambda each: not each.for_prepare)
-        executed = waiting.pop(0 if type(op) is Prepare else -1).executed
+        # Evaluations can have identical effects. Those for a ``Prepare`` are logged in order, and
+        # so are the others that the leader has proposed.
+        fits = [each.for_prepare if type(op) is Prepare else each.proposed for each in waiting]
+        executed = waiting.pop(fits.index(True) if any(fits) else 0).executed
         if result.status is not Status.OK:
             return []
         if type(op) is Prepare:

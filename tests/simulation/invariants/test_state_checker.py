@@ -69,7 +69,20 @@ def test_discarded_operation_without_effects_is_not_attributed_to_the_next_evalu
     with evaluations.recording():
         for ops in ((push, wrong_type), (push,)):
             command, _ = evaluate(machine, LogCommand(1, (), ops))
+    evaluations.on_proposed(command.ops[0])
     assert [op for op, _ in evaluations.take(command.ops[0], *machine.apply(command))] == [push]
+
+
+def test_identical_effects_in_flight_are_attributed_in_log_order() -> None:
+    machine, evaluations, log = Machine(), Evaluations(), []
+    push, wrong_type = Execute("rpush", b"jobs", (b"job",)), Execute("sadd", b"jobs", (b"job",))
+    with evaluations.recording():
+        for ops in ((push,), (push, wrong_type)):
+            command, _ = evaluate(machine, LogCommand(1, (), ops))
+            evaluations.on_proposed(command.ops[0])
+            log.append(command)
+    applied = [evaluations.take(command.ops[0], *machine.apply(command)) for command in log]
+    assert [[op for op, _ in each] for each in applied] == [[push], []]
 
 
 def test_evaluations_with_equal_changes_keep_their_own_notifications() -> None:
