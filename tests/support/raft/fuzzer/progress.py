@@ -12,6 +12,9 @@ FAILOVER_S: Final = 1.5
 SLOW_SYNC_S: Final = 0.4
 FAILOVER_SYNCS: Final = 12
 """A failover takes about 4 syncs. This allows for a split vote."""
+SPLIT_VOTE_S: Final = 0.4
+MAX_SPLIT_VOTES: Final = 12
+"""The replicas' timers tick in unison, so about one split vote in four is followed by another."""
 
 
 def _expect(c: SteppedCluster, what: str, done: Callable[[], object], limit_s: float) -> None:
@@ -96,4 +99,11 @@ def check_failover(c: SteppedCluster, fault: str, disks: str) -> None:
         leaders = [x for x in c.replicas if x.is_leader and x.term >= term]
         return bool(leaders) and all(x.term > term and x.group.leader_ready for x in leaders)
 
-    _expect(c, "failover", is_replaced, limit_s)
+    deadline = c.now + limit_s
+    split_terms: set[int] = set()
+    while not is_replaced():
+        terms = [x.term for x in c.replicas if x.term > term and x.raft_log.voted_for == x.name]
+        split_terms.update(each for each in terms if terms.count(each) > 1)
+        extra_s = SPLIT_VOTE_S * min(len(split_terms), MAX_SPLIT_VOTES)
+        assert c.now < deadline + extra_s, "no progress: failover"
+        c.hop()
