@@ -124,10 +124,12 @@ def _report_open_connections() -> Iterator[None]:
     """Report a leaked connection when its loop closes. The collector would blame a later test."""
     close = asyncio.SelectorEventLoop.close
 
+    def owner(transport: asyncio.Transport) -> type:
+        protocol = transport.get_protocol()
+        return type(getattr(protocol, "_app_protocol", protocol))  # the protocol above TLS
+
     def checked_close(loop: Any) -> None:
-        leaked = {
-            x: type(x.get_protocol()) for x in loop._transports.values() if not x.is_closing()
-        }
+        leaked = {x: owner(x) for x in loop._transports.values() if not x.is_closing()}
         for transport in leaked:
             transport.abort()
             loop.run_until_complete(asyncio.sleep(0))
