@@ -447,10 +447,11 @@ class GroupClockChecker:
                 known = (replica.machine.time_ms for _, replica in running)
                 self._time_ms, self._min_lead_ms = max(self._time_ms, *known), math.inf
             self._index = index
-            if payload[:1] == COMMAND:
-                self._time_ms = max(self._time_ms, decode_command(payload[1:]).now_ms)
+            # The child of a split has no clock up to ``Adopt``, so those timestamps are 0.
+            if payload[:1] == COMMAND and (timestamp_ms := decode_command(payload[1:]).now_ms):
+                self._time_ms = max(self._time_ms, timestamp_ms)
                 key = (self._group, index, term)
-                for node, _ in running if self._time_ms else ():  # it starts at ``Adopt``
+                for node, _ in running:
                     if (proposed_at := node.proposed_at.get(key)) is not None:
                         self._compare(proposed_at)
 
