@@ -67,7 +67,14 @@ class Operator:
         step, reached = self._rng.choice(STEP_MARKS), asyncio.Event()
         self._marks.on_mark.append(lambda mark: reached.set() if mark == step else None)
         self.cluster.raise_groups(self.cluster.groups + 1)
-        await reached.wait()
+        try:
+            async with asyncio.timeout(RECOVERY_TIMEOUT_S):
+                await reached.wait()
+        except TimeoutError:
+            # Injected leadership transfers can interrupt every snapshot that a voter needs.
+            self._marks.suspended = True
+            await reached.wait()
+            self._marks.suspended = False
         self.cluster.counts["splits interrupted"] += 1
 
     def wipe(self, victims: Collection[str]) -> None:
