@@ -447,7 +447,7 @@ class SoakRun(LastingRun):
     def __init__(self, system: FullCluster, plan: RunPlan, directory: Path, reads: int) -> None:
         super().__init__(system, plan, directory)
         self.usage = UsageLog(plan.seconds, expands=True)
-        self._reads, self._served_reads = reads, 0
+        self._reads, self._served_reads, self._hits = reads, 0, 0
 
     async def _inject(self) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -459,7 +459,10 @@ class SoakRun(LastingRun):
             for helper in helpers:
                 helper.cancel()
         if self._reads:
-            print(f"pipelined reads: {self._served_reads / self.clock():,.0f} served per second")
+            served, hits = self._served_reads / self.clock(), self._hits / self.clock()
+            print(f"pipelined reads: {served:,.0f} served per second, {hits:,.0f} of them hits")
+            if not hits:
+                self.violation("no service during the fault", "no pipelined read found its key")
 
     async def _run_episodes(self, minute_s: float) -> None:
         for fault in ("one-way-link", "slow-node", "stopped-node"):
@@ -527,6 +530,7 @@ class SoakRun(LastingRun):
             if result not in (value, None):
                 self.violation("invalid response", f"{key:.30} has the value {result!r:.60}")
             self._served_reads += 1
+            self._hits += result == value
 
     async def _watch(self) -> None:
         """Watch all keys, because nodes keep a watch history only while there is a watcher."""
