@@ -115,6 +115,14 @@ def test_writes_continue_after_leader_crash(stage: Stage) -> None:
     assert stage.set(key, b"after", survivor).status is Status.OK
 
 
+def crash_before_reply(stage: Stage, leader: str) -> None:
+    """Kill the leader of group 0 as soon as a follower has its next entry."""
+    last = stage.node(leader).raft_logs[0].last_index
+    logs = [stage.node(name).raft_logs[0] for name in stage.followers(0)]
+    stage.until(lambda: any(log.last_index > last for log in logs))
+    stage.cluster.crash(leader, power=False)
+
+
 def test_idempotent_increment_is_applied_once_after_failover(stage: Stage) -> None:
     """The leader crashes before replying. The session makes it safe for the router to retry."""
     key, leader = stage.key_of(0), stage.leader(0)
@@ -124,9 +132,7 @@ def test_idempotent_increment_is_applied_once_after_failover(stage: Stage) -> No
         node.write(RequestContext(node.now() + 5.0), Idempotent(b"s%d" % i, 0, Incr(key)))
         for i in range(20)
     ]
-    # Long enough for the leader to accept the writes, but not for all replies to return.
-    stage.wait(0.002)
-    stage.cluster.crash(leader, power=False)
+    crash_before_reply(stage, leader)
     results = [stage.result(future) for future in pending]
     assert {r.status for r in results} <= {Status.OK, Status.CREATED}
     assert stage.read(key, via).value == b"20"
@@ -144,8 +150,7 @@ def test_read_before_idempotent_write_never_sees_it(stage: Stage) -> None:
         )
         for key in keys
     ]
-    stage.wait(0.002)
-    stage.cluster.crash(leader, power=False)
+    crash_before_reply(stage, leader)
     for future in pending:
         assert stage.result(future)[0].status in (Status.NOT_FOUND, Status.UNKNOWN)
 
@@ -157,8 +162,7 @@ def test_non_idempotent_write_with_unknown_outcome_is_not_retried(
     via = stage.followers(0)[0]
     node = stage.node(via)
     pending = [node.write(RequestContext(node.now() + 5.0), Incr(key)) for _ in range(20)]
-    stage.wait(0.002)
-    stage.cluster.crash(leader, power=False)
+    crash_before_reply(stage, leader)
     results = [stage.result(future) for future in pending]
     done = sum(r.status in (Status.OK, Status.CREATED) for r in results)
     unknown = sum(r.status is Status.UNKNOWN for r in results)
