@@ -8,10 +8,13 @@ per path, and what cross-group transactions hold.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.shadow import AppliedEntry
+from raftcache.cache.engine.written_keys import written_keys
 from raftcache.cache.keyspace.table import size_of
 from raftcache.cache.ops import Effects
 from raftcache.cluster.replica.backpressure import WritePath
@@ -42,9 +45,8 @@ class MemoryBound:
             space = max(space, stored)
         peaks.space = max(peaks.space, space + space // 10 - pinned)
         for op, _, change in applied.operations:
-            costs = [cache.cost(key, size_of(x)) for key, x in (change or {}).items() if x]
-            # An ``Effects`` combines many writes.
-            peaks.write = max(peaks.write, 0, *costs if type(op) is Effects else [sum(costs)])
+            costs = {key: cache.cost(key, size_of(x)) for key, x in (change or {}).items() if x}
+            peaks.write = max(peaks.write, largest_write(op, costs, applied.submitted))
         locks = machine.participant.locks
         locked = (
             sum(cost for key, cost in table.condemned(len(table)) if key in locks) if locks else 0
@@ -54,3 +56,11 @@ class MemoryBound:
         if stored > limit:
             details = f"group {applied.group} stores {stored} bytes, at most {limit} are allowed"
             self._scheduler.violation("writes outrun eviction", details)
+
+
+def largest_write(op: Any, costs: Mapping[bytes, int], submitted: Sequence[Any]) -> int:
+    """Return the bytes of the largest write in ``op``. An ``Effects`` combines many writes."""
+    if type(op) is not Effects:
+        return sum(costs.values())
+    writes = (costs.keys() & written_keys(each, (b"",)) for each in submitted)
+    return max([0, *costs.values(), *(sum(costs[key] for key in keys) for keys in writes)])

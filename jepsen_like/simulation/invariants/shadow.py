@@ -42,6 +42,8 @@ class AppliedEntry(NamedTuple):
     flushed: bool
     events: Sequence[Event]
     """The keyspace notifications of all classes, if notifications were enabled."""
+    submitted: Sequence[Any] = ()
+    """The clients' operations behind ``operations`` (see ``evaluations``)."""
 
 
 class Shadow:

@@ -85,13 +85,15 @@ class StateChecker:
             self._report(node, group, f"has {found} after entry {index}, expected {expected}")
 
     def _publish(self, entry: AppliedEntry) -> None:
-        counts = self._cluster.counts
+        counts, executed = self._cluster.counts, []
         for op, result, change in entry.operations:
             counts["dated writes rejected"] += result.status is Status.DATE_REJECTED
             counts["plain idempotency keys rejected"] += result.status is Status.SESSIONS_FULL
             self.commits.on_operation(entry.group, op, change)
             for submitted, outcome in self.evaluations.take(op, result):
                 self.at_most_once.on_applied(submitted, outcome)
+                executed.append(submitted)
+        entry = entry._replace(submitted=executed)
         for listener in self.entry_listeners:
             listener(entry)
 
