@@ -29,10 +29,10 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftcache.common.units import format_size, parse_size
 from raftcache.config import split_address
 from raftcache.config.memory import capacity_bytes, resident_bound
 from raftcache.testing.local_cluster import PYTHON, ClusterSpec, LocalCluster, cluster_status
-from raftcache.units import format_size, parse_size
 
 MB: Final = 1024**2
 SAMPLE_INTERVAL_S: Final = 0.05

@@ -27,11 +27,11 @@ from measuring import labels, load, machine
 from measuring.stats import BenchmarkError, RunResult, Runs, interleave, print_tables
 
 from raftcache.cluster.slots import SlotMap
+from raftcache.common.units import parse_size
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
 from raftcache.tools.loadgen.load import fill, parse_address
 from raftcache.tools.loadgen.protocols import DIALECTS, http_message
 from raftcache.tools.loadgen.workload import Workload
-from raftcache.units import parse_size
 
 GROUPS = {3: 2, 6: 4, 12: 8}
 """The number of groups for each number of nodes."""

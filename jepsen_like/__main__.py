@@ -16,7 +16,7 @@ from jepsen_like.checkers.history import HistoryError, Operation, load
 from jepsen_like.checkers.linearizability import LinearizabilityReport, Verdict, check
 from jepsen_like.checkers.models import CacheModel, Tolerance
 from jepsen_like.report.timeline import Explained, render_page
-from raftcache.installation import server_problem
+from raftcache.common.installation import server_problem
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

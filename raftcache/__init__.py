@@ -5,8 +5,7 @@ Keys are partitioned across several Raft groups. Each group replicates a determi
 reads, are linearizable. Eviction and expiration are part of the replicated state.
 
 Applications use ``Client`` or ``AsyncClient``. The "Code layout" page of the documentation
-describes the subpackages and the modules ``node``, ``django``, ``credential_format``,
-``hash_tags``, ``installation``, ``network_errors``, ``terminal``, ``trust`` and ``units``.
+describes the subpackages and the modules ``node`` and ``django``.
 
 PYTEST_DONT_REWRITE: pytest would otherwise warn if this package is imported before its plugin.
 """

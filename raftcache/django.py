@@ -34,7 +34,7 @@ from raftcache.client import (
     Unavailable,
     WrongType,
 )
-from raftcache.client.codecs import COMPRESSED, compress, decompress
+from raftcache.client.api.codecs import COMPRESSED, compress, decompress
 from raftcache.client.errors import log_warning
 
 # Nodes protect these prefixes from eviction. A ``KEY_PREFIX`` has its ``@`` percent-encoded.

@@ -14,11 +14,11 @@ from typing import Final
 import raftcache.compat.install  # noqa: F401  (declares /v1/commands)
 from docs.generate.markdown import codes, join, paragraphs, prose, table, wrap
 from docs.generate.missing import require
+from raftcache.common.units import DURATION_PATTERN
 from raftcache.config.limits import Limits
 from raftcache.server.http.endpoint import ENDPOINTS, Json
 from raftcache.server.http.openapi import TAGS, build_document
 from raftcache.server.http.problems import REQUEST_PROBLEMS, TYPE_PREFIX
-from raftcache.units import DURATION_PATTERN
 
 _INTRODUCTION: Final = """
 # HTTP API

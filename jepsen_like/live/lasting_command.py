@@ -41,7 +41,7 @@ from jepsen_like.report.progress import ProgressLine
 from jepsen_like.workloads.counters import CounterClient, WrongReplyError
 from raftcache.client import Unavailable
 from raftcache.cluster.slots import SlotMap
-from raftcache.units import format_size, parse_size
+from raftcache.common.units import format_size, parse_size
 
 FAULTS: Final = {
     "dead-node": 4,

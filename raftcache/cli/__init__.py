@@ -25,7 +25,7 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raftcache.installation import server_problem
+from raftcache.common.installation import server_problem
 
 if TYPE_CHECKING:
     import typer

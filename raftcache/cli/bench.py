@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftcache.terminal import echo
+from raftcache.common.terminal import echo
 from raftcache.tools import http_client
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from raftcache.cli.options import UrlsOption
-from raftcache.terminal import echo
+from raftcache.common.terminal import echo
 from raftcache.tools import http_client
 from raftcache.tools.errors import CommandError
 

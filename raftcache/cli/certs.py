@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from raftcache.cli.command import Command, Group
-from raftcache.terminal import echo
+from raftcache.common.terminal import echo
 from raftcache.tools.ca import CA_DAYS, CERT_DAYS, LOOPBACK, CaDirectory
 from raftcache.tools.errors import CommandError
 from raftcache.tools.formatting import pluralize

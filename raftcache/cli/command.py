@@ -8,7 +8,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup, TyperOption
 
-from raftcache.terminal import echo, printable
+from raftcache.common.terminal import echo, printable
 from raftcache.tools.errors import CommandError, UsageError
 
 

@@ -11,7 +11,7 @@ import typer
 
 from raftcache.cli.remove_node import RETRY_TIMEOUT_S, RejectedError, Removal, describe_eviction
 from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views, replica_of
-from raftcache.terminal import echo
+from raftcache.common.terminal import echo
 from raftcache.tools import http_client
 from raftcache.tools.formatting import format_list, pluralize
 

@@ -17,7 +17,7 @@ from typing import Annotated, Final
 
 import typer
 
-from raftcache.terminal import echo
+from raftcache.common.terminal import echo
 from raftcache.tools import ca
 from raftcache.tools.errors import CommandError
 
@@ -109,9 +109,9 @@ class ClusterLayout:
 
     def unit(self) -> str:
         """Return the systemd unit, with a memory limit that suits ``max_memory``."""
+        from raftcache.common.units import parse_size
         from raftcache.config.limits import Limits
         from raftcache.config.memory import container_limit
-        from raftcache.units import parse_size
 
         defaults = Limits()
         limit = container_limit(

@@ -17,12 +17,12 @@ import structlog
 
 from raftcache.cli.defragmentation import Defragmenter
 from raftcache.cli.systemd import SystemdNotifier
+from raftcache.common.network_errors import describe_address_error
 from raftcache.config import Settings
 from raftcache.config.load import blame
 from raftcache.config.memory import container_limit, effective_max_memory, resident_bound
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED, core
-from raftcache.network_errors import describe_address_error
 from raftcache.node import LayoutMismatchError, Node
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
 from raftcache.runtime.huge_pages import HugePages

@@ -12,7 +12,7 @@ import socket
 import sys
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from raftcache.terminal import echo
+from raftcache.common.terminal import echo
 
 if TYPE_CHECKING:
     import typer

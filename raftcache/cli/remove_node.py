@@ -16,11 +16,11 @@ import typer
 
 from raftcache.cli.options import UrlsOption
 from raftcache.cli.status import POLL_INTERVAL_S, ClusterView
-from raftcache.terminal import echo, printable
+from raftcache.common.terminal import echo, printable
+from raftcache.common.units import format_bytes
 from raftcache.tools import formatting, http_client
 from raftcache.tools.errors import CommandError
 from raftcache.tools.formatting import format_list, pluralize
-from raftcache.units import format_bytes
 
 RETRY_TIMEOUT_S: Final = 30.0
 """How long to retry a request that is neither accepted nor rejected, as during an election."""

@@ -10,7 +10,7 @@ import typer
 
 from raftcache.cli.options import UrlsOption
 from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views
-from raftcache.terminal import echo
+from raftcache.common.terminal import echo
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_UNAVAILABLE, CommandError
 

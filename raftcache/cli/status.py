@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftcache.cli.options import UrlsOption
-from raftcache.terminal import echo, printable
+from raftcache.common.terminal import echo, printable
+from raftcache.common.units import format_bytes
 from raftcache.tools import formatting, http_client
 from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE
 from raftcache.tools.formatting import format_list, pluralize
-from raftcache.units import format_bytes
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -15,11 +15,11 @@ import typer
 
 from raftcache.cli.options import UrlsOption
 from raftcache.cli.status import new_console, new_table
-from raftcache.terminal import echo, printable_key
+from raftcache.common.terminal import echo, printable_key
+from raftcache.common.units import format_bytes
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_FAILURE, CommandError, UsageError
 from raftcache.tools.formatting import format_list
-from raftcache.units import format_bytes
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

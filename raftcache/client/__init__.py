@@ -1,36 +1,23 @@
 """The Python client. Applications import its names from ``raftcache``.
 
 The package imports no server code. Members with a leading underscore are private to the package.
+Each layer imports only those below it:
 
-- ``blocking``: ``Client`` and ``Namespace``.
-- ``asynchronous``: ``AsyncClient`` and ``AsyncNamespace``.
-- ``caching``: ``get_or_compute`` and ``cached``. ``key_format``: the keys of a cached function.
-  ``introspection``: its annotations, arguments and results.
-- ``codecs``: the encoding and compression of values.
-- ``transactions``: optimistic transactions.
-- ``locks``: locks with fencing tokens.
-- ``watch``: streams of key changes.
-- ``operations``: the operations on keys.
-- ``near``: the near cache, without I/O. ``near_listener``: the thread that receives its
-  revocations.
-- ``fast_path``: the first attempt of a ``get`` or ``set``.
-- ``dispatcher``: the entry point of requests.
-- ``pool``: discovery, the connection pool and other state that requests share.
-- ``budget``: the token bucket for retries and new connections.
-- ``routes``: the slot map, which selects the node for a request.
-- ``call``: failover, hedging and outages. ``subtasks``: overlapping attempts in one thread.
-- ``request``: requests, and what a response proves about their outcome.
-- ``connection``: HTTP/1.1 on a non-blocking socket. ``tls``: its encryption.
-- ``drivers``, ``asyncio_driver``: waiting in a thread or in an asyncio task.
-- ``threads``: background threads, also under gevent and eventlet.
-- ``options``: the arguments of a client. ``credentials``: its password and TLS files.
-- ``errors``: the exceptions. ``stats``: the counters. ``tracing``: OpenTelemetry spans.
+- ``api``: the public interface.
+- ``routing``: node selection, retries and failover.
+- ``near``: the near cache.
+- ``transport``: connections and I/O.
+- ``options``: the arguments of a client. ``errors``: its exceptions. ``stats``: its counters.
 """
 
-from raftcache.client.asynchronous import AsyncClient, AsyncNamespace
-from raftcache.client.blocking import Client, Namespace
-from raftcache.client.caching import CachedFunction, Uncached
-from raftcache.client.codecs import Codec
+from raftcache.client.api.asynchronous import AsyncClient, AsyncNamespace
+from raftcache.client.api.blocking import Client, Namespace
+from raftcache.client.api.caching import CachedFunction, Uncached
+from raftcache.client.api.codecs import Codec
+from raftcache.client.api.locks import AsyncLock, Lock
+from raftcache.client.api.operations import Entry
+from raftcache.client.api.transactions import AsyncTransaction, Transaction
+from raftcache.client.api.watch import AsyncWatch, Changed, Removed, Resync, Watch
 from raftcache.client.errors import (
     CommandFailed,
     Conflict,
@@ -48,11 +35,7 @@ from raftcache.client.errors import (
     Unreachable,
     WrongType,
 )
-from raftcache.client.locks import AsyncLock, Lock
-from raftcache.client.operations import Entry
 from raftcache.client.stats import Stats
-from raftcache.client.transactions import AsyncTransaction, Transaction
-from raftcache.client.watch import AsyncWatch, Changed, Removed, Resync, Watch
 
 __all__ = [
     "AsyncClient",

@@ -11,6 +11,7 @@ from typing import Final
 from pydantic import model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
+from raftcache.common.units import format_size
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES
 from raftcache.config.schema import SettingsSchema
 from raftcache.config.tuning import DEFAULT_ELECTION_TIMEOUT_S, MAX_LEASE_S
@@ -24,7 +25,6 @@ from raftcache.config.types import (
     split_addresses,
     split_binds,
 )
-from raftcache.units import format_size
 
 ENV_PREFIX: Final = "RAFTCACHE_"
 _DEFAULT_PORTS: Final = {"peer": 7000, "http": 8000, "resp": 6379, "memcached": 11211}

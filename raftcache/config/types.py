@@ -12,8 +12,8 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
 from pydantic.fields import FieldInfo
 from pydantic_settings import NoDecode
 
-from raftcache.credential_format import parse_credentials
-from raftcache.units import format_duration, format_size, parse_duration, parse_size
+from raftcache.common.credential_format import parse_credentials
+from raftcache.common.units import format_duration, format_size, parse_duration, parse_size
 
 MAX_DURATION_S: Final = 36_500 * 86_400
 MAX_SIZE: Final = 1024**5

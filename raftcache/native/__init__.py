@@ -54,7 +54,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
-from raftcache.installation import reinstall_advice
+from raftcache.common.installation import reinstall_advice
 from raftcache.native.checksum import source_checksum
 
 __all__ = ["ENABLED", "core"]

@@ -6,8 +6,8 @@ import argparse
 import os
 import sys
 
+from raftcache.common.terminal import printable
 from raftcache.postgres import install, installation, remove
-from raftcache.terminal import printable
 
 
 def main() -> None:

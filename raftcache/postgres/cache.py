@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, Generic, TypeVar
 
 from raftcache.client import AsyncNamespace, Namespace
-from raftcache.client.drivers import run
-from raftcache.client.operations import Key
+from raftcache.client.api.operations import Key
 from raftcache.client.options import Duration
+from raftcache.client.transport.drivers import run
 from raftcache.postgres.connections import adapt, adapter_for
 from raftcache.postgres.outcomes import Functions, QueryStats
 from raftcache.postgres.read import Options, Read, setting_names

@@ -9,7 +9,7 @@ import json
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
-from raftcache.client.drivers import BLOCKING, Driver
+from raftcache.client.transport.drivers import BLOCKING, Driver
 
 _IDLE: Final = 0  # libpq's transaction status
 _NO_TRANSACTION: Final = "25P01"

@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 from psycopg.rows import tuple_row
 
-from raftcache.client.drivers import BLOCKING, Driver
+from raftcache.client.transport.drivers import BLOCKING, Driver
 from raftcache.postgres.connections import Database, last_value, psycopg_autocommits
 from raftcache.postgres.loads import observe
 

@@ -17,11 +17,11 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftcache.client import AsyncNamespace, Conflict, Uncached
-from raftcache.client.codecs import ModelCodec
-from raftcache.client.drivers import propagate_interruption
-from raftcache.client.introspection import is_faithful
+from raftcache.client.api.codecs import ModelCodec
+from raftcache.client.api.introspection import is_faithful
 from raftcache.client.options import Duration
 from raftcache.client.stats import Counters
+from raftcache.client.transport.drivers import propagate_interruption
 from raftcache.postgres.connections import Database
 from raftcache.postgres.loads import Load, is_nested
 from raftcache.postgres.outcomes import UNDECODABLE, UNENCODABLE, Function, Miss

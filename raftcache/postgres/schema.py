@@ -9,7 +9,7 @@ from importlib import resources
 from typing import Any, Final, NamedTuple
 
 from raftcache.client import InvalidRequest
-from raftcache.client.drivers import BLOCKING, run
+from raftcache.client.transport.drivers import BLOCKING, run
 from raftcache.postgres.connections import Database, adapt
 from raftcache.postgres.outcomes import log
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from sqlalchemy import Engine, event, exc, orm
 from sqlalchemy.util import await_only, greenlet_spawn, immutabledict
 
-from raftcache.client.drivers import BLOCKING, Driver
+from raftcache.client.transport.drivers import BLOCKING, Driver
 from raftcache.postgres.connections import Database, psycopg_autocommits
 from raftcache.postgres.loads import current_load, observe
 

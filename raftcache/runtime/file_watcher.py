@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, Literal, TypeVar
 
 import structlog
 
-from raftcache.credential_format import parse_credentials
+from raftcache.common.credential_format import parse_credentials
 from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.runtime.threads import resolve
 

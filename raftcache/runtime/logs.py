@@ -19,7 +19,7 @@ from typing import Any, Final, Literal
 import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
-from raftcache.terminal import printable
+from raftcache.common.terminal import printable
 
 BURST: Final = 1000
 """Lines of one kind that can be logged before rate limiting starts."""

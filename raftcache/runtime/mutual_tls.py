@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
-from raftcache.network_errors import describe_tls_failure
+from raftcache.common.network_errors import describe_tls_failure
 from raftcache.runtime import tls
 from raftcache.runtime.buggify import mark
 

@@ -11,8 +11,8 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NoReturn, cast
 
-from raftcache.network_errors import format_tls_reason
-from raftcache.trust import enable_revocation
+from raftcache.common.network_errors import format_tls_reason
+from raftcache.common.trust import enable_revocation
 
 RECORD_BYTES: Final = 16 * 1024
 """Maximum size of the plaintext of a TLS record (RFC 8446, section 5.1)."""

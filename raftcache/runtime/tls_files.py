@@ -20,7 +20,7 @@ from typing import Any, Final
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from raftcache.network_errors import describe_tls_failure
+from raftcache.common.network_errors import describe_tls_failure
 from raftcache.runtime import mutual_tls, tls
 from raftcache.runtime.certificates import DAY_S, parse, parse_lists, revoked_by, verified_chain
 from raftcache.runtime.file_watcher import Problem

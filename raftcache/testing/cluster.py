@@ -20,7 +20,7 @@ from cachetools import LRUCache
 
 from raftcache.client import Client
 from raftcache.client.options import Options
-from raftcache.credential_format import first_credential
+from raftcache.common.credential_format import first_credential
 from raftcache.testing import local_cluster
 from raftcache.testing.launcher import log_tail
 from raftcache.testing.ports import HOST, free_ports

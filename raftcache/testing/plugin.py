@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftcache.installation import server_problem
+from raftcache.common.installation import server_problem
 
 if TYPE_CHECKING:
     from raftcache.client import Client

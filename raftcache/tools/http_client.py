@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from raftcache.credential_format import first_credential
-from raftcache.network_errors import (
+from raftcache.common.credential_format import first_credential
+from raftcache.common.network_errors import (
     describe_address_error,
     describe_tls_failure,
     rejects_certificate,
@@ -160,8 +160,8 @@ def ssl_context() -> ssl.SSLContext:
 def _build_ssl_context(
     node_files: str, cert: bytes | None, key: bytes | None, ca: bytes | None, crl: bytes | None
 ) -> ssl.SSLContext:
+    from raftcache.common.trust import enable_revocation
     from raftcache.runtime import tls
-    from raftcache.trust import enable_revocation
 
     context = tls.context(server=False, cert=cert, key=key, ca=ca, crl=crl)
     if ca is None:

@@ -11,11 +11,11 @@ import yaml
 
 from raftcache.cli import serve
 from raftcache.cli.init import UNIT, ClusterLayout
+from raftcache.common.units import parse_size
 from raftcache.config import Settings
 from raftcache.config.limits import Limits
 from raftcache.config.memory import capacity_bytes, container_limit, resident_bound
 from raftcache.runtime import process
-from raftcache.units import parse_size
 from tests.support.paths import ROOT
 
 MB = 1024**2

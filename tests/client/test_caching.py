@@ -15,8 +15,8 @@ import pytest
 from cachetools import LRUCache
 
 from raftcache import Client, OutcomeUnknown, OutOfMemory, Unavailable, Uncached
-from raftcache.client.caching import MAX_WAITS
-from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.api.caching import MAX_WAITS
+from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.testing.cluster import Cluster
 from tests.support.clients.interruptions import signal_handler
 from tests.support.lossy_proxy import LossyProxy

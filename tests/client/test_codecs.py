@@ -22,7 +22,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr, TypeAdapter
 
 from raftcache import Error, Forbidden, Uncached
-from raftcache.client import codecs
+from raftcache.client.api import codecs
 from raftcache.testing.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 

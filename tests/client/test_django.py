@@ -13,8 +13,8 @@ from django.conf import LazySettings
 from django.utils.asyncio import async_unsafe
 
 from raftcache import Client, Error, Forbidden, OutOfMemory, TooLarge, Unavailable
-from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.operations import BATCH_BYTES
+from raftcache.client.api.operations import BATCH_BYTES
+from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.django import Cache, SessionStore
 from raftcache.testing.cluster import Cluster
 from tests.support.processes.secure import credentials_of, secure_cluster

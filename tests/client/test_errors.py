@@ -14,10 +14,10 @@ import pytest
 
 import raftcache
 from raftcache import Client
-from raftcache.client.connection import Connection, Node
-from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.drivers import BLOCKING, run
-from raftcache.client.request import Request, Retry
+from raftcache.client.routing.dispatcher import Dispatcher
+from raftcache.client.routing.request import Request, Retry
+from raftcache.client.transport.connection import Connection, Node
+from raftcache.client.transport.drivers import BLOCKING, run
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import Stub, StubFactory
 from tests.support.waiting import WAIT_TIMEOUT_S
@@ -60,7 +60,7 @@ def test_problem_selects_exception_and_is_not_retried(
 def test_batch_with_rejected_date_gets_a_new_key_only_if_nothing_was_applied(
     stub: StubFactory, monkeypatch: pytest.MonkeyPatch, code: int, status: str, keys: int
 ) -> None:
-    monkeypatch.setattr("raftcache.client.call.HEDGE_AFTER_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("raftcache.client.routing.call.HEDGE_AFTER_S", WAIT_TIMEOUT_S)
     failed = [{"code": 409, "time_us": 2**60}, {"code": code, "status": status}]
     node, deleted = stub(200), [{"code": 200, "status": "ok"}] * 2
 

@@ -3,7 +3,7 @@
 import gc
 import socket
 
-from raftcache.client.connection import Connection
+from raftcache.client.transport.connection import Connection
 
 
 def test_connection_in_a_cycle_closes_without_a_warning() -> None:

@@ -13,8 +13,8 @@ import cachetools
 import pytest
 
 import raftcache
-from raftcache.client.asyncio_driver import AsyncioDriver
-from raftcache.client.credentials import Credentials
+from raftcache.client.transport.asyncio_driver import AsyncioDriver
+from raftcache.client.transport.credentials import Credentials
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import StubFactory
 from tests.support.clients.interruptions import (
@@ -39,7 +39,9 @@ def client(shared: Cluster) -> Iterator[raftcache.Client]:
 def test_watch_delivers_each_event_once_after_any_interruption(client: raftcache.Client) -> None:
     with client.watch("interrupted:watch") as watch:
         next(watch)
-        for _ in (interruptions := Interruptions("client/watch.py", "client/connection.py")):
+        for _ in (
+            interruptions := Interruptions("client/api/watch.py", "client/transport/connection.py")
+        ):
             versions = [client.set("interrupted:watch", "v") for _ in range(2)]
             events: list[Any] = []
             with interruptions.calling(time_limit):
@@ -69,7 +71,7 @@ def test_near_listener_survives_interruption_at_any_line(shared: Cluster, action
         assert reader.get("near:interrupted") is None
         return bool(copies)
 
-    for _ in (interruptions := Interruptions("client/near_listener.py")):
+    for _ in (interruptions := Interruptions("client/near/listener.py")):
         copies = cachetools.LRUCache[Any, Any](1)
         reader = raftcache.Client(shared.node(1).http_url, near=copies, discover=False)
         handler: Any = {"raise": time_limit, "read": read, "close": reader.close}[action]
@@ -93,7 +95,7 @@ def test_transaction_is_atomic_after_any_interruption(client: raftcache.Client) 
         tx.set("a", str(int(tx.get("a", 0)) + 1))
         tx.incr("b")
 
-    for _ in (interruptions := Interruptions("client/transactions.py")):
+    for _ in (interruptions := Interruptions("client/api/transactions.py")):
         with interruptions.calling(time_limit):
             increment()
         assert keys.get("a") == keys.get("b")
@@ -135,7 +137,7 @@ def test_timeout_error_of_signal_handler_is_not_retried(client: raftcache.Client
         raise raised[-1]
 
     with signal_handler(signal.SIGUSR2, handler):
-        for _ in (interruptions := Interruptions("client/tls.py")):
+        for _ in (interruptions := Interruptions("client/transport/tls.py")):
             raised: list[TimeoutError] = []
             try:
                 with interruptions.calling(lambda: signal.raise_signal(signal.SIGUSR2)):
@@ -148,7 +150,7 @@ def test_timeout_error_of_signal_handler_is_not_retried(client: raftcache.Client
 
 @pytest.mark.integration
 async def test_request_slot_survives_any_interruption(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcache.client.asyncio_driver.RECHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr("raftcache.client.transport.asyncio_driver.RECHECK_INTERVAL_S", 0.01)
     driver, running = AsyncioDriver(1), set()
 
     async def request() -> None:
@@ -159,7 +161,7 @@ async def test_request_slot_survives_any_interruption(monkeypatch: pytest.Monkey
             await asyncio.sleep(0)
             running.pop()()
 
-    for _ in (interruptions := Interruptions("client/asyncio_driver.py")):
+    for _ in (interruptions := Interruptions("client/transport/asyncio_driver.py")):
         with interruptions.calling(time_limit):
             await asyncio.gather(request(), request(), request())
 
@@ -169,7 +171,7 @@ async def test_request_slot_survives_any_interruption(monkeypatch: pytest.Monkey
 def test_failed_upgrade_is_logged_once(
     stub: StubFactory, caplog: pytest.LogCaptureFixture, monkeypatch: Any, status: int
 ) -> None:
-    monkeypatch.setattr("raftcache.client.near_listener.REJECTED_INTERVAL_S", 0.01)
+    monkeypatch.setattr("raftcache.client.near.listener.REJECTED_INTERVAL_S", 0.01)
     proxy = stub(status)
     with raftcache.Client(proxy.url, near=cachetools.LRUCache(1), timeout=0.1) as client:
         with pytest.raises(raftcache.Error):

@@ -20,10 +20,10 @@ import pytest
 
 import raftcache
 from raftcache import Client
-from raftcache.client import locks
-from raftcache.client.connection import AttemptError, Response
-from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.request import Request
+from raftcache.client.api import locks
+from raftcache.client.routing.dispatcher import Dispatcher
+from raftcache.client.routing.request import Request
+from raftcache.client.transport.connection import AttemptError, Response
 from raftcache.testing.cluster import Cluster
 from tests.support.clients.interruptions import signal_handler
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until

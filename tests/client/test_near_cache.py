@@ -10,7 +10,7 @@ from typing import Any
 import cachetools
 import pytest
 
-from raftcache.client.near import NearCache
+from raftcache.client.near.cache import NearCache
 from tests.support.clients.interruptions import Interruptions, time_limit
 
 
@@ -105,7 +105,7 @@ def test_cache_survives_interruption_at_any_line(kind: Any, action: str) -> None
         revoked.append(holder)
 
     revoked: list[Holder] = []
-    for _ in (interruptions := Interruptions("client/near.py", "cachetools")):
+    for _ in (interruptions := Interruptions("client/near/cache.py", "cachetools")):
         holder = Holder(kind(2))
         holder.fill(b"x")
         holder.fill(b"a")

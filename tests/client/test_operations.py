@@ -16,7 +16,7 @@ import pytest
 
 import raftcache
 from raftcache import Changed, Client, Removed, Resync
-from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.testing.cluster import Cluster
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.waiting import WAIT_TIMEOUT_S

@@ -10,8 +10,8 @@ import pytest
 from cachetools import LRUCache
 
 from raftcache import AsyncClient, Client
-from raftcache.client.call import ADOPTION_WAIT_S
-from raftcache.client.pool import _NO_CLUSTER, MAX_IDLE_S
+from raftcache.client.routing.call import ADOPTION_WAIT_S
+from raftcache.client.routing.pool import _NO_CLUSTER, MAX_IDLE_S
 from raftcache.testing.cluster import Cluster
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.testing.relay import RelayProcess

@@ -14,10 +14,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from raftcache import Client, Forbidden, OutcomeUnknown, Unavailable
-from raftcache.client import call, fast_path, locks
-from raftcache.client.connection import Connection
-from raftcache.client.drivers import BackgroundDriver, run
-from raftcache.client.pool import probe_node
+from raftcache.client.api import locks
+from raftcache.client.routing import call, fast_path
+from raftcache.client.routing.pool import probe_node
+from raftcache.client.transport.connection import Connection
+from raftcache.client.transport.drivers import BackgroundDriver, run
 from tests.support.cli.stub import Stub, StubFactory
 from tests.support.clients.interruptions import TimeLimitError
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until

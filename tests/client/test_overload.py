@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftcache import AsyncClient
-from raftcache.client.connection import Connection
-from raftcache.client.pool import CONNECTION_BURST, RETRIES_PER_S, RETRY_BURST
+from raftcache.client.routing.pool import CONNECTION_BURST, RETRIES_PER_S, RETRY_BURST
+from raftcache.client.transport.connection import Connection
 from tests.support.clients.model import Model
 
 CAPACITY = 100

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from raftcache import AsyncClient, Client, OutcomeUnknown
-from raftcache.client.connection import Connection, Response
-from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.drivers import System
-from raftcache.client.pool import ProcessState
+from raftcache.client.routing.dispatcher import Dispatcher
+from raftcache.client.routing.pool import ProcessState
+from raftcache.client.transport.connection import Connection, Response
+from raftcache.client.transport.drivers import System
 from raftcache.testing.cluster import Cluster
 from tests.support.cli.stub import StubFactory
 

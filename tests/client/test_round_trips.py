@@ -11,8 +11,8 @@ import pytest
 from cachetools import LRUCache
 
 from raftcache import WrongType
-from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.operations import BATCH_BYTES, BATCH_OPERATIONS
+from raftcache.client.api.operations import BATCH_BYTES, BATCH_OPERATIONS
+from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.config.limits import Limits
 from raftcache.testing.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until

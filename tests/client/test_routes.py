@@ -8,7 +8,7 @@ from jepsen_like.simulation.cluster import PORTS
 from jepsen_like.simulation.env.client_driver import SimDriver
 from jepsen_like.simulation.env.process import Process
 from raftcache import AsyncClient
-from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.routing.dispatcher import Dispatcher
 from tests.support.cluster.stage import Stage
 
 KEYS = [x.format(n) for n in range(8) for x in ("k{}", "a/é {}?", "x{{{}}}y", "user:{}:name")]

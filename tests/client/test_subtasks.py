@@ -6,10 +6,10 @@ from functools import partial
 
 import pytest
 
-from raftcache.client.connection import Node
-from raftcache.client.drivers import BLOCKING
-from raftcache.client.pool import probe_node
-from raftcache.client.subtasks import Subtask
+from raftcache.client.routing.pool import probe_node
+from raftcache.client.transport.connection import Node
+from raftcache.client.transport.drivers import BLOCKING
+from raftcache.client.transport.subtasks import Subtask
 
 
 def test_unstarted_probe_is_dropped_without_a_warning(recwarn: pytest.WarningsRecorder) -> None:

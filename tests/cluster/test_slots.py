@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.keyspace.ring import POINTS, arc_of, groups_for, parent_of, slot_table
 from raftcache.cluster.slots import SlotMap
-from raftcache.hash_tags import hash_tag
+from raftcache.common.hash_tags import hash_tag
 
 few_examples = settings(max_examples=25, deadline=None)  # building a map takes tens of milliseconds
 

@@ -18,8 +18,8 @@ from jepsen_like.simulation.env.client_driver import SimDriver
 from jepsen_like.simulation.env.process import Process
 from raftcache import AsyncLock, LockLost, LockTimeout, OutcomeUnknown, Unavailable
 from raftcache.cache.keyspace.protection import LOCK_PREFIX
-from raftcache.client.asynchronous import AsyncNamespace
-from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.api.asynchronous import AsyncNamespace
+from raftcache.client.routing.dispatcher import Dispatcher
 from tests.components.cases import assert_no_violation, run_cases
 from tests.support.jepsen.world import World
 

@@ -17,7 +17,7 @@ from random import Random
 
 from cachetools import Cache, LFUCache, LRUCache, TTLCache
 
-from raftcache.client.near import Copy, NearCache
+from raftcache.client.near.cache import Copy, NearCache
 from tests.components.cases import run_cases
 
 GROUP_OF = {b"a": 0, b"b": 0, b"c": 0, b"d": 1}

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftcache.cluster.control.splitter import automatic_target
+from raftcache.common.units import parse_size
 from raftcache.config import memory
 from raftcache.config.limits import Limits
-from raftcache.units import parse_size
 from tests.support.docs.pages import read
 
 MB, GB = 1024**2, 1024**3

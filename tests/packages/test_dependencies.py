@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from raftcache.installation import SERVER_MODULES
+from raftcache.common.installation import SERVER_MODULES
 from tests.support.docs.pages import read
 from tests.support.paths import ROOT
 
@@ -30,10 +30,9 @@ EXTRAS_BY_PATH = {
     r"raftcache/(postgres/)?django": ["django"],
     r"raftcache/postgres/sqlalchemy\.py": ["dev"],  # imported only for SQLAlchemy's own objects
     r"raftcache/postgres/(psycopg|__main__)\.py": ["postgres"],
-    r"raftcache/client/codecs\.py": ["server"],  # uses Pydantic if it is installed
-    r"raftcache/client/tracing\.py": ["traces"],  # imported only if the application has tracing
-    r"raftcache/(client/|postgres/|\w+__|hash_tags|installation|network_errors)": [],
-    r"raftcache/(credential_format|terminal|trust)": [],
+    r"raftcache/client/api/codecs\.py": ["server"],  # uses Pydantic if it is installed
+    r"raftcache/client/routing/tracing\.py": ["traces"],  # only if the application has tracing
+    r"raftcache/(client/|common/|postgres/|\w+__)": [],
     r"raftcache/server/traces\.py": ["server", "traces"],
     r"raftcache/testing/containers\.py": ["testcontainers"],
     r"raftcache/testing/plugin\.py": ["test"],

@@ -28,11 +28,11 @@ def checkout(tmp_path: Path) -> Path:
     """Copy the build files and ``raftcache.native``, without any build output."""
     root = tmp_path / "checkout"
     ignore_build_output = shutil.ignore_patterns("*.so", "__pycache__")
-    shutil.copytree(ROOT / NATIVE, root / NATIVE, ignore=ignore_build_output)
+    for package in NATIVE, "raftcache/common":
+        shutil.copytree(ROOT / package, root / package, ignore=ignore_build_output)
     for name in "setup.py", "pyproject.toml", "README.md", "LICENSE":
         shutil.copy(ROOT / name, root)
-    for name in "__init__.py", "installation.py":
-        shutil.copy(ROOT / "raftcache" / name, root / "raftcache")
+    shutil.copy(ROOT / "raftcache/__init__.py", root / "raftcache")
     return root
 
 

@@ -14,7 +14,7 @@ from cachetools import LRUCache
 from pydantic import BaseModel, Field, SecretStr
 
 import raftcache
-from raftcache.client.request import Request
+from raftcache.client.routing.request import Request
 from raftcache.postgres import NotCached
 from raftcache.testing.cluster import Cluster
 from tests.support.clients.spans import Spans

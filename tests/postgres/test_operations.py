@@ -10,7 +10,7 @@ import threading
 import psycopg
 import pytest
 
-from raftcache.installation import SERVER_MODULES
+from raftcache.common.installation import SERVER_MODULES
 from raftcache.testing.cluster import Cluster
 from tests.support.docs.pages import blocks
 from tests.support.postgres import TOTAL, Reader, Site

@@ -81,7 +81,7 @@ from opentelemetry import trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.trace import TracerProvider, export
 client.set("private", "personal")
-assert "raftcache.client.tracing" not in sys.modules
+assert "raftcache.client.routing.tracing" not in sys.modules
 
 trace.set_tracer_provider(provider := TracerProvider())
 provider.add_span_processor(export.BatchSpanProcessor(OTLPSpanExporter(sys.argv[1] + "/v1/traces")))

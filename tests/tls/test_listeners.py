@@ -14,8 +14,8 @@ import stat
 import pytest
 import redis
 
+from raftcache.common.network_errors import describe_tls_failure
 from raftcache.config.settings import PROTOCOLS
-from raftcache.network_errors import describe_tls_failure
 from raftcache.testing.ports import HOST
 from tests.support.processes.tls import (
     GREETING,

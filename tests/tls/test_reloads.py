@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from raftcache.client.credentials import Credentials as ClientCredentials
+from raftcache.client.transport.credentials import Credentials as ClientCredentials
 from raftcache.config import load
 from raftcache.raft.transport.credentials import NodeCredentials
 from raftcache.runtime import certificates, tls

@@ -17,8 +17,8 @@ from jepsen_like.live.large.probe import proc_bytes
 from jepsen_like.live.large.run import GB, MB, STEPS, LargeRun, Scenario
 from jepsen_like.live.system import StartError
 from jepsen_like.live.verdict import results
+from raftcache.common.units import format_bytes, format_size, parse_size
 from raftcache.config.memory import resident_bound
-from raftcache.units import format_bytes, format_size, parse_size
 
 RATES: Final = {"mixed": 3 * MB, "small": MB // 4}
 """The default write rates. Below 1 GB, they shrink with the log, because start-up times do not."""

@@ -48,13 +48,13 @@ from jepsen_like.live.systems.proxy import ProxyNetwork
 from raftcache import AsyncClient
 from raftcache.cluster.placement import place_groups
 from raftcache.cluster.slots import SlotMap
+from raftcache.common.units import parse_duration_ms
 from raftcache.config.settings import ENV_PREFIX, Settings
 from raftcache.raft import messages as wire
 from raftcache.runtime import tls
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from raftcache.testing.local_cluster import serve_command, settings_toml, write_private
 from raftcache.tools.ca import CaDirectory
-from raftcache.units import parse_duration_ms
 
 STATUS_TIMEOUT_S: Final = 0.5
 SMALL_MEMORY: Final = {

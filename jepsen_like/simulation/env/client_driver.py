@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, Self
 
 from jepsen_like.simulation.env.process import Process
-from raftcache.client.asyncio_driver import AsyncioDriver
+from raftcache.client.transport.asyncio_driver import AsyncioDriver
 
 logging.getLogger("raftcache.client").addHandler(logging.NullHandler())
 

@@ -48,10 +48,10 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
-from raftcache.client.connection import Response
-from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.near import NearCache
-from raftcache.client.operations import entry_of
+from raftcache.client.api.operations import entry_of
+from raftcache.client.near.cache import NearCache
+from raftcache.client.routing.dispatcher import Dispatcher
+from raftcache.client.transport.connection import Response
 from raftcache.cluster.replica.replica import Replica
 
 if TYPE_CHECKING:

@@ -25,8 +25,8 @@ from jepsen_like.waivers import waive
 from raftcache import AsyncClient
 from raftcache.cache.keyspace.scan import FullScan
 from raftcache.cache.ops import Result
-from raftcache.client.dispatcher import Dispatcher
 from raftcache.client.options import DEFAULT_MAX_CONNECTIONS, Options
+from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.replica.evaluator import BUSY_S
 from raftcache.cluster.slots import SlotMap

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftcache.cache.databases import name_of
-from raftcache.hash_tags import SLOTS as SLOTS
-from raftcache.hash_tags import colocating, hash_tag
+from raftcache.common.hash_tags import SLOTS as SLOTS
+from raftcache.common.hash_tags import colocating, hash_tag
 
 _SLOT_MASK: Final = SLOTS - 1
 _BRACE: Final = ord("{")  # searching for an int is 5 times faster than for bytes

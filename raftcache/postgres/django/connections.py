@@ -8,7 +8,7 @@ from typing import Any
 from django.db import Error, InterfaceError, OperationalError
 from django.db.backends.utils import CursorWrapper
 
-from raftcache.client.drivers import BLOCKING
+from raftcache.client.transport.drivers import BLOCKING
 from raftcache.postgres.connections import Database, last_value, psycopg_autocommits
 from raftcache.postgres.loads import current_load, observe
 

@@ -25,8 +25,8 @@ from django.db.models.manager import BaseManager
 from django.http import HttpRequest
 from django.utils import timezone, translation
 
-from raftcache.client.drivers import BLOCKING, propagate_interruption, run
 from raftcache.client.options import Duration
+from raftcache.client.transport.drivers import BLOCKING, propagate_interruption, run
 from raftcache.postgres.cache import DEFAULT_LEASE_S
 from raftcache.postgres.django.connections import Django
 from raftcache.postgres.django.models import all_models, backend, listed_models, session_settings

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftcache.common.credential_format import parse_credentials
 from raftcache.config import Settings
 from raftcache.config.schema import MIN_SECRET_LENGTH
-from raftcache.credential_format import parse_credentials
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.file_watcher import Problem, WatchedFiles, check_last_line, lines
 from raftcache.runtime.mutual_tls import Credentials, Tls

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, Protocol
 
 import structlog
 
-from raftcache.network_errors import describe_address_error
+from raftcache.common.network_errors import describe_address_error
 from raftcache.raft import messages as wire
 from raftcache.raft.member_list import MemberList
 from raftcache.raft.messages import GroupMessage, Message, WireError

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftcache.credential_format import parse_credentials
+from raftcache.common.credential_format import parse_credentials
 from raftcache.server.acl.failures import FailureLog, network_of
 from raftcache.server.acl.passwords import MAX_HTTP_WAIT_S, AuthAttempt, PasswordVerifier, digest_of
 from raftcache.server.acl.rules import MAX_PASSWORD_BYTES, unpack_all

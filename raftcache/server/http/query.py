@@ -15,10 +15,10 @@ import msgspec
 from msgspec import Meta
 
 from raftcache.cache.ops import MAX_TTL_MS
+from raftcache.common.units import DURATION_PATTERN, parse_duration_ms
 from raftcache.config.limits import Limits
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
 from raftcache.server.http.validation import describe_parameter_error
-from raftcache.units import DURATION_PATTERN, parse_duration_ms
 
 _BINARY_PARAMETERS: Final = ("key", "prefix")
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import structlog
 
+from raftcache.common.network_errors import describe_tls_failure
 from raftcache.config import Settings
-from raftcache.network_errors import describe_tls_failure
 from raftcache.runtime import tls
 from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.runtime.file_watcher import Problem, WatchedFiles

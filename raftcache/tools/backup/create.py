@@ -12,13 +12,13 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from raftcache.common.units import format_bytes
 from raftcache.tools.backup import storage
 from raftcache.tools.backup.file import BackupHeader, BackupWriter
 from raftcache.tools.backup.nodes import FailoverClient, check_response
 from raftcache.tools.backup.progress import BackupProgress
 from raftcache.tools.errors import EXIT_UNAVAILABLE, BackupError
 from raftcache.tools.formatting import pluralize
-from raftcache.units import format_bytes
 
 MAX_ATTEMPTS: Final = 3
 """The backup restarts if a node that holds one of its snapshots fails."""

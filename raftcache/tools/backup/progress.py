@@ -6,9 +6,9 @@ import sys
 import time
 from typing import Final
 
-from raftcache.terminal import printable
+from raftcache.common.terminal import printable
+from raftcache.common.units import format_bytes
 from raftcache.tools.formatting import BAR_WIDTH
-from raftcache.units import format_bytes
 
 TERMINAL_INTERVAL_S: Final = 0.1
 LOG_INTERVAL_S: Final = 2.0

@@ -21,13 +21,13 @@ from raftcache.cache.keyspace.ring import POINTS, parent_of
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cluster.control.budget_planner import UNITS_PER_SHARE
 from raftcache.cluster.slots import SlotMap
+from raftcache.common.units import format_bytes
 from raftcache.tools.backup import storage
 from raftcache.tools.backup.file import BackupHeader, BackupReader
 from raftcache.tools.backup.nodes import MIN_BYTES_PER_S, FailoverClient, check_response
 from raftcache.tools.backup.progress import BackupProgress
 from raftcache.tools.errors import EXIT_UNKNOWN, BackupError
 from raftcache.tools.formatting import format_list, pluralize
-from raftcache.units import format_bytes
 
 _PAGE_TYPE: Final = "application/vnd.msgpack"
 _CAPACITY_HINT: Final = "add a node or raise max_memory"

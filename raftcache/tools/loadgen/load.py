@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftcache.network_errors import describe_address_error
+from raftcache.common.network_errors import describe_address_error
 from raftcache.tools.errors import EXIT_UNAVAILABLE, CommandError
 from raftcache.tools.http_client import describe_tls_error
 from raftcache.tools.loadgen.protocols import Dialect, LoadClient, LoadRun

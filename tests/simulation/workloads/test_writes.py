@@ -10,7 +10,7 @@ import pytest
 from jepsen_like.simulation.options import Options
 from jepsen_like.simulation.run import RunResult, SimRun, run
 from jepsen_like.simulation.workloads.writes import Writers
-from raftcache.client.near import NearCache
+from raftcache.client.near.cache import NearCache
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, cast
 
 from jepsen_like.simulation.env.client_driver import SimDriver
 from raftcache import AsyncClient, Error
-from raftcache.client.dispatcher import Dispatcher
+from raftcache.client.routing.dispatcher import Dispatcher
 from tests.support.jepsen.world import World
 
 NODES = ("a", "b", "c")

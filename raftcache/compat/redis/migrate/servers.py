@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, cast
 import hiredis
 from hiredis import ReplyError
 
-from raftcache.network_errors import describe_address_error
+from raftcache.common.network_errors import describe_address_error
 
 CONNECT_TIMEOUT_S: Final = 5.0
 READ_TIMEOUT_S: Final = 20.0

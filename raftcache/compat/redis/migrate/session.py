@@ -17,6 +17,8 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import typer
 
+from raftcache.common.credential_format import first_credential
+from raftcache.common.terminal import echo, printable
 from raftcache.compat.redis.migrate import rdb_file
 from raftcache.compat.redis.migrate.mirror import (
     ComparisonResult,
@@ -32,8 +34,6 @@ from raftcache.compat.redis.migrate.servers import (
     ServerCredentials,
     UnreachableError,
 )
-from raftcache.credential_format import first_credential
-from raftcache.terminal import echo, printable
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE, EXIT_USAGE
 from raftcache.tools.formatting import pluralize

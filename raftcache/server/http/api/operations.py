@@ -25,13 +25,13 @@ from raftcache.cache.ops import (
     Match,
     Set,
 )
+from raftcache.common.units import DURATION_PATTERN, parse_duration_ms
 from raftcache.config.limits import Limits
 from raftcache.server.http import query as q
 from raftcache.server.http.conditions import ABSENT, EXISTS, NEVER, Token
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
 from raftcache.server.http.validation import describe_json_error
 from raftcache.server.recaching import MAX_FLAGS
-from raftcache.units import DURATION_PATTERN, parse_duration_ms
 
 Version = Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)]
 Milliseconds = Annotated[

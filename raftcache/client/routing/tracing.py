@@ -13,9 +13,9 @@ from typing import Any, Final, TypeVar
 from opentelemetry import context, trace
 
 from raftcache import __version__
-from raftcache.client.connection import Node, Response
 from raftcache.client.errors import Conflict
-from raftcache.client.request import Request
+from raftcache.client.routing.request import Request
+from raftcache.client.transport.connection import Node, Response
 
 T = TypeVar("T")
 _OPERATIONS: Final = {b"GET": "get", b"PUT": "set", b"DELETE": "delete"}

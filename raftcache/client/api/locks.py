@@ -23,9 +23,14 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Self, TypeVar
 
-from raftcache.client.call import MAX_RETRY_INTERVAL_S
-from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.drivers import Caller, Driver, Lifetime, run
+from raftcache.client.api.operations import (
+    IF_ABSENT,
+    Key,
+    Operations,
+    json_request,
+    key_target,
+    to_base64,
+)
 from raftcache.client.errors import (
     Conflict,
     Error,
@@ -38,17 +43,12 @@ from raftcache.client.errors import (
     Unavailable,
     log_warning,
 )
-from raftcache.client.operations import (
-    IF_ABSENT,
-    Key,
-    Operations,
-    json_request,
-    key_target,
-    to_base64,
-)
 from raftcache.client.options import DEFAULT_TIMEOUT_S, Duration, milliseconds, seconds
-from raftcache.client.pool import ProcessState
-from raftcache.client.request import Request, Retry
+from raftcache.client.routing.call import MAX_RETRY_INTERVAL_S
+from raftcache.client.routing.dispatcher import Dispatcher
+from raftcache.client.routing.pool import ProcessState
+from raftcache.client.routing.request import Request, Retry
+from raftcache.client.transport.drivers import Caller, Driver, Lifetime, run
 
 T = TypeVar("T")
 

@@ -11,8 +11,8 @@ import types
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from typing import Any, Final, cast
 
-from raftcache.client.connection import Node, Response
-from raftcache.client.drivers import Driver
+from raftcache.client.transport.connection import Node, Response
+from raftcache.client.transport.drivers import Driver
 
 DNS_POLL_INTERVAL_S: Final = 0.002
 

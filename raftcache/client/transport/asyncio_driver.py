@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftcache.client.drivers import BLOCKING, Caller, Event, System, block_until_ready
+from raftcache.client.transport.drivers import BLOCKING, Caller, Event, System, block_until_ready
 
 T = TypeVar("T")
 RECHECK_INTERVAL_S: Final = 0.5

@@ -26,12 +26,12 @@ import math
 from functools import partial
 from typing import Final, cast
 
-from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
-from raftcache.client.drivers import Driver, backoff_s, propagate_interruption
 from raftcache.client.errors import Error, Forbidden, Unavailable, Unreachable
-from raftcache.client.pool import HANDSHAKE_WAIT_S, RETRY_BURST, Pool, probe_node
-from raftcache.client.request import RejectedError, Request, Retry, get
-from raftcache.client.subtasks import Subtask, wait_for_any
+from raftcache.client.routing.pool import HANDSHAKE_WAIT_S, RETRY_BURST, Pool, probe_node
+from raftcache.client.routing.request import RejectedError, Request, Retry, get
+from raftcache.client.transport.connection import AttemptError, Connection, Node, Response, describe
+from raftcache.client.transport.drivers import Driver, backoff_s, propagate_interruption
+from raftcache.client.transport.subtasks import Subtask, wait_for_any
 
 HEDGE_AFTER_S: Final = 1.0
 """Silence after which another attempt starts, capped at 25% of the timeout."""

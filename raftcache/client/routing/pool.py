@@ -15,10 +15,6 @@ import os
 from collections.abc import Coroutine, Hashable, Iterable
 from typing import Any, Final, cast
 
-from raftcache.client.budget import Budget
-from raftcache.client.connection import AttemptError, Connection, Node, Response
-from raftcache.client.credentials import Credentials
-from raftcache.client.drivers import Driver
 from raftcache.client.errors import Error, log_warning
 from raftcache.client.options import (
     DEFAULT_MAX_CONNECTIONS,
@@ -28,10 +24,14 @@ from raftcache.client.options import (
     parse_urls,
     seconds,
 )
-from raftcache.client.request import Request, get
-from raftcache.client.routes import Routes
+from raftcache.client.routing.request import Request, get
+from raftcache.client.routing.routes import Routes
 from raftcache.client.stats import Counters
-from raftcache.client.subtasks import Subtask
+from raftcache.client.transport.budget import Budget
+from raftcache.client.transport.connection import AttemptError, Connection, Node, Response
+from raftcache.client.transport.credentials import Credentials
+from raftcache.client.transport.drivers import Driver
+from raftcache.client.transport.subtasks import Subtask
 
 MAX_IDLE_S: Final = 50.0
 """Age at which an idle connection is discarded. Many load balancers drop it after 60 seconds."""

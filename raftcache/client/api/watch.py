@@ -10,14 +10,14 @@ import binascii
 from collections import deque
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
-from raftcache.client.call import MAX_RETRY_INTERVAL_S
-from raftcache.client.codecs import to_bytes
-from raftcache.client.connection import Connection
-from raftcache.client.drivers import propagate_interruption, run
+from raftcache.client.api.codecs import to_bytes
+from raftcache.client.api.operations import Key, Operations, quote
 from raftcache.client.errors import InvalidRequest, Unavailable, log_warning
-from raftcache.client.operations import Key, Operations, quote
-from raftcache.client.pool import ProcessState
-from raftcache.client.request import Request, Retry
+from raftcache.client.routing.call import MAX_RETRY_INTERVAL_S
+from raftcache.client.routing.pool import ProcessState
+from raftcache.client.routing.request import Request, Retry
+from raftcache.client.transport.connection import Connection
+from raftcache.client.transport.drivers import propagate_interruption, run
 
 MAX_SILENCE_S: Final = 3.0
 """Time without an event after which a stream is abandoned. A node sends one every second."""

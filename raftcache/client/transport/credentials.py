@@ -6,10 +6,10 @@ import binascii
 import os
 from typing import TYPE_CHECKING
 
-from raftcache.client.drivers import propagate_interruption
 from raftcache.client.errors import log_warning
 from raftcache.client.options import Options, getenv
-from raftcache.credential_format import first_credential
+from raftcache.client.transport.drivers import propagate_interruption
+from raftcache.common.credential_format import first_credential
 
 if TYPE_CHECKING:
     import ssl
@@ -81,7 +81,7 @@ class Credentials:
     def _create_context(self) -> ssl.SSLContext:
         import ssl
 
-        from raftcache.trust import enable_revocation
+        from raftcache.common.trust import enable_revocation
 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # like curl, accept a non-root CA

@@ -10,10 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, TypeVar, overload
 
-from raftcache.client.drivers import back_off, propagate_interruption, run
-from raftcache.client.errors import Error, LockLost, WrongType
-from raftcache.client.locks import AsyncLock, Lock
-from raftcache.client.operations import (
+from raftcache.client.api.locks import AsyncLock, Lock
+from raftcache.client.api.operations import (
     MAX_CONFLICT_INTERVAL_S,
     Entry,
     Json,
@@ -23,8 +21,10 @@ from raftcache.client.operations import (
     error_of,
     to_base64,
 )
+from raftcache.client.errors import Error, LockLost, WrongType
 from raftcache.client.options import Duration, integer, milliseconds
-from raftcache.client.request import Request, Retry
+from raftcache.client.routing.request import Request, Retry
+from raftcache.client.transport.drivers import back_off, propagate_interruption, run
 
 V = TypeVar("V")
 T = TypeVar("T")

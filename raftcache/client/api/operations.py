@@ -22,10 +22,7 @@ from typing import (
 )
 from urllib.parse import quote_from_bytes
 
-from raftcache.client.codecs import Codec, CodecLike, Compressing, to_bytes, to_codec
-from raftcache.client.connection import Response
-from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.drivers import Driver, back_off
+from raftcache.client.api.codecs import Codec, CodecLike, Compressing, to_bytes, to_codec
 from raftcache.client.errors import (
     Conflict,
     Error,
@@ -37,12 +34,15 @@ from raftcache.client.errors import (
     WrongType,
     error_for,
 )
-from raftcache.client.fast_path import attempt_with
 from raftcache.client.options import Duration, integer, milliseconds, seconds
-from raftcache.client.request import MAX_NODE_TIMEOUT_S, Request, Retry
+from raftcache.client.routing.dispatcher import Dispatcher
+from raftcache.client.routing.fast_path import attempt_with
+from raftcache.client.routing.request import MAX_NODE_TIMEOUT_S, Request, Retry
+from raftcache.client.transport.connection import Response
+from raftcache.client.transport.drivers import Driver, back_off
 
 if TYPE_CHECKING:
-    from raftcache.client.near import Copy, NearCache
+    from raftcache.client.near.cache import Copy, NearCache
 
 Key: TypeAlias = str | bytes
 Json: TypeAlias = dict[str, Any]

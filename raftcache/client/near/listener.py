@@ -20,10 +20,10 @@ from cachetools import Cache
 from wsproto import ConnectionType, WSConnection, events
 from wsproto.utilities import ProtocolError
 
-from raftcache.client.connection import AttemptError, Connection, Node
-from raftcache.client.drivers import BACKGROUND, Driver, propagate_interruption, run
-from raftcache.client.near import RELEASE, NearCache
-from raftcache.client.threads import start_thread, unpatched
+from raftcache.client.near.cache import RELEASE, NearCache
+from raftcache.client.transport.connection import AttemptError, Connection, Node
+from raftcache.client.transport.drivers import BACKGROUND, Driver, propagate_interruption, run
+from raftcache.client.transport.threads import start_thread, unpatched
 
 PING_INTERVAL_S: Final = 1.0
 SILENCE_S: Final = 3.0
@@ -66,7 +66,7 @@ class NearListener:
         if any(each.cache.copies is copies for each in list(_listeners) if not each._stopped):
             raise ValueError("The near cache is in use by another client. Create one per client.")
         if any(node.tls for node in dispatcher.nodes):
-            import raftcache.client.tls  # noqa: F401  # in the thread, it could race with a fork
+            import raftcache.client.transport.tls  # noqa: F401  # in the thread, it could race with a fork
         self.cache: NearCache = NearCache(copies)
         self._dispatcher = weakref.ref(dispatcher)
         self._stopped: bool = False

@@ -12,9 +12,9 @@ import enum
 import re
 from typing import Any, Final
 
-from raftcache.client.connection import AttemptError, Connection, Node, Response, describe
-from raftcache.client.drivers import Driver
 from raftcache.client.errors import CommandFailed, Error, NotApplied, OutcomeUnknown, Unavailable
+from raftcache.client.transport.connection import AttemptError, Connection, Node, Response, describe
+from raftcache.client.transport.drivers import Driver
 
 MAX_NODE_TIMEOUT_S: Final = 60.0
 """Maximum ``timeout`` parameter that the client sends, the nodes' default ``max_timeout``."""

@@ -28,10 +28,10 @@ from types import NoneType
 from typing import Any, Final
 from uuid import UUID
 
-from raftcache.client.codecs import to_bytes
-from raftcache.client.drivers import propagate_interruption
-from raftcache.client.introspection import alternatives, annotation_of, state_of
-from raftcache.client.operations import Key
+from raftcache.client.api.codecs import to_bytes
+from raftcache.client.api.introspection import alternatives, annotation_of, state_of
+from raftcache.client.api.operations import Key
+from raftcache.client.transport.drivers import propagate_interruption
 
 MAX_LENGTH: Final = 1024
 """The rest of a longer key is replaced by its digest."""

@@ -1,7 +1,7 @@
 """The near cache: copies of keys in the application's memory, whose reads are linearizable.
 
 This is the client's side of the lease protocol (docs/develop/write-a-client.md). It performs
-no I/O, so the simulator runs it unchanged. ``near_listener`` connects it to a node.
+no I/O, so the simulator runs it unchanged. ``listener`` connects it to a node.
 
 Safety depends only on the clock, which every read consults. If revocations are not received or not
 processed, writers wait until the leases have expired.
@@ -26,7 +26,7 @@ from typing import Final
 
 from cachetools import Cache
 
-from raftcache.client.drivers import LEASE_CLOCK, clock_gettime
+from raftcache.client.transport.drivers import LEASE_CLOCK, clock_gettime
 
 RELEASE: Final = json.dumps({"release": True})
 """The message that releases all leases."""

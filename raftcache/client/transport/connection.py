@@ -18,10 +18,10 @@ from urllib.parse import urlsplit
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from raftcache.client.budget import Budget
-from raftcache.client.drivers import Driver, propagate_interruption
 from raftcache.client.errors import Error, error_for
-from raftcache.network_errors import (
+from raftcache.client.transport.budget import Budget
+from raftcache.client.transport.drivers import Driver, propagate_interruption
+from raftcache.common.network_errors import (
     describe_address_error,
     describe_tls_failure,
     rejects_certificate,
@@ -30,7 +30,7 @@ from raftcache.network_errors import (
 if TYPE_CHECKING:
     import ssl
 
-    from raftcache.client.tls import TlsSocket
+    from raftcache.client.transport.tls import TlsSocket
 
 _RECEIVE_BYTES: Final = 65_536
 _PROBLEM_PREFIX: Final = "urn:raftcache:problem:"
@@ -248,7 +248,7 @@ class Connection:
     async def _start_tls(
         self, driver: Driver, sock: socket.socket, context: ssl.SSLContext, deadline: float
     ) -> None:
-        from raftcache.client.tls import TlsSocket
+        from raftcache.client.transport.tls import TlsSocket
 
         self.socket = tls = TlsSocket(sock, context, self.node.host)
         while True:

@@ -18,17 +18,17 @@ from functools import partial
 from sys import modules
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from raftcache.client.call import HEDGE_AFTER_S, Call
-from raftcache.client.connection import Node, Response
-from raftcache.client.drivers import BACKGROUND, Driver
 from raftcache.client.errors import Error, OutcomeUnknown, Unavailable, log_warning
 from raftcache.client.options import DEFAULT_TIMEOUT_S, Options
-from raftcache.client.pool import MIN_DISCOVERY_INTERVAL_S, Pool, ProcessState
-from raftcache.client.request import Request
+from raftcache.client.routing.call import HEDGE_AFTER_S, Call
+from raftcache.client.routing.pool import MIN_DISCOVERY_INTERVAL_S, Pool, ProcessState
+from raftcache.client.routing.request import Request
+from raftcache.client.transport.connection import Node, Response
+from raftcache.client.transport.drivers import BACKGROUND, Driver
 
 if TYPE_CHECKING:
-    from raftcache.client.near_listener import NearListener
-    from raftcache.client.tracing import Tracer
+    from raftcache.client.near.listener import NearListener
+    from raftcache.client.routing.tracing import Tracer
 
 T = TypeVar("T")
 TRACING_API: Final = "opentelemetry.trace"
@@ -53,15 +53,15 @@ class Dispatcher(Pool):
         """What ``get_or_compute`` has logged."""
         self.near: NearListener | None = None
         if (copies := options.get("near")) is not None:
-            from raftcache.client import near_listener
+            from raftcache.client.near import listener
 
-            self.near = near_listener.NearListener(self, copies)
+            self.near = listener.NearListener(self, copies)
         _dispatchers.add(self)
 
     @property
     def asyncio(self) -> Driver:
         if self._asyncio is None:
-            from raftcache.client.asyncio_driver import AsyncioDriver
+            from raftcache.client.transport.asyncio_driver import AsyncioDriver
 
             self._asyncio = AsyncioDriver(self.max_connections)
         return self._asyncio
@@ -73,7 +73,7 @@ class Dispatcher(Pool):
             provider = getattr(modules.get(TRACING_API), "_TRACER_PROVIDER", None)
             if provider is None and self._tracer_provider is None:
                 return None
-            from raftcache.client import tracing
+            from raftcache.client.routing import tracing
 
             self._tracer, self._has_provider = tracing.create(self._tracer_provider), True
         return self._tracer

@@ -7,19 +7,19 @@ import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
 
-from raftcache.client import caching
-from raftcache.client.caching import CachedFunction
-from raftcache.client.codecs import CodecLike, to_bytes
-from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.drivers import Driver
+from raftcache.client.api import caching
+from raftcache.client.api.caching import CachedFunction
+from raftcache.client.api.codecs import CodecLike, to_bytes
+from raftcache.client.api.locks import AsyncLock
+from raftcache.client.api.operations import Key, Operations, json_request, to_base64
+from raftcache.client.api.transactions import AsyncTransaction, position_of_transaction, transact
+from raftcache.client.api.watch import AsyncWatch
 from raftcache.client.errors import InvalidRequest
-from raftcache.client.locks import AsyncLock
-from raftcache.client.operations import Key, Operations, json_request, to_base64
 from raftcache.client.options import Duration, Options, seconds
-from raftcache.client.request import Request, Retry
+from raftcache.client.routing.dispatcher import Dispatcher
+from raftcache.client.routing.request import Request, Retry
 from raftcache.client.stats import Stats
-from raftcache.client.transactions import AsyncTransaction, position_of_transaction, transact
-from raftcache.client.watch import AsyncWatch
+from raftcache.client.transport.drivers import Driver
 
 V = TypeVar("V")
 T = TypeVar("T")

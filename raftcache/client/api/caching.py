@@ -32,9 +32,8 @@ from typing import (
     overload,
 )
 
-from raftcache.client.codecs import Declared
-from raftcache.client.connection import Response
-from raftcache.client.drivers import BLOCKING, Driver, propagate_interruption
+from raftcache.client.api.codecs import Declared
+from raftcache.client.api.operations import Entry, Key, Operations, entry_of, key_target
 from raftcache.client.errors import (
     Conflict,
     Error,
@@ -47,13 +46,14 @@ from raftcache.client.errors import (
     Unavailable,
     log_warning,
 )
-from raftcache.client.operations import Entry, Key, Operations, entry_of, key_target
 from raftcache.client.options import Duration, milliseconds
-from raftcache.client.request import Request, Retry
+from raftcache.client.routing.request import Request, Retry
+from raftcache.client.transport.connection import Response
+from raftcache.client.transport.drivers import BLOCKING, Driver, propagate_interruption
 
 if TYPE_CHECKING:
-    from raftcache.client.key_format import KeyFormat
-    from raftcache.client.tracing import Tracer
+    from raftcache.client.api.key_format import KeyFormat
+    from raftcache.client.routing.tracing import Tracer
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -210,7 +210,7 @@ class Recaching:
 
     def _encode(self, result: Any, function: Callable[[], Any]) -> tuple[Any, bytes | None]:
         """Return the value for the caller, and the data to store if the result survives."""
-        from raftcache.client.introspection import is_faithful
+        from raftcache.client.api.introspection import is_faithful
 
         if isinstance(result, Uncached):
             return result.value, None
@@ -454,8 +454,8 @@ def decorator(
     """Return the decorator for ``AsyncNamespace.cached``."""
     import inspect
 
-    from raftcache.client.introspection import alternatives, annotation_of
-    from raftcache.client.key_format import KeyFormat
+    from raftcache.client.api.introspection import alternatives, annotation_of
+    from raftcache.client.api.key_format import KeyFormat
 
     def decorate(*args: Any, **kwargs: Any) -> CachedFunction[P, R]:
         # After ``@cached`` without a key, this receives the arguments of the user's function.

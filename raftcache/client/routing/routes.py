@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
-from raftcache.client.connection import Node
-from raftcache.client.request import Request, Retry
-from raftcache.hash_tags import SLOTS, colocating
+from raftcache.client.routing.request import Request, Retry
+from raftcache.client.transport.connection import Node
+from raftcache.common.hash_tags import SLOTS, colocating
 
 _match_key: Final = re.compile(rb"/v1/keys/([^/?]+)").match
 _find_lease: Final = re.compile(rb"\?holder=|\?consistency=lease").search

@@ -21,7 +21,7 @@ from collections.abc import Callable, Coroutine, Hashable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
-from raftcache.client.threads import start_thread, unpatched
+from raftcache.client.transport.threads import start_thread, unpatched
 
 T = TypeVar("T")
 LEASE_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", 0))

@@ -16,11 +16,11 @@ from os import getpid
 from sys import modules
 from typing import Final, TypeAlias
 
-from raftcache.client.connection import Connection
-from raftcache.client.dispatcher import TRACING_API, Dispatcher
-from raftcache.client.drivers import Driver, block_until_ready, propagate_interruption
-from raftcache.client.pool import MAX_IDLE_S
-from raftcache.client.request import Request
+from raftcache.client.routing.dispatcher import TRACING_API, Dispatcher
+from raftcache.client.routing.pool import MAX_IDLE_S
+from raftcache.client.routing.request import Request
+from raftcache.client.transport.connection import Connection
+from raftcache.client.transport.drivers import Driver, block_until_ready, propagate_interruption
 
 Result: TypeAlias = tuple[bytes | None, bytes] | None
 """The decimal version (None for a miss) and the body, or None to defer to ``Dispatcher.send``."""

@@ -10,14 +10,11 @@ import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, overload
 
-from raftcache.client.asynchronous import AsyncClient, AsyncNamespace
-from raftcache.client.caching import CachedFunction
-from raftcache.client.codecs import CodecLike
-from raftcache.client.dispatcher import Dispatcher
-from raftcache.client.drivers import BLOCKING, run
-from raftcache.client.fast_path import attempt
-from raftcache.client.locks import Lock
-from raftcache.client.operations import (
+from raftcache.client.api.asynchronous import AsyncClient, AsyncNamespace
+from raftcache.client.api.caching import CachedFunction
+from raftcache.client.api.codecs import CodecLike
+from raftcache.client.api.locks import Lock
+from raftcache.client.api.operations import (
     Consistency,
     Entry,
     Key,
@@ -25,11 +22,14 @@ from raftcache.client.operations import (
     key_target,
     version_of,
 )
+from raftcache.client.api.transactions import Transaction, position_of_transaction, transact
+from raftcache.client.api.watch import Watch
 from raftcache.client.options import Duration, Options
-from raftcache.client.request import Request, Retry
+from raftcache.client.routing.dispatcher import Dispatcher
+from raftcache.client.routing.fast_path import attempt
+from raftcache.client.routing.request import Request, Retry
 from raftcache.client.stats import Stats
-from raftcache.client.transactions import Transaction, position_of_transaction, transact
-from raftcache.client.watch import Watch
+from raftcache.client.transport.drivers import BLOCKING, run
 
 V = TypeVar("V")
 T = TypeVar("T")

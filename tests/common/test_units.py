@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.units import (
+from raftcache.common.units import (
     DURATION_PATTERN,
     format_duration,
     format_size,

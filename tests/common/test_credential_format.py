@@ -10,8 +10,8 @@ from urllib.parse import quote
 
 import pytest
 
-from raftcache.client.credentials import Credentials
 from raftcache.client.options import Options, parse_urls
+from raftcache.client.transport.credentials import Credentials
 from raftcache.compat.redis.migrate.session import RedisUrl
 from raftcache.config import SettingsError, load
 from raftcache.raft.transport.credentials import NodeCredentials

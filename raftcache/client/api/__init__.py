@@ -1,0 +1,12 @@
+"""The public interface of the client, which turns calls into requests.
+
+- ``blocking``: ``Client`` and ``Namespace``.
+- ``asynchronous``: ``AsyncClient`` and ``AsyncNamespace``.
+- ``caching``: ``get_or_compute`` and ``cached``. ``key_format``: the keys of a cached function.
+  ``introspection``: its annotations, arguments and results.
+- ``transactions``: optimistic transactions.
+- ``locks``: locks with fencing tokens.
+- ``watch``: streams of key changes.
+- ``operations``: the operations on keys.
+- ``codecs``: the encoding and compression of values.
+"""
