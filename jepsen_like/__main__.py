@@ -9,7 +9,9 @@ import signal
 import sys
 import time
 from collections.abc import Sequence
+from importlib import import_module
 from pathlib import Path
+from typing import Final
 
 from jepsen_like.checkers import cycles, staleness
 from jepsen_like.checkers.history import HistoryError, Operation, load
@@ -18,60 +20,60 @@ from jepsen_like.checkers.models import CacheModel, Tolerance
 from jepsen_like.report.timeline import Explained, render_page
 from raftcache.common.installation import server_problem
 
+COMMANDS: Final = {
+    "commands for users": {
+        "run": "test a real cluster, new or your own, under faults",
+        "check": "check a history file or recheck a recorded run",
+    },
+    "commands for contributors": {
+        "sim": "run a deterministic cluster simulation",
+        "same-trace": "compare simulations with another commit",
+        "failover": "count client errors in real leader failures",
+        "lasting": "test a full cluster under faults that last",
+        "large": "operate full nodes of several gigabytes",
+        "mutants": "inject bugs and verify that the tests detect them",
+        "spec": "check the model of the Raft protocol with Spin",
+    },
+}
+MODULES: Final = {
+    "run": "jepsen_like.live.command",
+    "sim": "jepsen_like.simulation.command",
+    "same-trace": "jepsen_like.simulation.same_trace",
+    "failover": "jepsen_like.live.failover_command",
+    "lasting": "jepsen_like.live.lasting_command",
+    "large": "jepsen_like.live.large.command",
+    "mutants": "jepsen_like.mutants.command",
+    "spec": "jepsen_like.spec.command",
+}
+"""Imported on use, so that checking a history file does not require the system under test."""
+
+
+def _list_commands() -> str:
+    lines = []
+    for title, group in COMMANDS.items():
+        lines += ["", f"{title}:", *(f"  {name:<12}{summary}" for name, summary in group.items())]
+    return "\n".join(lines)
+
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Return 0 if the result is valid, 1 on a violation, and 2 if undecided or misused."""
-    parser = argparse.ArgumentParser(prog="jepsen_like", description=__doc__)
-    commands = parser.add_subparsers(dest="command", required=True)
-    _add_check(commands.add_parser("check", help="check a history file or recheck a recorded run"))
-    simulation = commands.add_parser("sim", help="run a deterministic cluster simulation")
-    same_trace = commands.add_parser("same-trace", help="compare simulations with another commit")
-    live = commands.add_parser("run", help="test a real cluster under injected faults")
-    failover = commands.add_parser("failover", help="count client errors in real leader failures")
-    lasting = commands.add_parser("lasting", help="test a full cluster under faults that last")
-    large = commands.add_parser("large", help="operate full nodes of several gigabytes")
-    mutants = commands.add_parser(
-        "mutants", help="inject bugs and verify that the tests detect them"
+    parser = argparse.ArgumentParser(
+        prog="jepsen_like",
+        description=f"{__doc__}\n{_list_commands()}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    spec = commands.add_parser("spec", help="check the model of the Raft protocol with Spin")
+    commands = parser.add_subparsers(
+        dest="command", required=True, metavar="COMMAND", help="COMMAND --help lists its options"
+    )
+    parsers = {name: commands.add_parser(name) for group in COMMANDS.values() for name in group}
+    _add_check(parsers["check"])
     argv = sys.argv[1:] if arguments is None else arguments
-    if {*argv[:1]} & {*commands.choices} - {"check", "spec"} and (problem := server_problem()):
-        parser.exit(2, f"jepsen_like: {problem}\n")
-    # Import lazily, so that checking a history file does not require the system under test.
-    if "sim" in argv[:1]:
-        from jepsen_like.simulation.command import add_arguments
-
-        add_arguments(simulation)
-        if arguments is None:
+    if argv and (name := argv[0]) in MODULES:
+        if name != "spec" and (problem := server_problem()):
+            parser.exit(2, f"jepsen_like: {problem}\n")
+        import_module(MODULES[name]).add_arguments(parsers[name])
+        if name == "sim" and arguments is None:
             gc.freeze()  # the garbage collections after each run need not visit the modules
-    if "same-trace" in argv[:1]:
-        from jepsen_like.simulation.same_trace import add_arguments as add_same_trace_arguments
-
-        add_same_trace_arguments(same_trace)
-    if "run" in argv[:1]:
-        from jepsen_like.live.command import add_arguments as add_run_arguments
-
-        add_run_arguments(live)
-    if "failover" in argv[:1]:
-        from jepsen_like.live.failover_command import add_arguments as add_failover_arguments
-
-        add_failover_arguments(failover)
-    if "lasting" in argv[:1]:
-        from jepsen_like.live.lasting_command import add_arguments as add_lasting_arguments
-
-        add_lasting_arguments(lasting)
-    if "large" in argv[:1]:
-        from jepsen_like.live.large.command import add_arguments as add_large_arguments
-
-        add_large_arguments(large)
-    if "mutants" in argv[:1]:
-        from jepsen_like.mutants.command import add_arguments as add_mutant_arguments
-
-        add_mutant_arguments(mutants)
-    if "spec" in argv[:1]:
-        from jepsen_like.spec.command import add_arguments as add_spec_arguments
-
-        add_spec_arguments(spec)
     options = parser.parse_args(argv)
     status: int = options.run(options)
     return status
