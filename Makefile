@@ -61,7 +61,7 @@ endif
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo demo-database test test-compat test-integration test-e2e test-nightly test-large faults compare sim same-trace mutants spec lint format bench constraints wheel dist docs docs-serve clean
+.PHONY: help demo demo-database test test-core test-compat test-integration test-e2e test-nightly test-large faults compare sim same-trace mutants spec lint format bench constraints wheel dist docs docs-serve clean
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -84,8 +84,11 @@ faults: $(call with,server) ## Kill and partition real nodes under load, and che
 compare: $(call with,server) ## Isolate the leaders of raftcache, etcd and Redis, and count the lost writes (3 minutes)
 	@$(BIN)/python -m jepsen_like.controls.comparison $(COMPARE_FLAGS)
 
-test: $(call with,test) ## Run the default tests (about 5 minutes)
+test: $(call with,test) ## Run the default tests (1 to 2 minutes)
 	@$(PYTEST) $(PYTEST_FLAGS)
+
+test-core: $(call with,test) ## Run the other fast tests of the core
+	@$(PYTEST) -m 'core and not (compat or slow)' $(PYTEST_FLAGS)
 
 test-compat: $(call with,dev) ## Run the tests of the Redis and memcached protocols
 	@$(PYTEST) -m 'compat and not slow' $(PYTEST_FLAGS)

@@ -1,7 +1,7 @@
 """Test tiers, distribution over pytest-xdist workers, and Hypothesis settings.
 
-Every test belongs to exactly one tier (docs/development/contributing.md). A test without a marker
-belongs to the default tier, which ``make test`` runs.
+Every test belongs to exactly one tier (docs/development/contributing.md). The default tier, which
+``make test`` runs, has the unmarked tests of the files in ``default_tier.txt``.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import os
 import warnings
 from collections.abc import Generator, Iterator
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -29,17 +30,12 @@ from raftcache.storage import group_log, segments  # noqa: E402
 from tests.support import programs  # noqa: E402
 from tests.support.cluster.busy import Load  # noqa: E402
 from tests.support.cluster.stage import Stage  # noqa: E402
+from tests.support.default_tier import DEFAULT_FILES  # noqa: E402
 from tests.support.repetitions import EXAMPLES  # noqa: E402
 
 TIERS: Final = frozenset({"integration", "e2e", "nightly"})
-"""Each marker takes precedence over the previous ones, and over ``compat`` and ``slow``."""
+"""Each marker takes precedence over the previous ones, and over those of ``MARKERS_BY_PATH``."""
 MARKERS_BY_PATH: Final = {
-    # The default tier keeps a sample of each protocol, the simulator and the harness.
-    "tests/compat/memcached/test_commands.py": None,
-    "tests/compat/redis/server/test_pipelines.py": None,
-    "tests/compat/redis/server/commands/test_collections.py": None,
-    "tests/live/test_short_run.py": None,
-    "tests/simulation/test_seeds.py": None,
     "tests/compat/": "compat",
     "tests/native/compat/": "compat",
     "tests/benchmarks/": "slow",
@@ -48,8 +44,9 @@ MARKERS_BY_PATH: Final = {
     "tests/mutants/": "slow",
     "tests/simulation/": "slow",
     "tests/sweeps/": "slow",
+    "": "core",
 }
-"""The first matching prefix adds its marker to a test that has none of ``TIERS``."""
+"""The first matching prefix marks a test that is outside ``DEFAULT_FILES`` and ``TIERS``."""
 SHARED_FIXTURE_DIRS: Final = (
     "tests/docker/",
     "tests/packages/",
@@ -182,14 +179,20 @@ def _tiers(item: pytest.Item) -> frozenset[str]:
     return TIERS & {marker.name for marker in item.iter_markers()}
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Import only ``DEFAULT_FILES``, unless the command line has a path or selects markers."""
+    has_path = config.args_source is pytest.Config.ArgsSource.ARGS
+    has_markers = config.option.markexpr not in config.getini("addopts")
+    if has_path or has_markers or collection_path.is_dir():
+        return None
+    return str(collection_path.relative_to(config.rootpath)) not in DEFAULT_FILES or None
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Apply ``MARKERS_BY_PATH``."""
-    matches = (marker for path, marker in MARKERS_BY_PATH.items() if item.nodeid.startswith(path))
-    seed = item.callspec.params.get("seed", 0) if hasattr(item, "callspec") else 0
-    if item.name.startswith("test_shortcut_") and seed == 0:  # see docs/development/shortcuts.md
-        return
-    if not _tiers(item) and (marker := next(matches, None)):
-        item.add_marker(marker)
+    file = item.nodeid.partition("::")[0]
+    if file not in DEFAULT_FILES and not _tiers(item):
+        item.add_marker(next(x for path, x in MARKERS_BY_PATH.items() if file.startswith(path)))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,4 +1,4 @@
-# Runs all checks on the oldest supported Python, and the default tests on the others.
+# Runs all checks on the oldest supported Python, and the fast tests on the others.
 name: ci
 
 on:
@@ -34,4 +34,4 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: make test PYTHON=python3
+      - run: make test test-core PYTHON=python3

@@ -26,7 +26,7 @@ jobs:
         run: sed -i -E 's/,<[0-9.]+"/"/; s/pysyncobj==/pysyncobj>=/' pyproject.toml
       - run: make constraints CONSTRAINTS_FLAGS=--upgrade PYTHON=python3 && git diff
       # As root, the tests install the programs that they need.
-      - run: sudo env CI=true make --keep-going test test-compat test-integration
+      - run: sudo env CI=true make --keep-going test test-core test-compat test-integration
 
   advisories:
     runs-on: ubuntu-24.04

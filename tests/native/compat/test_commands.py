@@ -245,6 +245,7 @@ def test_shortcut_command_matches_python(name: str) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(8, 16))
+@pytest.mark.compat
 def test_collection_results_and_snapshots_match_python(seed: int) -> None:
     compare(seed, 120)
 

@@ -105,6 +105,7 @@ def test_shortcut_memcached_command_matches_python(name: bytes) -> None:
 
 @settings(deadline=None, max_examples=2 * EXAMPLES)
 @given(client_inputs)
+@pytest.mark.compat
 def test_memcached_fast_path_replies_match_python(chunks: list[tuple[bytes, int, bool]]) -> None:
     assert replies(True, chunks) == replies(False, chunks)
 

@@ -160,6 +160,7 @@ def test_shortcut_string_command_matches_python(name: bytes) -> None:
 @settings(deadline=None, max_examples=2 * EXAMPLES)
 @given(sent, st.sampled_from([1, GROUPS]))
 @example([(command(" GET", "a") + command("\0INCR", "a"), 0, True)], 1)
+@pytest.mark.compat
 def test_resp_fast_path_replies_match_python(
     chunks: list[tuple[bytes, int, bool]], groups: int
 ) -> None:
@@ -245,6 +246,7 @@ def test_long_pipelines_get_all_replies() -> None:
     assert 0 < rejected < 4000 and server.counters.errors == {"CLUSTERDOWN": rejected}
 
 
+@pytest.mark.compat
 def test_resp_large_values_respect_backpressure() -> None:
     stage, server = shared_server(True, 1)
     client, connection = SlowReader(), server.connection()
@@ -390,6 +392,7 @@ def test_large_transactions_do_not_split_batches(
     assert not splits
 
 
+@pytest.mark.compat
 def test_idle_client_frees_pipeline_memory() -> None:
     """Memory retained by an idle client would not count toward any limit."""
     stage, server = shared_server(True, 1)
