@@ -125,6 +125,11 @@ def test_caller_waits_neither_for_itself_nor_beyond_its_lease(connect: Any, keys
     assert keys.get_or_compute("k", compute, lease=LONG) == b"outer" == keys.get("k")
 
 
+def test_stop_iteration_of_function_propagates(keys: Any) -> None:
+    with pytest.raises(StopIteration):
+        keys.get_or_compute("k", lambda: next(iter(())))
+
+
 def test_failed_refresh_returns_value_only_while_it_exists(keys: Any, caplog: Any) -> None:
     version = keys.set("k", "old", ttl=100)
     assert keys.get_or_compute("k", lambda: 1 / 0, refresh=LONG) == b"old"

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.conf import LazySettings
+from django.contrib.sessions.backends import cached_db, db
 from django.utils.asyncio import async_unsafe
 
 from raftcache import Client, Error, Forbidden, OutOfMemory, TooLarge, Unavailable
@@ -217,6 +218,20 @@ def test_outage_hides_only_reads_and_fills(dead_url: str, ignore: bool, is_async
     assert reads(SESSION) + fills(SESSION) == [Unavailable] * 7
     for name, args in [*INVALIDATIONS.items(), ("incr", ["k"]), ("touch", ["k"])]:
         assert call(name, *args) is Unavailable
+
+
+def test_cached_db_session_reports_failed_write(
+    dead_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(db.SessionStore, "save", Mock())
+    monkeypatch.setattr(db.SessionStore, "asave", AsyncMock())
+    session = object.__new__(cached_db.SessionStore)  # the constructor needs settings
+    session._cache, session._session_key = Cache(dead_url, {}), "a" * 32
+    session.clear()
+    session.get_expiry_age = lambda: 60
+    for save in session.save, async_to_sync(session.asave):
+        with pytest.raises(Unavailable):
+            save()
 
 
 @pytest.mark.parametrize("ignore", [False, True])

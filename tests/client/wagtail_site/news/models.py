@@ -4,22 +4,19 @@ from django.core.cache import cache
 from django.http import JsonResponse
 from wagtail.models import Page
 
-from raftcache.postgres.django import cached
-
 
 class Article(Page):
     pass
 
 
 class Section(Page):
-    @cached
     def listing(self):
         """Return the public articles, and an ID that repeats only in a cache hit."""
         return Article.objects.descendant_of(self).live().public().order_by("path"), uuid.uuid4()
 
     def serve(self, request):
         before = cache.client.stats
-        articles, load = self.listing()
+        articles, load = cache.get_or_set("listing", self.listing)
         after = cache.client.stats
         is_near = after.near_hits > before.near_hits and after.remote_hits == before.remote_hits
         rows = [[each.url_path, each.title] for each in articles]

@@ -7,7 +7,6 @@ from django.core.management import call_command
 django.setup()
 call_command("makemigrations", "news", verbosity=0)
 call_command("migrate", verbosity=0)
-call_command("check", databases=["default"], fail_level="WARNING")
 model = apps.get_model
 model("auth.User").objects.create_superuser("editor", password="secret")
 home = model("news.Section")(title="News", slug="news")

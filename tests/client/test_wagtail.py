@@ -1,12 +1,18 @@
 """Unmodified Wagtail under Gunicorn, with a password, TLS, the near cache and a full cache.
 
 Each listing is compared with the result of the test's own SQL. It is stale if they differ although
-no transaction ended during the request.
+no change was in progress during the request.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
+import shutil
+import signal
+import socket
+import sqlite3
+import subprocess
 import sys
 import threading
 import uuid
@@ -14,31 +20,28 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
 
 import httpx
-import psycopg
 import pytest
 
-from raftcache.postgres import install
 from raftcache.testing.cluster import Cluster
-from tests.support.django_sites import Project
+from tests.support.clients import packages
+from tests.support.paths import ROOT
 from tests.support.processes.secure import secure_cluster
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.e2e
 
+LIBRARIES = "wagtail==8.1.1", "gunicorn==27.0.1", f"django=={version('django')}"
 PUBLIC_ARTICLES = """
-    CREATE VIEW public_article AS
-    SELECT path, url_path, title FROM wagtailcore_page page JOIN news_article ON page_ptr_id = id
+    SELECT url_path, title FROM wagtailcore_page page JOIN news_article ON page_ptr_id = id
     WHERE live AND NOT EXISTS (
-        SELECT FROM wagtailcore_pageviewrestriction JOIN wagtailcore_page private
-        ON private.id = page_id WHERE starts_with(page.path, private.path))"""
-STATE = """
-    SELECT coalesce(array_agg(ARRAY[url_path, title] ORDER BY path), '{}'), pg_current_snapshot()
-    FROM public_article"""
-BREAK_TRIGGER = """
-    CREATE OR REPLACE FUNCTION raftcache.record() RETURNS trigger
-    LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'"""
+        SELECT 1 FROM wagtailcore_pageviewrestriction JOIN wagtailcore_page private
+        ON private.id = page_id WHERE page.path LIKE private.path || '%')
+    ORDER BY path"""
 CSRF_TOKEN = "x" * 32
 FILLER = bytes(20_000)
 
@@ -46,24 +49,31 @@ FILLER = bytes(20_000)
 class Site:
     """An editor and anonymous visitors."""
 
-    def __init__(self, db: psycopg.Connection, editor: httpx.Client, visitor: httpx.Client) -> None:
-        self.db, self._editor, self._visitor = db, editor, visitor
+    def __init__(self, database: Path, editor: httpx.Client, visitor: httpx.Client) -> None:
+        self._database, self._editor, self._visitor = database, editor, visitor
+        self._started_posts = self._ended_posts = 0
         self._loads: set[str] = set()
         self.reads: list[str] = []
         editor.cookies["csrftoken"] = editor.headers["X-CSRFToken"] = CSRF_TOKEN
         self.post("/admin/login/", username="editor", password="secret")
         self.home = self._id("news")
 
+    def query(self, statement: str, *parameters: object) -> list[list[Any]]:
+        with contextlib.closing(sqlite3.connect(self._database, timeout=WAIT_TIMEOUT_S)) as db:
+            return [*map(list, db.execute(statement, parameters))]
+
     def _id(self, slug: str) -> int:
-        return self.db.execute(
-            "SELECT id FROM wagtailcore_page WHERE slug = %s", [slug]
-        ).fetchone()[0]
+        return self.query("SELECT id FROM wagtailcore_page WHERE slug = ?", slug)[0][0]
 
     def post(self, path: str, fault: str = "", **fields: str) -> str:
         """Submit a form that has the fields of all changes, and return its new title and slug."""
         name = uuid.uuid4().hex
         fields |= {"title": name, "slug": name, "action-publish": "1", "restriction_type": "login"}
-        response = self._editor.post(path, data=fields, headers={"Fault": fault})
+        self._started_posts += 1
+        try:
+            response = self._editor.post(path, data=fields, headers={"Fault": fault})
+        finally:
+            self._ended_posts += 1
         assert response.status_code in (200, 302), path
         assert "/login/" not in response.headers.get("Location", ""), "the session was lost"
         return name
@@ -88,15 +98,12 @@ class Site:
             "bulk unpublish": f"/scripts/{section}/unpublish-children/",
         }
 
-    def state(self) -> tuple[list[list[str]], str]:
-        return self.db.execute(STATE).fetchone()
-
     def read(self) -> str:
         """Request the listing, and record and return the verdict."""
-        before = self.state()
+        ended_posts, expected = self._ended_posts, self.query(PUBLIC_ARTICLES)
         page = self._visitor.get("/").raise_for_status().json()
-        if page["articles"] != before[0]:
-            verdict = "stale" if self.state() == before else "concurrent"
+        if page["articles"] != expected:
+            verdict = "stale" if self._started_posts == ended_posts else "concurrent"
         elif page["load"] in self._loads:
             verdict = "near hit" if page["near"] else "remote hit"
         else:
@@ -114,15 +121,13 @@ class Site:
             return verdict == "near hit"
 
         wait_until(is_near, "a near cache hit")
-        before, _ = self.state()
+        before = self.query(PUBLIC_ARTICLES)
         if first:
             first()
-        with pytest.raises(httpx.TransportError) if "kill" in fault else contextlib.nullcontext():
+        with pytest.raises(httpx.TransportError) if fault else contextlib.nullcontext():
             self.post(path, fault)
-        assert (self.state()[0] == before) == (fault == "kill-before-commit"), path
-        while (verdict := self.read()) == "concurrent":  # with autovacuum, for example
-            pass
-        return verdict
+        assert (self.query(PUBLIC_ARTICLES) == before) == (fault == "kill-before-commit"), path
+        return self.read()
 
 
 @pytest.fixture(scope="module")
@@ -132,19 +137,37 @@ def cluster() -> Iterator[Cluster]:
         yield running
 
 
+@contextlib.contextmanager
+def gunicorn(**options: Any) -> Iterator[str]:
+    """Run two workers, and yield their URL."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        fd = listener.fileno()
+        command = [sys.executable, "-m", "gunicorn", "news.wsgi", "--workers=2", "--preload"]
+        command += "--timeout=0", "--no-control-socket", "--log-level=warning", f"--bind=fd://{fd}"
+        with subprocess.Popen(command, pass_fds=[fd], process_group=0, **options) as server:
+            try:
+                yield f"http://127.0.0.1:{listener.getsockname()[1]}"
+            finally:
+                os.killpg(server.pid, signal.SIGKILL)
+
+
 @pytest.fixture(scope="module")
-def site(
-    cluster: Cluster, database_url: str, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Site]:
-    project = Project("wagtail", cluster, database_url, tmp_path_factory.mktemp("wagtail"))
-    project.run(sys.executable, "install.py")
-    with contextlib.ExitStack() as stack:
-        enter = stack.enter_context
-        db = enter(psycopg.connect(database_url, dbname="wagtail", autocommit=True))
-        db.execute(PUBLIC_ARTICLES)
-        url = enter(project.serve("--config=faults.py"))
+def site(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    directory = tmp_path_factory.mktemp("wagtail")
+    shutil.copytree(Path(__file__).with_name("wagtail_site"), directory, dirs_exist_ok=True)
+    environment = {
+        **os.environ,
+        **cluster.environment,
+        "RAFTCACHE_URLS": ",".join(node.http_url for node in cluster.nodes),
+        "DJANGO_SETTINGS_MODULE": "news.settings",
+        "PYTHONPATH": f"{packages.directory('wagtail', *LIBRARIES)}{os.pathsep}{ROOT}",
+    }
+    options = {"cwd": directory, "env": environment}
+    subprocess.run([sys.executable, "install.py"], check=True, timeout=600, **options)
+    with gunicorn(**options) as url:
         editor, visitor = (httpx.Client(base_url=url, timeout=WAIT_TIMEOUT_S) for _ in range(2))
-        yield Site(db, enter(editor), enter(visitor))
+        with editor, visitor:
+            yield Site(directory / "news.db", editor, visitor)
 
 
 @contextlib.contextmanager
@@ -186,23 +209,15 @@ def test_listing_is_never_stale(site: Site, cluster: Cluster) -> None:
         for name, path in site.prepare_changes().items():
             if name == "move":
                 assert site.change(path, "kill-before-commit") != "stale", name
-            assert site.change(path, "kill-after-commit") != "stale", name
+            assert site.change(path, "kill-after-deletion") != "stale", name
     print(Counter(site.reads), evictions() - evicted, "evictions")
     assert "stale" not in site.reads
     assert evictions() > evicted
     filler.delete_many(written)  # in the next test, an eviction would hide a lost invalidation
 
 
-def test_lost_invalidation_is_detected_after_each_change(site: Site) -> None:
+def test_lost_invalidation_is_detected_after_each_change(site: Site, cluster: Cluster) -> None:
+    client = cluster.client(timeout=WAIT_TIMEOUT_S)
     for name, path in site.prepare_changes().items():
-        verdict = site.change(path, first=partial(site.db.execute, BREAK_TRIGGER))
-        install(site.db)
-        # The move changes the home page's number of children, which is part of the key.
-        assert verdict == ("miss" if name == "move" else "stale"), name
-
-
-def test_write_by_another_program_invalidates(site: Site) -> None:
-    article = site.add("article", site.home)
-    wait_until(lambda: site.read() == "near hit", "a near cache hit")
-    site.db.execute("UPDATE wagtailcore_page SET title = 'new' WHERE id = %s", [article])
-    assert site.read() == "miss"
+        assert site.change(path, "kill-before-deletion") == "stale", name
+        assert client.delete("django::1:listing")

@@ -1,8 +1,7 @@
-"""The addresses and credentials of PostgreSQL and of the cache are in the environment."""
+"""The addresses and credentials of the cache are in the environment."""
 
 INSTALLED_APPS = [
     "news",
-    "raftcache.postgres.django",
     "wagtail.users",
     "wagtail.search",
     "wagtail.admin",
@@ -11,10 +10,8 @@ INSTALLED_APPS = [
     "django.contrib.auth",
     "django.contrib.contenttypes",
     "django.contrib.messages",
-    "django.contrib.postgres",
     "django.contrib.staticfiles",
 ]
-RAFTCACHE_MODELS = ["wagtailcore.Page", "wagtailcore.PageViewRestriction"]
 CACHES = {
     "default": {
         "BACKEND": "raftcache.django.Cache",
@@ -23,13 +20,18 @@ CACHES = {
     }
 }
 DATABASES = {
-    "default": {"ENGINE": "django.db.backends.postgresql", "NAME": "wagtail", "CONN_MAX_AGE": 600}
+    "default": {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": "news.db",
+        "OPTIONS": {"timeout": 30},
+    }
 }
 SESSION_ENGINE = "raftcache.django"
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",
     "django.contrib.messages.middleware.MessageMiddleware",
+    "news.middleware.invalidate_listing",
 ]
 TEMPLATES = [
     {

@@ -1,1 +1,0 @@
-"""A Wagtail site with cached listings. It contains no invalidation."""
