@@ -61,7 +61,7 @@ endif
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo demo-database test test-core test-compat test-integration test-e2e test-nightly test-large faults compare sim same-trace mutants spec lint format bench constraints wheel dist docs docs-serve clean
+.PHONY: help demo test test-core test-compat test-integration test-e2e test-nightly test-large faults compare sim same-trace mutants spec lint format bench constraints wheel dist docs docs-serve clean
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -74,9 +74,6 @@ demo: $(call with,server) ## Start a local three-node cluster (Ctrl-C to stop)
 	@if [ -t 0 ]; then set -m; fi; $(BIN)/raftcache demo $(DEMO_FLAGS) || { status=$$?; \
 	    [ $$status -gt 2 ] || echo 'To pass options through make, use DEMO_FLAGS, as in: make demo DEMO_FLAGS="--port 0"'; \
 	    exit $$status; }
-
-demo-database: $(call with,server) $(VENV)/extra-postgres ## Cache PostgreSQL under crashes, and count the stale reads (1 minute)
-	@$(BIN)/python -m jepsen_like.database $(DEMO_FLAGS)
 
 faults: $(call with,server) ## Kill and partition real nodes under load, and check the history (1 minute)
 	@$(BIN)/python -m jepsen_like run --faults kill-leader,partition-leader --seconds 45 --rate 100 $(FAULTS_FLAGS)

@@ -53,8 +53,7 @@ nav:
   - Develop:
       - Read and write keys: develop/http.md
       - Python client: develop/python.md
-      - Cache a database: develop/database.md
-      - psycopg and SQLAlchemy: develop/database-drivers.md
+      - Cache database results: develop/database.md
       - Compare-and-set and locks: develop/compare-and-set.md
       - Watch keys for changes: develop/watch.md
       - Idempotent retries: develop/idempotent-retries.md
@@ -87,14 +86,12 @@ nav:
       - See what the cache holds: operate/usage.md
       - Troubleshooting: operate/troubleshooting.md
       - Disaster recovery: operate/disaster-recovery.md
-      - Operate a cached database: operate/database.md
   - Concepts:
       - Architecture: concepts/architecture.md
       - Consistency guarantees: concepts/consistency.md
       - Sharding and replication: concepts/sharding.md
       - Eviction and expiration: concepts/eviction.md
       - Transactions: concepts/transactions.md
-      - Table versions: concepts/table-versions.md
       - Failure modes: concepts/failure-modes.md
       - Security model: concepts/security.md
       - Comparison with Redis and etcd: concepts/comparison.md

@@ -12,7 +12,6 @@
 - ``spec``: a model of one Raft group, checked with Spin.
 - ``live``: runs clusters of real processes under real faults.
 - ``controls``: third-party systems, known to be correct or incorrect, that validate the harness.
-- ``database``: counts stale reads of a cache in front of a real PostgreSQL.
 - ``checkouts``: runnable copies of other commits.
 - ``report``: charts, timelines and progress output.
 

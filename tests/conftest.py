@@ -12,7 +12,6 @@ import gc
 import os
 import warnings
 from collections.abc import Generator, Iterator
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -50,7 +49,6 @@ MARKERS_BY_PATH: Final = {
 SHARED_FIXTURE_DIRS: Final = (
     "tests/docker/",
     "tests/packages/",
-    "tests/postgres/",
     "tests/tls/",
     "tests/compat/redis/migrate/",
 )
@@ -69,7 +67,6 @@ LONG_FILES: Final = (
     # Each ``exclusive`` test waits for the running tests, so only short ones may follow them.
     "tests/sweeps/test_transactions.py",
     "tests/works_with/test_backlog.py",
-    "tests/postgres/",
     "tests/live/test_lasting_command.py",
     "tests/processes/test_large_commands.py",
 )
@@ -77,9 +74,6 @@ LONG_FILES: Final = (
 
 pytest-xdist would start those with a few long tests last, leaving other workers idle.
 """
-
-# These tests import packages that only the extra ``dev`` installs.
-collect_ignore = [] if find_spec("psycopg") and find_spec("sqlalchemy") else ["postgres"]
 
 settings.register_profile(
     "raftcache",

@@ -10,8 +10,6 @@ from typing import Any, Final
 import raftcache
 from docs.generate.markdown import join, wrap
 from docs.generate.missing import require
-from raftcache import postgres
-from raftcache.postgres import django
 
 INTRODUCTION: Final = """
 # Python client API
@@ -24,9 +22,6 @@ type of a namespace's values, which is `bytes` without a codec. The classes whos
 `Async` have the same methods as their counterparts, for use with `await`, `async with` and
 `async for`.
 """
-POSTGRES_INTRODUCTION: Final = (
-    "Import these names from `raftcache.postgres`. See [Cache a database](../develop/database.md)."
-)
 SECTIONS: Final = {
     "Clients": "Client AsyncClient Namespace AsyncNamespace Entry Codec CachedFunction Uncached"
     " Stats",
@@ -72,8 +67,8 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
                 yield name, member
 
 
-def _class(name: str, module: Any = raftcache) -> Iterator[str]:
-    cls = getattr(module, name)
+def _class(name: str) -> Iterator[str]:
+    cls = getattr(raftcache, name)
     yield f"### {name}"
     if name.endswith("Client"):
         yield _signature(name, cls.__init__).replace(" -> None", "")
@@ -100,18 +95,4 @@ def render() -> str:
     blocks = [INTRODUCTION]
     for title, names in SECTIONS.items():
         blocks += [f"## {title}", *(block for name in names.split() for block in _class(name))]
-    blocks += ["## PostgreSQL", POSTGRES_INTRODUCTION]
-    for name in "PostgresCache", "AsyncPostgresCache", "QueryStats", "NotCached", "Installation":
-        blocks += _class(name, postgres)
-    blocks += _functions(postgres)
-    blocks += ["## Django", "Import these functions from `raftcache.postgres.django`."]
-    blocks += _functions(django)
     return join(*blocks)
-
-
-def _functions(module: Any) -> list[str]:
-    blocks = []
-    for name in module.__all__:
-        if inspect.isfunction(function := getattr(module, name)):
-            blocks += [f"### {name}", _signature(name, function), *_docstring(function.__doc__)]
-    return blocks

@@ -5,6 +5,7 @@
 - ``stock_pysyncobj``: a ``ReplDict`` of unmodified PySyncObj.
 - ``stock_node``: the process of one PySyncObj node.
 - ``comparison``: ``make compare``, which isolates the leaders of raftcache, etcd and Redis.
+- ``programs``: finds or downloads the programs of the comparison.
 
 ``schedules/`` contains fault schedules that reproduce in seconds what random faults trigger only
 occasionally:

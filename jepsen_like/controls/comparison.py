@@ -26,8 +26,7 @@ from typing import Any, Final, NamedTuple
 import uvloop
 
 from jepsen_like.clients.target import Client, OutcomeUnknown, Rejected
-from jepsen_like.controls import etcd, redis_replicated
-from jepsen_like.database import programs
+from jepsen_like.controls import etcd, programs, redis_replicated
 from jepsen_like.faults import schedule_files
 from jepsen_like.live.fault_context import FaultContext
 from jepsen_like.live.injector import Injector

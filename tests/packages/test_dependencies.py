@@ -27,22 +27,19 @@ MODULES = {
 }
 """The distributions whose module has another name."""
 EXTRAS_BY_PATH = {
-    r"raftcache/(postgres/)?django": ["django"],
-    r"raftcache/postgres/sqlalchemy\.py": ["dev"],  # imported only for SQLAlchemy's own objects
-    r"raftcache/postgres/(psycopg|__main__)\.py": ["postgres"],
+    r"raftcache/django": ["django"],
     r"raftcache/client/api/codecs\.py": ["server"],  # uses Pydantic if it is installed
     r"raftcache/client/routing/tracing\.py": ["traces"],  # only if the application has tracing
-    r"raftcache/(client/|common/|postgres/|\w+__)": [],
+    r"raftcache/(client/|common/|\w+__)": [],
     r"raftcache/server/traces\.py": ["server", "traces"],
     r"raftcache/testing/containers\.py": ["testcontainers"],
     r"raftcache/testing/plugin\.py": ["test"],
     r"raftcache/tools/backup/storage\.py": ["server", "s3"],
-    r"jepsen_like/database/": ["server", "postgres"],
     r"raftcache/|jepsen_like/": ["server"],
     r"": ["dev"],
 }
 """The first matching prefix gives the extras that a file may use."""
-OWN_ENVIRONMENT = r"tests/(works_with/\w+|client/hosts|postgres/\w+_site)/|benchmarks/jobs/"
+OWN_ENVIRONMENT = r"tests/(works_with/\w+|client/hosts|client/wagtail_site)/|benchmarks/jobs/"
 """Programs whose packages are installed by the code that runs them."""
 DIRECTORIES = ("raftcache", "jepsen_like", "benchmarks", "docs", "examples", "tests")
 

@@ -1,13 +1,12 @@
-"""Finds programs such as PostgreSQL and etcd, and downloads those that are missing.
+"""Finds programs such as etcd and Redis, and downloads those that are missing.
 
 Debian packages are unpacked into a cache directory, because installing them would require root and
-start a system service. Other systems use conda-forge. ``POSTGRES_BIN`` selects a directory instead.
+start a system service. Other systems use conda-forge.
 """
 
 from __future__ import annotations
 
 import fcntl
-import os
 import shutil
 import subprocess
 import sys
@@ -19,14 +18,10 @@ class ProgramError(Exception):
     """A program is missing or failed."""
 
 
-def command(name: str, package: str = "postgresql") -> list[str]:
-    if package == "postgresql" and (directory := os.getenv("POSTGRES_BIN")):
-        return [str(Path(directory, name).absolute())]
+def command(name: str, package: str) -> list[str]:
     if installed := _find(name, Path("/")) or shutil.which(name):
         return [installed]
-    # The servers do not run as root, so they cannot read its home directory.
-    caches = Path("/var/cache") if os.geteuid() == 0 else Path.home() / ".cache"
-    prefix = caches / "raftcache-tests" / package
+    prefix = Path.home() / ".cache" / "raftcache-tests" / package
     prefix.parent.mkdir(parents=True, exist_ok=True)
     with prefix.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -38,16 +33,15 @@ def command(name: str, package: str = "postgresql") -> list[str]:
     return ["env", f"LD_LIBRARY_PATH={libraries}", found]
 
 
-def run(*arguments: str | Path, user: str | None = None) -> None:
+def _run(*arguments: str | Path) -> None:
     """Run a program, and report its output only if it fails."""
-    result = subprocess.run(arguments, user=user, cwd="/", capture_output=True, text=True)
+    result = subprocess.run(arguments, capture_output=True, text=True)
     if result.returncode:
         raise ProgramError(f"{' '.join(map(str, arguments))} failed:\n{result.stderr[-1000:]}")
 
 
 def _find(name: str, prefix: Path) -> str | None:
-    versions = sorted(prefix.glob("usr/lib/postgresql/*/bin"), reverse=True)
-    directories = [*versions, prefix / "usr/sbin", prefix / "usr/bin", prefix / "bin"]
+    directories = [prefix / "usr/sbin", prefix / "usr/bin", prefix / "bin"]
     return shutil.which(name, path=":".join(map(str, directories)))
 
 
@@ -58,18 +52,18 @@ def _download(package: str, prefix: Path) -> None:
         with tempfile.TemporaryDirectory() as scratch:
             apt = ["apt-get", "-qq", "-oDebug::NoLocking=1", f"-oDir::Cache={scratch}"]
             apt.append(f"-oDir::State::Lists={scratch}")
-            run(*apt, "update")
-            run(*apt, "install", "--download-only", "--no-install-recommends", package)
+            _run(*apt, "update")
+            _run(*apt, "install", "--download-only", "--no-install-recommends", package)
             prefix.mkdir()
             for archive in Path(scratch).rglob("*.deb"):
-                run("dpkg", "--extract", archive, prefix)
+                _run("dpkg", "--extract", archive, prefix)
         for link in prefix.glob("usr/bin/*"):
             if not link.exists():  # its target is in a package that is already installed
                 target = "/usr/bin" / link.readlink()
                 link.unlink()
                 link.symlink_to(target)
     elif conda := shutil.which("micromamba") or shutil.which("conda"):
-        run(conda, "create", "-qy", "-p", prefix, "--override-channels", "-cconda-forge", package)
+        _run(conda, "create", "-qy", "-p", prefix, "--override-channels", "-cconda-forge", package)
     else:
         raise ProgramError(f"cannot download {package} without apt-get or conda; install it")
     (prefix / "complete").touch()

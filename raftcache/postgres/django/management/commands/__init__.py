@@ -1,1 +1,0 @@
-"""Management commands, which Django finds by their file names."""

@@ -1,1 +1,0 @@
-"""An Oscar shop whose menu and product cards are cached. It contains no invalidation."""

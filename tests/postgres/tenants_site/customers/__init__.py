@@ -1,1 +1,0 @@
-"""The shared application of a django-tenants project."""

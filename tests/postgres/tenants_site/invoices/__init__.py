@@ -1,1 +1,0 @@
-"""The application that has a table in the schema of each tenant."""

@@ -1,5 +1,0 @@
-from django.db import models
-
-
-class Invoice(models.Model):
-    text = models.TextField()

@@ -1,1 +1,0 @@
-"""A Django project, which ``tests.postgres.test_django`` runs in its own processes."""
