@@ -9,8 +9,8 @@ class Stats(NamedTuple):
     """The counters of a client and all its namespaces, in the current process.
 
     Each key that is read counts as one near hit, remote hit or miss, unless the read raises an
-    error. `get_or_compute` and cached database queries count once per call, and as a miss if they
-    wait for another caller. The reads of locks, watches and `command` do not count.
+    error. `get_or_compute` counts once per call, and as a miss if it waits for another caller.
+    The reads of locks, watches and `command` do not count.
 
     Attributes:
         near_hits: Reads that found a value in the near cache.

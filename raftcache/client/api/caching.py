@@ -139,8 +139,7 @@ class Recaching:
             if is_fresh and (value := self._decode(copy.value, function)) is not _UNDECODABLE:
                 keys._counters.near_hits += 1
                 return value
-        # A cached query has its own counters and its own span.
-        if (tracer := keys._dispatcher.tracer()) and keys._counters is keys._dispatcher.counters:
+        if tracer := keys._dispatcher.tracer():
             return await self._get_in_span(tracer, name, function)
         return await self._get(name, function)
 

@@ -68,7 +68,7 @@ def to_codec(codec: Any) -> Any:
         except ImportError:
             raise TypeError(f"codec={codec!r} needs Pydantic. Install it, or use pickle.") from None
     if hasattr(codec, "validate_json"):
-        return ModelCodec(codec)
+        return _ModelCodec(codec)
     if hasattr(codec, "encode") and hasattr(codec, "decode"):
         return SimpleNamespace(dumps=codec.encode, loads=codec.decode)
     raise TypeError(f"codec must be an object with dumps and loads, or a model, not {codec!r}.")
@@ -81,13 +81,13 @@ def _has_model(kind: Any) -> bool:
 
 
 @functools.lru_cache(256)  # ``get_or_compute`` converts its codec on every call
-def _codec_of_type(kind: Any) -> ModelCodec:
+def _codec_of_type(kind: Any) -> _ModelCodec:
     from pydantic import TypeAdapter
 
-    return ModelCodec(TypeAdapter(kind))
+    return _ModelCodec(TypeAdapter(kind))
 
 
-class ModelCodec:
+class _ModelCodec:
     """The JSON of Pydantic, which masks secrets and omits excluded and undeclared fields."""
 
     def __init__(self, adapter: Any) -> None:

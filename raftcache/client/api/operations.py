@@ -206,7 +206,6 @@ class Operations(Generic[V]):
         self._format = inner, compress
         self._codec = inner if compress is None else Compressing(inner, compress)
         self._ttl_ms, self._is_optional = parent._milliseconds(ttl), parent._is_optional
-        self._counters = parent._counters
         return self
 
     def _using(self, driver: Driver) -> Self:

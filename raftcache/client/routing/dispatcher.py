@@ -82,11 +82,9 @@ class Dispatcher(Pool):
         """Return the ``Request.trace_context`` for background work on behalf of the caller."""
         return tracer.current_context() if (tracer := self.tracer()) else None
 
-    async def traced(
-        self, name: str, steps: Callable[[], Awaitable[T]], outcome: Callable[[], Any] = dict
-    ) -> T:
+    async def traced(self, name: str, steps: Callable[[], Awaitable[T]]) -> T:
         """See ``Tracer.call``."""
-        return await (tracer.call(name, steps, outcome) if (tracer := self.tracer()) else steps())
+        return await (tracer.call(name, steps) if (tracer := self.tracer()) else steps())
 
     def process(self) -> ProcessState:
         """Return the state of the current process."""
