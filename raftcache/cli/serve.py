@@ -161,6 +161,10 @@ def _serve(
     log.configure(settings.node, settings.log_level, settings.log_format, settings.log_rate_limit)
     if config is not None and (warning := permission_warning(config)) is not None:
         structlog.get_logger().warning(warning)
+    if alias := settings.policy_alias:
+        structlog.get_logger().warning(
+            "substituting eviction policy", requested=alias, effective=settings.policy
+        )
     settings = _apply_open_file_limit(settings)
     _check_memory_limit(settings)
     core.install_allocator()

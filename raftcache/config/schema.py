@@ -197,8 +197,9 @@ class SettingsSchema(BaseSettings, Limits):
         "Cache",
         "Eviction policy. `cache-lru` evicts the least recently used entry, but never job queues,"
         " locks or sessions. `allkeys-lru` can evict any entry, and `volatile-lru` only entries"
-        " with a TTL. `lfu`, `s3fifo` or `random` can replace `lru`, and `cache-` can be omitted."
-        " `volatile-ttl` and `noeviction` behave as in Redis. No policy evicts `lock:` keys.",
+        " with a TTL. `s3fifo` can replace `lru`, and `cache-` can be omitted. `noeviction`"
+        " behaves as in Redis. Redis's `*-lfu` names select `s3fifo`, and `*-random` and"
+        " `volatile-ttl` select `lru`. No policy evicts `lock:` keys.",
         redis="maxmemory-policy",
         default="cache-lru",
     )

@@ -6,7 +6,7 @@ import importlib.util
 import re
 import socket
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Any, Final
 
 from pydantic import model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
@@ -18,6 +18,7 @@ from raftcache.config.tuning import DEFAULT_ELECTION_TIMEOUT_S, MAX_LEASE_S
 from raftcache.config.types import (
     DURATION,
     LOCK_PREFIX,
+    POLICY_ALIASES,
     Bind,
     Member,
     format_value,
@@ -42,6 +43,12 @@ class Settings(SettingsSchema):
     """
 
     model_config = SettingsConfigDict(env_prefix=ENV_PREFIX, env_ignore_empty=True)
+    _policy_alias: str | None = None
+
+    def __init__(self, **values: Any) -> None:
+        super().__init__(**values)
+        if values.get("policy") in POLICY_ALIASES:
+            self._policy_alias = values["policy"]
 
     def model_post_init(self, context: object, /) -> None:
         self._derive("default_timeout", self.default_timeout + REQUEST_SLACKS * self.slack_s)
@@ -50,6 +57,11 @@ class Settings(SettingsSchema):
         super().model_post_init(context)
         # A lease ends well before an election timeout, even with clock drift.
         self._derive("lease_duration", min(MAX_LEASE_S, 0.75 * _lease_bound_s(self)))
+
+    @property
+    def policy_alias(self) -> str | None:
+        """The configured name of ``policy``, if it is one of the ``POLICY_ALIASES``."""
+        return self._policy_alias
 
     @property
     def slack_s(self) -> float:

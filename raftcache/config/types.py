@@ -212,8 +212,24 @@ def _patterns(value: object) -> tuple[str, ...]:
     return patterns
 
 
-def _policy(value: object) -> object:
-    return f"cache-{value}" if value in ("lru", "lfu", "s3fifo", "random") else value
+POLICY_ALIASES: Final = {
+    "lfu": "cache-s3fifo",
+    "random": "cache-lru",
+    "cache-lfu": "cache-s3fifo",
+    "cache-random": "cache-lru",
+    "allkeys-lfu": "allkeys-s3fifo",
+    "allkeys-random": "allkeys-lru",
+    "volatile-lfu": "volatile-s3fifo",
+    "volatile-random": "volatile-lru",
+    "volatile-ttl": "volatile-lru",
+}
+"""The policy that replaces each name with one of Redis's other algorithms."""
+
+
+def effective_policy(value: object) -> str:
+    """Resolve an alias or a name without a scope. An invalid name is returned unchanged."""
+    name = _text(value)
+    return f"cache-{name}" if name in ("lru", "s3fifo") else POLICY_ALIASES.get(name, name)
 
 
 def event_flags(value: object) -> str:
@@ -326,22 +342,17 @@ Patterns = Annotated[tuple[str, ...], NoDecode, BeforeValidator(_patterns), PATT
 
 _Policy = Literal[
     "cache-lru",
-    "cache-lfu",
     "cache-s3fifo",
-    "cache-random",
     "allkeys-lru",
-    "allkeys-lfu",
     "allkeys-s3fifo",
-    "allkeys-random",
     "volatile-lru",
-    "volatile-lfu",
     "volatile-s3fifo",
-    "volatile-random",
-    "volatile-ttl",
     "noeviction",
 ]
-Policy = Annotated[_Policy, BeforeValidator(_policy), ValueSyntax("POLICY", "an eviction policy")]
-"""A name from ``cache.keyspace.eviction.RULES``. ``lru`` is short for ``cache-lru``."""
+Policy = Annotated[
+    _Policy, BeforeValidator(effective_policy), ValueSyntax("POLICY", "an eviction policy")
+]
+"""A name from ``cache.keyspace.eviction.RULES``."""
 LeaderPlacement = Literal["follow", "spread"]
 AuthClients = Literal["no", "optional", "yes"]
 ReadMode = Literal["quorum", "lease"]

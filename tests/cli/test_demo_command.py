@@ -146,11 +146,18 @@ def test_demo_nodes_ignore_conflicting_environment() -> None:
         RAFTCACHE_MEMBERS="other=127.0.0.1:1/127.0.0.1:2",
         RAFTCACHE_DATA_DIR="/nowhere",
         RAFTCACHE_GROUPS="7",
-        RAFTCACHE_POLICY="random",
+        RAFTCACHE_POLICY="noeviction",
     )
     assert result.returncode == 0, result.stderr
     groups = json.loads(result.stdout)["nodes"]["n1"]["groups"]
     assert [group["policy"] for group in groups] == ["cache-s3fifo"] * 4
+
+
+def test_demo_node_logs_policy_alias_once(tmp_path: Path) -> None:
+    options = "--data-dir", str(tmp_path), "--nodes", "1", "--policy", "allkeys-lfu"
+    result = raftcache(*DEMO, *options, "--run", SHELL + "raftcache status")
+    assert b"allkeys-s3fifo" in result.stdout, result.stderr
+    assert (tmp_path / "n1.log").read_text().count("substituting eviction policy") == 1
 
 
 def test_demo_reports_port_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

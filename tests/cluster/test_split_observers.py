@@ -343,9 +343,9 @@ def test_raised_version_covers_both_halves(stage: Stage) -> None:
 
 
 def test_config_set_covers_both_halves(stage: Stage) -> None:
-    command = ("CONFIG", "SET", "maxmemory-policy", "allkeys-lfu", "maxmemory", "50mb")
+    command = ("CONFIG", "SET", "maxmemory-policy", "allkeys-s3fifo", "maxmemory", "50mb")
     assert Client(stage, LATE).pipeline(command) == [OK]
-    assert [x.policy for x in stage.node().status().placement] == ["allkeys-lfu"] * 3
+    assert [x.policy for x in stage.node().status().placement] == ["allkeys-s3fifo"] * 3
 
 
 def test_flush_of_each_node_covers_child_that_it_has_not_advertised() -> None:

@@ -62,9 +62,9 @@ def toml(directory: Path, text: str) -> Path:
 def test_precedence_is_flag_environment_file_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = toml(tmp_path, 'policy = "lfu"\ngroups = 8\nmax_memory = "1gb"')
+    config = toml(tmp_path, 'policy = "noeviction"\ngroups = 8\nmax_memory = "1gb"')
     monkeypatch.setenv("RAFTCACHE_GROUPS", "16")
-    monkeypatch.setenv("RAFTCACHE_POLICY", "random")
+    monkeypatch.setenv("RAFTCACHE_POLICY", "allkeys-lru")
     settings = load_settings(config, policy="s3fifo")
     assert settings.policy == "cache-s3fifo"
     assert settings.groups == 16
@@ -186,11 +186,22 @@ def test_policy_accepts_cache_and_redis_names() -> None:
     assert error_text(policy="mru").endswith("one of " + ", ".join(RULES))
 
 
+@pytest.mark.parametrize("scope", ["", "cache-", "allkeys-", "volatile-"])
+@pytest.mark.parametrize(("alias", "algorithm"), [("lfu", "s3fifo"), ("random", "lru")])
+def test_policy_alias_keeps_its_scope(
+    scope: str, alias: str, algorithm: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTCACHE_POLICY", scope + alias)
+    aliased, plain = load_settings(), load_settings(policy=scope + algorithm)
+    assert aliased.model_dump() == plain.model_dump()
+    assert (aliased.policy_alias, plain.policy_alias) == (scope + alias, None)
+
+
 def test_toml_accepts_redis_aliases(tmp_path: Path) -> None:
     names = 'maxmemory = "512mb"\nmaxmemory-policy = "allkeys-lfu"\nmaxclients = 70'
     settings = load_settings(toml(tmp_path, names), max_memory="1gb")
     found = settings.max_memory, settings.policy, settings.max_clients
-    assert found == (1024**3, "allkeys-lfu", 70)
+    assert found == (1024**3, "allkeys-s3fifo", 70)
     both = toml(tmp_path, 'policy = "lru"\nmaxmemory-policy = "allkeys-lfu"')
     assert error_text(config=both) == "maxmemory-policy: alias of policy, which is also set"
 
@@ -476,7 +487,7 @@ def test_readable_secrets_file_warning_includes_fix(tmp_path: Path) -> None:
 
 
 def test_file_without_secrets_may_be_world_readable(tmp_path: Path) -> None:
-    config = toml(tmp_path, 'policy = "lfu"')
+    config = toml(tmp_path, 'policy = "noeviction"')
     config.chmod(0o644)
     assert permission_warning(config) is None
 

@@ -114,7 +114,7 @@ def test_settings_change_restarts_pods_but_scaling_does_not() -> None:
     def pod(values: Any) -> Any:
         return only(render(values), "StatefulSet")["spec"]["template"]
 
-    assert pod({"replicaCount": 5}) == pod({}) != pod({"settings": {"policy": "lfu"}})
+    assert pod({"replicaCount": 5}) == pod({}) != pod({"settings": {"policy": "s3fifo"}})
 
 
 @pytest.mark.e2e
@@ -156,7 +156,7 @@ def test_explicit_resources_and_affinity_replace_the_defaults() -> None:
 
 @pytest.mark.e2e
 def test_settings_do_not_change_jobs(all_objects: Objects) -> None:
-    changed = render(ALL_FEATURES | {"settings": {"policy": "lfu"}})
+    changed = render(ALL_FEATURES | {"settings": {"policy": "s3fifo"}})
     assert all(only(changed, kind) == only(all_objects, kind) for kind in ("Job", "CronJob"))
 
 

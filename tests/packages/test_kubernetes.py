@@ -186,7 +186,7 @@ def change_settings(release: Release) -> None:
         release.follow([upgrade], "settings.groups=4")
         assert {*release.uids().values()}.isdisjoint(before.values()), "--wait returned early"
         release.follow([status])
-    assert [x["policy"] for x in release.status()["groups"]] == ["cache-lfu"] * 4
+    assert [x["policy"] for x in release.status()["groups"]] == ["cache-s3fifo"] * 4
 
 
 def scale_up(release: Release) -> None:
@@ -335,7 +335,7 @@ def test_in_memory_pods_with_client_certificates(cluster: Kubernetes) -> None:
     cluster.output(f"{INSTALL.replace('install raftcache', 'install b')} --set {values}")
     cluster.output("kubectl exec b-raftcache-0 -- raftcache set a b")
     before = cluster.get("secret b-raftcache-tls")
-    cluster.output("helm upgrade b docker/chart --reuse-values --set settings.policy=lfu --wait")
+    cluster.output("helm upgrade b docker/chart --reuse-values --set settings.policy=s3fifo --wait")
     assert cluster.get("secret b-raftcache-tls") == before
     assert cluster.output("kubectl exec b-raftcache-1 -- raftcache get a").strip() == "b"
     cluster.output("kubectl create job now --from cronjob/b-raftcache-backup")

@@ -13,7 +13,7 @@ from tests.support.cluster.stage import Stage
 MB = 1024 * 1024
 KEYS = 40
 WRONG: dict[str, Any] = {
-    "policy": "cache-random",
+    "policy": "cache-s3fifo",
     "no_evict_prefixes": ("other:",),
     "idempotency_key_ttl": 1.0,
     "max_idempotency_keys": 1,
@@ -153,7 +153,7 @@ def test_shared_settings_change_only_with_majority() -> None:
     after = settings_of(stage)
     assert after.idempotency_key_ttl_ms == 1000
     assert (after.policy, after.no_evict_prefixes, after.max_idempotency_keys) == (
-        "cache-random",
+        "cache-s3fifo",
         (b"lock:", b"other:"),
         1,
     )

@@ -98,7 +98,7 @@ def test_dead_node_is_replaced_and_the_eviction_is_logged() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "policy", ["cache-lfu", "allkeys-lru", "allkeys-random", "volatile-lru", "volatile-ttl"]
+    "policy", ["cache-s3fifo", "allkeys-lru", "volatile-lru", "volatile-s3fifo"]
 )
 def test_dead_node_is_replaced_under_other_policies(policy: str) -> None:
     stage = FullCache(policy=policy, durable=True).fill()

@@ -108,7 +108,7 @@ def test_audit_records_user_changes_cluster_changes_and_backups(audited: AuditFi
 
 def test_audit_records_flush_for_all_protocols(audited: AuditFixture) -> None:
     env = audited.env
-    env.run_as_admin(["CONFIG", "SET", "maxmemory-policy", "allkeys-lfu"], ["FLUSHDB"])
+    env.run_as_admin(["CONFIG", "SET", "maxmemory-policy", "allkeys-s3fifo"], ["FLUSHDB"])
     for end in ("DISCARD", "EXEC"):
         env.run_as_admin(["MULTI"], ["CONFIG", "SET", "maxmemory-policy", "noeviction"], [end])
     env.run_as_admin(["FLUSHALL"])

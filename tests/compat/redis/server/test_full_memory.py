@@ -68,7 +68,9 @@ async def test_noeviction_rejects_writes_with_oom(served: Served) -> None:
 
 
 @with_settings(no_evict_prefixes=tuple(f"own{n}:" for n in range(64)))
-@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "volatile-lru", "volatile-ttl"])
+@pytest.mark.parametrize(
+    "policy", ["allkeys-lru", "allkeys-s3fifo", "volatile-lru", "volatile-s3fifo"]
+)
 async def test_locks_and_no_evict_prefixes_survive_any_policy(served: Served, policy: str) -> None:
     for key in ("lock:a", "own63:a", "other"):
         assert await served.call("SET", key, "ann", "EX", 600) == b"+OK\r\n"
@@ -84,7 +86,7 @@ async def test_locks_and_no_evict_prefixes_survive_any_policy(served: Served, po
     [
         ({}, b"cache-lru"),
         ({"policy": "allkeys-lru"}, b"allkeys-lru"),
-        ({"policy": "volatile-ttl"}, b"volatile-ttl"),
+        ({"policy": "volatile-ttl"}, b"volatile-lru"),
     ],
     indirect=["served"],
 )

@@ -16,6 +16,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
+import structlog
+
 from raftcache.cache.databases import DATABASES
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.glob import glob
@@ -28,9 +30,10 @@ from raftcache.compat.redis.server.permissions import log_change
 from raftcache.compat.redis.server.plans import Plan
 from raftcache.compat.redis.server.replies import OK, RedisError, Reply, encode
 from raftcache.compat.redis.server.session import Session
-from raftcache.config.types import event_flags
+from raftcache.config.types import POLICY_ALIASES, effective_policy, event_flags
 from raftcache.runtime.process import allow_clients
 
+_log = structlog.get_logger()
 _command = partial(CommandSpec, "server")
 
 POLL_INTERVAL_S: Final = 0.005
@@ -199,8 +202,11 @@ async def _apply_override(
     """Submit an override, and wait until ``CONFIG GET`` on this node reflects it."""
     backend = session.backend
     record_change()
+    policy = effective_policy(requested.policy)
+    if requested.policy in POLICY_ALIASES:
+        _log.warning("substituting eviction policy", requested=requested.policy, effective=policy)
     for override, arcs in (
-        (ConfigOverride(None, requested.policy, requested.events), backend.topology.slots.arcs),
+        (ConfigOverride(None, policy, requested.events), backend.topology.slots.arcs),
         (ConfigOverride(requested.memory_limit), backend.topology.slots.arcs[:1]),
     ):
         results = (
@@ -213,7 +219,7 @@ async def _apply_override(
             )
     deadline, budgets = backend.deadline(), backend.service.budgets
     while backend.now() < deadline and not all(
-        group.policy == (requested.policy or group.policy)
+        group.policy == (policy or group.policy)
         and (requested.memory_limit is None or budgets.is_in_effect(requested.memory_limit))
         and requested.events in (None, backend.redis.feeds.flags(group.group))
         for group in backend.service.status().placement[: backend.groups]
@@ -275,7 +281,7 @@ def _max_memory(backend: Backend, value: bytes) -> ConfigChange:
 
 def _policy(backend: Backend, value: bytes) -> ConfigChange:
     name = value.decode(errors="replace").lower()
-    if name not in RULES:
+    if effective_policy(name) not in RULES:
         raise ValueError("argument(s) must be one of the following: " + ", ".join(RULES))
     return {"policy": name}
 

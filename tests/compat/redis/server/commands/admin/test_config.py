@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from structlog.testing import capture_logs
 
 from tests.support.resp.server import Served
 
@@ -55,16 +56,39 @@ async def test_key_miss_notifications_are_rejected(served: Served) -> None:
 
 
 async def test_maxmemory_and_policy_apply_to_all_groups(served: Served) -> None:
-    settings = ["maxmemory", "100mb", "maxmemory-policy", "volatile-ttl"]
+    settings = ["maxmemory", "100mb", "maxmemory-policy", "volatile-lru"]
     assert await served.call("CONFIG", "SET", *settings) == b"+OK\r\n"
     assert await config_get(served, "maxmemory") == b"%d" % (100 * 1024**2)
-    assert await config_get(served, "maxmemory-policy") == b"volatile-ttl"
+    assert await config_get(served, "maxmemory-policy") == b"volatile-lru"
     assert b"maxmemory_human:100.00M" in await served.call("INFO", "memory")
-    assert await served.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lfu") == b"+OK\r\n"
-    assert {group.policy for group in served.node.status().groups} == {"allkeys-lfu"}
+    assert await served.call("CONFIG", "SET", "maxmemory-policy", "allkeys-s3fifo") == b"+OK\r\n"
+    assert {group.policy for group in served.node.status().groups} == {"allkeys-s3fifo"}
     assert await config_get(served, "maxmemory") == b"%d" % (100 * 1024**2)
     rejected = await served.call("CONFIG", "SET", "maxmemory-policy", "lru-ish")
     assert b"argument(s) must be one of the following: cache-lru, " in rejected
+
+
+@pytest.mark.parametrize(
+    ("alias", "effective"),
+    [
+        ("allkeys-lfu", "allkeys-s3fifo"),
+        ("allkeys-random", "allkeys-lru"),
+        ("volatile-lfu", "volatile-s3fifo"),
+        ("volatile-random", "volatile-lru"),
+        ("volatile-ttl", "volatile-lru"),
+    ],
+)
+async def test_policy_alias_is_substituted_and_logged_once(
+    served: Served, alias: str, effective: str
+) -> None:
+    with capture_logs() as logs:
+        rejected = await served.call("CONFIG", "SET", "maxmemory-policy", alias, "maxclients", 0)
+        assert rejected.startswith(b"-ERR")
+        for name in alias.upper(), effective:
+            assert await served.call("CONFIG", "SET", "maxmemory-policy", name) == b"+OK\r\n"
+            assert await config_get(served, "maxmemory-policy") == effective.encode()
+    (line,) = (x for x in logs if x["event"] == "substituting eviction policy")
+    assert (line["requested"], line["effective"]) == (alias, effective)
 
 
 async def test_no_effect_settings_round_trip(served: Served) -> None:

@@ -64,12 +64,12 @@ def test_empty_node_gets_and_sets_maxmemory_and_policy(empty: Stage) -> None:
     client, other = Client(empty, "n4"), Client(empty, "n1")
     configured = setting(other, "maxmemory")
     assert setting(client, "maxmemory") == configured != b"0"
-    settings = "maxmemory", "5000000", "maxmemory-policy", "allkeys-lfu"
+    settings = "maxmemory", "5000000", "maxmemory-policy", "allkeys-s3fifo"
     assert client.pipeline(("CONFIG", "SET", *settings)) == [OK]
     assert setting(client, "maxmemory") == setting(other, "maxmemory") == b"5000000"
-    assert setting(client, "maxmemory-policy") == b"allkeys-lfu"
+    assert setting(client, "maxmemory-policy") == b"allkeys-s3fifo"
     fields = info(client)
-    assert (fields[b"maxmemory_policy"], fields[b"used_memory"]) == (b"allkeys-lfu", b"0")
+    assert (fields[b"maxmemory_policy"], fields[b"used_memory"]) == (b"allkeys-s3fifo", b"0")
     assert client.pipeline(("CONFIG", "SET", "maxmemory", "0")) == [OK]
     assert setting(client, "maxmemory") == configured
 
