@@ -29,7 +29,7 @@ from tests.support.cache.access_trace import (  # noqa: E402
 PAGE = ROOT / "docs" / "concepts" / "eviction.md"
 BEGIN, END = "<!-- table: benchmarks/hit_ratio.py --write -->", "<!-- end of table -->"
 FRACTIONS = (0.003, 0.01, 0.03, 0.1, 0.3)
-POLICIES = ("lru", "lfu", "s3fifo", "random")
+POLICIES = ("lru", "s3fifo")
 RATE = 50_000
 
 

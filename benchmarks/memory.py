@@ -45,7 +45,6 @@ CASES = [
     ("allkeys-lru", 10, False),
     ("allkeys-lru", 1000, False),
     ("allkeys-lru", 10_000, False),
-    ("allkeys-lfu", 100, False),
     ("allkeys-s3fifo", 100, False),
 ]
 

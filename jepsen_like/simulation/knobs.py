@@ -44,7 +44,6 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cache.engine.transaction": {"_PARTS_PER_CHECKPOINT": 1},
     "compat.redis.commands.bitmaps": {"_CHUNK_BYTES": 2},
     "compat.redis.commands.rdb.payload": {"_CHECKED_BYTES": 8},
-    "cache.keyspace.eviction": {"_SLACK": 0},
     "cache.engine.vote_receipts": {"MAX_BYTES": 4_000, "MAX_RESULT_BYTES": 100},
     "cache.engine.records": {"PAGE_ROWS": 16},
     "cache.engine.horizons": {"MAX_SPANS": 3},

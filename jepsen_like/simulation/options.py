@@ -74,11 +74,7 @@ SETTINGS: Final[Mapping[str, tuple[Any, ...]]] = {
     # Most clusters run without a secret, because simulated TLS adds to the cost of an idle cluster.
     "secret": (None, None, None, "a secret of the simulation"),
     "reads": ("quorum", "quorum", "lease"),
-    "policy": tuple(
-        f"{scope}-{order}"
-        for scope in ("cache", "allkeys")
-        for order in ("lru", "lfu", "s3fifo", "random")
-    ),
+    "policy": ("cache-lru", "cache-s3fifo", "allkeys-lru", "allkeys-s3fifo"),
     "leader_placement": ("follow", "spread"),
     "max_in_flight": (1, 3, 3, 20, 20),
     "touch_interval": (0.01, 0.2, 0.2, 1.0),

@@ -80,8 +80,8 @@ class KeyMetadata(_View):
     """The result of a ``Peek``."""
 
     @staticmethod
-    def build(*, version: int, ttl_ms: int, kind: int, value_bytes: int, frequency: int) -> Result:
-        return Result(Status.OK, version, b"%d" % value_bytes, ttl_ms, flags=kind, number=frequency)
+    def build(*, version: int, ttl_ms: int, kind: int, value_bytes: int) -> Result:
+        return Result(Status.OK, version, b"%d" % value_bytes, ttl_ms, flags=kind)
 
     @property
     def kind(self) -> int:
@@ -91,11 +91,6 @@ class KeyMetadata(_View):
     @property
     def value_bytes(self) -> int:
         return int(self._result.value or 0)
-
-    @property
-    def frequency(self) -> int:
-        """See ``Table.frequency``."""
-        return self._result.number
 
 
 class GroupRead(_View):

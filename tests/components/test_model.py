@@ -249,7 +249,7 @@ def test_sweep_must_evict_the_oldest_key_of_a_half(half: int) -> None:
         model.apply(write, [second])
 
 
-@pytest.mark.parametrize("policy", ["cache-lru", "cache-random"])
+@pytest.mark.parametrize("policy", ["cache-lru", "cache-s3fifo"])
 @pytest.mark.parametrize("table_type", [DEFAULT_TABLE, Table])
 def test_key_condemned_ahead_of_the_sweep_ends_in_its_own_half(
     policy: str, table_type: type[AnyTable]

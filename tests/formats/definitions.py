@@ -149,7 +149,6 @@ LOCAL_CONSTANTS: Final = {
     "engine.staging": "*",
     "engine.state_machine": "MAX_CHEAP_BYTES MAX_READ_WORK _READ_STEPS",
     "engine.transaction": "_PARTS_PER_CHECKPOINT",
-    "keyspace.eviction": "_SLACK",
     "keyspace.glob": "MAX_PATTERN_BYTES MAX_PATTERNS _ALL",
     "keyspace.scan": "FETCHED_KEYS FEW_KEYS",
     "keyspace.store": "_CHANGE_BUCKETS _STEPS_PER_MOVE",

@@ -81,7 +81,7 @@ def _full_cache(policy: str, near: bool) -> Log:
 def _long_strings(seed: int) -> Log:
     """Mix edits of strings that are too long to copy with other writes, on a full cache."""
     rng, keys = Random(seed), (b"a", b"b", b"c", b"d", b"lock:")
-    log = Log(f"long strings {seed}", policy=[*RULES][seed], budget_bytes=60_000)
+    log = Log(f"long strings {seed}", policy=[*RULES][seed // 2], budget_bytes=60_000)
 
     def write() -> Any:
         key, other = rng.sample(keys, 2)
@@ -170,12 +170,12 @@ def _drawn(name: str, strategy: Any) -> list[Log]:
 def operations() -> Iterator[Log]:
     yield from map(_every_operation, range(40))
     yield from (_full_cache(*each) for each in product(RULES, (False, True)))
-    yield from map(_long_strings, range(len(RULES)))
+    yield from map(_long_strings, range(2 * len(RULES)))
     yield from _drawn("strings", strategies.logs(strategies.operations))
     yield from _drawn("transactions", strategies.logs(strategies.fastpath_transactions))
     yield from _drawn("invalid operations", strategies.wild_logs())
     yield from map(_delayed, range(8))
-    backlogs = product(("cache-lru", "volatile-ttl"), ("split", "policy"), (30_000, 330_000))
+    backlogs = product(("cache-lru", "volatile-lru"), ("split", "policy"), (30_000, 330_000))
     yield from (_backlog(*each) for each in backlogs)
     yield _backlog("allkeys-s3fifo", "split and policy", 330_000)
 

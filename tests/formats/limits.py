@@ -20,7 +20,7 @@ from raftcache.cache.engine import (
     vote_receipts,
 )
 from raftcache.cache.keyspace import protection, refresh_leases, store
-from raftcache.cache.keyspace.eviction import POLICIES, RULES
+from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.table import MAX_KEY_BYTES
 from raftcache.cache.ops import Atomic, Delete, Get, Idempotent, Incr, Set
 from raftcache.cache.result_views import DateRejection
@@ -180,7 +180,7 @@ def _protection() -> Iterator[Log]:
 
 
 def _eviction() -> Iterator[Log]:
-    for policy in *(f"allkeys-{name}" for name in POLICIES), "volatile-ttl":
+    for policy in "allkeys-lru", "allkeys-s3fifo":
         # Entries of 120 bytes fill S3-FIFO's small queue exactly.
         log = Log(f"popular keys, {policy}", policy=policy, budget_bytes=6000)
         rng, keys = Random(policy), _keys(150)
@@ -203,7 +203,7 @@ def _eviction() -> Iterator[Log]:
 
     log, keys = Log("policy changes", budget_bytes=500_000), _keys(4000)
     log.write(*(Set(key, b"", index % 3 * 50) for index, key in enumerate(keys)))
-    for policy in "volatile-lfu", "allkeys-s3fifo":
+    for policy in "volatile-lru", "allkeys-s3fifo":
         change = replace(log.machine.settings, policy=policy)
         log.write(
             change, Set(keys[-1], bytes(70_000)), Get(keys[-2]), Delete(keys[-3]), ops.Divide()
@@ -219,7 +219,7 @@ def _eviction() -> Iterator[Log]:
     for size in 0, 5000, 50_000:  # the write must first classify entries
         log = Log(f"policy change with a lower budget, {size}")
         log.write(*(Set(key, b"") for key in keys[:2000]))
-        change = replace(log.machine.settings, policy="allkeys-lfu", budget_bytes=100_000)
+        change = replace(log.machine.settings, policy="allkeys-s3fifo", budget_bytes=100_000)
         log.write(change, Set(keys[-2001], bytes(size)))
         yield log
 
@@ -275,11 +275,11 @@ def _splits() -> Iterator[Log]:
     yield log
     for policy, near, size in (
         ("cache-lru", (), 0),
-        ("volatile-random", (), 0),
-        ("cache-lfu", (b"k", b"job"), 0),
+        ("volatile-lru", (), 0),
+        ("cache-s3fifo", (b"k", b"job"), 0),
         ("cache-s3fifo", (), 5000),
     ):
-        log = Log(f"split, {policy}", policy=policy, near_cache_prefixes=near)
+        log = Log(f"split, {policy}, {size} bytes", policy=policy, near_cache_prefixes=near)
         keys = _keys(600) + [x % n for x in (b"job:%d:a", b"a{%d}", b"lock:%d") for n in range(30)]
         log.write(*(Set(key, bytes(size), index % 3 * 4) for index, key in enumerate(keys)))
         log.configure(budget_bytes=log.machine.cache.table.used)

@@ -64,7 +64,7 @@ KNOWN_TO_C = {
     "colocate_prefixes": "Cache.divide",
     "evicts_near_keys": "Cache._set_near_prefixes",
     "max_value_bytes": "_execute _execute_many",
-    "policy": "Cache.clear Cache.uses_recency",
+    "policy": "Cache.clear",
     "reply_bytes": "charge_entry entry_has_capacity",
     "value_bytes": "_execute _execute_many",
 }

@@ -299,9 +299,9 @@ def test_incremental_table_free_releases_deadlines() -> None:
     assert live_blocks() == before
 
 
-def test_deadline_heaps_discard_outdated_items() -> None:
+def test_deadline_heap_discards_outdated_items() -> None:
     machine = Machine(table_type=Table)
-    machine.apply(LogCommand(0, (), (Configure(100_000, "volatile-ttl", 1000, 10),)))
+    machine.apply(LogCommand(0, (), (Configure(100_000, "volatile-lru", 1000, 10),)))
     for ttl_ms in range(1000, 6000):
         machine.apply(LogCommand(0, (), (Set(b"key", b"", ttl_ms),)))
     assert max(each.amount for each in reachable({"table": machine.cache.table}, ())) < 2000

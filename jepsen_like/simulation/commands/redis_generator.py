@@ -104,7 +104,7 @@ SYNTAX: Final = {
     "wait": "<0|1> <0|100>",
     "command": "<COUNT|LIST|INFO get set|GETKEYS get key>",
     "config": "<GET maxmemory|RESETSTAT|SET slowlog-max-len 100|SET appendonly yes"
-    "|SET maxmemory-policy <cache-lru|allkeys-lru|cache-lfu|allkeys-s3fifo|allkeys-random>>",
+    "|SET maxmemory-policy <cache-lru|allkeys-lru|cache-lfu|allkeys-s3fifo>>",
     "acl": "<WHOAMI|LIST|USERS|CAT|GETUSER default|LOG>",
     "module": "LIST",
     "pubsub": "<CHANNELS|NUMPAT|NUMSUB name>",

@@ -74,10 +74,10 @@ def _get(cache: Cache, op: Get, entry: Entry | None, version: int) -> Evaluated:
 
 @operation(Peek, reads=True, may_miss=True)
 def _peek(cache: Cache, op: Peek, entry: Entry | None, version: int) -> Evaluated:
-    return peek(cache, op.key, entry, cache.time_ms), Effect.NONE
+    return peek(cache, entry, cache.time_ms), Effect.NONE
 
 
-def peek(cache: Cache, key: bytes, entry: Entry | None, now_ms: int) -> Result:
+def peek(cache: Cache, entry: Entry | None, now_ms: int) -> Result:
     if entry is None or 0 < entry.deadline <= now_ms:
         return Result(Status.NOT_FOUND)
     read = read_entry(cache, entry, now_ms)
@@ -86,7 +86,6 @@ def peek(cache: Cache, key: bytes, entry: Entry | None, now_ms: int) -> Result:
         ttl_ms=read.ttl_ms,
         kind=KeyRead(read).kind,
         value_bytes=length_of(entry.value),
-        frequency=cache.table.frequency(key),
     )
 
 

@@ -13,7 +13,7 @@ with big-endian integers:
 
 Frame kinds and their payloads:
 
-1. Header, always first: [settings, time_ms, version, entries, split, ghosts, sessions,
+1. Header, always first: [settings, time_ms, version, entries, small, ghosts, sessions,
    clock_origin_ms, pinned, before, rule, condemned, seed, max_clock_origin_ms].
 
    - settings: the ``ops.Configure`` settings.
@@ -21,7 +21,7 @@ Frame kinds and their payloads:
      the last applied log entry.
    - version: the counter from which keys get their versions.
    - entries, pinned: the numbers of evictable and of non-evictable entries.
-   - split: the length of S3-FIFO's small queue, or LFU's aging offset.
+   - small: the length of S3-FIFO's small queue.
    - ghosts: the number of S3-FIFO ghost hashes.
    - sessions: [number of entries, start date] for each of ``Sessions.tables``.
    - clock_origin_ms: the Unix time at which the group clock was 0.
@@ -34,8 +34,8 @@ Frame kinds and their payloads:
    - max_clock_origin_ms: an upper bound for the true ``clock_origin_ms``, or 0.
 
 2. Evictable entries in eviction order, as columns: [keys, values, versions, deadlines, marks,
-   flags, dates, tokens]. Marks are the access counts of LFU and S3-FIFO, and empty for other
-   policies. Deadlines are expiration times on the group clock, and dates are expiration times that
+   flags, dates, tokens]. Marks are the access counts of S3-FIFO, and empty for LRU.
+   Deadlines are expiration times on the group clock, and dates are expiration times that
    were set as Unix times. Tokens are the fencing tokens that differ from the version. Flags, dates
    and tokens are sparse lists of (index, nonzero value) pairs.
 3. The ghost queue of S3-FIFO: key hashes, oldest first.
@@ -160,7 +160,7 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
     time_ms: _Time
     version: int
     entries: int
-    split: int
+    small: int
     ghosts: int
     sessions: list[tuple[int, int]]
     clock_origin_ms: _ClockOrigin
@@ -184,7 +184,7 @@ def write(state: MachineState) -> Iterator[bytes]:
         cache.time_ms,
         table.version,
         frozen.entries,
-        frozen.split,
+        frozen.small,
         len(table.ghosts),
         [(len(each), each.version) for each in state.sessions.tables],
         cache.clock_origin_ms,
@@ -499,8 +499,6 @@ class SnapshotReader:
         table = cache.table
         table.time_ms, table.version = head.time_ms, head.version
         table.expected = head.entries + head.pinned
-        if table.policy == "lfu":
-            table.age = head.split
 
     def _add(self, columns: _Columns, pinned: bool) -> None:
         """Add the entries of one frame to the table and to their eviction queues."""
@@ -508,7 +506,7 @@ class SnapshotReader:
         assert head is not None
         added = self._added[pinned]
         unclassified, older = head.before[pinned], 0 if pinned else head.condemned + head.before[2]
-        first = unclassified + older + (head.split if table.policy == "s3fifo" else head.entries)
+        first = unclassified + older + (head.small if table.policy == "s3fifo" else head.entries)
         """Index of the first entry in S3-FIFO's main queue."""
         for index, (key, fields, mark) in enumerate(entries_in(astuple(columns)), added):
             if index < unclassified:

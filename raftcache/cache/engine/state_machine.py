@@ -803,7 +803,7 @@ class Machine:
             ), expiry_pending
         if type(op) is Peek:
             entry = self.cache.table.get(op.key)
-            result = peek(self.cache, op.key, entry, max(now_ms, self.cache.time_ms))
+            result = peek(self.cache, entry, max(now_ms, self.cache.time_ms))
             return result, entry is not None and not result.version
         if type(op) is not Get and type(op) is not AcquireLease:
             return self._query_other(op), False

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Final
 
-from raftcache.cache.keyspace.eviction import ORDERS
 from raftcache.cache.keyspace.table import OLDER, AnyTable, Columns, Edit, Entry, size_of
 from raftcache.cache.types.runs import paced
 
@@ -72,7 +71,6 @@ class DividedTable:
     ) -> None:
         self.kept, self.outgoing = self.halves = kept, outgoing
         self._leaves, self._is_pinned = leaves, is_pinned
-        self._queue = OLDER if ORDERS[kept.policy].uses_recency else 0
         self._budget = kept.budget
         outgoing.time_ms, outgoing.evicted = kept.time_ms, kept.evicted
         outgoing.changed, outgoing.events = kept.changed, kept.events
@@ -114,7 +112,7 @@ class DividedTable:
 
     def _move(self, key: bytes, entry: Entry, target: AnyTable) -> None:
         self.kept.forget(key)
-        target.add(key, entry, self._is_pinned(key, entry), self._queue, 0)
+        target.add(key, entry, self._is_pinned(key, entry), OLDER, 0)
 
     # -- reads
 
@@ -157,9 +155,6 @@ class DividedTable:
     def versions(self, keys: list[bytes]) -> dict[bytes, int]:
         moved = self.outgoing.versions(keys)
         return {key: version or moved[key] for key, version in self.kept.versions(keys).items()}
-
-    def frequency(self, key: bytes) -> int:
-        return self._holder(key).frequency(key)
 
     def record_access(self, key: bytes, generation: int) -> bool:
         return self._holder(key).record_access(key, generation)

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, cast
 
 from raftcache.cache.keyspace.divided import SWEEP_BYTES, SWEEP_KEYS, DividedTable
-from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, ORDERS, RULES, EvictionScope
+from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES, EvictionScope
 from raftcache.cache.keyspace.hash_slots import ColocationRules
 from raftcache.cache.keyspace.notifications import Event, notifications_enabled
 from raftcache.cache.keyspace.protection import LOCK_PREFIX, ProtectedKeys, protected_keys
@@ -433,7 +433,7 @@ class Cache:
     @property
     def uses_recency(self) -> bool:
         """Whether reads affect the eviction order, so that touches must be logged."""
-        return ORDERS[self.table.policy].uses_recency
+        return self.scope is not EvictionScope.NOTHING
 
     def touch(self, keys: Iterable[bytes]) -> None:
         """Update the eviction order for a read of ``keys``. Missing keys are ignored."""

@@ -20,7 +20,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcache.cache.databases import database_of
-from raftcache.cache.keyspace.eviction import ORDERS, Lfu, Queue
+from raftcache.cache.keyspace.eviction import ORDERS, Queue
 from raftcache.cache.types.collection import Value, length_of
 from raftcache.cache.types.hashing import hash_of
 from raftcache.cache.types.meter import charge
@@ -153,7 +153,7 @@ class Frozen:
         evictable, pinned = table.unclassified_keys
         before = [(key, 0) for key in chain(evictable, table.condemned_keys, table.older)]
         order = [*before, *table.order.order()]
-        self.split = table.order.split()
+        self.small = table.order.small()
         self.unclassified, self.unclassified_pinned = len(evictable), len(pinned)
         self.condemned, self.older = len(table.condemned_keys), len(table.older)
         """Numbers of entries that the policy does not track.
@@ -269,8 +269,6 @@ class Table:
         self.used = self.pinned_bytes = 0
         """Bytes used by all entries that are not condemned, and by the pinned ones."""
         self.unclassified_bytes = self.unclassified_pinned_bytes = self.older_bytes = 0
-        self.age = 0
-        """LFU's aging offset: the lowest access count at the last eviction."""
         self.evictions = self.evictions_early = self.expirations = 0
         """``evictions_early`` counts the entries that were evicted before their TTL elapsed."""
         self.hits = self.misses = 0
@@ -598,13 +596,6 @@ class Table:
             if self._is_live(key) and self._classify_on_access(key):
                 self.order.use(key)
 
-    def frequency(self, key: bytes) -> int:
-        """Return the LFU count of ``key`` above the aging offset, or 0 if LFU does not track it."""
-        order = self.order
-        if isinstance(order, Lfu) and any(key in queue for queue in order.queues):
-            return order.count(key) - self.age
-        return 0
-
     def record_access(self, key: bytes, generation: int) -> bool:
         """Record a read, and return whether it needs a touch.
 
@@ -681,7 +672,7 @@ class Table:
         self.used, self.condemned_bytes = self.used + self.condemned_bytes, 0
         self.unclassified_bytes, self.unclassified_pinned_bytes = self.used, self.pinned_bytes
         self.pinned_bytes = self.older_bytes = 0
-        self.policy, self.ghosts, self.age = policy, Ghosts(), 0
+        self.policy, self.ghosts = policy, Ghosts()
         self.order = ORDERS[policy](self)
 
     def classify(self, limit: int, is_pinned: Callable[[bytes, Entry], bool]) -> None:
@@ -704,7 +695,7 @@ class Table:
         if pinned:
             self.pinned_keys[key] = 0
             self.pinned_bytes += self.cost(key)
-        elif used or not self.order.uses_recency:
+        elif used:
             self.order.add(key)
         else:
             self.older[key] = 0

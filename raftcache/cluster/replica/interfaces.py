@@ -100,7 +100,7 @@ class ReplicaHost(Protocol):
     peers: Peers
     topology: Topology
     touches: TokenBucket
-    """Rate limiter for LRU/LFU access updates, shared by all groups on the node."""
+    """Rate limiter for touches, shared by all groups on the node."""
     group_metrics: dict[int, GroupMetrics]
     holders: NearHolders
 

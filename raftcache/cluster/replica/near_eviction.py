@@ -120,7 +120,7 @@ class NearEvictor:
         if not held:
             return Evict((*free,), cache.table.version)
         overdue = self._fruitless and now - self._fruitless_since > MAX_FRUITLESS_S
-        if overdue or self._fruitless > MAX_FRUITLESS_STEPS or not cache.uses_recency:
+        if overdue or self._fruitless > MAX_FRUITLESS_STEPS:
             mark("held near key evicted")
             return Evict((*free, *held), cache.table.version)
         mark("held near key gets a second chance")

@@ -179,7 +179,7 @@ class Reader:
     # -- eviction order
 
     def touch(self, keys: Sequence[bytes]) -> None:
-        """Record that ``keys`` were read on another replica, for LRU/LFU eviction."""
+        """Record that ``keys`` were read on another replica, for eviction."""
         replica = self._replica
         if replica.machine.uses_recency and replica.raft.is_leader:
             table = replica.machine.cache.table

@@ -1,5 +1,4 @@
-"""LRU/LFU access updates (*touches*): records of key reads, replicated through the log for
-eviction.
+"""Access updates (*touches*): records of key reads, replicated through the log for eviction.
 
 All replicas must evict the same entries, so all must know which keys were used recently. The leader
 therefore includes the keys that were read in its next log entry, and followers send the keys that

@@ -139,8 +139,6 @@ static void record_change(const Table *table, const ApplyContext *ctx, Span key)
 /* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */
 static int record_read(Table *table, Entry *entry)
 {
-    if (!tracks_accesses(table->policy))
-        return 1;
     int tracked = track_entry(table, entry);
     return tracked == 0 || (tracked > 0 && touch_entry(table, entry));
 }

@@ -61,7 +61,7 @@ static void move_entry(Table *table, Slot *slot)
     uint64_t *queued = slot_of(&table->order, entry);
     *queued = make_slot(entry, mark_at(*queued));
     if (entry->heap_index != NOT_IN_HEAP)
-        deadlines_of(table, entry)->items[entry->heap_index].entry = entry;
+        table->deadlines.items[entry->heap_index].entry = entry;
 }
 
 /* ``Table.defragment(work)``: continue a defragmentation pass over the entries, and return whether work remains. A pass
@@ -96,7 +96,7 @@ static PyObject *table_defragment(Table *table, PyObject *argument)
     Py_RETURN_FALSE;
 }
 
-/* ``Table.shrink(limit)``: release memory that the hash table and the expiration heaps no longer need, at about the
+/* ``Table.shrink(limit)``: release memory that the hash table and the expiration heap no longer need, at about the
  * cost of freeing ``limit`` entries. Resizing on insertion is not enough, because a few large values can evict millions
  * of keys. */
 static PyObject *table_shrink(Table *table, PyObject *argument)
@@ -109,13 +109,11 @@ static PyObject *table_shrink(Table *table, PyObject *argument)
     Index *index = &table->index;
     while (limit > 0 && index_reserve(index) && index->old.slots != NULL)
         limit -= index->count * 8 <= index->old.mask ? 1 : 8;
-    for (int number = 0; number < 4; number++) {
-        DeadlineHeap *deadlines = &table->deadlines[number / 2][number % 2];
-        HeapItem *items;
-        uint32_t removed = Py_MIN(deadlines->capacity / 2, RELEASE_STEP_BYTES / sizeof *items);
-        if (deadlines->capacity > 8 && deadlines->count < deadlines->capacity / 3
-            && (items = raw_realloc(deadlines->items, (deadlines->capacity - removed) * sizeof *items)) != NULL)
-            deadlines->items = items, deadlines->capacity -= removed, limit = 0;
-    }
+    DeadlineHeap *deadlines = &table->deadlines;
+    HeapItem *items;
+    uint32_t removed = Py_MIN(deadlines->capacity / 2, RELEASE_STEP_BYTES / sizeof *items);
+    if (deadlines->capacity > 8 && deadlines->count < deadlines->capacity / 3
+        && (items = raw_realloc(deadlines->items, (deadlines->capacity - removed) * sizeof *items)) != NULL)
+        deadlines->items = items, deadlines->capacity -= removed, limit = 0;
     return PyBool_FromLong(limit <= 0);
 }

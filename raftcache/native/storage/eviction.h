@@ -42,8 +42,8 @@ struct FrozenChunk {
     /* Saved copy of ``count`` slots, or NULL if the allocation failed. */
     uint64_t *slots;
     uint32_t count;
-    /* Offset added to the access count (mark) of each slot, or -1 to ignore the counts. */
-    int64_t mark;
+    /* Whether the marks are ignored, because the previous policy set them. */
+    int is_unclassified;
 };
 
 typedef struct {

@@ -20,7 +20,7 @@ static PyStructSequence_Desc entry_description = {
     6,
 };
 
-static const char *const policies[] = {"lru", "lfu", "s3fifo", "random", "ttl"};
+static const char *const policies[] = {"lru", "s3fifo"};
 
 /* -- arguments and results */
 

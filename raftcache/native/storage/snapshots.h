@@ -18,32 +18,21 @@ typedef struct {
     Snapshot *snapshot;
     /* Cursors for the evictable entries and the pinned entries. */
     ChunkCursor cursors[2];
-    Py_ssize_t length[2], unclassified_count[2], older, condemned;
-    long long split;
+    Py_ssize_t length[2], unclassified_count[2], older, condemned, small;
     /* Whether the eviction policy keeps an access count (mark) per entry. */
     int has_marks;
 } Frozen;
 
 static PyTypeObject FrozenType;
 
-/* List the policy's queues in eviction order, each with its LFU access count or 0, and return their number. */
-static int queues_of(Table *table, Queue **queues, int64_t *marks)
-{
-    int count = table->policy == LFU ? QUEUES : table->policy == S3FIFO ? 2 : 1;
-    for (int i = 0; i < count; i++) {
-        marks[i] = table->policy == LFU ? table->age + i : 0;
-        queues[i] = table->policy == LFU ? lfu_queue(table, marks[i]) : &table->queues[i];
-    }
-    return count;
-}
-
 /* List the chunks of ``queues`` in ``cursor``, and make them copy-on-write. Returns false if out of memory. */
-static int freeze_queues(const Table *table, ChunkCursor *cursor, Queue *const *queues, const int64_t *marks, int count)
+static int freeze_queues(const Table *table, ChunkCursor *cursor, Queue *const *queues, size_t count)
 {
     cursor->chunks = raw_malloc(table->order.ids * sizeof(FrozenChunk));
-    for (int number = 0; cursor->chunks != NULL && number < count; number++)
+    for (size_t number = 0; cursor->chunks != NULL && number < count; number++)
         for (Chunk *chunk = queues[number]->first; chunk != NULL; chunk = chunk->next) {
-            cursor->chunks[cursor->count] = (FrozenChunk){chunk, chunk->frozen, .mark = marks[number]};
+            int is_unclassified = chunk->queue == &table->queues[UNCLASSIFIED];
+            cursor->chunks[cursor->count] = (FrozenChunk){chunk, chunk->frozen, .is_unclassified = is_unclassified};
             chunk->frozen = &cursor->chunks[cursor->count++];
         }
     return cursor->chunks != NULL;
@@ -65,20 +54,17 @@ static PyObject *table_freeze(Table *table, PyObject *unused)
     if (table->snapshots != NULL)
         table->snapshots->newer = snapshot;
     table->snapshots = snapshot;
-    Queue *all = table->queues, *queues[QUEUES + 3] = {&all[UNCLASSIFIED], &all[CONDEMNED], &all[OLDER]};
+    Queue *all = table->queues, *queues[] = {&all[UNCLASSIFIED], &all[CONDEMNED], &all[OLDER], &all[SMALL], &all[MAIN]};
     Queue *pinned[] = {&all[UNCLASSIFIED_PINNED], &all[PINNED]};
-    /* The marks of unclassified entries are ignored, because the previous policy set them. */
-    int64_t marks[QUEUES + 3] = {-1, 0, 0};
-    int count = 3 + queues_of(table, queues + 3, marks + 3);
-    frozen->has_marks = table->policy == LFU || table->policy == S3FIFO;
-    frozen->split = table->policy == LFU ? table->age : table->policy == S3FIFO ? (long long)all[SMALL].live : 0;
+    frozen->has_marks = table->policy == S3FIFO;
+    frozen->small = table->policy == S3FIFO ? (Py_ssize_t)all[SMALL].live : 0;
     frozen->older = (Py_ssize_t)all[OLDER].live, frozen->condemned = (Py_ssize_t)all[CONDEMNED].live;
     frozen->unclassified_count[0] = (Py_ssize_t)all[UNCLASSIFIED].live,
     frozen->unclassified_count[1] = (Py_ssize_t)all[UNCLASSIFIED_PINNED].live;
     frozen->length[1] = frozen->unclassified_count[1] + (Py_ssize_t)all[PINNED].live;
     frozen->length[0] = (Py_ssize_t)table->index.count - frozen->length[1];
-    if (freeze_queues(table, &frozen->cursors[0], queues, marks, count)
-        && freeze_queues(table, &frozen->cursors[1], pinned, marks, 2))
+    if (freeze_queues(table, &frozen->cursors[0], queues, Py_ARRAY_LENGTH(queues))
+        && freeze_queues(table, &frozen->cursors[1], pinned, Py_ARRAY_LENGTH(pinned)))
         return (PyObject *)frozen;
     Py_DECREF(frozen);
     return PyErr_NoMemory();
@@ -120,7 +106,7 @@ static void frozen_dealloc(Frozen *frozen)
 }
 
 /* Return the next pinned or evictable entry, and set ``mark``. Returns NULL at the end or on a Python error. */
-static Entry *frozen_next(Frozen *frozen, int pinned, int64_t *mark)
+static Entry *frozen_next(Frozen *frozen, int pinned, unsigned *mark)
 {
     ChunkCursor *cursor = &frozen->cursors[pinned], *other_cursor = &frozen->cursors[!pinned];
     for (; cursor->next < cursor->count; cursor->next++, cursor->slot = 0) {
@@ -134,7 +120,7 @@ static Entry *frozen_next(Frozen *frozen, int pinned, int64_t *mark)
         while (cursor->slot < count) {
             uint64_t slot = slots[cursor->slot++];
             if (slot != 0) {
-                *mark = chunk->mark < 0 ? 0 : chunk->mark + mark_at(slot);
+                *mark = chunk->is_unclassified ? 0 : mark_at(slot);
                 /* The entry need not be retained from now on, unless an older snapshot has yet to read it. */
                 if (snapshot_needing(frozen->snapshot->older, entry_at(slot)) == NULL)
                     entry_at(slot)->created_at_snapshot = frozen->snapshot->number;
@@ -148,7 +134,7 @@ static Entry *frozen_next(Frozen *frozen, int pinned, int64_t *mark)
     return NULL;
 }
 
-static int append_row(PyObject *const columns[8], Entry *entry, int64_t mark, int has_marks)
+static int append_row(PyObject *const columns[8], Entry *entry, unsigned mark, int has_marks)
 {
     Py_ssize_t row = PyList_GET_SIZE(columns[0]);
     int64_t date = date_of(entry);
@@ -156,7 +142,7 @@ static int append_row(PyObject *const columns[8], Entry *entry, int64_t mark, in
     return append(columns[0], key_as_bytes(entry)) && append(columns[1], value_of(entry))
         && append(columns[2], PyLong_FromUnsignedLongLong(entry->version))
         && append(columns[3], PyLong_FromLongLong(entry->deadline))
-        && (!has_marks || append(columns[4], PyLong_FromLongLong(mark)))
+        && (!has_marks || append(columns[4], PyLong_FromUnsignedLong(mark)))
         && (!entry->flags || append(columns[5], Py_BuildValue("nI", row, entry->flags)))
         && (!date || append(columns[6], Py_BuildValue("nL", row, (long long)date)))
         && (!token || append(columns[7], Py_BuildValue("nK", row, token)));
@@ -173,7 +159,7 @@ static PyObject *frozen_read(Frozen *frozen, PyObject *args)
         return NULL;
     PyObject *const *columns = &PyTuple_GET_ITEM(result, 0);
     Entry *entry;
-    int64_t mark;
+    unsigned mark;
     for (; entries > 0 && bytes > 0 && (entry = frozen_next(frozen, pinned, &mark)) != NULL;
          entries--, bytes -= (Py_ssize_t)length_of(entry))
         if (!append_row(columns, entry, mark, !pinned && frozen->has_marks))
@@ -189,7 +175,7 @@ static PyMethodDef frozen_methods[] = {
 };
 
 static PyMemberDef frozen_members[] = {
-    {"split", T_LONGLONG, offsetof(Frozen, split), READONLY, NULL},
+    {"small", T_PYSSIZET, offsetof(Frozen, small), READONLY, NULL},
     {"entries", T_PYSSIZET, offsetof(Frozen, length), READONLY, NULL},
     {"pinned", T_PYSSIZET, offsetof(Frozen, length) + sizeof(Py_ssize_t), READONLY, NULL},
     {"unclassified", T_PYSSIZET, offsetof(Frozen, unclassified_count), READONLY, NULL},

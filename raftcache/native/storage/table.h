@@ -10,20 +10,13 @@
 #include "sorted.h"
 
 /* Eviction policies. */
-enum { LRU, LFU, S3FIFO, RANDOM, TTL, POLICY_COUNT };
-
-static inline int tracks_accesses(int policy)
-{
-    return policy != RANDOM && policy != TTL;
-}
+enum { LRU, S3FIFO, POLICY_COUNT };
 
 /* Must match ``eviction.py``. */
-#define LFU_MAX_COUNT 16
-#define QUEUES (LFU_MAX_COUNT + 1)
 #define S3_MAX_COUNT 3
-/* Queue numbers. The policy uses those below QUEUES, such as S3-FIFO's SMALL and MAIN. UNCLASSIFIED_PINNED holds the
- * unclassified entries that the previous policy pinned. */
-enum { SMALL, MAIN, PINNED = QUEUES, OLDER, UNCLASSIFIED, UNCLASSIFIED_PINNED, CONDEMNED, ALL_QUEUES };
+/* Queue numbers. S3-FIFO uses SMALL and MAIN, and LRU only queue 0. UNCLASSIFIED_PINNED holds the unclassified entries
+ * that the previous policy pinned. */
+enum { SMALL, MAIN, PINNED, OLDER, UNCLASSIFIED, UNCLASSIFIED_PINNED, CONDEMNED, ALL_QUEUES };
 /* Maximum number of slots that ``random_key`` probes, as in ``table.py``. */
 #define RANDOM_PROBES 4096
 
@@ -50,18 +43,12 @@ typedef struct Table {
     SortedIndex sorted;
     EvictionOrder order;
     Queue queues[ALL_QUEUES];
-    /* Deadline heaps, indexed by policy generation and then by ``pinned | condemned``. */
-    DeadlineHeap deadlines[2][2];
+    DeadlineHeap deadlines;
     /* Flips with each policy change, which makes all entries unclassified without modifying them. */
     uint8_t policy_generation;
     /* Number of entries that are collections. */
     int64_t collections;
     int policy;
-    /* RANDOM: lazily built array of the leading chunks of its queue, which has no gaps. */
-    Chunk **chunks;
-    uint32_t chunk_count, chunk_capacity;
-    /* LFU: the lowest access count at the last eviction. */
-    int64_t age;
     /* S3-FIFO: hashes of recently evicted keys (``table.Ghosts``). */
     PyObject *ghosts;
     /* Tuple of bytes (``Table.near_prefixes``). */
@@ -186,11 +173,6 @@ static inline int is_unclassified(const Table *table, const Entry *entry)
     return entry->policy_generation != table->policy_generation;
 }
 
-static inline DeadlineHeap *deadlines_of(Table *table, const Entry *entry)
-{
-    return &table->deadlines[entry->policy_generation][entry->pinned | entry->condemned];
-}
-
 static inline int is_condemned(const Table *table, const Entry *entry)
 {
     return entry->condemned && !is_unclassified(table, entry);
@@ -252,48 +234,17 @@ static int free_retained(Table *table, int64_t limit)
 
 /* -- eviction policies (see ``eviction.py``) */
 
-static inline Queue *lfu_queue(Table *table, int64_t count)
-{
-    return &table->queues[count % QUEUES];
-}
-
-/* Return the access count of the entries in ``queue``, which is 0 to ``LFU_MAX_COUNT`` above ``table->age``. */
-static inline int64_t lfu_count(const Table *table, const Queue *queue)
-{
-    return table->age + (queue - table->queues - table->age % QUEUES + QUEUES) % QUEUES;
-}
-
-/* Return the entry at ``position`` in the queue of the RANDOM policy, or NULL if out of memory. */
-static Entry *entry_at_position(Table *table, size_t position)
-{
-    size_t slots = table->order.chunk_slots;
-    while (table->chunk_count <= position / slots) {
-        if (!ENSURE_CAPACITY(table->chunks, table->chunk_count, table->chunk_capacity))
-            return NULL;
-        table->chunks[table->chunk_count] = table->chunk_count ? table->chunks[table->chunk_count - 1]->next
-                                                               : table->queues[0].first;
-        table->chunk_count++;
-    }
-    return entry_at(table->chunks[position / slots]->slots[position % slots]);
-}
-
 /* Return the eviction queue in which a new entry for ``key`` belongs, or NULL on a Python error. */
 static Queue *queue_for_new(Table *table, Span key)
 {
-    switch (table->policy) {
-    case LFU:
-        return lfu_queue(table, table->age + 1);
-    case S3FIFO: {
-        PyObject *removed = PyObject_CallMethod(table->ghosts, "remove", "K", (unsigned long long)hash_key(table, key));
-        if (removed == NULL)
-            return NULL;
-        int was_ghost = removed == Py_True;
-        Py_DECREF(removed);
-        return &table->queues[was_ghost ? MAIN : SMALL];
-    }
-    default:
+    if (table->policy == LRU)
         return &table->queues[0];
-    }
+    PyObject *removed = PyObject_CallMethod(table->ghosts, "remove", "K", (unsigned long long)hash_key(table, key));
+    if (removed == NULL)
+        return NULL;
+    int was_ghost = removed == Py_True;
+    Py_DECREF(removed);
+    return &table->queues[was_ghost ? MAIN : SMALL];
 }
 
 static int move_to_end(Table *table, Entry *entry, Queue *queue, unsigned mark)
@@ -308,43 +259,16 @@ static int move_to_end(Table *table, Entry *entry, Queue *queue, unsigned mark)
 /* Update the eviction order after a read or write of an entry. Returns false if out of memory. */
 static int touch_entry(Table *table, Entry *entry)
 {
-    EvictionOrder *order = &table->order;
-    switch (table->policy) {
-    case LRU:
+    if (table->policy == LRU)
         return move_to_end(table, entry, &table->queues[0], 0);
-    case LFU: {
-        int64_t count = lfu_count(table, queue_of(order, entry));
-        count += count < table->age + LFU_MAX_COUNT;
-        return move_to_end(table, entry, lfu_queue(table, count), 0);
-    }
-    case S3FIFO: {
-        unsigned uses = mark_at(*slot_of(order, entry));
-        set_mark(order, entry, uses < S3_MAX_COUNT ? uses + 1 : uses);
-        return 1;
-    }
-    }
+    unsigned uses = mark_at(*slot_of(&table->order, entry));
+    set_mark(&table->order, entry, uses < S3_MAX_COUNT ? uses + 1 : uses);
     return 1;
 }
 
-/* Remove an entry from its queue. Under the RANDOM policy, the last entry fills the gap. */
-static void unlink_from_queue(Table *table, Entry *entry)
+static Entry *victim_of_lru(Table *table)
 {
     Queue *queue = &table->queues[0];
-    if (table->policy != RANDOM || queue_of(&table->order, entry) != queue) {
-        queue_remove(&table->order, entry);
-        return;
-    }
-    Entry *last = entry_at(queue->last->slots[queue->last->end - 1]);
-    queue_remove(&table->order, last);
-    if (last != entry)
-        queue_replace(&table->order, entry, last);
-    size_t slots = table->order.chunk_slots;
-    if (table->chunk_count * slots >= queue->live + slots)
-        table->chunk_count--; /* the last chunk was freed */
-}
-
-static Entry *victim_of_queue(Table *table, Queue *queue)
-{
     for (size_t left = queue->live; left > 0; left--) {
         Entry *entry = queue_oldest(queue);
         if (!entry->spared)
@@ -391,73 +315,26 @@ static Entry *victim_of_main(Table *table)
     return NULL;
 }
 
-static Entry *victim_of_random(Table *table)
-{
-    size_t count = table->queues[0].live;
-    Entry *entry = entry_at_position(table, count - 1);
-    if (entry == NULL)
-        return NULL;
-    size_t position = hash_key(table, key_span(entry)) % count;
-    while ((entry = entry_at_position(table, position)) != NULL && entry->spared)
-        position = (position + 1) % count;
-    return entry;
-}
-
 /* Return the next entry to evict, or NULL on an error. An evictable entry that is not spared must exist. */
 static Entry *next_victim(Table *table)
 {
-    Entry *victim = NULL;
     if (table->queues[OLDER].live > 0)
         return queue_oldest(&table->queues[OLDER]); /* ``track_entry`` has moved spared entries out */
-    switch (table->policy) {
-    case LFU: {
-        int64_t count = table->age;
-        while (lfu_queue(table, count)->live == 0)
-            count++;
-        /* Advancing the age is safe: the queues of lower counts are empty and can be reused for higher ones. */
-        table->age = count;
-        for (; victim == NULL && !PyErr_Occurred() && count <= table->age + LFU_MAX_COUNT; count++)
-            victim = victim_of_queue(table, lfu_queue(table, count));
-        return victim;
-    }
-    case S3FIFO:
-        if (cost_of_queue(table, SMALL) >= table->budget / 10)
-            victim = victim_of_small(table);
-        if (victim == NULL && !PyErr_Occurred())
-            victim = victim_of_main(table);
-        if (victim == NULL && !PyErr_Occurred())
-            victim = victim_of_small(table);
-        if (victim == NULL && !PyErr_Occurred())
-            victim = victim_of_main(table);
-        return victim;
-    case RANDOM:
-        return victim_of_random(table);
-    case TTL:
-        if (table->deadlines[table->policy_generation][0].count > 0)
-            return table->deadlines[table->policy_generation][0]
-                .items[0]
-                .entry; /* spared entries are not in the heap */
-        /* fall through */
-    default:
-        return victim_of_queue(table, &table->queues[0]);
-    }
+    if (table->policy == LRU)
+        return victim_of_lru(table);
+    Entry *victim = NULL;
+    if (cost_of_queue(table, SMALL) >= table->budget / 10)
+        victim = victim_of_small(table);
+    if (victim == NULL && !PyErr_Occurred())
+        victim = victim_of_main(table);
+    if (victim == NULL && !PyErr_Occurred())
+        victim = victim_of_small(table);
+    if (victim == NULL && !PyErr_Occurred())
+        victim = victim_of_main(table);
+    return victim;
 }
 
 /* -- mutations */
-
-/* Keeps a write from evicting the entry that it modifies. */
-static void set_spared(Table *table, Entry *entry, int spared)
-{
-    if (entry->pinned || entry->spared == spared)
-        return;
-    entry->spared = spared != 0;
-    if (table->policy != TTL || entry->deadline == 0)
-        return;
-    if (spared)
-        heap_remove(deadlines_of(table, entry), entry);
-    else
-        heap_add(deadlines_of(table, entry), entry);
-}
 
 /* Add ``number`` (1 or -1) to the counts of collections and of keys per database. */
 static inline void count_entry(Table *table, Entry *entry, int number)
@@ -537,9 +414,9 @@ static inline void forget_entry(Table *table, Entry *entry)
     Slot *slot = index_find(&table->index, index_hash(&table->index, key), key);
     count_entry(table, entry, -1);
     table->used -= is_condemned(table, entry) ? 0 : cost_of(table, entry);
-    unlink_from_queue(table, entry);
+    queue_remove(&table->order, entry);
     if (entry->heap_index != NOT_IN_HEAP)
-        heap_remove(deadlines_of(table, entry), entry);
+        heap_remove(&table->deadlines, entry);
     index_remove(&table->index, slot);
     sorted_remove(&table->sorted, entry);
     dispose_block(table->snapshots, entry);
@@ -593,16 +470,9 @@ static inline int is_near(const Table *table, Span key)
 /* Move a victim to the CONDEMNED queue. Returns false if out of memory. */
 static int condemn(Table *table, Entry *entry)
 {
-    Queue *queue = &table->queues[CONDEMNED];
-    if (!heap_reserve(&table->deadlines[table->policy_generation][1]) || !reserve_push(&table->order, queue))
+    if (!move_to_end(table, entry, &table->queues[CONDEMNED], 0))
         return PyErr_NoMemory() != NULL;
-    if (entry->deadline != 0)
-        heap_remove(deadlines_of(table, entry), entry);
-    unlink_from_queue(table, entry);
     entry->condemned = 1;
-    queue_push(&table->order, queue, entry, 0);
-    if (entry->deadline != 0)
-        heap_add(deadlines_of(table, entry), entry);
     table->used -= cost_of(table, entry);
     return 1;
 }
@@ -647,10 +517,10 @@ static int evict_for_entry(Table *table, Entry *old, int64_t delta)
     if (delta <= 0)
         return 1;
     if (old != NULL)
-        set_spared(table, old, 1);
+        old->spared = 1;
     int ok = evict_to_fit(table, delta, old != NULL && !old->pinned);
     if (old != NULL)
-        set_spared(table, old, 0);
+        old->spared = 0;
     return ok;
 }
 
@@ -722,23 +592,14 @@ static Entry *new_entry_block(Table *table, Span key, const Content *content)
 static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
 {
     Span key = key_span(entry);
-    Queue *queue = pinned                             ? &table->queues[PINNED]
-        : accessed || !tracks_accesses(table->policy) ? queue_for_new(table, key)
-                                                      : &table->queues[OLDER];
+    Queue *queue = pinned ? &table->queues[PINNED] : accessed ? queue_for_new(table, key) : &table->queues[OLDER];
     if (queue == NULL)
         return 0;
-    if (!heap_reserve(&table->deadlines[table->policy_generation][pinned]) || !reserve_push(&table->order, queue))
+    if (!move_to_end(table, entry, queue, 0))
         return PyErr_NoMemory() != NULL;
-    int in_heap = entry->heap_index != NOT_IN_HEAP;
-    if (in_heap)
-        heap_remove(deadlines_of(table, entry), entry);
-    queue_remove(&table->order, entry);
     table->used += is_condemned(table, entry) ? cost_of(table, entry) : 0;
     entry->policy_generation = table->policy_generation, entry->condemned = 0;
     sorted_update(&table->sorted, entry, entry->value_bytes, pinned);
-    queue_push(&table->order, queue, entry, 0);
-    if (in_heap)
-        heap_add(deadlines_of(table, entry), entry);
     return 1;
 }
 
@@ -764,7 +625,7 @@ static int evict_to_fit_sparing(Table *table, int64_t needed, const Span *keys, 
             ok = tracked >= 0;
             if (tracked > 0) {
                 spared += marking && !entry->spared;
-                set_spared(table, entry, marking);
+                entry->spared = marking != 0;
             }
         }
         if (marking)
@@ -784,7 +645,7 @@ static inline int can_overwrite(const Table *table, const Entry *entry, const Co
 
 static void set_deadline(Table *table, Entry *entry, int64_t deadline)
 {
-    DeadlineHeap *deadlines = deadlines_of(table, entry);
+    DeadlineHeap *deadlines = &table->deadlines;
     if (entry->deadline == deadline)
         return;
     if (entry->heap_index != NOT_IN_HEAP)
@@ -819,10 +680,9 @@ static int store_content(Table *table, Span key, const Content *content, int pin
     }
     int64_t cost = cost_for(table, key, content->value.length);
     int64_t delta = cost - (old == NULL ? 0 : cost_of(table, old));
-    /* Evict first, because condemned victims would use up the reserved room in the heap. */
     if (!space_reserved && !evict_for_entry(table, old, delta))
         return -1;
-    if (!heap_reserve(&table->deadlines[table->policy_generation][pinned]) || !index_reserve(&table->index)) {
+    if (!heap_reserve(&table->deadlines) || !index_reserve(&table->index)) {
         PyErr_NoMemory();
         return -1;
     }
@@ -861,13 +721,13 @@ static int store_content(Table *table, Span key, const Content *content, int pin
         *index_find(&table->index, hash, key) = slot_for(entry, hash);
         sorted_replace(&table->sorted, entry);
         if (old->heap_index != NOT_IN_HEAP)
-            heap_remove(deadlines_of(table, old), old);
+            heap_remove(&table->deadlines, old);
         dispose_block(table->snapshots, old);
     }
     count_entry(table, entry, 1);
     table->used += delta;
     if (entry->deadline != 0)
-        heap_add(deadlines_of(table, entry), entry);
+        heap_add(&table->deadlines, entry);
     if (old != NULL)
         return pinned || touch_entry(table, entry) ? STORED_REPLACED : -1;
     table->creations++;

@@ -60,7 +60,7 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     return (PyObject *)table;
 }
 
-/* Free about ``limit`` entries without updating the hash table and the heaps. Returns whether more can be freed. */
+/* Free about ``limit`` entries without updating the hash table and the heap. Returns whether more can be freed. */
 static int free_entries(Table *table, int64_t limit)
 {
     int left = sorted_drop(&table->sorted, limit);
@@ -78,12 +78,11 @@ static int free_entries(Table *table, int64_t limit)
     return free_retained(table, limit) || left;
 }
 
-static void free_index_and_heaps(Table *table)
+static void free_index_and_heap(Table *table)
 {
     index_free(&table->index);
-    for (int number = 0; number < 4; number++)
-        raw_free(table->deadlines[number / 2][number % 2].items);
-    memset(table->deadlines, 0, sizeof table->deadlines);
+    raw_free(table->deadlines.items);
+    table->deadlines = (DeadlineHeap){0};
 }
 
 /* Unreferenced tables that still have entries, such as that of a partly received snapshot. */
@@ -97,14 +96,13 @@ static void free_table(Table *table, int64_t limit)
     }
     raw_free(table->order.by_id);
     raw_free(table->order.spare);
-    raw_free(table->chunks);
     Py_TYPE(table)->tp_free((PyObject *)table);
 }
 
 /* No snapshot is open, since it would hold a reference to the table. Only a server calls ``free_dropped`` regularly. */
 static void table_dealloc(Table *table)
 {
-    free_index_and_heaps(table);
+    free_index_and_heap(table);
     Py_XDECREF(table->ghosts);
     Py_XDECREF(table->evicted);
     Py_XDECREF(table->on_eviction);
@@ -359,7 +357,7 @@ static PyObject *table_drop(Table *table, PyObject *argument)
         Index empty;
         if (!index_init(&empty, table->index.seed))
             return PyErr_NoMemory();
-        free_index_and_heaps(table);
+        free_index_and_heap(table);
         table->index = empty;
     }
     int left = free_entries(table, limit);
@@ -447,24 +445,9 @@ static PyObject *table_evict_unclassified(Table *table, PyObject *argument)
     return Py_NewRef(Py_None);
 }
 
-/* Return the number of entries with a TTL. */
-static long long count_expiring(const Table *table)
-{
-    long long count = 0;
-    for (int number = 0; number < 4; number++)
-        count += table->deadlines[number / 2][number % 2].count;
-    return count;
-}
-
 static Entry *next_to_expire(Table *table)
 {
-    Entry *earliest = NULL;
-    for (int number = 0; number < 4; number++) {
-        const DeadlineHeap *deadlines = &table->deadlines[number / 2][number % 2];
-        if (deadlines->count > 0 && (earliest == NULL || expires_before(deadlines->items[0].entry, earliest)))
-            earliest = deadlines->items[0].entry;
-    }
-    return earliest;
+    return table->deadlines.count > 0 ? table->deadlines.items[0].entry : NULL;
 }
 
 static PyObject *table_expire(Table *table, PyObject *argument)
@@ -485,17 +468,6 @@ static PyObject *table_next_deadline(Table *table, PyObject *unused)
 {
     Entry *entry = next_to_expire(table);
     return PyLong_FromLongLong(entry == NULL ? 0 : entry->deadline);
-}
-
-static PyObject *table_frequency(Table *table, PyObject *object)
-{
-    Span key;
-    if (!as_key(object, &key))
-        return NULL;
-    Entry *entry = find_entry(table, key);
-    if (entry == NULL || table->policy != LFU || entry->pinned || awaits_queue(table, entry))
-        return PyLong_FromLong(0);
-    return PyLong_FromLongLong(lfu_count(table, queue_of(&table->order, entry)) - table->age);
 }
 
 static PyObject *table_is_unclassified(Table *table, PyObject *object)
@@ -519,21 +491,13 @@ static PyObject *table_change_policy(Table *table, PyObject *name)
     if (ghosts == NULL)
         return NULL;
     Py_SETREF(table->ghosts, ghosts);
-    Queue *queues[QUEUES];
-    int64_t marks[QUEUES];
-    int count = queues_of(table, queues, marks);
     table->used += cost_of_queue(table, CONDEMNED);
     append_queue(&table->queues[UNCLASSIFIED], &table->queues[CONDEMNED]);
     append_queue(&table->queues[UNCLASSIFIED], &table->queues[OLDER]);
-    for (int number = 0; number < count; number++)
-        append_queue(&table->queues[UNCLASSIFIED], queues[number]);
+    append_queue(&table->queues[UNCLASSIFIED], &table->queues[SMALL]);
+    append_queue(&table->queues[UNCLASSIFIED], &table->queues[MAIN]);
     append_queue(&table->queues[UNCLASSIFIED_PINNED], &table->queues[PINNED]);
-    table->policy_generation = !table->policy_generation, table->policy = policy, table->age = 0,
-    table->chunk_count = 0;
-    for (int pinned = 0; pinned < 2; pinned++) { /* the other heaps hold the entries from before the change */
-        raw_free(table->deadlines[table->policy_generation][pinned].items);
-        table->deadlines[table->policy_generation][pinned] = (DeadlineHeap){0};
-    }
+    table->policy_generation = !table->policy_generation, table->policy = policy;
     return Py_NewRef(Py_None);
 }
 
@@ -573,12 +537,7 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     int condemned = queue == &table->queues[CONDEMNED];
     if (pinned || unclassified || condemned || queue_id == OLDER)
         max_mark = 0;
-    else if (table->policy == LFU) {
-        if (mark < table->age || mark < 1 || mark > table->age + LFU_MAX_COUNT)
-            return PyErr_Format(PyExc_ValueError, "access count %lld is out of range for lfu", mark);
-        queue = lfu_queue(table, mark);
-        mark = 0;
-    } else if (table->policy == S3FIFO)
+    else if (table->policy == S3FIFO)
         max_mark = S3_MAX_COUNT;
     else if (number != 0)
         return PyErr_Format(PyExc_ValueError, "%s has one queue", policies[table->policy]);
@@ -586,8 +545,7 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
         return PyErr_Format(PyExc_ValueError, "invalid mark for policy %s: %lld", policies[table->policy], mark);
     if (index_find(&table->index, hash, key) != NULL)
         return PyErr_Format(PyExc_ValueError, "duplicate key");
-    DeadlineHeap *deadlines = &table->deadlines[table->policy_generation ^ unclassified][pinned | condemned];
-    if (!heap_reserve(deadlines) || !index_reserve(&table->index) || !reserve_push(&table->order, queue))
+    if (!heap_reserve(&table->deadlines) || !index_reserve(&table->index) || !reserve_push(&table->order, queue))
         return PyErr_NoMemory();
     Entry *entry = new_entry_block(table, key, &content);
     if (entry == NULL)
@@ -602,7 +560,7 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     index_add(&table->index, entry, hash);
     count_entry(table, entry, 1);
     if (entry->deadline != 0)
-        heap_add(deadlines, entry);
+        heap_add(&table->deadlines, entry);
     table->used += condemned ? 0 : cost_of(table, entry);
     return Py_NewRef(Py_None);
 }
@@ -610,7 +568,7 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
 /* Return (database, entries, entries with a TTL) for each non-empty database. */
 static PyObject *table_databases(Table *table, PyObject *unused)
 {
-    long long entries = (long long)table->index.count, expiring = count_expiring(table);
+    long long entries = (long long)table->index.count, expiring = table->deadlines.count;
     for (int database = 1; database < DATABASES; database++) {
         entries -= table->in_database[database];
         expiring -= table->expiring_in_database[database];
@@ -655,7 +613,6 @@ static PyMethodDef table_methods[] = {
     {"evict_for", FAST(table_evict_for), NULL},
     {"evict_unclassified", (PyCFunction)table_evict_unclassified, METH_O, NULL},
     {"evict", (PyCFunction)table_evict, METH_O, NULL},
-    {"frequency", (PyCFunction)table_frequency, METH_O, NULL},
     {"is_unclassified", (PyCFunction)table_is_unclassified, METH_O, NULL},
     {"change_policy", (PyCFunction)table_change_policy, METH_O, NULL},
     {"classify", FAST(table_classify), NULL},
@@ -672,7 +629,6 @@ static PyMemberDef table_members[] = {
     INT64_MEMBER(time_ms, 0),
     INT64_MEMBER(entry_bytes, 0),
     INT64_MEMBER(budget, 0),
-    INT64_MEMBER(age, 0),
     INT64_MEMBER(evictions, 0),
     INT64_MEMBER(evictions_early, 0),
     INT64_MEMBER(expirations, 0),
@@ -707,7 +663,7 @@ COUNT(unclassified_bytes, cost_of_queue(table, UNCLASSIFIED) + cost_of_queue(tab
 COUNT(unclassified_pinned, table->queues[UNCLASSIFIED_PINNED].live)
 COUNT(unclassified_pinned_bytes, cost_of_queue(table, UNCLASSIFIED_PINNED))
 COUNT(older_bytes, cost_of_queue(table, OLDER))
-COUNT(volatile, count_expiring(table))
+COUNT(volatile, table->deadlines.count)
 
 /* Count the snapshots that have not been freed, and the old entries that they retain. */
 static PyObject *table_held_for_snapshots(Table *table, void *unused)

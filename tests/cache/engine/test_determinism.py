@@ -58,7 +58,7 @@ def test_replicas_match_whether_or_not_the_entry_is_decoded(
 @example(
     [
         LogCommand(
-            0, (), (Configure(0, "cache-random", 1, 1), Idempotent(b"s", 0, Incr(b"n")), Get(b"n"))
+            0, (), (Configure(0, "cache-s3fifo", 1, 1), Idempotent(b"s", 0, Incr(b"n")), Get(b"n"))
         )
     ]
 )

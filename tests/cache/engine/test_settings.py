@@ -37,8 +37,8 @@ def test_override_survives_leader_change_and_snapshot() -> None:
 
 def test_new_configured_value_replaces_override() -> None:
     machine = machine_with_override()
-    assert run(machine, replace(CONFIGURED, policy="cache-lfu")) is Status.OK
-    assert effective_settings(machine) == (700, "cache-lfu")
+    assert run(machine, replace(CONFIGURED, policy="allkeys-lru")) is Status.OK
+    assert effective_settings(machine) == (700, "allkeys-lru")
     assert run(machine, replace(CONFIGURED, budget_bytes=900)) is Status.OK
     assert effective_settings(machine) == (700, "cache-lru")
     assert run(machine, replace(CONFIGURED, configured_memory=20_000)) is Status.OK

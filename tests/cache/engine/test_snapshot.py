@@ -39,7 +39,7 @@ def order(machine: Machine) -> Any:
     table = machine.cache.table
     frozen = table.freeze()
     ghosts = [*table.ghosts.freeze()]
-    return frozen.split, frozen.read(False, 10**6, 2**40)[4], ghosts
+    return frozen.small, frozen.read(False, 10**6, 2**40)[4], ghosts
 
 
 def missing_key_state(machine: Machine) -> Any:

@@ -123,7 +123,7 @@ def test_full_group_accepts_writes_during_sweep(policy: str) -> None:
     for result in apply_ops(machine, *(Set(key, bytes(1000), 2000) for key in KEYS)):
         assert result.status is Status.CREATED
     assert 198_000 < machine.stats.bytes <= 200_000
-    assert policy.endswith("random") or {*KEYS} <= {*contents(machine)}
+    assert {*KEYS} <= {*contents(machine)}
 
 
 def test_sweep_step_is_bounded_by_bytes() -> None:
@@ -145,11 +145,11 @@ def test_child_inherits_state() -> None:
         Delete(MOVED[2]),
         call("rpush", MOVED[3], *KEYS * 20),
         Divide(),
-        replace(parent.settings, policy="allkeys-lfu"),
+        replace(parent.settings, policy="allkeys-s3fifo"),
     )
     child = detach(parent)
     assert (child.time_ms, child.cache.clock_origin_ms) == (500, 1_000_000)
-    assert parent.cache.table.policy == child.cache.table.policy == "lfu"
+    assert parent.cache.table.policy == child.cache.table.policy == "s3fifo"
     assert apply_ops(child, increment) == [first]
     assert child.sessions.clients.records.version == parent.sessions.clients.records.version > 0
     assert child.cache.refresh_leases.token(MOVED[1], 500) == lease.number

@@ -4,7 +4,6 @@ paper.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -156,52 +155,13 @@ class S3FifoModel:
             del self.freq[key], self.costs[key]
 
 
-class LfuModel:
-    """A naive LFU with dynamic aging that tracks each key's access count and last access time.
-
-    A new key starts just above the age, which is the count of the last victim. No count exceeds the
-    age by more than 16.
-    """
-
-    def __init__(self, capacity: int) -> None:
-        self.capacity = capacity
-        self.costs: dict[bytes, int] = {}
-        self.uses: dict[bytes, tuple[int, int]] = {}
-        self.age = self.time = 0
-
-    def read(self, key: bytes) -> None:
-        if key in self.costs:
-            self.time += 1
-            self.uses[key] = (min(self.uses[key][0] + 1, self.age + 16), self.time)
-
-    def write(self, key: bytes, cost: int) -> None:
-        if key in self.costs:
-            self.read(key)
-            return
-        while sum(self.costs.values()) + cost > self.capacity:
-            victim = min(self.uses, key=self.uses.__getitem__)
-            self.age = self.uses[victim][0]
-            self.delete(victim)
-        self.time += 1
-        self.costs[key], self.uses[key] = cost, (self.age + 1, self.time)
-
-    def delete(self, key: bytes) -> None:
-        if key in self.costs:
-            del self.costs[key], self.uses[key]
-
-
 accesses = st.lists(st.tuples(st.sampled_from("rrrwwwwdx"), st.integers(0, 39)), max_size=300)
 
 
-@pytest.mark.parametrize(
-    ("policy", "model"), [("allkeys-lfu", LfuModel), ("allkeys-s3fifo", S3FifoModel)]
-)
 @settings(deadline=None, max_examples=EXAMPLES)
 @given(budget=st.integers(1500, 9000), log=accesses)
-def test_policy_matches_its_reference_model(
-    policy: str, model: Callable[[int], Any], budget: int, log: list[tuple[str, int]]
-) -> None:
-    machine, reference = configured(policy, budget), model(budget)
+def test_s3fifo_matches_its_reference_model(budget: int, log: list[tuple[str, int]]) -> None:
+    machine, reference = configured("allkeys-s3fifo", budget), S3FifoModel(budget)
     for action, number in log:
         key, value = KEYS[number], bytes(number * 13)  # a key's size never changes
         if action == "r":
@@ -260,8 +220,8 @@ def test_policy_change_keeps_every_entry(policy: str, log: list[tuple[str, int]]
     assert snapshot_of(restore_machine(snapshot_of(machine))) == snapshot_of(machine)
 
 
-@pytest.mark.parametrize("policy", sorted(set(ALLKEYS) - {"allkeys-random"}))
-def test_recency_policies_keep_frequently_read_keys(policy: str) -> None:
+@pytest.mark.parametrize("policy", ALLKEYS)
+def test_policies_keep_frequently_read_keys(policy: str) -> None:
     machine = configured(policy)
     machine.apply(LogCommand(0, (), tuple(Set(key, b"v") for key in KEYS[:20])))
     machine.apply(LogCommand(0, (), (Configure(machine.stats.bytes, policy, 10_000, 1000),)))
@@ -271,30 +231,8 @@ def test_recency_policies_keep_frequently_read_keys(policy: str) -> None:
     assert KEYS[0] in stored_keys(machine)
 
 
-def test_lfu_evicts_formerly_popular_keys() -> None:
-    machine = configured("allkeys-lfu")
-    machine.apply(LogCommand(0, (KEYS[0],) * 1000, tuple(Set(key, b"v") for key in KEYS[:20])))
-    machine.apply(LogCommand(0, (KEYS[0],) * 1000, ()))
-    machine.apply(LogCommand(0, (), (Configure(machine.stats.bytes, "allkeys-lfu", 10_000, 1000),)))
-    for number in range(20 * 20):
-        machine.apply(LogCommand(0, (), (Set(b"new:%012d" % number, b"v"),)))
-    assert KEYS[0] not in stored_keys(machine)
-
-
-def test_random_eviction_is_unbiased() -> None:
-    machine = configured("allkeys-random")
-    machine.apply(LogCommand(0, (), tuple(Set(b"key:%012d" % n, b"v") for n in range(1000))))
-    machine.apply(
-        LogCommand(0, (), (Configure(machine.stats.bytes, "allkeys-random", 10_000, 1000),))
-    )
-    machine.apply(LogCommand(0, (), tuple(Set(b"new:%012d" % n, b"v") for n in range(1000))))
-    old = [number for number in range(1000) if machine.read(b"key:%012d" % number).value]
-    assert 300 < len(old) < 440  # expected value: 368
-    assert 120 < sum(number < 500 for number in old) < 250
-
-
-def test_random_policy_ignores_reads() -> None:
-    machine = configured("allkeys-random")
+def test_noeviction_ignores_reads() -> None:
+    machine = configured("noeviction")
     assert not machine.uses_recency
     machine.apply(LogCommand(0, (), (Set(b"a", b"1"), Set(b"b", b"1"))))
     before = snapshot_of(machine)

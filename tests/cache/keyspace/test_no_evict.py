@@ -99,19 +99,6 @@ def test_volatile_policies_evict_only_keys_with_ttl(policy: str) -> None:
     assert machine.read(b"passing:499").value is not None
 
 
-def test_volatile_ttl_evicts_shortest_remaining_ttl_first() -> None:
-    machine = configured("volatile-ttl")
-    apply_ops(
-        machine, *(Set(b"%d" % n, bytes(100), ttl_ms=1000 + n * 37 % 100) for n in range(100))
-    )
-    apply_ops(machine, Configure(machine.stats.bytes, "volatile-ttl", 1000, 1000))
-    machine = restore_machine(snapshot_of(machine))
-    apply_ops(machine, *(Set(b"new:%d" % n, bytes(96), ttl_ms=9000) for n in range(40)))
-    remaining = [n for n in range(100) if machine.read(b"%d" % n).value is not None]
-    assert remaining == [n for n in range(100) if n * 37 % 100 >= 100 - len(remaining)]
-    assert 50 < len(remaining) < 65
-
-
 def full_machine() -> Machine:
     """Return a full ``noeviction`` machine with a one-digit counter and a value without a TTL."""
     machine = configured("noeviction", 50_000)

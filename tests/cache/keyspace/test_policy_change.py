@@ -10,7 +10,7 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cache.engine.state_machine import RECLASSIFIED_PER_OPERATION
-from raftcache.cache.keyspace.eviction import ORDERS, RULES, EvictionScope
+from raftcache.cache.keyspace.eviction import RULES, EvictionScope
 from raftcache.cache.keyspace.store import ENTRY_BYTES, PURGES_PER_BATCH
 from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import ConfigOverride, Configure, Get, LogCommand, Set, Status
@@ -93,9 +93,8 @@ def test_least_recently_used_keys_are_evicted_during_policy_change(
         for start in range(ENTRIES, ENTRIES + 1500, 50):
             write(machine, range(start, start + 50))
             assert machine.stats.bytes <= ENTRIES * COST
-    if ORDERS[RULES[policy][0]].uses_recency:
-        expected = {key(number) for number in (0, 1, 2, *range(1503, ENTRIES + 1500))}
-        assert set(contents(machine)) == expected
+    expected = {key(number) for number in (0, 1, 2, *range(1503, ENTRIES + 1500))}
+    assert set(contents(machine)) == expected
 
 
 @both_tables
@@ -112,7 +111,7 @@ def test_switch_to_noeviction_stops_eviction_immediately(table_type: type[Table]
 
 @both_tables
 @pytest.mark.parametrize(
-    ("before", "after"), [("noeviction", "allkeys-lru"), ("allkeys-lru", "volatile-lfu")]
+    ("before", "after"), [("noeviction", "allkeys-lru"), ("allkeys-lru", "volatile-s3fifo")]
 )
 def test_writes_succeed_as_soon_as_new_policy_allows_eviction(
     before: str, after: str, table_type: type[Table]
@@ -130,16 +129,16 @@ def test_overlapping_policy_change_is_queued_and_survives_restore(
     table_type: type[Table],
 ) -> None:
     machine = full_machine(table_type)
-    change(machine, "allkeys-lfu")
-    change(machine, "allkeys-random")
-    change(machine, "volatile-ttl")
+    change(machine, "allkeys-s3fifo")
+    change(machine, "cache-lru")
+    change(machine, "volatile-lru")
     restored = restore_machine(snapshot_of(machine))
     policies = []
     while machine.next_deadline_ms() is not None:
-        policies.append(machine.cache.table.policy)
+        policies.append(machine.cache.rule[0])
         for each in (machine, restored):
             each.apply(LogCommand(0, (), (Set(b"key", b"%d" % len(policies)),)))
         assert snapshot_of(restored) == snapshot_of(machine)
-    assert [*dict.fromkeys(policies)] == ["lfu", "ttl"]
-    assert machine.settings.policy == "volatile-ttl"
+    assert [*dict.fromkeys(policies)] == ["allkeys-s3fifo", "volatile-lru"]
+    assert machine.settings.policy == "volatile-lru"
     assert pinned_keys(machine) == set(contents(machine))

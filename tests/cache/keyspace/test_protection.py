@@ -172,7 +172,7 @@ def test_policy_switch_does_not_reject_writes_to_a_full_cache(table_type: type[T
     apply(machine, *(Set(b"small:%d" % n, b"") for n in range(1000)))
     with at_pace(2):
         statuses = apply(
-            machine, ConfigOverride(policy="cache-lfu"), Set(b"large", bytes(BUDGET // 2))
+            machine, ConfigOverride(policy="cache-s3fifo"), Set(b"large", bytes(BUDGET // 2))
         )
     assert statuses == [Status.OK, Status.CREATED]
     assert machine.stats.bytes <= BUDGET

@@ -89,7 +89,7 @@ def test_large_write_evicts_in_steps(
         stage.cluster.raise_groups(2)
         stage.until(lambda: cache.outgoing is not None)
     elif state == "policy change":
-        stage.submit(ConfigOverride(policy="allkeys-lfu"), 0)
+        stage.submit(ConfigOverride(policy="allkeys-s3fifo"), 0)
     before = cache.table.evictions
     assert {x.status for x in stage.batch(WRITES[write])} <= {Status.OK, Status.CREATED}
     assert cache.table.evictions - before > 4 * STEP_ENTRIES >= 4 * max(steps)

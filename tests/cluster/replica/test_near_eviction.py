@@ -146,7 +146,7 @@ class Scene(Stage):
 
 
 @also_busy
-@pytest.mark.parametrize("policy", ["cache-lru", "allkeys-lfu", "cache-s3fifo", "volatile-ttl"])
+@pytest.mark.parametrize("policy", ["cache-lru", "allkeys-s3fifo", "cache-s3fifo", "volatile-lru"])
 def test_near_keys_are_evicted_ahead_of_need(policy: str) -> None:
     scene = Scene(policy=policy)
     kept, keys = scene.fill(0.1, b"near:keep:", 10**6), list[bytes]()
@@ -426,10 +426,10 @@ def test_deletion_does_not_wait_for_the_near_keys_of_another_group() -> None:
     ("policy", "new_leader"),
     [
         ("cache-lru", False),
-        ("allkeys-lfu", True),
+        ("allkeys-s3fifo", True),
         ("cache-s3fifo", True),
-        ("cache-random", False),
-        ("volatile-ttl", False),
+        ("cache-s3fifo", False),
+        ("volatile-lru", False),
     ],
 )
 def test_burst_stays_within_the_bound(policy: str, new_leader: bool) -> None:
@@ -521,7 +521,7 @@ def test_eviction_proceeds_although_every_key_is_held() -> None:
 
 
 def test_key_that_becomes_protected_while_its_eviction_waits_is_kept() -> None:
-    scene = Scene(policy="cache-random")
+    scene = Scene()
     keys, until = scene.lag()
     scene.wait(until - scene.scheduler.now - 0.03)
     assert scene.submit(ConfigOverride(policy="noeviction"), 0).status is Status.OK

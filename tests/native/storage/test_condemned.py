@@ -40,5 +40,5 @@ def test_policy_change_with_condemned_entries_rejects_no_write(table_type: type[
     machine = Machine(table_type=table_type)
     settings = replace(machine.settings, budget_bytes=600_000, near_cache_prefixes=(b"near:",))
     machine.apply(LogCommand(1, (), (settings, *(Set(b"near:%d" % n, b"") for n in range(8000)))))
-    ops = replace(settings, policy="cache-lfu"), Set(b"session:a", b"")
+    ops = replace(settings, policy="cache-s3fifo"), Set(b"session:a", b"")
     assert [x.status for x in machine.apply(LogCommand(2, (), ops))] == [Status.OK, Status.CREATED]

@@ -26,7 +26,7 @@ long_edits = st.one_of(
 
 @settings(deadline=None, max_examples=EXAMPLES)
 @given(
-    st.sampled_from(["cache-lru", "cache-lfu", "cache-s3fifo", "volatile-ttl", "noeviction"]),
+    st.sampled_from(["cache-lru", "cache-s3fifo", "volatile-lru", "noeviction"]),
     st.sampled_from([0, 9_000, 14_000]),
     st.lists(st.one_of(long_edits, st.lists(long_edits, max_size=3)), max_size=20),
     st.integers(0, 20),

@@ -88,7 +88,7 @@ def test_loaded_index_equals_python_specification(order: str, count: int) -> Non
 @pytest.mark.usefixtures("small_pages")
 def test_index_stays_consistent_when_allocations_fail() -> None:
     hooks = pytest.importorskip("_testcapi")
-    rng, table, failures = Random(1), core.Table("random", Ghosts()), 0
+    rng, table, failures = Random(1), core.Table("lru", Ghosts()), 0
     for step in range(6000):
         key, number, adds = b"%d" % rng.randrange(300), rng.randrange(4), step % 2000 < 1000
         with suppress(MemoryError):

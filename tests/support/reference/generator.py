@@ -56,7 +56,6 @@ from raftcache.cache.ops import (
     Match,
     Move,
     Op,
-    Peek,
     Prepare,
     ReadUnchanged,
     Restore,
@@ -88,18 +87,7 @@ SCENARIO_PROBABILITY: Final = 0.2
 """Probability that a log entry starts a scenario of several entries, if none is in progress."""
 NAMES: Final = (b"plain", b"other", b"keep:a", b"session:a", b"lock", b"locksmith")
 """Keys that are evictable, protected by a configured prefix, or protected by a built-in rule."""
-# The result of a ``Peek`` depends on the LFU order, which the model does not specify.
-_NOT_GENERATED: Final = (
-    Scan,
-    ReadUnchanged,
-    Eval,
-    Effects,
-    Stage,
-    Peek,
-    Divide,
-    Detach,
-    Adopt,
-)
+_NOT_GENERATED: Final = (Scan, ReadUnchanged, Eval, Effects, Stage, Divide, Detach, Adopt)
 KINDS: Final = tuple(kind for kind in get_args(Op) if kind not in _NOT_GENERATED)
 """Operation types that can appear in a Raft log entry."""
 

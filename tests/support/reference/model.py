@@ -74,6 +74,7 @@ from raftcache.cache.ops import (
     LogCommand,
     Match,
     Move,
+    Peek,
     Prepare,
     Query,
     QueryVote,
@@ -119,10 +120,10 @@ CLOCK_ORIGIN_SLACK_MS: Final = 10
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _SESSION_LOCK: Final = b"\xffsession:"
 """Prefix that distinguishes the lock of an idempotency session from the locks of keys."""
-_POLICIES: Final = ("lru", "lfu", "s3fifo", "random")
+_POLICIES: Final = ("lru", "s3fifo")
 RULES: Final = (
     *(f"{scope}-{order}" for scope in ("cache", "allkeys", "volatile") for order in _POLICIES),
-    *("volatile-ttl", "noeviction"),
+    "noeviction",
 )
 _MODELED: Final = ("lru", "noeviction")
 """Policies whose eviction order is modeled."""
@@ -137,9 +138,9 @@ _EVENTS: Final[dict[type, str]] = {
     Restore: "restore",
 }
 """The keyspace notification that each operation type emits for a key that it writes."""
-_IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect, Check}
+_IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect, Peek, Check}
 """Operation types that ``Idempotent`` may wrap."""
-_MAY_MISS: Final = (Get, Export, Inspect, Delete, Expire, Rewrite)
+_MAY_MISS: Final = (Get, Export, Inspect, Peek, Delete, Expire, Rewrite)
 """Operation types that do not abort an ``Atomic`` transaction when their key is missing."""
 _INHERITED: Final = (
     *("entries", "used", "protected_bytes", "condemned", "_protected", "_order", "_order_known"),
@@ -527,9 +528,6 @@ class ReferenceModel(SessionModel):
             return victim
         if victim in self._writes and len(self._order) > len(self._writes):
             return next(key for key in self._order if key not in self._writes)
-        if policy == "ttl" and not self._divided_with:
-            others = [key for key in self._order if key not in self._writes] or self._order
-            return min(others, key=lambda key: (self.entries[key].deadline, key))
         return victim
 
     def _place(self, key: bytes) -> object:
@@ -649,8 +647,7 @@ class ReferenceModel(SessionModel):
 
     def _use(self, key: bytes) -> None:
         """Mark ``key`` as most recently used."""
-        if not self._rule.policy.endswith(("random", "ttl")):
-            self._revive(key)
+        self._revive(key)
         if key in self._order:
             if not self._order.pop(key) and self._divided_with:
                 self._unplaced[key] = self.entries[key]
@@ -1211,6 +1208,13 @@ class ReferenceModel(SessionModel):
                 read = self._apply_single(Get(op.key))
                 string = read.status is Status.OK
                 return replace(read, value=None, flags=len(read.value or b"")) if string else read
+            case Peek():
+                read = read_result(old, self.time_ms, self.clock_origin_ms)
+                if old is None:
+                    return read
+                kind = read.flags if read.status is Status.WRONG_TYPE else 0
+                size = b"%d" % value_bytes(old.value)
+                return Result(Status.OK, old.version, size, read.ttl_ms, kind)
             case Check():
                 if not self._holds(op):
                     return condition_failed(old)

@@ -17,7 +17,7 @@ from raftcache.cache.ops import (
     RevokeRefreshLeases,
     Status,
 )
-from raftcache.cache.result_views import KeyMetadata, KeyRead
+from raftcache.cache.result_views import KeyRead
 from raftcache.cache.types.integers import parse_integer
 from raftcache.compat.redis.commands.arguments import check_flush
 from raftcache.compat.redis.commands.keys import render_found_count, sum_replies
@@ -28,7 +28,6 @@ from raftcache.compat.redis.commands.spec import (
     READ,
     CommandSpec,
 )
-from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.keyspace.scan import delete_all
 from raftcache.compat.redis.server.permissions import log_change
 from raftcache.compat.redis.server.plans import OpsPlan, Plan, multi_step
@@ -145,7 +144,7 @@ async def _flush(session: Session, database: int) -> bytes:
 def object_(session: Session, args: list[bytes]) -> Plan:
     name, resp3 = args[1].upper(), session.resp3
     if name == b"FREQ":
-        return OpsPlan((Peek(args[2]),), partial(_render_frequency, session.backend, resp3))
+        return OpsPlan((Peek(args[2]),), partial(_reject_frequency, resp3))
 
     def render(results: Sequence[Result]) -> bytes:
         value = checked_any_type(results[0]).value
@@ -161,19 +160,15 @@ def object_(session: Session, args: list[bytes]) -> Plan:
     return OpsPlan((Get(args[2]),), render)
 
 
-def _render_frequency(backend: Backend, resp3: bool, results: Sequence[Result]) -> bytes:
-    """Return the reply to ``OBJECT FREQ``. As in Redis, a new key has the frequency 5."""
-    result = checked(results[0])
-    if result.status is Status.NOT_FOUND:
+def _reject_frequency(resp3: bool, results: Sequence[Result]) -> bytes:
+    """Reply to ``OBJECT FREQ`` like Redis without an LFU policy."""
+    if checked(results[0]).status is Status.NOT_FOUND:
         return NULL[resp3]
-    frequency = KeyMetadata(result).frequency
-    if not (frequency or backend.service.status().policy.endswith("lfu")):
-        raise RedisError(
-            "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note"
-            " that when switching between policies at runtime LRU and LFU data will take some time"
-            " to adjust."
-        )
-    return integer(frequency + 4)
+    raise RedisError(
+        "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note"
+        " that when switching between policies at runtime LRU and LFU data will take some time"
+        " to adjust."
+    )
 
 
 def encoding_of(value: bytes) -> bytes:
