@@ -115,5 +115,5 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
     entry->version = version, heap.other_bytes += (size_t)delta;
     set_token(entry, 0);
     table->used += delta, queue_of(&table->order, entry)->bytes += delta;
-    return entry->pinned || touch_entry(table, entry) ? Py_NewRef(Py_None) : PyErr_NoMemory();
+    return entry->pinned || touch_entry(table, entry) ? Py_NewRef(Py_None) : NULL;
 }

@@ -247,16 +247,17 @@ static Queue *queue_for_new(Table *table, Span key)
     return &table->queues[was_ghost ? MAIN : SMALL];
 }
 
+/* Returns false on a Python error. */
 static int move_to_end(Table *table, Entry *entry, Queue *queue, unsigned mark)
 {
     if (!reserve_push(&table->order, queue))
-        return 0;
+        return PyErr_NoMemory() != NULL;
     queue_remove(&table->order, entry);
     queue_push(&table->order, queue, entry, mark);
     return 1;
 }
 
-/* Update the eviction order after a read or write of an entry. Returns false if out of memory. */
+/* Update the eviction order after a read or write of an entry. Returns false on a Python error. */
 static int touch_entry(Table *table, Entry *entry)
 {
     if (table->policy == LRU)
@@ -471,7 +472,7 @@ static inline int is_near(const Table *table, Span key)
 static int condemn(Table *table, Entry *entry)
 {
     if (!move_to_end(table, entry, &table->queues[CONDEMNED], 0))
-        return PyErr_NoMemory() != NULL;
+        return 0;
     entry->condemned = 1;
     table->used -= cost_of(table, entry);
     return 1;
@@ -596,7 +597,7 @@ static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
     if (queue == NULL)
         return 0;
     if (!move_to_end(table, entry, queue, 0))
-        return PyErr_NoMemory() != NULL;
+        return 0;
     table->used += is_condemned(table, entry) ? cost_of(table, entry) : 0;
     entry->policy_generation = table->policy_generation, entry->condemned = 0;
     sorted_update(&table->sorted, entry, entry->value_bytes, pinned);

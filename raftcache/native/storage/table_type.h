@@ -385,11 +385,8 @@ static PyObject *table_touch(Table *table, PyObject *keys)
             break;
         Entry *entry = find_live(table, key);
         int tracked = entry == NULL ? 0 : track_entry(table, entry);
-        if (tracked && (tracked < 0 || !touch_entry(table, entry))) {
-            if (!PyErr_Occurred())
-                PyErr_NoMemory();
+        if (tracked && (tracked < 0 || !touch_entry(table, entry)))
             break;
-        }
     }
     Py_DECREF(sequence);
     return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
