@@ -28,6 +28,7 @@ from raftcache.cache.ops import (
     Evict,
     Execute,
     Expire,
+    Get,
     Idempotent,
     LogCommand,
     Match,
@@ -217,6 +218,14 @@ def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None
         if not delay:
             pair.apply(drawing.command())
     assert statuses[Status.OK] > 30 and bool(statuses[Status.PRECONDITION_FAILED]) == delay
+
+
+def test_prepared_transaction_locks_the_keys_that_it_reads() -> None:
+    pair, write = Comparison(), Set(b"read", b"v")
+    prepare = Prepare(b"txn", (), 100, Atomic((Get(b"read"), Set(b"written", b"v"))))
+    for op in (prepare, write):
+        pair.apply(LogCommand(1, (), (op,)))
+    assert pair.model.evaluate(write).status is Status.LOCKED
 
 
 def test_idempotent_read_is_invalid_while_its_session_is_locked() -> None:

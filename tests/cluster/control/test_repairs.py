@@ -68,7 +68,10 @@ class FullCache(Stage):
 
     def _check_memory(self) -> bool:
         for node in self.cluster.nodes.values():
-            used = sum(replica.machine.cache.table.used for replica in node.hosted.values())
+            caches = [replica.machine.cache for replica in node.hosted.values()]
+            # A lock that lost its protection would be evicted last, usually after the repair.
+            assert all(b"lock:0" in cache.protected for cache in caches if len(cache)), node.name
+            used = sum(cache.table.used for cache in caches)
             assert used <= capacity_bytes(node.settings.max_memory), node.name
         return False
 
