@@ -163,7 +163,7 @@ def _serve(
         structlog.get_logger().warning(warning)
     if alias := settings.policy_alias:
         structlog.get_logger().warning(
-            "substituting eviction policy", requested=alias, effective=settings.policy
+            "substituting eviction policy", requested=alias, substitute=settings.policy
         )
     settings = _apply_open_file_limit(settings)
     _check_memory_limit(settings)

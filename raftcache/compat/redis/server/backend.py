@@ -51,6 +51,8 @@ class Backend:
         self.topology = service.topology
         self.settings: dict[str, str] = {}
         """Settings that ``CONFIG`` stores and reports, but that have no effect."""
+        self.logged_aliases: set[str] = set()
+        """The policy aliases that ``CONFIG SET`` has logged."""
         self.idle_timeout_s = idle_timeout_s
         """Seconds after which an idle client is disconnected, or 0 to disable the timeout."""
         self.started_at = service.now()

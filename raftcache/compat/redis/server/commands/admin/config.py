@@ -203,8 +203,9 @@ async def _apply_override(
     backend = session.backend
     record_change()
     policy = effective_policy(requested.policy)
-    if requested.policy in POLICY_ALIASES:
-        _log.warning("substituting eviction policy", requested=requested.policy, effective=policy)
+    if requested.policy in POLICY_ALIASES and requested.policy not in backend.logged_aliases:
+        backend.logged_aliases.add(requested.policy)
+        _log.warning("substituting eviction policy", requested=requested.policy, substitute=policy)
     for override, arcs in (
         (ConfigOverride(None, policy, requested.events), backend.topology.slots.arcs),
         (ConfigOverride(requested.memory_limit), backend.topology.slots.arcs[:1]),

@@ -84,11 +84,11 @@ async def test_policy_alias_is_substituted_and_logged_once(
     with capture_logs() as logs:
         rejected = await served.call("CONFIG", "SET", "maxmemory-policy", alias, "maxclients", 0)
         assert rejected.startswith(b"-ERR")
-        for name in alias.upper(), effective:
+        for name in alias.upper(), effective, alias:
             assert await served.call("CONFIG", "SET", "maxmemory-policy", name) == b"+OK\r\n"
             assert await config_get(served, "maxmemory-policy") == effective.encode()
     (line,) = (x for x in logs if x["event"] == "substituting eviction policy")
-    assert (line["requested"], line["effective"]) == (alias, effective)
+    assert (line["requested"], line["substitute"]) == (alias, effective)
 
 
 async def test_no_effect_settings_round_trip(served: Served) -> None:
