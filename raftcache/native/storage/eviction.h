@@ -203,12 +203,10 @@ static inline int should_merge(const EvictionOrder *order, const Chunk *chunk, c
     return next != NULL && next->next != NULL && chunk->live + next->live < order->chunk_slots / 2;
 }
 
-/* Remove an entry from its queue, and return its mark. */
-static unsigned queue_remove(EvictionOrder *order, Entry *entry)
+static void queue_remove(EvictionOrder *order, Entry *entry)
 {
     Chunk *chunk = order->by_id[entry->chunk];
     copy_on_write(chunk);
-    unsigned mark = mark_at(chunk->slots[entry->slot]);
     chunk->slots[entry->slot] = 0;
     chunk->end -= entry->slot + 1 == chunk->end;
     chunk->live--;
@@ -221,7 +219,6 @@ static unsigned queue_remove(EvictionOrder *order, Entry *entry)
         else if (chunk->previous != NULL && should_merge(order, chunk->previous, chunk))
             merge_next(order, chunk->previous);
     }
-    return mark;
 }
 
 static inline uint64_t *slot_of(EvictionOrder *order, Entry *entry)

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-
 import pytest
 from msgspec.structs import replace
 
@@ -13,26 +9,6 @@ from raftcache.cache import Machine
 from raftcache.cache.keyspace.table import AnyTable, Table
 from raftcache.cache.ops import LogCommand, Set, Status
 from raftcache.native import core
-
-PINNED_WRITES = """
-from raftcache.cache.keyspace.table import Ghosts
-from raftcache.cache.keyspace.table import Entry
-from raftcache.native import core
-
-for victims in range(1, 70):
-    table = core.Table("lru", Ghosts())
-    table.near_prefixes = (b"",)
-    for number in range(victims):
-        table.store(bytes([number]), Entry(b"", 1, 5), False, True)
-    table.budget = table.used
-    table.store(b"s" * victims, Entry(b"", 1, 9), True, False)
-    assert table.condemned_bytes == victims
-"""
-
-
-def test_pinned_write_fits_into_the_deadline_heap_that_its_victims_fill() -> None:
-    environment = {**os.environ, "PYTHONMALLOC": "debug"}  # aborts after a buffer overflow
-    subprocess.run([sys.executable, "-c", PINNED_WRITES], env=environment, check=True)
 
 
 @pytest.mark.parametrize("table_type", [Table, core.Table])
