@@ -35,4 +35,4 @@ def test_default_tier_runs_exactly_the_listed_files() -> None:
 @pytest.mark.slow
 def test_unlisted_files_run_in_the_core_tier_or_by_path() -> None:
     unlisted = collected_files("tests/storage") - DEFAULT_FILES
-    assert unlisted and collected_files("-m", "core", "tests/storage") == unlisted
+    assert unlisted and collected_files("-m", "core", "-o", "testpaths=tests/storage") == unlisted
