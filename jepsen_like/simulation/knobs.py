@@ -57,7 +57,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "_FRAME_OUTCOMES": 2,
         "_FRAME_SESSIONS": 2,
     },
-    "client.pool": {"UNROUTED_REQUESTS": 0},
+    "client.routing.pool": {"UNROUTED_REQUESTS": 0},
     "cache.keyspace.store": {"SWEEP_KEYS": 1, "_CHANGE_BUCKETS": 4},
     "cache.keyspace.table": {"_SLACK": 0},
     "cluster.control.leader_balancer": {"MAX_LAG_ENTRIES": 5, "MIN_OPERATIONS": 3},

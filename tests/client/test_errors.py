@@ -320,10 +320,7 @@ def test_cached_function_is_computed_while_cluster_is_unreachable(dead_url: str)
 def test_client_imports_neither_server_nor_slow_modules() -> None:
     code = "import raftcache, sys; raftcache.Client(); print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
-    assert {x.split(".")[1] for x in modules if x.startswith("raftcache.")} == {
-        "client",
-        "credential_format",
-        "hash_tags",
-        "network_errors",
-    }
+    assert {x.split(".")[1] for x in modules if x.startswith("raftcache.")} == {"client", "common"}
+    helpers = {x.split(".")[2] for x in modules if x.startswith("raftcache.common.")}
+    assert helpers == {"credential_format", "hash_tags", "network_errors"}
     assert not {"asyncio", "aiohttp", "ssl", "wsproto", "cachetools"} & set(modules)
