@@ -88,7 +88,7 @@ test-core: $(call with,test) ## Run the other fast tests of the core
 	@$(PYTEST) -m 'core and not (compat or slow)' $(PYTEST_FLAGS)
 
 test-compat: $(call with,dev) ## Run the tests of the Redis and memcached protocols
-	@$(PYTEST) -m 'compat and not slow' $(PYTEST_FLAGS)
+	@$(PYTEST) -m 'compat and not (slow or integration or e2e or nightly)' $(PYTEST_FLAGS)
 
 # Many of these tests wait for processes, so use an extra worker.
 test-integration: TEST_JOBS = 3
