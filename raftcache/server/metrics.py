@@ -325,7 +325,7 @@ _HISTOGRAMS: Final[tuple[tuple[str, str, Callable[[GroupMetrics], Histogram]], .
     ),
     (
         "read_index_duration_seconds",
-        "Time that reads spent waiting for a ReadIndex round.",
+        "Time that linearizable reads spent waiting for a ReadIndex round. Lease reads count as 0.",
         lambda m: m.read_seconds,
     ),
 )
