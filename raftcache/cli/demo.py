@@ -104,7 +104,8 @@ NoEvictPrefixesOption = Annotated[
     str | None,
     typer.Option(
         metavar="PREFIXES",
-        help="Key prefixes to exempt from eviction besides flags:, for example rate:,quota:",
+        help="Key prefixes to exempt from eviction besides flags: and the workload's demo:, for"
+        " example rate:,quota:",
         show_default=False,
     ),
 ]
