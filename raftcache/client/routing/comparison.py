@@ -3,7 +3,7 @@
 A late response proves nothing: its cause may be the request, the application or the whole cluster.
 It only starts a *comparison* in the background. Each round sends the same small read to the node
 and to a *rival* at the same time, so such causes affect both or neither. The read is linearizable,
-and thus includes each node's path to the leader.
+and thus includes each node's path to the leader, unless the node has a read lease.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ class ReadLeases:
         """Whether there has been a read since the last ``on_timer``."""
         self._wanted_until = NEVER
         self.renews = True
-        """Cleared before a shutdown, so that no write waits for this node afterward."""
+        """False while this node is slow or shutting down, so that no write waits for it."""
         self.promises = {ALL_NODES: self._now() + MAX_LEASE_S}
         """The monotonic time until which each node may hold a lease."""
         self._quorum_index = 0

@@ -322,3 +322,28 @@ def test_steady_reads_at_a_distant_follower_never_wait() -> None:
         start(stage, Set(b"other%d" % number, b"v"), leader)
         stage.wait(0.01)
         assert timed(stage, lambda: stage.read(b"k", holder)) == 0
+
+
+def test_node_with_repeated_pauses_delays_no_writes_while_it_is_slow() -> None:
+    """It keeps up between its pauses, so its leader would grant it a lease before each."""
+    stage = Stage(groups=1, reads="lease")
+    leader, holder = stage.leader(0), stage.followers(0)[0]
+    process, health = stage.cluster.process(holder), stage.node(holder).health
+    assert process is not None
+
+    def write_during_pause() -> float:
+        for _ in range(3):
+            stage.read(b"k", holder)
+            stage.wait(0.5)
+        process.pause()
+        delay_s = timed(stage, lambda: stage.set(b"k", b"v", leader))
+        stage.wait(0.2 - delay_s)
+        process.resume()
+        return delay_s
+
+    delays_s = [write_during_pause() for _ in range(8)]
+    assert health.slow
+    assert delays_s[0] > LEASE_S / 2
+    assert max(delays_s[-3:]) < PROMPT_S
+    stage.until(lambda: not health.slow, 30.0)
+    take_lease(stage, holder)
