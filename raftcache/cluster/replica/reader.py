@@ -81,8 +81,11 @@ class Reader:
         replica.idle = False
         if not (self._is_fresh(max_staleness_s) if is_stale else self._is_leased(ops)):
             return None
+        table = replica.machine.cache.table
+        hits, misses = table.hits, table.misses
         results, needs_expiry = self._query(ops, replica.clock.now_ms())
         if replica.machine.long_replies.take() or (needs_expiry and not is_stale):
+            table.hits, table.misses = hits, misses  # ``submit`` repeats the reads
             return None
         if not is_stale:
             replica.metrics.lease_reads += len(ops)

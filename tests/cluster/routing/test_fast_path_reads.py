@@ -92,6 +92,22 @@ def test_read_is_counted_and_limited(via: str) -> None:
     assert (metrics.read_seconds.count - before, metrics.follower_reads) == (1, via == "n2")
 
 
+def test_declined_lease_read_counts_no_hit_or_miss() -> None:
+    stage = Stage(groups=1, durable=False, reads="lease")
+    follower = stage.followers(0)[0]
+    replica = stage.node(follower).replicas[0]
+    stage.set(b"k", b"v")
+    stage.set(b"brief", b"v", ttl_ms=60_000)
+    Read(stage, follower).result()
+    stage.until(lambda: replica.raft.leases.valid)
+    ops, before = CommandBatch([Get(b"k"), Get(b"brief")]), replica.machine.stats
+    with patch.object(replica.clock, "now_ms", return_value=replica.clock.now_ms() + 60_000):
+        assert replica.reader.read_now(replica.arc, ops, BatchKind.READ, None) is None
+    assert replica.machine.stats == before
+    assert replica.reader.read_now(replica.arc, ops, BatchKind.READ, None)
+    assert replica.machine.stats.hits == before.hits + 2
+
+
 def test_read_ends_at_its_deadline(stage: Stage) -> None:
     with patch.object(stage.node().replicas[0].raft.reads, "confirm") as confirm:
         read = Read(stage, "n1", timeout_s=0.05)
