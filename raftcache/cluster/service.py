@@ -19,6 +19,7 @@ from raftcache.cache.keyspace.ring import Arc, halves
 from raftcache.cache.ops import ARC_SPLIT, Atomic, Idempotent, Read, Result, Write
 from raftcache.cluster.backup.coordinator import BackupCoordinator
 from raftcache.cluster.batches import Callers, FinishCallback
+from raftcache.cluster.control.agreement import SettingsAgreement
 from raftcache.cluster.control.bootstrap import Bootstrap
 from raftcache.cluster.control.budgets import Budgets
 from raftcache.cluster.control.decommission import RemovalClient
@@ -76,6 +77,7 @@ class Service(Protocol):
     watches: Watches
 
     # Components for administration.
+    agreement: SettingsAgreement
     backups: BackupCoordinator
     balancer: LeaderBalancer
     bootstrapper: Bootstrap

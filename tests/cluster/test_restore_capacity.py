@@ -1,0 +1,51 @@
+"""The capacity check that precedes a restore, against what the groups then accept."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from jepsen_like.simulation.cluster import SMALL_MEMORY
+from raftcache.cache.engine.records import StringRecord, encode_page
+from raftcache.cache.ops import Restore, Status
+from raftcache.tools.backup.restore import RestoreRequirements
+from raftcache.tools.errors import BackupError
+from tests.support.cluster.stage import Stage
+from tests.support.http.simulated_client import PendingRequest, close_requests
+
+__all__ = ["close_requests"]
+pytestmark = pytest.mark.usefixtures("close_requests")
+
+
+@pytest.mark.parametrize(
+    ("settings", "percent", "fits"),
+    [
+        ({"reads": "quorum"}, 97, True),
+        ({"reads": "lease"}, 97, False),
+        ({"reads": "lease"}, 93, True),
+        ({"reads": "lease", "policy": "noeviction"}, 97, True),
+        ({"near_cache_prefixes": ("near:",)}, 97, False),
+    ],
+)
+def test_capacity_check_predicts_the_restore(
+    settings: dict[str, Any], percent: int, fits: bool
+) -> None:
+    stage = Stage(groups=1, durable=False, max_memory=SMALL_MEMORY, **settings)
+    request = PendingRequest(stage, "n1", "/v1/restore")
+    assert request.status() == 200
+    target = json.loads(request.data.partition(b"\r\n\r\n")[2])
+    cache = stage.node().replicas[0].machine.cache
+    value = bytes(cache.table.budget // 100 - cache.cost(b"00", 0))
+    requirements, statuses = RestoreRequirements(target), set()
+    for number in range(percent):
+        record = StringRecord(b"%02d" % number, 0, value)
+        requirements.add(page := encode_page([record]), [record])
+        statuses.add(stage.write(Restore(record.key, page, False, b"")).status)
+    assert statuses == ({Status.OK} if fits else {Status.OK, Status.OUT_OF_MEMORY})
+    if fits:
+        requirements.check(target, evict=False)
+    else:
+        with pytest.raises(BackupError, match="does not fit"):
+            requirements.check(target, evict=False)
