@@ -71,7 +71,6 @@ from raftcache.cluster.replica.reserve import MemoryReserve
 from raftcache.cluster.replica.touches import TokenBucket
 from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.router import Router
-from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.status import StatusReporter
 from raftcache.cluster.status_schema import ClusterStatus
@@ -108,10 +107,7 @@ from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity
 RECENT_LOG_BYTES: Final = 1024 * 1024
 """Fully replicated log kept in memory across all groups, small enough for the CPU cache."""
 
-_READ_KINDS: Final = {
-    Consistency.LINEARIZABLE: BatchKind.READ,
-    Consistency.STALE: BatchKind.STALE_READ,
-}
+_READ: Final = BatchKind.READ  # faster than looking up the member
 _log = structlog.get_logger()
 
 
@@ -605,10 +601,11 @@ class Node:
         arc: Arc | None = None,
         group: int | None = None,
         slots: SlotMap | None = None,
-        consistency: Consistency = Consistency.LINEARIZABLE,
+        stale: bool = False,
         max_staleness: float | None = None,
     ) -> None:
-        kind, finish = _READ_KINDS[consistency], sample(self.usage.traffic, ops, finish)
+        kind = BatchKind.STALE_READ if stale else _READ
+        finish = sample(self.usage.traffic, ops, finish)
         self.router.submit(context, ops, finish, group, max_staleness, kind, arc=arc, slots=slots)
 
     def submit_batch(
@@ -667,13 +664,12 @@ class Node:
         self,
         context: RequestContext,
         key: bytes,
-        consistency: Consistency = Consistency.LINEARIZABLE,
+        *,
+        stale: bool = False,
         max_staleness: float | None = None,
     ) -> asyncio.Future[Result]:
         future, finish = self._future()
-        self.submit(
-            context, (Get(key),), finish, consistency=consistency, max_staleness=max_staleness
-        )
+        self.submit(context, (Get(key),), finish, stale=stale, max_staleness=max_staleness)
         return future
 
     def batch(

@@ -9,7 +9,6 @@ may still be). They do so earlier if the Raft group has no leader and is unlikel
 from __future__ import annotations
 
 import asyncio
-import enum
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
@@ -45,15 +44,6 @@ from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.coroutines import Reply, start_with_callback, start_with_reply
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.tick import Tick
-
-
-class Consistency(enum.Enum):
-    """Consistency level of a read."""
-
-    LINEARIZABLE = "linearizable"
-    """The read observes every write that any node acknowledged before it began (ReadIndex)."""
-    STALE = "stale"
-    """The read is served by any replica. ``max_staleness`` bounds the age of its state."""
 
 
 class Service(Protocol):
@@ -115,10 +105,11 @@ class Service(Protocol):
         self,
         context: RequestContext,
         key: bytes,
-        consistency: Consistency = Consistency.LINEARIZABLE,
+        *,
+        stale: bool = False,
         max_staleness: float | None = None,
     ) -> asyncio.Future[Result]:
-        """Read ``key``. ``max_staleness`` bounds the age of a ``STALE`` read, in seconds."""
+        """Read ``key``. ``stale`` and ``max_staleness`` are as in ``submit``."""
         ...
 
     def batch(
@@ -144,7 +135,7 @@ class Service(Protocol):
         arc: Arc | None = None,
         group: int | None = None,
         slots: SlotMap | None = None,
-        consistency: Consistency = Consistency.LINEARIZABLE,
+        stale: bool = False,
         max_staleness: float | None = None,
     ) -> None:
         """Submit operations and call ``finish`` once with the results, possibly before returning.
@@ -156,6 +147,7 @@ class Service(Protocol):
             group: The target of operations that do not depend on which keys it has.
             slots: The slot map with which the operations were planned, or an older one. Required
                 if the caller has found a command's keys to share a group, and has waited since.
+            stale: Whether any replica may serve the reads. Otherwise, they are linearizable.
             max_staleness: If given, a local replica at most this many seconds behind may serve the
                 reads of a group to which the request does not write.
         """

@@ -27,7 +27,6 @@ from raftcache.cache.ops import Effects, Get, Result, Status
 from raftcache.cluster.batches import PartialResults
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.request_context import RequestContext
-from raftcache.cluster.service import Consistency
 
 Finish = Callable[[Sequence[Result]], None]
 EXTRA_READS: Final = (0, 0, 2, 3)
@@ -177,7 +176,7 @@ class StateChecker:
         **options: Any,
     ) -> None:
         bounded = options.get("max_staleness") is not None
-        if not bounded and options.get("consistency") is not Consistency.STALE:
+        if not bounded and not options.get("stale"):
             finish = self._linearizable(node, ops, finish)
         submit(context, ops, self._counted(ops, finish), **options)
 

@@ -12,7 +12,6 @@ from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Incr, Result, Set, Status
 from raftcache.cluster.replica import proposer
 from raftcache.cluster.request_context import RequestContext
-from raftcache.cluster.service import Consistency
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 
@@ -190,7 +189,7 @@ def test_isolated_follower_serves_only_unbounded_stale_reads(stage: Stage) -> No
     stage.wait(1.0)
     assert stage.stale(key, follower).value == b"old"
     node = stage.node(follower)
-    bounded = node.read(RequestContext(node.now() + 0.5), key, Consistency.STALE, 0.1)
+    bounded = node.read(RequestContext(node.now() + 0.5), key, stale=True, max_staleness=0.1)
     assert stage.result(bounded).status is Status.UNAVAILABLE
 
 

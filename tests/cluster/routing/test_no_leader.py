@@ -12,7 +12,6 @@ from jepsen_like.simulation.cluster import Cluster
 from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.cache.ops import Atomic, Get, Idempotent, Incr, Result, Scan, Set, Status
 from raftcache.cluster.request_context import RequestContext
-from raftcache.cluster.service import Consistency
 from tests.support.cluster.stage import Stage
 
 LONG_S = 30.0
@@ -164,7 +163,7 @@ def test_stale_read_in_progress_survives_the_timer_without_a_leader() -> None:
     node = stage.node(via := stage.followers(0)[0])
     stage.isolate(via)
     stage.wait(5.0)
-    read = node.read(RequestContext(node.now() + LONG_S), stage.key_of(0), Consistency.STALE)
+    read = node.read(RequestContext(node.now() + LONG_S), stage.key_of(0), stale=True)
     node.router.on_timer()
     assert stage.result(read).status is Status.NOT_FOUND
 

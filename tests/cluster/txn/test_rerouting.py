@@ -32,7 +32,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.replica.split import Split
 from raftcache.cluster.request_context import RequestContext
-from raftcache.cluster.service import Consistency, submit_to_arcs
+from raftcache.cluster.service import submit_to_arcs
 from raftcache.cluster.slots import UNSPLIT, SlotMap
 from raftcache.compat.redis.evaluation import cross_group_overlay
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
@@ -206,7 +206,7 @@ def test_confirmed_reads_see_a_later_write_to_the_child(via: str) -> None:
     key = stage.key_of(CHILD)
     stage.set(key, b"old")
     with delayed(stage.node(via).replicas[PARENT].reader, "serve"):
-        reads = [submit(stage, via, Get(key), consistency=each) for each in Consistency]
+        reads = [submit(stage, via, Get(key), stale=each) for each in (False, True)]
         reads.append(submit(stage, via, Get(key), max_staleness=1.0))
         split(stage)
         stage.set(key, b"new")

@@ -10,7 +10,6 @@ from urllib.parse import urlencode
 import pytest
 
 from raftcache.cache.ops import CLIENT_STATUSES, INT64_MAX, INT64_MIN, Idempotent, Incr, Set, Status
-from raftcache.cluster.service import Consistency
 from tests.support.http.server import RunningServer
 
 
@@ -217,19 +216,19 @@ async def test_other_methods_are_405_with_allow(http: RunningServer, method: str
 
 
 @pytest.mark.parametrize(
-    ("query", "consistency", "staleness"),
+    ("query", "stale", "staleness"),
     [
-        ("", Consistency.LINEARIZABLE, None),
-        ("?consistency=linearizable", Consistency.LINEARIZABLE, None),
-        ("?consistency=stale", Consistency.STALE, None),
-        ("?consistency=stale&max_staleness=250ms", Consistency.STALE, 0.25),
+        ("", False, None),
+        ("?consistency=linearizable", False, None),
+        ("?consistency=stale", True, None),
+        ("?consistency=stale&max_staleness=250ms", True, 0.25),
     ],
 )
 async def test_get_uses_requested_consistency(
-    http: RunningServer, query: str, consistency: Consistency, staleness: float | None
+    http: RunningServer, query: str, stale: bool, staleness: float | None
 ) -> None:
     await http.send("GET", f"/v1/keys/k{query}")
-    assert http.service.reads[-1][2:] == (consistency, staleness)
+    assert http.service.reads[-1][2:] == (stale, staleness)
 
 
 @pytest.mark.parametrize("query", ["consistency=lease", "max_staleness=1s", "consistency="])

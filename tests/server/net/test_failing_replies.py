@@ -9,7 +9,6 @@ from raftcache.cache.ops import Set
 from raftcache.cluster.messages import ForwardReply
 from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.forwarder import Forwarder
-from raftcache.cluster.service import Consistency
 from tests.support.cluster.stage import Stage
 from tests.support.server.connections import MEMCACHED_PORT, PortClient
 
@@ -48,7 +47,7 @@ def test_reply_failure_affects_only_its_client(port: int, monkeypatch: pytest.Mo
     client = PortClient(stage, port)
     monkeypatch.setattr(function, broken)
     node.process.call_soon(client.connection.data_received, sent % b"k")
-    other = node.read(RequestContext(node.now() + 1.0), b"k", Consistency.LINEARIZABLE)
+    other = node.read(RequestContext(node.now() + 1.0), b"k")
     assert stage.result(other).value == b"v"
     stage.wait(0.1)
     assert error in client.received_commands()

@@ -17,7 +17,6 @@ from raftcache.cache.ops import Get, Incr, Set, Status
 from raftcache.cluster.messages import RemoveRequest
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.request_context import RequestContext
-from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
 from raftcache.runtime.buggify import simulated
 from tests.support.cluster.stage import Stage
@@ -139,9 +138,7 @@ def test_bounded_staleness_spans_handoff(marks: Marks) -> None:
     stage.wait(0.3)
     node = stage.node("n3")
     assert node.topology.slots.groups == 1
-    reading = node.read(
-        RequestContext(node.now() + 5), MOVED, consistency=Consistency.STALE, max_staleness=0.2
-    )
+    reading = node.read(RequestContext(node.now() + 5), MOVED, stale=True, max_staleness=0.2)
     stage.cluster.network.heal()
     assert stage.result(reading).value == b"new"
 

@@ -12,7 +12,6 @@ from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.cache.ops import Get, Read, Result, Scan, Set, Write, decode_keys
 from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES
 from raftcache.cluster.request_context import RequestContext
-from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.topology import Topology
 from raftcache.config import Member
@@ -145,7 +144,7 @@ class Stage:
         return self.result(node.read(RequestContext(node.now() + TIMEOUT_S), key, **options))
 
     def stale(self, key: bytes, via: str, bound_s: float | None = None) -> Result:
-        return self.read(key, via, consistency=Consistency.STALE, max_staleness=bound_s)
+        return self.read(key, via, stale=True, max_staleness=bound_s)
 
     def batch(
         self, ops: Sequence[Get | Write], via: str = "n1", *, atomic: bool = False

@@ -29,7 +29,6 @@ from raftcache.cluster.messages import RemoveReply, RemoveRequest
 from raftcache.cluster.replica.scans import scan_steps
 from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.client_memory import ClientMemory
-from raftcache.cluster.service import Consistency
 from raftcache.cluster.slots import SlotMap
 from raftcache.cluster.status_schema import (
     ClusterStatus,
@@ -76,7 +75,7 @@ class FakeService:
         self.fail_with: Status | None = None
         self.reason: str | None = None
         self.held: list[tuple[asyncio.Future[Result], Result]] | None = None
-        self.reads: list[tuple[bytes, float, Consistency, float | None]] = []
+        self.reads: list[tuple[bytes, float, bool, float | None]] = []
         self.writes: list[tuple[Write, float]] = []
         self.batches: list[tuple[list[Read | Write], bool]] = []
         self.transfers: list[tuple[int, str | None]] = []
@@ -149,10 +148,11 @@ class FakeService:
         self,
         context: RequestContext,
         key: bytes,
-        consistency: Consistency = Consistency.LINEARIZABLE,
+        *,
+        stale: bool = False,
         max_staleness: float | None = None,
     ) -> asyncio.Future[Result]:
-        self.reads.append((key, context.deadline, consistency, max_staleness))
+        self.reads.append((key, context.deadline, stale, max_staleness))
         return self._result_future(self._apply(Get(key)))
 
     def submit(
@@ -167,7 +167,7 @@ class FakeService:
     ) -> None:
         (op,) = ops
         if isinstance(op, Get):
-            self.reads.append((op.key, context.deadline, Consistency.LINEARIZABLE, max_staleness))
+            self.reads.append((op.key, context.deadline, False, max_staleness))
         else:
             self.writes.append((cast(Write, op), context.deadline))
         future = self._result_future(self._apply(op))

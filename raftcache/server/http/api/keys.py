@@ -26,7 +26,6 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
 )
 from raftcache.cache.result_views import RefreshLeaseResult
-from raftcache.cluster.service import Consistency
 from raftcache.server.http.api.leases import LEASE_HEADER, HolderId, read_with_lease
 from raftcache.server.http.api.watch import read_blocking
 from raftcache.server.http.conditions import (
@@ -369,7 +368,7 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         raise bad_request("recache_owner requires recache.")
     if query.consistency == "stale":
         max_staleness_s = None if query.max_staleness is None else query.max_staleness / 1000
-        result = await service.read(context, key, Consistency.STALE, max_staleness_s)
+        result = await service.read(context, key, stale=True, max_staleness=max_staleness_s)
     elif query.max_staleness is not None:
         raise bad_request("max_staleness requires consistency=stale.")
     elif query.wait:
