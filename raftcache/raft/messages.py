@@ -134,7 +134,7 @@ class Vote(GroupMessage, tag=4):
 
     term: int
     incarnations: dict[str, int]
-    promises_ms: dict[str, int] = {}
+    promises_ms: dict[str, int]
     """The time for which each node may still hold a read lease (see ``leases``)."""
 
 

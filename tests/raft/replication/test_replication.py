@@ -104,7 +104,7 @@ def test_vote_from_earlier_term_is_ignored() -> None:
     c.drop("b", "c")
     c["b"].group.election.campaign()
     for voter in "ac":
-        c["b"].group.on_message(voter, wire.Vote(GROUP, c["b"].term - 1, {}))
+        c["b"].group.on_message(voter, wire.Vote(GROUP, c["b"].term - 1, {}, {}))
     c.run_pending()
     assert not c["b"].is_leader
 
