@@ -12,6 +12,7 @@ resent: if replies are late, the group joins another round, in which a leader ch
 ``docs/development/request-paths.md`` has the safety argument.
 
 Checks also carry the leader's promises, so a round makes them known to a quorum (see ``leases``).
+Times are on the ``boottime`` clock, because a replica's staleness includes a suspend.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class GroupReads:
         """The arguments of ``_finish_when_applied`` for the reads that wait there."""
         self._failed: list[ReadCallback] = []
         self._fresh_at = NEVER
-        """This replica has applied every entry committed before this monotonic time."""
+        """This replica has applied every entry committed before this time."""
         self._progress, self._stalled_at = (0, NEVER), math.inf
         """The applied index and ``_fresh_at``, and since when reads have waited for a change."""
         self._voters: frozenset[str] = frozenset()
@@ -111,7 +112,7 @@ class GroupReads:
             self.confirm(callback)
 
     def is_fresh(self, max_staleness_s: float) -> bool:
-        return self._runtime.now() - self._fresh_at <= max_staleness_s
+        return self._runtime.boottime() - self._fresh_at <= max_staleness_s
 
     def wait_for_index(self, index: int, callback: ReadCallback) -> None:
         """Complete a read at ``index``, which does not show that this replica is fresh."""
@@ -268,7 +269,7 @@ class GroupReads:
 
     def on_timer(self) -> None:
         """Retry if the last round is overdue, because a recovering replica may have ignored it."""
-        now = self._runtime.now()
+        now = self._runtime.boottime()
         self._fail_if_stalled(now)
         if self._rounds and now - self._rounds[-1].started >= self._options.heartbeat_s:
             self._retry()

@@ -45,7 +45,7 @@ class ReadRounds:
     def _begin_round(self) -> dict[str, wire.ReadRound]:
         joining, self._joining = self._joining, {}
         self._last_id = round_id = self._last_id + 1
-        now = self._runtime.now()
+        now = self._runtime.boottime()
         messages: dict[str, wire.ReadRound] = {}
         for reads in joining:
             reads.begin_round(round_id, now, messages)
@@ -57,7 +57,7 @@ class ReadRounds:
         self._hedged[reads] = None
 
     def _hedge(self) -> None:
-        now = self._runtime.now()
+        now = self._runtime.boottime()
         delays = {reads: delay_s for reads in self._hedged if (delay_s := reads.hedge(now))}
         self._hedged = dict.fromkeys(delays)
         if delays:

@@ -398,6 +398,19 @@ def test_staleness_counts_from_the_read_index_request() -> None:
     assert c["b"].read_bounded(0.05).confirmed is None
 
 
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_staleness_includes_a_suspend(name: str) -> None:
+    c = RaftCluster()
+    c.elect("a")
+    read = c[name].read_bounded(0.1)
+    c.until(lambda: read.confirmed is True)
+    process = c[name].runtime.process
+    process.pause()
+    c.pass_time(0.2)
+    process.clock.discount(0.2)
+    assert not c[name].group.reads.is_fresh(0.1)
+
+
 def test_isolated_follower_does_not_exceed_staleness_bound() -> None:
     c = RaftCluster()
     assert c.elect().name == "a"
