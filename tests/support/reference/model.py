@@ -436,7 +436,7 @@ class ReferenceModel(SessionModel):
             for half in (self, child):
                 half._revive_all()
                 half._classify(rule)
-        if op.divides_budget:
+        if op.divides_budget and total > share:  # a budget of 0 would mean no limit
             self.settings = replace(self.settings, budget_bytes=total - share)
 
     def _adopt(self, handoff: ReferenceModel) -> None:
