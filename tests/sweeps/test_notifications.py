@@ -150,11 +150,11 @@ async def test_write_waits_for_the_near_cache(world: World) -> None:
     dropped = asyncio.create_task(drop_copy())
     async with world.swept() as client:
         valid_until, response = world.now, await client.response(read)
-        if not failed(response) and (lease := response.headers.get(b"raftcache-lease")):
+        if lease := not failed(response) and response.headers.get(b"raftcache-lease"):
             valid_until += int(lease.split()[1]) / 1000
-        else:
-            assert world.struck_at <= world.now, "no lease was granted"
         reply = await client.redis(f"INCR {key}")
+        # A split stops grants once its entry is proposed, but strikes when that is applied.
+        assert lease or world.struck_at <= world.now, "no lease was granted"
         assert failed(reply) or dropped.done() or world.now > valid_until, "the copy is stale"
         dropped.cancel()
     check_outcome(reply, await world.values(key), before=[0], after=[1])
