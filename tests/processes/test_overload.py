@@ -59,10 +59,14 @@ PROBE_TIMEOUT_S, PROBE_FAILURE_THRESHOLD = 5, 6
 
 
 def cases(*regular: tuple[str, str]) -> Any:
-    """Run a test for each protocol and transport. All but ``regular`` are in the nightly tier."""
-    matrix = itertools.product(("http", "resp", "memcached"), ("tcp", "tls"))
-    values = [case if case in regular else nightly(*case) for case in matrix]
-    return pytest.mark.parametrize(("protocol", "transport"), values)
+    """Run a test for each protocol and transport, and once with lease reads.
+
+    All cases but ``regular`` are in the nightly tier.
+    """
+    matrix = itertools.product(("http", "resp", "memcached"), ("tcp", "tls"), ["quorum"])
+    values = [case if case[:2] in regular else nightly(*case) for case in matrix]
+    values.append(nightly("http", "tcp", "lease"))
+    return pytest.mark.parametrize(("protocol", "transport", "reads"), values)
 
 
 def reserve(stack: ExitStack, pids: list[int], cores: float) -> None:
@@ -73,11 +77,12 @@ def reserve(stack: ExitStack, pids: list[int], cores: float) -> None:
 
 
 @pytest.fixture
-def cluster(transport: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
+def cluster(transport: str, reads: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
     """Three nodes with their data on tmpfs, because a busy disk would move leaders."""
     monkeypatch.setenv("RAFTCACHE_PASSWORD", PASSWORD)
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         spec = replace(DEFAULTS, directory=Path(directory), tls=transport == "tls")
+        spec = replace(spec, settings={**spec.settings, "reads": reads})
         with LocalCluster(spec) as cluster:
             cluster.wait_until_ready()
             yield cluster
@@ -239,7 +244,7 @@ def urllib3_pool(stack: ExitStack, cluster: LocalCluster) -> Callable[[], object
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("transport", ["tls"])
+@pytest.mark.parametrize(("transport", "reads"), [("tls", "quorum")])
 @pytest.mark.parametrize(("protocol", "library"), [("resp", redis_py), ("http", urllib3_pool)])
 def test_library_resumes_after_pause(
     cluster: LocalCluster, capacity: float, library: Any, monkeypatch: pytest.MonkeyPatch
