@@ -338,6 +338,16 @@ def load_schedule(arguments: argparse.Namespace) -> tuple[Fault, ...] | None:
         raise UsageError(f"--schedule: {error}") from None
 
 
+def parse_settings(texts: Sequence[str]) -> dict[str, str]:
+    settings = {}
+    for text in texts:
+        name, separator, value = text.partition("=")
+        if not separator:
+            raise UsageError(f"--setting {text}: expected NAME=VALUE")
+        settings[name] = value
+    return settings
+
+
 def build_options(
     arguments: argparse.Namespace, scheduled: Sequence[Fault] | None
 ) -> SystemOptions:
@@ -348,11 +358,7 @@ def build_options(
         for name, feature in FEATURES.items():
             if not {name, "features", "all"}.isdisjoint(names):
                 settings |= feature.settings
-    for text in arguments.setting:
-        name, separator, value = text.partition("=")
-        if not separator:
-            raise UsageError(f"--setting {text}: expected NAME=VALUE")
-        settings[name] = value
+    settings |= parse_settings(arguments.setting)
     if arguments.groups is not None and not 1 <= arguments.groups <= MAX_GROUPS:
         raise UsageError(f"--groups must be between 1 and {MAX_GROUPS}")
     families = _split(arguments.faults)

@@ -24,12 +24,14 @@ from typing import Any, Final, cast
 
 import uvloop
 
+from jepsen_like.clients.connection import TlsAddress
 from jepsen_like.clients.http_connection import HttpConnection
+from jepsen_like.clients.pool import PooledClients
 from jepsen_like.clients.python_client import PythonClient
 from jepsen_like.clients.target import Client, OutcomeUnknown, Rejected
 from jepsen_like.clients.workloads import PYTHON
 from jepsen_like.faults.partitions import CutMode
-from jepsen_like.live.command import report_error, show_progress
+from jepsen_like.live.command import parse_settings, report_error, show_progress
 from jepsen_like.live.run import LiveRun
 from jepsen_like.live.system import FaultKind, Link, StartError, SystemOptions
 from jepsen_like.live.systems.proxy import ProxyNetwork
@@ -42,6 +44,7 @@ from jepsen_like.workloads.counters import CounterClient, WrongReplyError
 from raftcache.client import Unavailable
 from raftcache.cluster.slots import SlotMap
 from raftcache.common.units import format_size, parse_size
+from raftcache.tools.errors import UsageError
 
 FAULTS: Final = {
     "dead-node": 4,
@@ -88,12 +91,18 @@ PAUSE_S: Final = 0.2
 MAX_PAUSE_S: Final = 1.0
 SOAK: Final = "soak"
 SOAK_S: Final = 3600.0
+MIN_EPISODE_S: Final = RESUME_LIMIT_S + 3
+"""The faults of a short soak test still outlast the time in which service must resume."""
 CHURN_PAUSE_S: Final = 0.02
 """Pause between the writes that replace the contents of the cache during a soak test."""
 CHURN_KEY_BYTES: Final = 1000
 """Long keys fill the watch history before memory is measured."""
 READERS, READ_PIPELINE = 4, 25
 """Connections for ``--reads``, and the reads in each of their pipelines."""
+STANDSTILL_S: Final = 2.0
+"""How long a soak test pauses all nodes, so that its pooled clients time out and reconnect."""
+MIN_POOLED_SUCCESS: Final = 0.95
+"""The share of the pooled clients' requests that must succeed from ``RESUME_LIMIT_S`` on."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -120,6 +129,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--reads", type=int, default=0, help="with --soak, further pipelined reads per second"
     )
+    parser.add_argument(
+        "--setting",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="setting for all nodes; may be repeated",
+    )
     parser.add_argument("--seed", type=int, default=0, help="seed for victims and operations")
     parser.add_argument("--checkout", type=Path, help="run the nodes from another checkout")
     parser.set_defaults(run=command)
@@ -137,6 +153,10 @@ def command(arguments: argparse.Namespace) -> int:
         return report_error("lasting", "--size and --rate must be positive")
     if arguments.reads < 0 or (arguments.reads and not arguments.soak):
         return report_error("lasting", "--reads must be positive, and requires --soak")
+    try:
+        arguments.settings = parse_settings(arguments.setting)
+    except UsageError as error:
+        return report_error("lasting", str(error))
     if arguments.soak:
         return _test(SOAK, arguments)
     statuses = [_test(fault, arguments) for fault in arguments.faults]
@@ -159,7 +179,7 @@ def _test(fault: str, arguments: argparse.Namespace) -> int:
         soak=arguments.soak,
     )
     try:
-        system = FullCluster(fault, plan.seconds, arguments.size, arguments.checkout)
+        system = FullCluster(fault, arguments)
         kind = partial(SoakRun, reads=arguments.reads) if plan.soak else LastingRun
         run = kind(system, plan, directory)
         outcome = uvloop.run(run.execute())
@@ -180,7 +200,8 @@ def _test(fault: str, arguments: argparse.Namespace) -> int:
 class FullCluster(RaftcacheSystem):
     """A cluster with default settings, whose workers use only protected keys."""
 
-    def __init__(self, fault: str, seconds: float, size: int, checkout: Path | None) -> None:
+    def __init__(self, fault: str, arguments: argparse.Namespace) -> None:
+        seconds, size, checkout = arguments.seconds, arguments.size, arguments.checkout
         nodes, spares = (3, 3) if fault == SOAK else (FAULTS[fault], 0)
         options = SystemOptions(
             nodes=nodes,
@@ -193,7 +214,7 @@ class FullCluster(RaftcacheSystem):
         super().__init__(options, ProxyNetwork(0, identify_sender if spares else None))
         if options.small_disks and FaultKind.FULL_DISK not in self.faults:
             raise StartError("mounting a tmpfs requires root")
-        self.fault = fault
+        self.fault, self._overrides = fault, arguments.settings
         self._seconds, self._max_memory = seconds, format_size(size)
         self.scale = math.ceil(size / SOAK_SIZE)
         """Factor for ``WAIT_LIMIT_S`` and for the writes that replace the cache's contents."""
@@ -205,12 +226,14 @@ class FullCluster(RaftcacheSystem):
                 "max_memory": self._max_memory,
                 "groups": self.groups,
                 "dead_node_timeout": f"{self._seconds / 6:.0f}s",  # the default in a one-hour test
+                **self._overrides,
             }
         return {
             "max_memory": self._max_memory,
             "dead_node_timeout": "10s",
             "zone": self.zones[node] if self.fault == "dead-zone" else None,
             "election_timeout": f"{5 * 2 * DELAY_S:g}s" if self.fault == "delay" else None,
+            **self._overrides,
         }
 
     def connect(self, node: str, protocol: str, *, protected: bool = True) -> Client:
@@ -477,16 +500,24 @@ class SoakRun(LastingRun):
         super().__init__(system, plan, directory)
         self.usage = UsageLog(plan.seconds, expands=True)
         self._reads, self._served_reads, self._hits = reads, 0, 0
+        invalid = partial(self.violation, "invalid response")
+        self._pool = PooledClients(self._http_addresses, self._recent, self._rng, invalid)
+
+    def _http_addresses(self) -> list[TlsAddress]:
+        return [cast(TlsAddress, self.system.address(x, "http")) for x in self.system.nodes]
 
     async def _inject(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             writers = (self._repeat(self._churn) for _ in range(self.system.scale))
             readers = (self._repeat(self._read) for _ in range(READERS if self._reads else 0))
-            jobs = (*writers, *readers, self._watch(), show_progress(self, verbose=False))
+            pool = self._pool.run(self.plan.rate)
+            jobs = (*writers, *readers, pool, self._watch(), show_progress(self, verbose=False))
             helpers = [tasks.create_task(job) for job in jobs]
             await self._run_episodes(minute_s=self.plan.seconds / 60)
             for helper in helpers:
                 helper.cancel()
+        if not self._pool.hits:
+            self.violation("no service during the fault", "no pooled client found its key")
         if self._reads:
             served, hits = self._served_reads / self.clock(), self._hits / self.clock()
             print(f"pipelined reads: {served:,.0f} served per second, {hits:,.0f} of them hits")
@@ -494,6 +525,7 @@ class SoakRun(LastingRun):
                 self.violation("no service during the fault", "no pipelined read found its key")
 
     async def _run_episodes(self, minute_s: float) -> None:
+        await self._episode("pause-all", minute_s)
         for fault in ("one-way-link", "slow-node", "stopped-node"):
             await self._episode(fault, 2 * minute_s)
         async with self.faults.fault("kill-all", "all"), self.faults.down(self.system.nodes):
@@ -511,6 +543,10 @@ class SoakRun(LastingRun):
         await self._episode("link", max(minute_s, self.plan.seconds - self.clock()))
 
     async def _break(self, fault: str, ends: tuple[str, str], tasks: asyncio.TaskGroup) -> str:
+        if fault == "pause-all":
+            async with self.faults.paused(self.system.nodes):
+                await asyncio.sleep(STANDSTILL_S)
+            return "all"
         if fault == "stopped-node":
             await self._cleanup.enter_async_context(self.faults.down(ends[:1]))
             return ends[0]
@@ -520,6 +556,18 @@ class SoakRun(LastingRun):
             tasks.create_task(self.faults.admit(node))
             return node
         return await super()._break(fault, ends, tasks)
+
+    async def _observe(self, fault: str, seconds: float, probes: list[asyncio.Task[float]]) -> str:
+        pool, seconds = self._pool, max(seconds, MIN_EPISODE_S)
+        observed = asyncio.create_task(super()._observe(fault, seconds, probes))
+        await asyncio.wait([observed], timeout=RESUME_LIMIT_S)
+        pool.succeeded = pool.failed = 0
+        figures = await observed
+        total = pool.succeeded + pool.failed
+        outcome = f"{pool.failed:,} of {total:,} pooled requests failed"
+        if pool.succeeded < MIN_POOLED_SUCCESS * total:
+            self.violation("no service during the fault", outcome)
+        return f"{figures}, {outcome}"
 
     async def _has_split(self) -> bool:
         status = await self.system.status()
