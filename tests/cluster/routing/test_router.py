@@ -273,15 +273,18 @@ def test_non_replica_finds_new_leader_after_partition(
     assert five_nodes.node(via).peers.connected(five_nodes.node("n1").topology.placement[0][0])
 
 
-def test_write_is_not_sent_to_unresponsive_leader(five_nodes: Stage) -> None:
+@pytest.mark.parametrize("announced", [True, False])
+def test_write_is_not_sent_to_unresponsive_leader(five_nodes: Stage, announced: bool) -> None:
     """Such a write would end as ``UNKNOWN``. No request has been sent to the leader since the
     partition.
     """
     key, via = five_nodes.key_of(0), non_replica(five_nodes, 0)
     five_nodes.set(key, b"old", via)
+    node = five_nodes.node(via)
+    if not announced:
+        node.router.leaders.on_leader_report = lambda *_: None
     isolate_leader(five_nodes, 0)
     five_nodes.wait(2.0)
-    node = five_nodes.node(via)
     assert (
         five_nodes.result(node.write(RequestContext(node.now() + 0.5), Set(key, b"new"))).status
         is Status.OK
