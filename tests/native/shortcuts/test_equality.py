@@ -8,7 +8,7 @@ from itertools import product
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache import Machine
@@ -301,6 +301,7 @@ def test_eviction_order_of_large_table_matches_python(seed: int) -> None:
     st.lists(st.tuples(st.integers(0, 400), st.integers(0, 255)), max_size=3),
     st.binary(),
 )
+@example([], [(7, 5)], bytes(5))  # malformed receipts
 def test_corrupt_log_entries_are_handled_identically(
     log: list[LogCommand], damage: list[tuple[int, int]], tail: bytes
 ) -> None:

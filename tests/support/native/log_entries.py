@@ -14,6 +14,7 @@ def assert_applied_identically(data: bytes) -> None:
     """Assert that C and Python produce the same results and state for the entry ``data``."""
     try:
         entry = decode_entry(data)
+        Machine(table_type=Table).apply_payload(data, None)  # also decodes the receipts
     except ValueError:
         for machine in (Machine(), Machine(table_type=Table)):
             before = snapshot_of(machine)
