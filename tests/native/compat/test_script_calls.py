@@ -86,7 +86,11 @@ def test_script_commands_leak_no_references() -> None:
         assert all((overlay.evaluate(op).value or b"").startswith(b"*32") for op in ops)
         del overlay
         gc.collect()
-        sys._clear_type_cache()  # it retains the attribute names that C creates
+        # The type cache retains the attribute names that C creates.
+        if sys.version_info >= (3, 13):
+            sys._clear_internal_caches()
+        else:
+            sys._clear_type_cache()
         return sys.getallocatedblocks()
 
     counts = [blocks_after_scripts() for _ in range(4)]
