@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -49,6 +50,20 @@ def wait_for_writes(screen: Screen) -> None:
     wait_until(lambda: acknowledged() > target, "more writes are acknowledged")
 
 
+def pause_leader(screen: Screen) -> str:
+    """Return the paused node. The demo rejects the key while leadership moves between nodes."""
+    unseen = ""
+    for _ in range(5):
+        screen.until(r"ready +\d group")
+        screen.press("p")
+        found = screen.until(rf"^(n\d) .* paused|^{unseen}(\S+) No node of the demo is a leader")
+        if found[1]:
+            return found[1]
+        unseen += f"(?!{found[2]})"
+        time.sleep(1)  # so that the next rejection has another timestamp
+    raise AssertionError("the demo never found a leader")
+
+
 def test_demo_survives_kills_and_a_paused_leader(screen: Screen, tmp_path: Path) -> None:
     screen.press("demo", "Enter")
     pids = [node_pid(screen, node) for node in ("n1", "n2", "n3")]
@@ -62,9 +77,7 @@ def test_demo_survives_kills_and_a_paused_leader(screen: Screen, tmp_path: Path)
     screen.press("1", "2", "3")
     pids = [node_pid(screen, node) for node in ("n1", "n2", "n3")]
     wait_for_writes(screen)
-    screen.until(r"ready +\d group")
-    screen.press("p")
-    paused = screen.until(r"^(n\d) .* paused")[1]
+    paused = pause_leader(screen)
     wait_for_writes(screen)
     screen.press("p")
     node_pid(screen, paused)
