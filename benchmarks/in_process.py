@@ -119,6 +119,7 @@ class InProcessRuntime(AsyncioRuntime):
             # count.
             clock = iter(time.monotonic, None)
             self.now = map(operator.truediv, clock, itertools.repeat(slowdown)).__next__
+            self.boottime = self.now
             self.call_later = lambda delay, *call: call_later(delay * slowdown, *call)
 
     async def listen(

@@ -454,6 +454,7 @@ class FastPath:
         render_reply: Callable[[_Connection, bytes, list[Result]], bytes | tuple[object, ...]],
         at_end_of_tick: Callable[[Callable[[], None]], object],
         now: Callable[[], float],
+        boottime: Callable[[], float],
         max_key_bytes: int,
         max_value_bytes: int,
         max_response_bytes: int,

@@ -340,7 +340,7 @@ static PyObject *process_unparsed(Client *client)
  * process may have been suspended before it. Returns false on a Python error. */
 static int check_lease(const FastPath *fastpath, Client *client)
 {
-    PyObject *now = PyObject_CallNoArgs(fastpath->now);
+    PyObject *now = PyObject_CallNoArgs(fastpath->boottime);
     if (now == NULL)
         return 0;
     int valid = PyFloat_Check(now) && PyFloat_AS_DOUBLE(now) < fastpath->lease_until;
@@ -630,12 +630,12 @@ static PyTypeObject ClientType = {
 
 static PyObject *fastpath_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
-    static char *names[] = {"submit",        "render_reply",    "at_end_of_tick",     "now",
+    static char *names[] = {"submit",        "render_reply",    "at_end_of_tick",     "now", "boottime",
                             "max_key_bytes", "max_value_bytes", "max_response_bytes", NULL};
-    PyObject *submit, *render_reply, *at_end_of_tick, *now;
+    PyObject *submit, *render_reply, *at_end_of_tick, *now, *boottime;
     Py_ssize_t max_key_bytes, max_value_bytes, max_response_bytes;
-    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOOnnn", names, &submit, &render_reply, &at_end_of_tick, &now,
-                                     &max_key_bytes, &max_value_bytes, &max_response_bytes))
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "OOOOOnnn", names, &submit, &render_reply, &at_end_of_tick, &now,
+                                     &boottime, &max_key_bytes, &max_value_bytes, &max_response_bytes))
         return NULL;
     FastPath *fastpath = (FastPath *)type->tp_alloc(type, 0);
     if (fastpath == NULL)
@@ -646,6 +646,7 @@ static PyObject *fastpath_new(PyTypeObject *type, PyObject *args, PyObject *keyw
     Py_SETREF(fastpath->render_reply, Py_NewRef(render_reply));
     Py_SETREF(fastpath->at_end_of_tick, Py_NewRef(at_end_of_tick));
     Py_SETREF(fastpath->now, Py_NewRef(now));
+    Py_SETREF(fastpath->boottime, Py_NewRef(boottime));
     Py_SETREF(fastpath->hosts, PySet_New(NULL));
     Py_SETREF(fastpath->date, PyBytes_FromString(""));
     Py_SETREF(fastpath->led_groups, PyByteArray_FromStringAndSize(NULL, MAX_GROUPS));

@@ -5,9 +5,10 @@ Every node authorizes its clients with a local copy, which it also saves in its 
 
 **Lease.** A node sends the leader of group 0 a request to confirm that its copy is up to date, and
 the leader replies after a linearizable read. The copy is then valid (``current``) for
-``acl_lease``, measured from the *sending* of that request. Input from clients is processed only
-after ``check_lease``. A node that changes the table notifies all other nodes and waits until they
-have reloaded it and have drained the requests that it revokes (see ``routing.revocation``).
+``acl_lease``, measured from the *sending* of that request on the ``boottime`` clock, which counts a
+system suspend. Input from clients is processed only after ``check_lease``. A node that changes the
+table notifies all other nodes and waits until they have reloaded it and have drained the requests
+that it revokes (see ``routing.revocation``).
 
 **Loss of the log.** Group 0 may restart empty, or return to an older state in a forced recovery.
 Each table therefore has a version, and a node never replaces its copy with an older one. After such
@@ -128,7 +129,7 @@ class UserStore:
     ) -> None:
         self._runtime, self._peers, self._router = peers.runtime, peers, router
         self._replicas, self._topology, self._clock = replicas, topology, clock
-        self._now, self._file = self._runtime.now, file
+        self._now, self._boottime, self._file = self._runtime.now, self._runtime.boottime, file
         self._lease_s = settings.acl_lease * (1.0 - settings.max_clock_drift)
         self.table = UserTable.decode(b"".join(file.read()) if file is not None else b"")
         """The newest version of the ACL user table that this node has received."""
@@ -138,12 +139,13 @@ class UserStore:
         self.starting_until = math.inf
         self.on_change: Callable[[], None] = lambda: None
         """Called when ``table`` or ``current`` changes."""
-        self._valid_until = -math.inf
+        self._valid_until = self._renew_at = -math.inf
+        """The ``boottime`` at which the lease ends, and at which its renewal is due."""
         self._has_users = self.table.version > NO_USERS
         """Whether this node or any peer has seen a user table that contains ACL users."""
         # Random, so that replies to an earlier process of this node are ignored.
         self._first_request = self._next_request = self._runtime.random.getrandbits(62)
-        self._requested_at = self._renew_at = -math.inf
+        self._requested_at = -math.inf
         self._peer_versions: dict[str, int] = {}
         """The latest user table version reported by each connected peer."""
         self._surveyed: dict[str, int] = {}
@@ -166,12 +168,12 @@ class UserStore:
     # -- the lease
 
     def check_lease(self) -> float:
-        """Clear ``current`` if the lease has expired, and return the time at which it ends.
+        """Clear ``current`` if the lease has expired, and return the ``boottime`` of its end.
 
         Call this between reading client input and acting on it. A timer is not enough, because a
         process that was suspended may read its sockets before its timers run.
         """
-        if self.current and self._now() >= self._valid_until:
+        if self.current and self._boottime() >= self._valid_until:
             mark("ACL lease expired")
             self.current, self.starting_until = False, self._now() + self._grace_s
             self.on_change()
@@ -179,7 +181,7 @@ class UserStore:
 
     def _renew(self, since: float) -> None:
         self._valid_until = max(self._valid_until, since + self._lease_s)
-        if not self.current and self._now() < self._valid_until:
+        if not self.current and self._boottime() < self._valid_until:
             self.current = True
             self.on_change()
             self._resume_waiting()
@@ -214,13 +216,13 @@ class UserStore:
         """Renew the lease, restore a lost table and end waits."""
         self.check_lease()
         now = self._now()
-        renewal_due = self._has_users and now >= self._renew_at
+        renewal_due = self._has_users and self._boottime() >= self._renew_at
         if self.current and not (self._topology.control_due or self._readers or renewal_due):
             return
         self._adopt_logged()
         was_current = self._valid_until > -math.inf
         if was_current and not self._has_users and (self.current or now >= self.starting_until):
-            self._renew(now)
+            self._renew(self._boottime())
         if (leader := self._leader) is not None and not self._is_complete(leader):
             self._write_back(leader)
         else:
@@ -248,12 +250,12 @@ class UserStore:
         self._next_request += 1
         version, _, _, digest = self.table
         return UsersRequest(
-            self._next_request - 1, self._now(), version, digest, self._needs_replies
+            self._next_request - 1, self._boottime(), version, digest, self._needs_replies
         )
 
     def _send_request(self) -> None:
         request = self._request()
-        self._requested_at = request.sent
+        self._requested_at = self._now()
         broadcast(self._peers, request)
         self._confirm_as_leader(self._topology.node, request)
 

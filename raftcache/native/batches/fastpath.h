@@ -62,7 +62,7 @@ typedef struct {
             /* RESP, for ``compat/snapshot_read.h``: ``known_versions()`` returns a list with a version for each
              * group. ``fall_back(client, text)`` hands already parsed commands back to Python. */
             PyObject *known_versions, *fall_back;
-            PyObject *at_end_of_tick, *now;
+            PyObject *at_end_of_tick, *now, *boottime;
             /* ``SlotMap.native``, or None for a single group. */
             PyObject *group_of_slot;
             /* HTTP: the set of previously accepted Host values, and the current Date value. */
@@ -72,7 +72,7 @@ typedef struct {
             /* Bytearray with a flag for each group that this node leads. */
             PyObject *led_groups;
         };
-        PyObject *objects[14];
+        PyObject *objects[15];
     };
     /* Clients whose buffered input is parsed in the next tick. They waited for replies or yielded to other clients. */
     PyObject *resumed;
@@ -83,7 +83,7 @@ typedef struct {
     uint32_t groups;
     /* HTTP: whether requests with a sampled trace go to Python, which creates their spans. */
     char traces;
-    /* Expiration time of the ACL lease on the ``now`` clock, as of the last ``Client.check_lease``. */
+    /* Expiration time of the ACL lease on ``boottime``, as of the last ``Client.check_lease``. */
     double lease_until;
     size_t max_key_bytes, max_value_bytes, max_response_bytes, max_idempotency_key_bytes, max_batch_bytes;
     double max_timeout_ms;

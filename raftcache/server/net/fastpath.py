@@ -161,6 +161,7 @@ class FastPath:
             render_reply=self.render_reply,
             at_end_of_tick=partial(service.tick.schedule, GATHER),
             now=service.now,
+            boottime=service.runtime.boottime,
             max_key_bytes=max_key_bytes or limits.max_key_bytes,
             max_value_bytes=limits.max_value_bytes,
             max_response_bytes=limits.max_response_bytes,

@@ -31,12 +31,16 @@ def send_raw(stage: Stage, client: Client, data: bytes) -> None:
 def change_while_suspended(stage: Stage, command: str, user: str = "") -> None:
     """Run ``command`` while n3 is suspended, and resume n3 after its lease has expired.
 
-    Callbacks that the test has scheduled since the suspension run before the timers of n3.
+    Callbacks that the test has scheduled since the suspension run before the timers of n3. Its
+    monotonic clock stands still in the meantime, as in a system suspend.
     """
+    process = stage.node("n3").process
+    suspended_at = process.clock.now()
     stage.until(lambda: stage.cluster.leader(0) not in (None, "n3"), 10)
     assert Client(stage, "n1", user).call(command) in (OK, b":1\r\n")
     stage.wait(LEASE_S)
-    stage.node("n3").process.resume()
+    process.clock.discount((process.clock.now() - suspended_at) / process.clock.rate)
+    process.resume()
     stage.wait(3)
 
 
@@ -65,9 +69,12 @@ def test_suspended_node_rejects_deleted_user(protocol: str, native: bool) -> Non
         send_raw(stage, client, request)
     stage.wait(0.1)
     assert Client(stage, "n1", "admin").call("DEL k") == b":1\r\n"
-    stage.node("n3").process.pause()
+    node, lease_valid = stage.node("n3"), list[bool]()
+    node.process.pause()
     send_raw(stage, client, request)
+    node.process.call_soon(lambda: lease_valid.append(node.users.current))
     change_while_suspended(stage, "ACL DELUSER bob", "admin")
+    assert lease_valid == [False]
     assert stage.read(b"k").value is None
 
 
