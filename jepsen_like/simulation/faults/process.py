@@ -81,8 +81,8 @@ def _pause(context: FaultContext, rng: random.Random, seconds: float) -> None:
 def _suspend(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Suspend a machine, so that it wakes with a monotonic clock that has stopped meanwhile.
 
-    That exceeds ``max_clock_drift``, which only read leases must tolerate. The clock therefore
-    catches up once they have been checked.
+    That exceeds ``max_clock_drift``, which only the users of ``boottime`` must tolerate. The clock
+    therefore catches up once the read leases have been checked.
     """
     victim, cluster = context.victim(rng), context.cluster
     if (process := cluster.process(victim)) is None:

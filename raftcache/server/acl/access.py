@@ -71,7 +71,7 @@ class Access(FailureLog):
         to keys and channels.
         """
         self.check_lease: Callable[[], float] = lambda: math.inf
-        """Returns when the ACL lease expires on the monotonic clock.
+        """Returns the ``boottime`` at which the ACL lease expires.
 
         If the lease has already expired, it also clears ``current``.
         """
