@@ -1,17 +1,110 @@
-"""Tests of incremental rehashing in the C table's index."""
+"""Tests of the C table's hash table."""
 
 from __future__ import annotations
 
 import multiprocessing
+from collections.abc import Iterator
+from itertools import count, islice
+from random import Random
 
 import pytest
 
 from raftcache.cache import Machine
+from raftcache.cache.keyspace.table import AnyTable, Entry, Ghosts, Table, rows, rows_in
 from raftcache.cache.ops import Delete, LogCommand, Set
+from raftcache.cache.types.hashing import hash_of
+from raftcache.native import core
 
 KEY_COUNT = 20_000
 REMAINING_KEYS = 21
 """Number of keys that remain: one third of the smallest index."""
+MAX_SLOTS = 512
+"""The size of the largest hash table in the model test."""
+KEY_LIMITS = (20, 190, 5, 47, 100, 12, 150, 2)
+"""The number of keys that fit the budget in each phase of the model test."""
+PHASE_STEPS = 500
+
+
+@pytest.fixture(params=[4, 16], ids="step{}".format)
+def predictable_index(request: pytest.FixtureRequest) -> Iterator[None]:
+    """A ``rehash_step`` of 4 prolongs growth, but only a larger one lets the table shrink."""
+    knobs = {
+        "random_hash_seed": 0,
+        "min_index_slots": 4,
+        "rehash_step": request.param,
+        "move_only_sparse": 0,
+    }
+    previous = {name: core.set_knob(name, value) for name, value in knobs.items()}
+    yield
+    for name, value in previous.items():
+        core.set_knob(name, value)
+
+
+def colliding_keys(spread: int) -> list[bytes]:
+    """Return keys whose probe sequences start in the last ``spread`` slots, and so wrap around."""
+    candidates = (b"%d" % number for number in count())
+    keys = (key for key in candidates if hash_of(key, 0) % MAX_SLOTS >= MAX_SLOTS - spread)
+    return [*islice(keys, 250)]
+
+
+def change(table: AnyTable, key: bytes, entry: Entry, draw: float) -> None:
+    if draw < 0.15:
+        table.remove(key)
+    elif draw < 0.2:
+        table.touch((key,))
+    elif draw < 0.25:
+        table.shrink(1)
+    elif draw < 0.3 and key not in table:
+        table.add(key, entry, False, 0, 0)
+    else:
+        table.store(key, entry, False, False)
+    table.expire(1)
+    table.evict(3)
+    table.defragment(400)
+
+
+@pytest.mark.usefixtures("predictable_index")
+def test_colliding_keys_wrap_around() -> None:
+    """Otherwise, the model test would no longer test collisions."""
+    table = core.Table("lru", Ghosts())
+    keys = colliding_keys(1)[:150]
+    for key in keys:
+        table.store(key, Entry(b"", 1), False, False)
+    assert len({table.random_key(slot) for slot in range(149)}) == 149
+
+
+@pytest.mark.usefixtures("predictable_index")
+@pytest.mark.parametrize("spread", [1, 40, MAX_SLOTS])
+def test_hash_table_equals_python_specification(spread: int) -> None:
+    rng = Random(spread)
+    keys = colliding_keys(spread)
+    native = core.Table("lru", Ghosts())
+    python = Table("lru", Ghosts())
+    for phase, limit in enumerate(KEY_LIMITS):
+        snapshot = native.freeze()
+        snapshot_rows = [*rows(python)]
+        for step in range(phase * PHASE_STEPS, (phase + 1) * PHASE_STEPS):
+            key = rng.choice(keys)
+            deadline = rng.choice((0, 0, step + 200))
+            entry = Entry(bytes(rng.randrange(3)), step + 1, deadline)
+            draw = rng.random()
+            for table in (native, python):
+                table.entry_bytes = 1000
+                table.budget = limit * 1010
+                table.time_ms = step
+                change(table, key, entry, draw)
+            assert len(native) == len(python)
+            assert native.versions(keys) == python.versions(keys)
+            sampled = native.random_key(rng.randrange(MAX_SLOTS))
+            assert sampled is None or python.get(sampled) is not None
+            if step % 50 == 0:
+                assert native.walk(False, 0, b"", len(keys)) == python.walk(
+                    False, 0, b"", len(keys)
+                )
+                assert native.walk(True, 0, b"", len(keys)) == python.walk(True, 0, b"", len(keys))
+            if step % PHASE_STEPS == PHASE_STEPS // 2:
+                assert [*rows_in(snapshot)] == snapshot_rows
+        assert [*rows(native)] == [*rows(python)]
 
 
 def shrink_then_insert() -> None:
