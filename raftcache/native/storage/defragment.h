@@ -57,7 +57,7 @@ static void move_entry(Table *table, Slot *slot)
         return;
     sorted_replace(&table->sorted, entry);
     small_free(entry_in(*slot));
-    *slot = (*slot & ~ADDRESS_MASK) | (Slot)(uintptr_t)entry;
+    *slot = with_entry(*slot, entry);
     uint64_t *queued = slot_of(&table->order, entry);
     *queued = make_slot(entry, mark_at(*queued));
     if (entry->heap_index != NOT_IN_HEAP)
@@ -65,7 +65,7 @@ static void move_entry(Table *table, Slot *slot)
 }
 
 /* ``Table.defragment(work)``: continue a defragmentation pass over the entries, and return whether work remains. A pass
- * can miss entries while the hash table is being resized. */
+ * can miss entries that a removal or a resize moves within the hash table. */
 static PyObject *table_defragment(Table *table, PyObject *argument)
 {
     int64_t work = PyLong_AsLongLong(argument);

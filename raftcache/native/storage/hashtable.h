@@ -1,8 +1,14 @@
 /* Index of entries by key: a hash table with open addressing and linear probing.
  *
- * A slot holds a 48-bit address and 16 bits of the key's hash, so a probe rarely dereferences the wrong entry.
+ * A slot holds a 48-bit address, a 4-bit distance and 12 bits of the key's hash, so a probe rarely dereferences the
+ * wrong entry. The *distance* is the number of slots that precede the entry in its probe sequence.
+ *
+ * A removal shifts later entries back (Knuth, TAOCP 6.4, Algorithm R), and therefore invalidates pointers to slots.
+ * Tombstones would fill the table of a cache that evicts keys, and force it to grow.
+ *
  * Rehashing is incremental, which bounds the latency of insertions: each one moves a few slots from the old table to
- * the new one, and lookups search both until the old table is empty. */
+ * the new one, and lookups search both until the old table is empty. The old table does use tombstones, because a
+ * shift could move an entry into the part that has already been rehashed. */
 
 #pragma once
 
@@ -11,15 +17,17 @@
 
 typedef uint64_t Slot;
 #define EMPTY ((Slot)0)
-/* A tombstone, which does not end a probe sequence. */
+/* A tombstone in the old table, which does not end a probe sequence. */
 #define REMOVED ((Slot)1)
 #define ADDRESS_MASK ((Slot)0xffffffffffff)
+#define DISTANCE_SHIFT 48
+/* Stands for any distance from this one up. The exact distance then follows from the entry's hash. */
+#define MAX_DISTANCE ((Slot)15)
+#define HASH_SHIFT 52
 
 typedef struct {
     Slot *slots;
     size_t mask;
-    /* Number of slots that are not EMPTY. */
-    size_t occupied;
 } Slots;
 
 typedef struct {
@@ -37,9 +45,22 @@ static inline Entry *entry_in(Slot slot)
     return (Entry *)(uintptr_t)(slot & ADDRESS_MASK);
 }
 
-static inline Slot slot_for(Entry *entry, uint64_t hash)
+static inline Slot with_entry(Slot slot, Entry *entry)
 {
-    return (Slot)(uintptr_t)entry | (hash >> 48) << 48;
+    return (slot & ~ADDRESS_MASK) | (Slot)(uintptr_t)entry;
+}
+
+static inline Slot with_distance(Slot slot, size_t distance)
+{
+    return (slot & ~(MAX_DISTANCE << DISTANCE_SHIFT)) | Py_MIN(distance, MAX_DISTANCE) << DISTANCE_SHIFT;
+}
+
+/* Return the exact distance of the entry in slot ``i``. Storing it in the slot saves a cache miss. */
+static inline size_t distance_at(const Slots *slots, size_t i)
+{
+    Slot slot = slots->slots[i];
+    size_t distance = slot >> DISTANCE_SHIFT & MAX_DISTANCE;
+    return distance < MAX_DISTANCE ? distance : (i - entry_in(slot)->hash) & slots->mask;
 }
 
 static int index_init(Index *index, Seed seed)
@@ -76,9 +97,18 @@ static inline Slot *probe(const Slots *slots, uint64_t hash, Span key)
         Slot slot = slots->slots[i];
         if (slot == EMPTY)
             return NULL;
-        if (slot != REMOVED && slot >> 48 == hash >> 48 && has_key(entry_in(slot), key))
+        if (slot != REMOVED && slot >> HASH_SHIFT == hash >> HASH_SHIFT && has_key(entry_in(slot), key))
             return &slots->slots[i];
     }
+}
+
+/* Like ``probe``, but needs neither to hash nor to compare keys. */
+static inline Slot *probe_for_entry(const Slots *slots, const Entry *entry)
+{
+    for (size_t i = entry->hash & slots->mask; slots->slots[i] != EMPTY; i = (i + 1) & slots->mask)
+        if (entry_in(slots->slots[i]) == entry)
+            return &slots->slots[i];
+    return NULL;
 }
 
 /* Return the slot of a key, or NULL if it is absent. */
@@ -91,10 +121,9 @@ static inline Slot *index_find(const Index *index, uint64_t hash, Span key)
 static inline void insert_slot(Slots *slots, Slot slot, uint32_t low)
 {
     size_t i = low & slots->mask;
-    while (holds_entry(slots->slots[i]))
+    while (slots->slots[i] != EMPTY)
         i = (i + 1) & slots->mask;
-    slots->occupied += slots->slots[i] == EMPTY;
-    slots->slots[i] = slot;
+    slots->slots[i] = with_distance(slot, (i - low) & slots->mask);
 }
 
 /* Move the next few slots from the old table to the current one. */
@@ -127,7 +156,7 @@ static int index_reserve(Index *index)
     /* Resize at a load factor of 75%, which is never reached during rehashing. Also resize a table that is mostly
      * unused, because only the entries are charged for its memory. */
     size_t capacity = index->current.mask + 1;
-    int full = index->current.occupied * 4 >= capacity * 3;
+    int full = index->count * 4 >= capacity * 3;
     if (!full && (index->count * 8 >= capacity || index->old.slots != NULL))
         return 1;
     /* Existing entries fill at most 1/2 of the new table, and insertions during rehashing at most 1/4, so rehashing
@@ -142,7 +171,7 @@ static int index_reserve(Index *index)
         return 0;
     index->old = index->current;
     index->moved = 0;
-    index->current = (Slots){slots, size - 1, 0};
+    index->current = (Slots){slots, size - 1};
     return 1;
 }
 
@@ -150,12 +179,40 @@ static int index_reserve(Index *index)
 static inline void index_add(Index *index, Entry *entry, uint64_t hash)
 {
     entry->hash = (uint32_t)hash;
-    insert_slot(&index->current, slot_for(entry, hash), (uint32_t)hash);
+    insert_slot(&index->current, with_entry(hash, entry), (uint32_t)hash);
     index->count++;
 }
 
-static inline void index_remove(Index *index, Slot *slot)
+/* Empty the slot ``gap``, and shift back each later entry whose probe sequence includes an emptied slot. */
+static inline void close_gap(Slots slots, size_t gap)
 {
-    *slot = REMOVED;
+    for (size_t i = (gap + 1) & slots.mask; slots.slots[i] != EMPTY; i = (i + 1) & slots.mask) {
+        size_t distance = distance_at(&slots, i);
+        size_t shift = (i - gap) & slots.mask;
+        if (distance >= shift) {
+            slots.slots[gap] = with_distance(slots.slots[i], distance - shift);
+            gap = i;
+        }
+    }
+    slots.slots[gap] = EMPTY;
+}
+
+/* Put ``entry`` into the slot of ``old``, which has the same key. */
+static inline void index_replace(Index *index, Entry *old, Entry *entry)
+{
+    Slot *slot = probe_for_entry(&index->current, old);
+    if (slot == NULL)
+        slot = probe_for_entry(&index->old, old);
+    entry->hash = old->hash;
+    *slot = with_entry(*slot, entry);
+}
+
+static inline void index_remove(Index *index, Entry *entry)
+{
+    Slot *slot = probe_for_entry(&index->current, entry);
+    if (slot != NULL)
+        close_gap(index->current, (size_t)(slot - index->current.slots));
+    else
+        *probe_for_entry(&index->old, entry) = REMOVED;
     index->count--;
 }

@@ -411,14 +411,12 @@ static void report_event(Table *table, const char *name, Span key)
 
 static inline void forget_entry(Table *table, Entry *entry)
 {
-    Span key = key_span(entry);
-    Slot *slot = index_find(&table->index, index_hash(&table->index, key), key);
     count_entry(table, entry, -1);
     table->used -= is_condemned(table, entry) ? 0 : cost_of(table, entry);
     queue_remove(&table->order, entry);
     if (entry->heap_index != NOT_IN_HEAP)
         heap_remove(&table->deadlines, entry);
-    index_remove(&table->index, slot);
+    index_remove(&table->index, entry);
     sorted_remove(&table->sorted, entry);
     dispose_block(table->snapshots, entry);
 }
@@ -718,8 +716,8 @@ static int store_content(Table *table, Span key, const Content *content, int pin
     } else {
         count_entry(table, old, -1);
         queue_replace(&table->order, old, entry);
-        entry->hash = old->hash, entry->access_generation = old->access_generation;
-        *index_find(&table->index, hash, key) = slot_for(entry, hash);
+        entry->access_generation = old->access_generation;
+        index_replace(&table->index, old, entry);
         sorted_replace(&table->sorted, entry);
         if (old->heap_index != NOT_IN_HEAP)
             heap_remove(&table->deadlines, old);

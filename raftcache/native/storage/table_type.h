@@ -266,7 +266,7 @@ static PyObject *table_copy_records(Table *table, PyObject *object)
     if (slots == NULL)
         return PyErr_NoMemory();
     raw_free(target->index.current.slots);
-    target->index.current = (Slots){slots, table->index.current.mask, 0};
+    target->index.current = (Slots){slots, table->index.current.mask};
     for (Chunk *chunk = table->queues[0].first; chunk != NULL; chunk = chunk->next) {
         for (uint16_t i = chunk->first; i < chunk->end; i++) {
             if (chunk->slots[i] == 0)
