@@ -153,11 +153,11 @@ static int index_reserve(Index *index)
 {
     if (index->old.slots != NULL)
         rehash_some(index);
-    /* Resize at a load factor of 75%, which is never reached during rehashing. Also resize a table that is mostly
-     * unused, because only the entries are charged for its memory. */
+    /* Resize at a load factor of 75%, which is never reached during rehashing. Also resize below 25%, because only
+     * the entries are charged for the memory. */
     size_t capacity = index->current.mask + 1;
     int full = index->count * 4 >= capacity * 3;
-    if (!full && (index->count * 8 >= capacity || index->old.slots != NULL))
+    if (!full && (index->count * 4 >= capacity || index->old.slots != NULL))
         return 1;
     /* Existing entries fill at most 1/2 of the new table, and insertions during rehashing at most 1/4, so rehashing
      * finishes before the next resize. */
