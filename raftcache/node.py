@@ -85,7 +85,7 @@ from raftcache.cluster.warnings import Warnings
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
 from raftcache.config.load import blame
-from raftcache.config.memory import capacity_bytes, reserve_bytes
+from raftcache.config.memory import capacity_bytes, history_bytes, reserve_bytes
 from raftcache.config.types import LOCK_PREFIX
 from raftcache.native import ENABLED
 from raftcache.raft.log.log import Log
@@ -343,7 +343,9 @@ class Node:
         if settings.data_dir is None:
             return None
         path = str(settings.data_dir.absolute())
-        return DataDirectory(self.runtime, path, directory_identity(settings))
+        data = DataDirectory(self.runtime, path, directory_identity(settings))
+        data.wal.max_history_bytes = history_bytes(settings.max_memory)
+        return data
 
     def _make_peers(self) -> Peers:
         options = _peer_options(self.settings, self.bootstrap_config, self._credentials.tls)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import traceback
 import weakref
 from collections import Counter
@@ -61,7 +62,7 @@ from raftcache.raft.transport.identity import MembershipState
 from raftcache.server.frontends import FrontEnds
 from raftcache.storage import group_log as durable
 from raftcache.storage import segments
-from raftcache.storage.data_directory import StorageError
+from raftcache.storage.data_directory import DataDirectory, StorageError
 
 _T = TypeVar("_T")
 _UNSET: Final = object()
@@ -94,6 +95,8 @@ MAX_SCRIPT_STEPS: Final = 2_000_000
 MAX_VALUE_BYTES: Final = 64 * 1024
 RECOVERY_GRACE_S: Final = 3600.0
 """Longer than any run, so a diskless node never completes a shutdown that would lose data."""
+HISTORY_SEGMENTS: Final = 12
+"""Size up to which a WAL with small segments keeps entries for lagging replicas."""
 _PRODUCTION_LIMITS: Final = (
     durable.SNAPSHOT_AFTER_BYTES,
     raft_group.MAX_APPLY_ENTRIES,
@@ -521,7 +524,13 @@ class SimNode(Node):
         raft.propose = traced_propose  # type: ignore[method-assign]
         raft.replication.reconfigure = traced_reconfigure  # type: ignore[method-assign]
         if self._retention_bytes is not None:
-            limit_log(raft, self._retention_bytes)
+            limit_log(raft, self._retention_bytes * self._sim.paged_retention)
+
+    def _open_data(self) -> DataDirectory | None:
+        data = super()._open_data()
+        if data is not None and self._retention_bytes is not None:
+            data.wal.max_history_bytes = HISTORY_SEGMENTS * data.wal.segments.segment_bytes
+        return data
 
     def _open_log(self, group: int) -> Log:
         """Open a log that reports every truncation to the observer."""
@@ -749,6 +758,8 @@ class Cluster:
         self._retention_bytes = rng.randint(200, 5_000) if self._small else None
         self._snapshot_bytes = rng.randint(2_000, 50_000) if self._small else 64 * 1024 * 1024
         self._segment_bytes = rng.randint(4_096, 40_000) if self._small else 256 * 1024
+        self.paged_retention = 1
+        """Factor by which a log on disk may exceed the limit of a short log."""
         self.apply_entries = rng.randint(1, 40)
         """Maximum number of log entries that a group applies per event-loop iteration."""
         self.pure_python_nodes = {name for name in self.names if rng.random() < 0.4}
@@ -818,7 +829,7 @@ class Cluster:
 
     def _on_abort(self, name: str, error: BaseException) -> None:
         """Kill and later restart a process that aborted because of an injected error."""
-        if isinstance(error, InjectedError):
+        if isinstance(error, InjectedError) or getattr(error, "errno", None) == errno.EIO:
             self.crash(name, power=False)
             self.scheduler.call_later(ABORT_RESTART_S, self.start, name)
 

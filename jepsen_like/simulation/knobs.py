@@ -34,7 +34,9 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     },
     "cache.types.collection": {"_PATCHED_SPLICES": 1, "_PACKED_ELEMENTS": 2, "_PACKED_BYTES": 16},
     "cache.types.packed": {"INLINE_PART_BYTES": 24},
-    "storage.paging": {"RESIDENT_BYTES": 0, "MIN_RECORD_BYTES": 0},
+    "storage.paging": {"RESIDENT_BYTES": 0, "PAGE_BYTES": 300},
+    "raft.compaction.log_reader": {"WINDOW_BYTES": 1_000},
+    "raft.compaction.log_trimming": {"MAX_REQUIRED_BYTES": 500},
     "cache.types.runs": {"RUN_ITEMS": 2},
     "cache.engine.staging": {"STAGE_BYTES": 40, "STAGE_ITEMS": 3},
     "compat.redis.evaluation.execute": {"IMMEDIATE_STEPS": 10},
@@ -148,7 +150,10 @@ RARELY_REACHED_MODULES: Final = (
     "compat.redis.pubsub.channels",
     "cluster.watch.recorder",
     "cluster.watch.watchers",
+    "raft.compaction.log_reader",
+    "raft.compaction.log_trimming",
     "server.http.api.batch",
+    "storage.paging",
 )
 """Modules that few clients or faults exercise, whose limits are therefore reduced more often."""
 NATIVE_KNOBS: Final[dict[str, tuple[int, ...]]] = {

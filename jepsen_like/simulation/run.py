@@ -109,6 +109,8 @@ DELIVERY_QUANTA_S: Final = (0.0, 0.0, 0.003)
 """Possible values of ``Links.quantum``. A positive one makes clients' requests share batches."""
 TICK_OVERRUNS: Final = (0.0, 0.0, 0.02, 0.1)
 """Possible values of ``Cluster.tick_overruns``."""
+PAGED_RETENTIONS: Final = (1, 10, 1000)
+"""Possible values of ``Cluster.paged_retention``."""
 BACKGROUND_SHARES: Final = (0.0, 0.25, 0.5, 1.0)
 """Possible fractions of a random schedule to inject in addition to the focus faults.
 
@@ -218,6 +220,8 @@ class SimRun:
         )
         self.cluster.slow_hardware(options.slowness)
         self.cluster.tick_overruns = scheduler.make_rng("ticks").choice(TICK_OVERRUNS)
+        if self.cluster.durable_mode:
+            self.cluster.paged_retention = scheduler.make_rng("paging").choice(PAGED_RETENTIONS)
         if any(fault.family in MEMBERSHIP_FAMILIES for fault in self.faults):
             zones = scheduler.make_rng("zones").choice(ZONE_LAYOUTS)
             self.cluster.zones = dict(zip(self.cluster.disks, cycle(zones), strict=False))

@@ -10,6 +10,7 @@ from typing import Final
 
 MIN_RESERVE_BYTES: Final = 16 * 1024**2
 """Enough for a few of the largest regular log entries."""
+MIN_HISTORY_BYTES: Final = 64 * 1024**2
 PROCESS_BYTES: Final = 100 * 1024**2
 """Memory that does not depend on the settings: the interpreter, code and I/O buffers."""
 OUTSIDE_BOUND_BYTES: Final = 668 * 1024**2
@@ -24,6 +25,14 @@ def reserve_bytes(max_memory: int) -> int:
 def capacity_bytes(max_memory: int) -> int:
     """Return the memory for cache entries: 75% of ``max_memory``, or at least 50% below 64 MB."""
     return max(max_memory - reserve_bytes(max_memory), max_memory // 2)
+
+
+def history_bytes(max_memory: int) -> int:
+    """Return the size up to which the WAL keeps the entries that a lagging replica lacks.
+
+    The WAL of a full node reaches this size between two snapshots anyway.
+    """
+    return max(2 * capacity_bytes(max_memory), MIN_HISTORY_BYTES)
 
 
 def effective_max_memory(max_memory: int, memory_limit: int) -> int:

@@ -15,7 +15,8 @@ from functools import partial
 from typing import Any, Final
 
 from raftcache.raft import messages as wire
-from raftcache.raft.compaction.log_trimming import trim
+from raftcache.raft.compaction.log_reader import LogReader
+from raftcache.raft.compaction.log_trimming import prepare_snapshot, trim
 from raftcache.raft.compaction.snapshot_transfer import SnapshotTransfer
 from raftcache.raft.interfaces import Network, StateGate, StateMachine
 from raftcache.raft.leadership.election import Election
@@ -26,7 +27,9 @@ from raftcache.raft.log.log_entries import (
     COMMAND,
     CONFIGURATION,
     CORRUPTION_REMEDY,
+    PAGED_OUT,
     CorruptDataError,
+    SnapshotHeader,
 )
 from raftcache.raft.log.proposals import Proposal, ProposalCallback, ProposalOutcome, Proposals
 from raftcache.raft.options import RaftOptions
@@ -100,12 +103,15 @@ class RaftGroup:
         self.closed = False
         self.throttled = False
         """Set while memory is low. A follower drops entries, and proposals should wait."""
+        self.apply_throttled = False
+        """Set while applying would retain too much memory. A long run of entries then waits."""
         self.ignored_peers: Collection[str] = ()
         """Peers that are ignored until they learn of a forced recovery (see ``recovery``)."""
         self.proposals = Proposals()
         self._apply_paused = False
         self.engine = Engine(self)
         self.followers = Followers(log, self.engine)
+        self.log_reader = LogReader(self)
         self.fail_stop = FailStop(self)
         self.state_check = StateCheck(self)
         self.restart_check = RestartCheck(self)
@@ -418,8 +424,11 @@ class RaftGroup:
 
     def _store_snapshot_if_due(self) -> None:
         if self.log.snapshot_due and self.fail_stop.stop is None and not self.machine.applying:
+            if self.log.defers_snapshot(self.applied_index, self.commit_index):
+                return
             if self.applied_index < self.commit_index:
                 mark("snapshot stored with committed entries unapplied")
+            prepare_snapshot(self)
             self.runtime.spawn(self.snapshots.store(), f"store snapshot {self.id}")
 
     # -- end of an event-loop iteration
@@ -465,6 +474,9 @@ class RaftGroup:
     def _apply(self) -> None:
         if self._apply_paused:
             return
+        if self.apply_throttled and self._may_pause:
+            mark("applying paused for the memory reserve")
+            return  # the timer tries again
         log, now, max_entries = self.log, self.runtime.now, MAX_APPLY_ENTRIES
         if buggify("entries applied later"):
             self._store_snapshot_if_due()  # the timer could do this during the delay
@@ -474,11 +486,15 @@ class RaftGroup:
             max_entries = 1
         last_index = min(self.commit_index, self.applied_index + max_entries)
         bytes_left = MAX_APPLY_BYTES
+        cpu_time = self.runtime.cpu_time  # a busy machine would inflate the elapsed time
         deadline, fail_stop = now() + MAX_APPLY_S, self.fail_stop
         while self.applied_index < last_index and bytes_left > 0 and now() < deadline:
             entry = log.entry_at(self.applied_index + 1)
             assert entry is not None
             command, index, term = entry
+            if command is PAGED_OUT:
+                self.log_reader.read_unapplied()
+                return
             admitted: bool | None = True
             if (log.skips or fail_stop.crash_index) and not self.machine.applying:
                 admitted = fail_stop.admit(index)
@@ -490,9 +506,9 @@ class RaftGroup:
                     return
                 payload = memoryview(command)[1:]
                 decoded = self.proposals.decoded(index, term) if self.proposals else None
-                started_at = now()
+                started_s = cpu_time()
                 complete = fail_stop.advance(index, payload, decoded)
-                log.applying_s += now() - started_at
+                log.applying_s += cpu_time() - started_s
                 if not complete:
                     mark("log entry applied in several steps")
                     self.schedule()
@@ -513,6 +529,13 @@ class RaftGroup:
             self.runtime.call_soon(self.runtime.tick.defer, self._resume_apply)
         elif self.applied_index < self.commit_index:
             self.schedule()
+
+    @property
+    def _may_pause(self) -> bool:
+        """Whether applying can pause without blocking a snapshot, or a replica that serves."""
+        if self.machine.applying or self.leader_ready:
+            return False
+        return self.commit_index - self.applied_index > MAX_READ_LAG
 
     def _resume_apply(self) -> None:
         self._apply_paused = False
@@ -556,13 +579,14 @@ class RaftGroup:
         self.fail_stop.on_installed(index)
         self.schedule()
 
-    def on_repaired(self, index: int) -> None:
+    def on_repaired(self, header: SnapshotHeader) -> None:
         """Resume after a repair, keeping later entries, which may have been acknowledged."""
+        index = header.index
         self.log.configurations.on_applied_through(index)
         self.commit(index)
         self.applied_index = self.installed_index = index
         self.engine.on_snapshot()
-        self.log.drop_unread(index)
+        self.log.drop_unread(header)
         self.log.compact(index)
         self.fail_stop.on_installed(index)
 

@@ -54,6 +54,8 @@ class Append(GroupMessage, tag=1):
         entries: (command, term) pairs, starting at index ``prev_index + 1``.
         clock_ms: The leader's reading of the group clock.
         match_all: Index up to which no replica needs entries (see ``log_trimming``).
+        essential: The leader needs these entries committed in order to serve, or to repair the
+            follower. Even a throttled follower accepts them.
     """
 
     term: int
@@ -63,6 +65,7 @@ class Append(GroupMessage, tag=1):
     entries: list[tuple[bytes, int]]
     clock_ms: int
     match_all: int = 0
+    essential: bool = False
 
 
 class StopCause(enum.Enum):

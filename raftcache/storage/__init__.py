@@ -9,6 +9,7 @@ Write path, in order:
 - ``wal``: the WAL, which writes the new entries of all groups as one block with one fdatasync.
 - ``format``: the on-disk format.
 - ``segments``: WAL segment files, which are preallocated and recycled.
+- ``paging``: the locations of log entries that are only on disk until they are needed.
 - ``snapshot_files``: a group's snapshots, each of which replaces a prefix of the log.
 - ``state_file``: whether a group's log contains everything that the replica has acknowledged.
 - ``removed_log``: deletion of the log and snapshots of a replica that has moved to another node.
@@ -17,6 +18,5 @@ Startup:
 
 - ``data_directory``: the data directory, including ownership checks and locking.
 - ``member_file``: persistent membership state.
-- ``paging``: log entries that stay on disk after a restart until they are applied.
 - ``replay``: WAL replay, which fails if the WAL is corrupt.
 """

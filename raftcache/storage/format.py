@@ -152,13 +152,11 @@ _split: Final = msgspec.msgpack.Decoder(_EncodedPayload).decode
 decode_record: Final = msgspec.msgpack.Decoder(LogRecord).decode
 
 
-def encoded_records(payload: memoryview) -> Iterator[tuple[int, memoryview]]:
-    """Yield the offset and the encoding of each record in a valid block payload."""
+def encoded_records(payload: memoryview) -> tuple[int, list[msgspec.Raw]]:
+    """Return the offset of the first record in a valid block payload, and all encoded records."""
     records = _split(payload).records
-    offset = 1 + len(encode_payload([None] * len(records))) - len(records)  # two array headers
-    for record in records:
-        yield offset, payload[offset : offset + len(record)]
-        offset += len(record)
+    # Two array headers precede them. That of an array with 16 or more items has 3 bytes.
+    return (2 if len(records) < 16 else 4), records
 
 
 # -- blocks

@@ -10,6 +10,9 @@ Each record handed to the WAL holds the in-memory changes that are not durable y
 
 Each group has its own snapshot directory. A snapshot replaces the log up to its index once it is
 durable and a WAL record references it. The WAL itself is never rewritten.
+
+A durable entry can be paged out (see ``paging``). While the log has applied entries that are paged
+out, the WAL keeps their segments, even if a snapshot covers them.
 """
 
 from __future__ import annotations
@@ -17,13 +20,13 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import AsyncIterable, Iterable
-from functools import partial
 from typing import Final
 
 import structlog
 
-from raftcache.raft.log.log import Log, free_step
+from raftcache.raft.log.log import ENTRY_OVERHEAD_BYTES, MAX_TRIM_ENTRIES, Log
 from raftcache.raft.log.log_entries import (
+    COMMAND,
     CONFIGURATION,
     CORRUPTION_REMEDY,
     PAGED_OUT,
@@ -32,11 +35,12 @@ from raftcache.raft.log.log_entries import (
     Entry,
     SnapshotHeader,
     decode_skip,
+    placeholder,
 )
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 from raftcache.storage.format import SNAPSHOTS, LogRecord, log_bytes
-from raftcache.storage.paging import PagedRecords
+from raftcache.storage.paging import RecordIndex
 from raftcache.storage.replay import RecoveredLog
 from raftcache.storage.snapshot_files import SnapshotFiles
 from raftcache.storage.state_file import LogState, read_state, write_state
@@ -49,8 +53,12 @@ SNAPSHOT_AFTER_BYTES: Final = 16 * 1024 * 1024
 
 This bounds startup time: 2.5 s after 900,000 overwrites, compared with 5.4 s for 64 MB.
 """
+ENTRY_REPLAY_BYTES: Final = 4096
+"""Added to each entry's size, because its fixed replay time of 11 µs equals that of 4 KB."""
+SNAPSHOT_AFTER_ENTRIES: Final = 16_384
+"""Number of entries since the last snapshot up to which ``ENTRY_REPLAY_BYTES`` is ignored."""
 SNAPSHOT_AFTER_S: Final = 1.0
-"""Estimated replay time that triggers a snapshot, if it also exceeds the snapshot's load time.
+"""CPU time of applying that triggers a snapshot, if it also exceeds the snapshot's load time.
 
 Log size does not bound it, because operations of equal size can differ 1,000-fold in cost.
 """
@@ -84,17 +92,17 @@ class GroupLog(Log):
         """Whether the WAL has a durable record of this log, rather than of a discarded one."""
         self._replaces_old_log = False
         """Whether this log replaces one that was discarded at startup."""
-        self._paged: PagedRecords | None = None
-        self._unread = 0
-        """An upper bound on the number of paged-out entries, which saves searching a long log."""
+        self.records = RecordIndex()
+        self._next_applied_to_page = 0
+        self._next_unapplied_to_page = 0
         self._snapshots = SnapshotFiles(runtime, directory)
         self._snapshot_index = 0
         """Index of the newest durable snapshot, even if the WAL does not reference it yet."""
         self._snapshot_bytes = 0
         self._stored_at = runtime.now()
         self._retry_store_at = 0.0
-        self._bytes_since_snapshot = 0
-        """Bytes written to the WAL since the last snapshot."""
+        self._bytes_through_snapshot = 0
+        """``bytes_through`` the last stored snapshot."""
         self._snapshot_requested = False
         """Whether a snapshot was requested, usually so that old WAL segments can be deleted."""
         self._rewrite_entries = False
@@ -175,10 +183,9 @@ class GroupLog(Log):
         """Initialize this log from replay. An unsynced record counts as a write in progress."""
         end = recovered.end
         self.entries = recovered.entries
-        self._unread = sum(entry[0] is PAGED_OUT for entry in self.entries)
-        if self._unread:
-            self._paged = recovered.paged
-        self.first_index = recovered.entries[0][1] if recovered.entries else 0
+        self.records = recovered.records
+        self.paged_entries = sum([entry[0] is PAGED_OUT for entry in self.entries])
+        self.first_index = recovered.first_index if recovered.entries else 0
         self.bytes = sum([len(entry[0]) for entry in recovered.entries])
         for command, index, _ in recovered.entries:
             if command[:1] == CONFIGURATION:
@@ -190,7 +197,7 @@ class GroupLog(Log):
         self.durable_index, self.inherited_index = recovered.durable_index, end.last
         self.vote_durable = self._has_current_vote(self.durable)
         self._writing, self._in_wal = recovered.unsynced, recovered.unsynced is None
-        self._bytes_since_snapshot = recovered.bytes
+        self._bytes_through_snapshot = self.bytes_through(end.snapshot)
         self._count_backlog()
 
     def _load_snapshot(self, names: list[str]) -> None:
@@ -203,27 +210,25 @@ class GroupLog(Log):
         self.entries[:0] = [header.previous, header.last]
         self.first_index = header.index - 1
         self.bytes += len(header.command) + 1
-        self.last_index = self.entries[-1][1]
+        self.last_index = self.first_index + len(self.entries) - 1
 
     # -- the log in memory
 
-    def page_in(self, index: int) -> None:
-        assert self._paged is not None
-        mark("log entry read back from the WAL")
-        for entry in self._wal.read_paged(self._paged, index):
-            position = entry[1] - self.first_index
-            if self.term_at(entry[1]) == entry[2] and self.entries[position][0] is PAGED_OUT:
-                self.entries[position] = entry
-                self.bytes += len(entry[0]) - len(PAGED_OUT)
-                self._unread -= 1
-        if not self._unread:
-            self._paged = None
-        assert self.entries[index - self.first_index][0] is not PAGED_OUT
+    @property
+    def memory(self) -> int:
+        resident_entries = len(self.entries) - self.paged_entries
+        return self.bytes + ENTRY_OVERHEAD_BYTES * resident_entries + self.records.memory
 
-    def _has_paged_entries(self) -> bool:
-        if self._paged is not None and not any(entry[0] is PAGED_OUT for entry in self.entries):
-            self._paged = None
-        return self._paged is not None
+    @property
+    def paged_memory(self) -> int:
+        return len(PAGED_OUT) * self.paged_entries + self.records.memory
+
+    def memory_after(self, index: int) -> int:
+        if not self.paged_entries:
+            return super().memory_after(index)
+        # Nearly all entries before ``index`` are paged out.
+        share_before = max(0, index - 1 - self.first_index) / len(self.entries)
+        return self.memory - int(share_before * self.paged_memory)
 
     def vote(self, term: int, candidate: str | None) -> None:
         super().vote(term, candidate)
@@ -239,24 +244,95 @@ class GroupLog(Log):
     def truncate(self, index: int) -> None:
         super().truncate(index)
         self._writing_index = min(self._writing_index, self.last_index)
+        self._next_unapplied_to_page = min(self._next_unapplied_to_page, index)
         self._count_backlog()
         self._wal.request_write(self)
 
     def trim(self, applied: int, keep_bytes: int, pinned: int | None) -> bool:
         """Trim the log like ``Log.trim``, but keep entries that are not yet durable."""
-        full_step = super().trim(min(applied, self.durable_index), keep_bytes, pinned)
-        if self._paged is not None and self.first_index >= self._paged.last_index:
-            self._paged = None
-        return full_step
+        return super().trim(min(applied, self.durable_index), keep_bytes, pinned)
+
+    def _drop_before(self, index: int) -> None:
+        super()._drop_before(index)
+        self.records.trim(index)
 
     def install(self, header: SnapshotHeader) -> None:
         super().install(header)
-        self._paged = None
+        self.records.trim(header.index)
+        self._bytes_through_snapshot = self.records.total_bytes
+        self._next_unapplied_to_page = 0
         self.durable_index = self._writing_index = self.backlog = 0
         self._snapshot_index = header.index
         self._wal.request_write(self)
 
+    # -- paging
+
+    def bytes_through(self, index: int) -> int:
+        return self.records.bytes_through(index)
+
+    def page_out(self, applied: int, end: int) -> None:
+        end = min(end, self.durable_index + 1)
+        start = max(self._next_applied_to_page, self.first_index + 1)
+        if self.paged_index <= self.first_index:
+            start = max(start, self._snapshot_index + 1)  # earlier segments may have been released
+        # The header of a snapshot needs the last two applied entries.
+        applied_indexes = range(start, min(end, applied - 1))[:MAX_TRIM_ENTRIES]
+        if applied_indexes:
+            self._replace_commands(applied_indexes)
+            self.paged_index = applied_indexes[-1]
+            self._next_applied_to_page = applied_indexes.stop
+        start = max(self._next_unapplied_to_page, self.records.page_end(applied + 1) or end)
+        unapplied_indexes = range(start, end)[:MAX_TRIM_ENTRIES]
+        if unapplied_indexes:
+            mark("unapplied log entries paged out")
+            self._replace_commands(unapplied_indexes)
+            self._next_unapplied_to_page = unapplied_indexes.stop
+
+    def _replace_commands(self, indexes: range) -> None:
+        entries = self.entries
+        for position in range(indexes.start - self.first_index, indexes.stop - self.first_index):
+            command, _, term = entries[position]
+            if command[:1] == COMMAND and command is not PAGED_OUT:
+                entries[position] = placeholder(term)
+                self.bytes += len(PAGED_OUT) - len(command)
+                self.paged_entries += 1
+
+    async def read(self, index: int) -> list[Entry]:
+        term = self.term_at(index)
+
+        def is_needed() -> bool:
+            # Otherwise, the segment may have been recycled.
+            is_current = index > self.first_index and self.term_at(index) == term
+            return is_current and self.is_paged_out(index) and not self._closed
+
+        async with self._wal.read_lock:
+            if not is_needed():
+                return []
+            page = self.records.page_at(index)
+            try:
+                found = await self._wal.read_page(page)
+            except (OSError, CorruptDataError):
+                if is_needed():
+                    self._wal.retire(page.segment)
+                    raise
+        if not is_needed():
+            return []
+        mark("log entries read back from the WAL")
+        entries: list[Entry] = []
+        for entry in found:
+            # Index and term identify an entry (Raft section 5.3), so this skips replaced ones.
+            if entry[1] == index + len(entries) and entry[2] == self.term_at(entry[1]):
+                entries.append(entry)
+        assert entries, "the page must contain the requested entry"
+        return entries
+
     # -- WAL interface (``LoggedGroup``)
+
+    @property
+    def released_index(self) -> int:
+        if self.paged_index > self.first_index:
+            return min(self.durable.snapshot, self.first_index)
+        return self.durable.snapshot
 
     @property
     def disk_writable(self) -> bool:
@@ -280,13 +356,18 @@ class GroupLog(Log):
         prev_index = self._safe_index
         if self._rewrite_entries:
             self._rewrite_entries = False
-            if not self._has_paged_entries() and self.first_index <= self._snapshot_index + 1:
+            if self._is_resident_after(self._snapshot_index):
                 # Put all entries in one record, so that the log on disk is complete at all times.
                 prev_index, max_bytes = self._snapshot_index, sys.maxsize
         entries = self.entries_after(prev_index)
         while len(entries) > 1 and log_bytes(entries) > max_bytes:
             del entries[(len(entries) + 1) // 2 :]
         return self._make_record(prev_index, entries)
+
+    def _is_resident_after(self, index: int) -> bool:
+        if self.first_index > index + 1:
+            return False
+        return not any(entry[0] is PAGED_OUT for entry in self.entries_after(index))
 
     def next_urgent_record(self) -> LogRecord | None:
         """Return a minimal record that lets the group elect a leader on a full disk, or None.
@@ -321,14 +402,18 @@ class GroupLog(Log):
             self._writing, self._in_wal = None, True
             self.durable_index = max(self.durable_index, self._writing_index)
         self._count_backlog()
-        self._bytes_since_snapshot += log_bytes(record.entries)
         if self._snapshots.storing and self._bytes_since_snapshot > 1.5 * self.snapshot_after_bytes:
             self._runtime.background.hurry()
         if is_new_snapshot:
-            self._bytes_since_snapshot, self._snapshot_requested, self.applying_s = 0, False, 0.0
+            self._snapshot_requested = False
+            self.applying_s = 0.0
             self._delete_old_snapshots()
 
     # -- snapshots
+
+    @property
+    def _bytes_since_snapshot(self) -> int:
+        return self.records.total_bytes - self._bytes_through_snapshot
 
     @property
     def snapshot_after_bytes(self) -> int:
@@ -336,8 +421,11 @@ class GroupLog(Log):
 
     @property
     def snapshot_due(self) -> bool:
+        growth = self._bytes_since_snapshot
+        if (entries := self.last_index - self._snapshot_index) > SNAPSHOT_AFTER_ENTRIES:
+            growth += entries * ENTRY_REPLAY_BYTES
         requested = self._snapshot_requested or self.applying_s > SNAPSHOT_AFTER_S
-        if self._bytes_since_snapshot <= SNAPSHOT_AFTER_BYTES // 4 and not requested:
+        if growth <= SNAPSHOT_AFTER_BYTES // 4 and not requested:
             return False
         if self._snapshots.storing or self._snapshot_index > self.durable.snapshot:
             return False
@@ -346,8 +434,19 @@ class GroupLog(Log):
             threshold = max(SNAPSHOT_AFTER_BYTES // 4, 2 * self._snapshot_bytes)
         loading_s = self._snapshot_bytes / SNAPSHOT_LOAD_BYTES_PER_S
         slow_replay = self.applying_s > max(SNAPSHOT_AFTER_S, loading_s)
-        due = self._bytes_since_snapshot > threshold or slow_replay or self._snapshot_requested
+        due = growth > threshold or slow_replay or self._snapshot_requested
         return due and now >= self._retry_store_at
+
+    def defers_snapshot(self, applied: int, committed: int) -> bool:
+        """Defer a snapshot during a replay, and until it would cover half of the committed log.
+
+        A replay would have to wait for the memory that the snapshot retains. A snapshot that covers
+        less would be followed by another at once.
+        """
+        if applied < min(committed, self.inherited_index):
+            return True
+        covered = self.bytes_through(applied) - self._bytes_through_snapshot
+        return self.bytes_between(applied, committed) > max(0, covered)
 
     @property
     def storing_snapshot(self) -> bool:
@@ -373,6 +472,7 @@ class GroupLog(Log):
             # An identical snapshot with this index exists. Leave its file untouched, because
             # recovery needs it.
             return True
+        covered_bytes = self.bytes_through(header.index)  # the log may be trimmed meanwhile
         try:
             if buggify("snapshot not stored"):
                 raise OSError("fault injected by the simulator")
@@ -385,6 +485,7 @@ class GroupLog(Log):
             self._retry_store_at = self._runtime.now() + STORE_RETRY_S
             return False
         self._stored_at = self._runtime.now()
+        self._bytes_through_snapshot = covered_bytes
         return not self._closed
 
     def delete_unused_snapshot(self, index: int) -> None:
@@ -392,16 +493,16 @@ class GroupLog(Log):
         if index > self._snapshot_index and not self._closed:
             self._snapshots.delete(index)
 
-    def drop_unread(self, snapshot_index: int) -> None:
-        if self._paged is not None and snapshot_index > self.first_index:
-            self.entry_at(snapshot_index)
-            self._runtime.background.run(partial(free_step, self.entries))
-            self.entries = self.entries_after(snapshot_index - 2)
-            self.first_index = snapshot_index - 1
-            self.bytes = sum([len(entry[0]) for entry in self.entries])
+    def drop_unread(self, header: SnapshotHeader) -> None:
+        if self.paged_entries and header.index > self.first_index:
+            self._drop_before(header.index - 1)
+            self.page_in([header.last])
 
     def compact(self, snapshot_index: int) -> None:
         mark("log compaction started")
+        if snapshot_index > self.durable_index:
+            # The entries in between will never be written.
+            self._next_applied_to_page = max(self._next_applied_to_page, snapshot_index + 1)
         if snapshot_index > self._snapshot_index:
             self._snapshot_index = snapshot_index
             self._wal.request_write(self)

@@ -17,6 +17,7 @@ from raftcache.raft.log.configuration import Configuration
 from raftcache.runtime.effects import Runtime
 from raftcache.storage.format import SNAPSHOTS, LogRecord
 from raftcache.storage.group_log import GroupLog
+from raftcache.storage.paging import RecordIndex
 from raftcache.storage.state_file import LogState, write_state
 from raftcache.storage.wal import WriteAheadLog
 
@@ -48,6 +49,7 @@ class RemovedLog:
         self.on_durable: Callable[[], None] = lambda: None
         self._empty = LogRecord(group, 0, None, 0, 0, [])
         self.durable = self._empty
+        self.records = RecordIndex()
         self._emptied = self._deleted = False
         if old_log is None and (found := wal.register(self)) is not None:
             self.durable = found.durable
@@ -97,6 +99,13 @@ class RemovedLog:
         self._task.cancel()
 
     # -- WAL interface (``LoggedGroup``)
+
+    @property
+    def released_index(self) -> int:
+        return self.durable.snapshot
+
+    def drop_paged(self, index: int) -> None:
+        pass
 
     def next_record(self, max_bytes: int) -> LogRecord:
         return self._empty

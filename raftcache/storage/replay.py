@@ -19,7 +19,13 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError, Entry
+from raftcache.raft.log.log_entries import (
+    COMMAND,
+    CORRUPTION_REMEDY,
+    CorruptDataError,
+    Entry,
+    placeholder,
+)
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.disk import Disk
 from raftcache.storage import paging
@@ -32,7 +38,6 @@ from raftcache.storage.format import (
     decode_payload,
     encoded_records,
     has_intact_block_after,
-    log_bytes,
     looks_like_block,
     read_block,
     read_blocks,
@@ -59,15 +64,17 @@ class RecoveredLog:
     end: LogRecord
     entries: list[Entry] = field(default_factory=list)
     """Entries after the snapshot."""
-    paged: paging.PagedRecords = field(default_factory=paging.PagedRecords)
+    records: paging.RecordIndex = field(default_factory=paging.RecordIndex)
     complete_from: int = 0
     """Index just before the first recovered entry. The snapshot must cover it."""
-    bytes: int = 0
-    """Approximate bytes of entries written to the WAL since the group's last snapshot."""
     unsynced: LogRecord | None = None
     """The group's record in the last block, if any."""
     synced_end: LogRecord | None = None
     """``end`` without the ``unsynced`` record, or None if there is no such record."""
+
+    @property
+    def first_index(self) -> int:
+        return self.end.last - len(self.entries) + 1
 
     @property
     def durable(self) -> LogRecord:
@@ -83,27 +90,26 @@ class RecoveredLog:
             return 0  # possibly a snapshot from the leader, which replaced the log
         return min(synced_end.last, unsynced.prev_index)
 
-    def apply(self, record: LogRecord, size: int) -> bool:
-        """Apply a record with ``size`` bytes of entries. Return False if it leaves a gap."""
+    def apply(self, record: LogRecord, *, resident: bool) -> bool:
+        """Apply a record, paged out unless ``resident``. Return False if it leaves a gap."""
         entries, prev_index, new_entries = self.entries, record.prev_index, record.entries
         if prev_index > self.end.last:
             if prev_index > record.snapshot:
                 return False
             entries.clear()
             self.complete_from = prev_index
-        else:
-            while entries and entries[-1][1] > prev_index:
-                entries.pop()
+        elif prev_index < self.end.last:
+            del entries[max(0, prev_index + 1 - self.first_index) :]
             self.complete_from = min(self.complete_from, prev_index)
         if new_entries and (new_entries[0][1], new_entries[-1][1]) != (prev_index + 1, record.last):
             return False
-        entries += new_entries
-        self.bytes += size
-        if record.snapshot != self.end.snapshot:
-            self.bytes = 0
-            if entries and entries[0][1] <= record.snapshot:
-                del entries[: record.snapshot + 1 - entries[0][1]]
+        for entry in new_entries:
+            entries.append(entry if resident or entry[0][:1] != COMMAND else placeholder(entry[2]))
+        is_new_snapshot = record.snapshot != self.end.snapshot
         self.end = record.end
+        if is_new_snapshot:
+            del entries[: max(0, record.snapshot + 1 - self.first_index)]
+            self.records.trim(record.snapshot)
         return True
 
 
@@ -119,20 +125,17 @@ class ReplayResult:
 def recover(disk: Disk, directory: str, numbers: list[int], seed: int) -> ReplayResult:
     """Replay the segments. Raises ``CorruptDataError`` if one is corrupt or missing."""
     replay = _Replay(disk, directory, seed)
-    chain = _drop_compacted(replay.chain(sorted(numbers, reverse=True)))
+    chain = replay.chain(sorted(numbers, reverse=True))
     for position, (number, _) in enumerate(chain):
         next_start = chain[position + 1][1] if position + 1 < len(chain) else None
         replay.replay_segment(number, next_start)
     return replay.result()
 
 
-def _drop_compacted(chain: list[tuple[int, SegmentStart]]) -> list[tuple[int, SegmentStart]]:
-    """Drop the oldest segments if snapshots cover them, as they were only awaiting reuse."""
-    snapshots = {group.group: group.snapshot for group in chain[-1][1].groups} if chain else {}
-    for position in range(len(chain) - 1, 0, -1):
-        if all(group.last <= snapshots[group.group] for group in chain[position][1].groups):
-            return chain[position:]
-    return chain
+def _follows_snapshots(start: SegmentStart, newest: SegmentStart) -> bool:
+    """Return whether the snapshots that ``newest`` lists cover all entries before ``start``."""
+    snapshots = {group.group: group.snapshot for group in newest.groups}
+    return all(group.last <= snapshots[group.group] for group in start.groups)
 
 
 class _Replay:
@@ -182,8 +185,8 @@ class _Replay:
                 raise CorruptDataError(f"{path}: missing; {CORRUPTION_REMEDY}")
             chain.append((number, start))
             expected = start.previous
-            if expected == 0:
-                break
+            if expected == 0 or _follows_snapshots(start, chain[0][1]):
+                break  # older segments only awaited reuse, or served a lagging replica
         chain.reverse()
         return chain
 
@@ -231,7 +234,7 @@ class _Replay:
         for record in content.records:
             log = self._group(record.group)
             log.synced_end, log.unsynced = log.end, record
-            self._apply_record(segment.path, log, record, log_bytes(record.entries))
+            self._apply_record(segment.path, log, record, resident=True)
         self._result.unsynced_tail = UnsyncedTail(
             segment, offset, data[offset : segment.end], content.records
         )
@@ -242,15 +245,18 @@ class _Replay:
         if content.start is not None:
             self._check_start(segment.path, content.start)
         self._replayed_bytes += len(payload)
-        for record, (start, encoded) in zip(content.records, encoded_records(payload), strict=True):
-            log, size = self._group(record.group), log_bytes(record.entries)
-            if self._replayed_bytes > paging.RESIDENT_BYTES:
-                log.paged.page_out(record, encoded, segment.number, offset + HEADER_BYTES + start)
+        resident = self._replayed_bytes <= paging.RESIDENT_BYTES
+        start, encodings = encoded_records(payload)
+        offset += HEADER_BYTES + start
+        for record, encoded in zip(content.records, encodings, strict=True):
+            log = self._group(record.group)
             if record.prev_index < log.end.last:
                 truncate([*self._result.segments, segment], record.group, record.prev_index)
-            self._apply_record(segment.path, log, record, size)
+            self._apply_record(segment.path, log, record, resident=resident)
             if record.entries:
+                log.records.add(record, encoded, segment.number, offset)
                 segment.last_index[record.group] = record.last
+            offset += len(encoded)
 
     def _group(self, number: int) -> RecoveredLog:
         log = self._result.groups.get(number)
@@ -258,9 +264,11 @@ class _Replay:
             log = self._result.groups[number] = RecoveredLog(LogRecord(number, 0, None, 0, 0, []))
         return log
 
-    def _apply_record(self, path: str, log: RecoveredLog, record: LogRecord, size: int) -> None:
+    def _apply_record(
+        self, path: str, log: RecoveredLog, record: LogRecord, *, resident: bool
+    ) -> None:
         last = log.end.last
-        if not log.apply(record, size):
+        if not log.apply(record, resident=resident):
             raise CorruptDataError(
                 f"{path}: entries after index {record.prev_index} of group {record.group} are not"
                 f" contiguous with its log, which ends at index {last}; {CORRUPTION_REMEDY}"

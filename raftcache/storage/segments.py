@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
+from itertools import takewhile
 from typing import Final
 
 import structlog
@@ -102,6 +103,8 @@ class Segments:
         """Number of the latest segment that is allocated again because its first write failed."""
         self.full = False
         """Whether the last allocation failed."""
+        self.damaged_number = 0
+        """Number of the newest segment that could not be read. Those up to it are not recycled."""
         self.segment_bytes = SEGMENT_BYTES
         self.start_bytes = 0
         """Bytes reserved in each new segment for its header (see ``SegmentStart``)."""
@@ -255,31 +258,33 @@ class Segments:
 
     # -- old segments
 
-    def release(self, snapshots: Mapping[int, int]) -> list[str]:
-        """Release the segments that ``snapshots`` cover, and return the paths to delete."""
-        retained, count = self.retained, 0
-        while count < len(retained) - 1 and _is_covered(retained[count], snapshots):
-            count += 1
-        released = retained[:count]
-        del retained[:count]
+    def covered(self, indexes: Mapping[int, int]) -> list[Segment]:
+        """Return the oldest segments that have no entry after its group's index in ``indexes``."""
+        return [*takewhile(lambda segment: _is_covered(segment, indexes), self.retained[:-1])]
+
+    def release(self, indexes: Mapping[int, int], *, low_on_space: bool) -> list[str]:
+        """Release the ``covered`` segments, and return the paths to delete."""
+        released = self.covered(indexes)
+        del self.retained[: len(released)]
         paths = []
         for segment in released:
-            if segment.size == self.segment_bytes and not buggify("segment not recycled"):
+            reusable = segment.size == self.segment_bytes and segment.number > self.damaged_number
+            if reusable and not buggify("segment not recycled"):
                 # Stale blocks are harmless, because their checksums are invalid under a different
                 # segment number.
                 self._reusable.append((self._runtime.now(), segment.path))
             else:
                 paths.append(segment.path)
-        return paths + self.take_surplus()
+        return paths + self._take_surplus(urgent=low_on_space or self.full)
 
     @property
     def has_surplus(self) -> bool:
         return len(self._reusable) > MAX_REUSABLE
 
-    def take_surplus(self) -> list[str]:
+    def _take_surplus(self, *, urgent: bool) -> list[str]:
         """Return the paths of old segments that should be deleted instead of recycled."""
         cutoff, paths = self._runtime.now() - REUSE_WITHIN_S, []
-        while self.has_surplus and (self.full or self._reusable[0][0] <= cutoff):
+        while self.has_surplus and (urgent or self._reusable[0][0] <= cutoff):
             paths.append(self._reusable.pop(0)[1])
         return paths
 
@@ -298,9 +303,8 @@ class Segments:
             spare.close()
 
 
-def _is_covered(segment: Segment, snapshots: Mapping[int, int]) -> bool:
-    """Return whether snapshots cover every entry in ``segment``."""
-    covered = [last <= snapshots.get(group, 0) for group, last in segment.last_index.items()]
+def _is_covered(segment: Segment, indexes: Mapping[int, int]) -> bool:
+    covered = [last <= indexes.get(group, 0) for group, last in segment.last_index.items()]
     if any(covered) and not all(covered):
         mark("WAL segment retained for another group")
     return all(covered)

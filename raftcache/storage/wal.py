@@ -14,22 +14,30 @@ is False until a write succeeds again, and while there is no space for the next 
 A segment is deleted once snapshots cover all its entries. A group with few writes rarely takes a
 snapshot and could keep an old segment from being deleted. The WAL therefore requests a snapshot
 from such a group when the segments use more space than one log per group would.
+
+Covered segments stay longer if they hold paged-out entries for a lagging replica. This *history* is
+given up, oldest first, when the WAL exceeds ``max_history_bytes``, and entirely when the disk is
+low on space.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import math
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final, Protocol
 
 import msgspec
 import structlog
 
 from raftcache.raft.log.log_entries import Entry
-from raftcache.runtime.buggify import buggify
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.fatal import aborts_on_error
+from raftcache.runtime.fifo_lock import FifoLock
 from raftcache.runtime.tick import WRITE
 from raftcache.storage.format import (
     HEADER_BYTES,
@@ -39,18 +47,22 @@ from raftcache.storage.format import (
     SegmentStart,
     encode_block,
     encode_payload,
+    encoded_records,
     log_bytes,
 )
-from raftcache.storage.paging import PagedRecords
+from raftcache.storage.paging import Page, RecordIndex
 from raftcache.storage.replay import RecoveredLog, UnsyncedTail, recover
-from raftcache.storage.segments import Segment, Segments, truncate
+from raftcache.storage.segments import Segment, Segments, segment_path, truncate
 
 RETRY_S: Final = 0.25
-"""Delay before the next write after 2 or more consecutive failures."""
-SURPLUS_INTERVAL_S: Final = 1.0
-"""Interval at which the WAL checks for old segments that were not reused in time."""
+"""Delay before a failed read is retried, or a write after 2 or more consecutive failures."""
+CLEANUP_INTERVAL_S: Final = 1.0
+"""Interval at which the WAL checks its history, and old segments that await reuse."""
+MIN_FREE_SEGMENTS: Final = 16
+"""The history must leave disk space for this many segments, and for a snapshot of each group."""
 BLOCK_DIVISOR: Final = 4
 """Ratio of the segment size to the maximum block size. A single entry may exceed the maximum."""
+_TRANSIENT_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _START_BYTES: Final = 320
 """Maximum size of one group's record in a segment header (see ``SegmentStart``)."""
 
@@ -61,6 +73,7 @@ class LoggedGroup(Protocol):
     """Interface through which the WAL accesses a group. Implemented by ``group_log.GroupLog``."""
 
     group: int
+    records: RecordIndex
     on_durable: Callable[[], None]
 
     @property
@@ -71,6 +84,15 @@ class LoggedGroup(Protocol):
     @property
     def snapshot_after_bytes(self) -> int:
         """Log growth that makes this group take a snapshot."""
+        ...
+
+    @property
+    def released_index(self) -> int:
+        """The last index that neither a restart nor a lagging replica needs from the WAL."""
+        ...
+
+    def drop_paged(self, index: int) -> None:
+        """Raise ``released_index`` toward ``index``, which the durable snapshot covers."""
         ...
 
     def next_record(self, max_bytes: int) -> LogRecord:
@@ -91,10 +113,10 @@ class LoggedGroup(Protocol):
 
 
 class _Block(msgspec.Struct):
-    """A block of ``size`` bytes being written to ``segment``."""
+    """A block that is being written to ``segment``."""
 
     segment: Segment
-    size: int
+    data: bytes
     records: list[LogRecord]
 
 
@@ -107,6 +129,9 @@ class WriteAheadLog:
         self.seed = seed
         """Random initial value of the block checksums, so that clients cannot forge blocks."""
         self.segments = Segments(runtime, directory, self._schedule)
+        self.max_history_bytes = math.inf
+        self.read_lock = FifoLock()
+        """Held during ``read_page``, so that reads neither pile up nor occupy all threads."""
         self._recovered: dict[int, RecoveredLog] = {}
         """Recovered logs of groups that have not registered yet."""
         self._unsynced_tail: UnsyncedTail | None = None
@@ -117,7 +142,8 @@ class WriteAheadLog:
         self._in_flight: _Block | None = None
         self._submitted_at = 0.0
         self._blocked_at: float | None = None
-        self._scheduled = self._backing_off = self._closed = self._surplus_timer_armed = False
+        self._scheduled = self._backing_off = self._closed = self._cleanup_scheduled = False
+        self._has_history = False
         self._failures = 0
         """Number of consecutive failed writes."""
         self._may_have_obsolete = True
@@ -175,9 +201,24 @@ class WriteAheadLog:
         """Groups recovered from the WAL but not yet registered."""
         return [*self._recovered]
 
-    def read_paged(self, paged: PagedRecords, index: int) -> list[Entry]:
-        """See ``PagedRecords.read``."""
-        return paged.read(self._runtime.disk, self._directory, index)
+    async def read_page(self, page: Page) -> list[Entry]:
+        """Read and decode ``page``. Raises ``OSError`` or ``CorruptDataError``."""
+        path = segment_path(self._directory, page.segment)
+        while True:
+            read = partial(self._runtime.disk.read, path, page.offset, page.size)
+            try:
+                return page.decode(path, await self._runtime.in_thread(read))
+            except OSError as error:
+                if error.errno not in _TRANSIENT_ERRORS:
+                    raise
+            await asyncio.sleep(RETRY_S)
+
+    def retire(self, number: int) -> None:
+        """Have an unreadable segment deleted soon, because it would make a restart fail."""
+        self.segments.damaged_number = max(self.segments.damaged_number, number)
+        for segment in self.segments.retained:
+            if segment.number <= number:
+                self._request_snapshots(segment)
 
     # -- writing
 
@@ -288,7 +329,7 @@ class WriteAheadLog:
 
     def _submit(self, segment: Segment, block: bytes, records: list[LogRecord]) -> None:
         assert segment.file is not None
-        self._in_flight = _Block(segment, len(block), records)
+        self._in_flight = _Block(segment, block, records)
         self._submitted_at = self._runtime.now()
         write_future = self._runtime.write_durably(segment.file, block, segment.end)
         write_future.add_done_callback(self._on_written)
@@ -311,9 +352,11 @@ class WriteAheadLog:
         # Do not count this block yet, because replay must succeed without the last block.
         if skipped := segments.take_skipped():
             self._delete(skipped)
-        is_first = segments.on_written(segment, block.size)
-        release = self._may_have_obsolete
-        for record in block.records:
+        offset, encodings = encoded_records(memoryview(block.data)[HEADER_BYTES:])
+        offset += segment.end + HEADER_BYTES
+        is_first = segments.on_written(segment, len(block.data))
+        release = self._may_have_obsolete or (is_first and self._has_history)
+        for record, encoded in zip(block.records, encodings, strict=True):
             group = self._groups[record.group]
             before = group.durable
             if record.prev_index < before.last:
@@ -321,6 +364,8 @@ class WriteAheadLog:
                 release = True
             if record.entries:
                 segment.last_index[record.group] = record.last
+                group.records.add(record, encoded, segment.number, offset)
+            offset += len(encoded)
             if record.snapshot != before.snapshot:
                 release = True
             group.on_written(record)
@@ -340,7 +385,7 @@ class WriteAheadLog:
         """Handle a failed write by scheduling the same entries for an empty segment."""
         _log.error("WAL write failed, retrying", error=str(error))
         is_tail = self._unsynced_tail is not None and self._unsynced_tail.segment is block.segment
-        self.segments.abandon(block.segment, block.size, erasable=not is_tail)
+        self.segments.abandon(block.segment, len(block.data), erasable=not is_tail)
         for record in block.records:
             self.request_write(self._groups[record.group])
         self._failures += 1
@@ -356,37 +401,75 @@ class WriteAheadLog:
 
     # -- old segments
 
+    def _covered_by_snapshots(self) -> list[Segment]:
+        return self.segments.covered({n: g.durable.snapshot for n, g in self._groups.items()})
+
     def _release(self) -> None:
-        """Recycle or delete the segments whose entries are all covered by snapshots."""
+        """Recycle or delete the segments that no group needs."""
         segments, disk = self.segments, self._runtime.disk
-        paths = segments.release({number: g.durable.snapshot for number, g in self._groups.items()})
+        groups = self._groups
+        low_on_space = False
+        if any(group.released_index < group.durable.snapshot for group in groups.values()):
+            low_on_space = self._is_low_on_space()
+            self._limit_history(0 if low_on_space else self.max_history_bytes)
+        indexes = {number: group.released_index for number, group in groups.items()}
+        paths = segments.release(indexes, low_on_space=low_on_space)
+        self._has_history = bool(self._covered_by_snapshots())
         if self._may_have_obsolete:
             self._may_have_obsolete = False
             with contextlib.suppress(OSError):
                 paths += segments.obsolete_paths(SEGMENTS.numbers(disk.list(self._directory)))
         self._delete(paths)
 
+    def _limit_history(self, max_bytes: float) -> None:
+        """Have the groups drop the oldest history beyond ``max_bytes``, and any that is damaged."""
+        total_bytes = sum([segment.size for segment in self.segments.retained])
+        last_indexes: dict[int, int] = {}
+        for segment in self._covered_by_snapshots():
+            if total_bytes <= max_bytes and segment.number > self.segments.damaged_number:
+                break
+            mark("WAL history given up")
+            last_indexes |= segment.last_index
+            total_bytes -= segment.size
+        for number, group in self._groups.items():
+            group.drop_paged(last_indexes.get(number, 0))
+
+    def _is_low_on_space(self) -> bool:
+        snapshot_bytes = sum([group.snapshot_after_bytes for group in self._groups.values()]) // 2
+        needed = snapshot_bytes + MIN_FREE_SEGMENTS * self.segments.segment_bytes
+        try:
+            return (
+                self.segments.full or self._runtime.disk.available_bytes(self._directory) < needed
+            )
+        except OSError:
+            return True
+
     def _delete(self, paths: list[str]) -> None:
-        """Delete segment files, and schedule a check for those that are not recycled in time."""
+        """Delete segment files, and schedule a check of the old segments that remain."""
         if paths:
             delete_soon(self._runtime, paths, self._runtime.disk.delete)
-        if self.segments.has_surplus and not self._surplus_timer_armed:
-            self._surplus_timer_armed = True
-            self._runtime.call_later(SURPLUS_INTERVAL_S, self._delete_surplus)
+        if (self.segments.has_surplus or self._has_history) and not self._cleanup_scheduled:
+            self._cleanup_scheduled = True
+            self._runtime.call_later(CLEANUP_INTERVAL_S, self._clean_up)
 
-    def _delete_surplus(self) -> None:
-        self._surplus_timer_armed = False
+    @aborts_on_error
+    def _clean_up(self) -> None:
+        self._cleanup_scheduled = False
         if not self._closed:
-            self._delete(self.segments.take_surplus())
+            self._release()
 
     def _unpin_oldest(self) -> None:
-        """If the WAL is too large, request the snapshots that free its oldest segment."""
-        retained, groups = self.segments.retained, self._groups
+        """If a restart would read too much, request the snapshots that cover its first segment."""
+        retained = self.segments.retained[len(self._covered_by_snapshots()) :]
+        groups = self._groups
         limit = sum([group.snapshot_after_bytes for group in groups.values()])
         if len(retained) > 2 and sum([segment.size for segment in retained]) > limit:
-            for number, last in retained[0].last_index.items():
-                if last > groups[number].durable.snapshot:
-                    groups[number].request_snapshot()
+            self._request_snapshots(retained[0])
+
+    def _request_snapshots(self, segment: Segment) -> None:
+        for number, last in segment.last_index.items():
+            if last > self._groups[number].durable.snapshot:
+                self._groups[number].request_snapshot()
 
     def close(self) -> None:
         """Stop writing, and close the files once any write in progress has finished."""

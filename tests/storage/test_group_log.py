@@ -619,6 +619,37 @@ def test_snapshot_is_due_if_replay_would_be_slow(machine: StorageHost) -> None:
     assert log.snapshot_due
 
 
+def test_snapshot_is_due_after_many_small_entries(
+    machine: StorageHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_log, "SNAPSHOT_AFTER_BYTES", 100_000)
+    monkeypatch.setattr(group_log, "SNAPSHOT_AFTER_ENTRIES", 100)
+    log = machine.open()
+    fill(log, *[b"x"] * 100)
+    assert not log.snapshot_due
+    fill(log, b"x")
+    assert log.snapshot_due
+    machine.store(log, snapshot_at(log, 101), b"s" * (100 * group_log.ENTRY_REPLAY_BYTES))
+    machine.run()
+    fill(log, *[b"x"] * 190)
+    assert not log.snapshot_due, "a larger snapshot raises the threshold"
+    fill(log, *[b"x"] * 20)
+    assert log.snapshot_due
+
+
+def test_snapshot_waits_for_a_replay_or_a_long_backlog(machine: StorageHost) -> None:
+    log = machine.open()
+    for number in range(30):
+        fill(log, b"x" * 100)
+        machine.run()
+        if number == 9:
+            log = machine.restart()
+    assert log.defers_snapshot(applied=9, committed=10)
+    assert not log.defers_snapshot(applied=9, committed=9), "the rest may never be committed"
+    assert log.defers_snapshot(applied=14, committed=30)
+    assert not log.defers_snapshot(applied=16, committed=30)
+
+
 def test_snapshot_threshold_drops_after_interval(
     machine: StorageHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:

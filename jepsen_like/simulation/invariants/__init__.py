@@ -6,6 +6,7 @@
 - ``evaluations``: the client operations behind the logged effects.
 - ``settings``: each group ends with the settings of a majority.
 - ``durability``: acknowledged entries, votes and applied entries are on disk.
+- ``paging``: paged-out entries can be read back.
 - ``log_acks``: no replica loses an entry that it has acknowledged.
 - ``crash_consistency``: a disk that loses power retains everything reported as durable.
 - ``rpc_replies``: a restarted node receives no replies to its earlier requests, and a leader

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
+from jepsen_like.simulation.invariants.paging import full_entry
 from raftcache.raft import messages as wire
 from raftcache.storage.format import SNAPSHOTS
 
@@ -118,9 +119,9 @@ class DurabilityChecker:
         Also return True if it cannot be expected to, for example because a fault destroyed its
         data.
         """
-        disk, journal = self._cluster.disks[name], node.raft_logs[group]
-        entry = journal.entry_at(index)
-        if entry is None or index == journal.first_index or disk.is_durable(_encode(entry)):
+        disk = self._cluster.disks[name]
+        entry = full_entry(self._cluster, node, group, index)
+        if entry is None or disk.is_durable(_encode(entry)):
             return True
         files = [path.rpartition("/") for path in disk.durable_paths()]
         names = [file for directory, _, file in files if directory.endswith(f"/group-{group:04d}")]

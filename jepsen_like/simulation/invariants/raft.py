@@ -35,6 +35,7 @@ from jepsen_like.simulation.invariants.freshness import FreshnessChecker
 from jepsen_like.simulation.invariants.log_acks import LogAckChecker
 from jepsen_like.simulation.invariants.membership import MembershipChecker
 from jepsen_like.simulation.invariants.monotonic_time import MonotonicTimeChecker
+from jepsen_like.simulation.invariants.paging import check_paging, full_entry
 from jepsen_like.simulation.invariants.rpc_replies import RpcReplyChecker
 from jepsen_like.simulation.invariants.settings import has_majority_settings
 from jepsen_like.simulation.invariants.state_checker import StateChecker
@@ -348,6 +349,7 @@ class InvariantChecker(Observer):
                 self._log_acks.check(node, group)
                 self.members.check(node, group)
                 self._compare_log(group, node, commit)
+                check_paging(self._cluster, node, group)
                 self.on_group_change(node, group)
 
     def _check_deadlines(self, node: SimNode) -> None:
@@ -367,15 +369,12 @@ class InvariantChecker(Observer):
                 )
 
     def _compare_log(self, group: int, node: SimNode, commit: int) -> None:
-        journal = node.raft_logs[group]
         key = (node.settings.node, node.process.incarnation, group)
         start = self._compared_up_to.get(key, 0) + 1
         for index in range(start, commit + 1):
-            entry = journal.entry_at(index)
-            if entry is None or index == journal.first_index:
-                # Covered by a snapshot, for which the first entry is only a placeholder. The state
-                # checker compares these.
-                continue
+            entry = full_entry(self._cluster, node, group, index)
+            if entry is None:
+                continue  # covered by a snapshot, which the state checker compares
             found = (entry[2], zlib.crc32(entry[0]))
             first = self._committed.setdefault((group, index), found)
             if first != found:
@@ -445,7 +444,9 @@ class GroupClockChecker:
             journal, raft = node.raft_logs[self._group], replica.raft
             commit = min(raft.commit_index, journal.last_index)
             for index in range(max(self._index, journal.first_index) + 1, commit + 1):
-                if index not in entries and (entry := journal.entry_at(index)) is not None:
+                if index not in entries and (
+                    entry := full_entry(self._cluster, node, self._group, index)
+                ):
                     entries[index] = entry[0], entry[2]
         for index in sorted(entries):
             payload, term = entries[index]

@@ -2,8 +2,9 @@
 
 The reserve covers the in-memory Raft logs and the *retained* memory: old values that a snapshot or
 backup has yet to read, a snapshot that is being received, and deleted data that is not freed yet.
-Spare log entries (see ``log_trimming``) may fill the reserve up to ``HIGH``. They are dropped on
-demand, and do not count as usage. The node takes increasingly drastic measures as usage grows:
+Spare log entries (see ``log_trimming``) may fill the reserve up to ``HIGH``. They are paged out or
+dropped on demand, and do not count as usage. The node takes increasingly drastic measures as usage
+grows:
 
 1. Toward ``LOW``, a replica that is receiving a snapshot discards its old state. Above it,
    background work is no longer limited.
@@ -12,6 +13,11 @@ demand, and do not count as usage. The node takes increasingly drastic measures 
    prevents an endless series of snapshots. Writes are not delayed for a stalled consumer.
 3. When the reserve is full, it aborts snapshot transfers and backups, and drops the entries of
    lagging followers. Writes wait for snapshots to the local disk and for deleted data to be freed.
+
+A leader delays writes by holding its proposals. A follower drops the entries that it receives,
+unless they are ``essential``, and the leader sends them again. A replica that replays its log or
+applies a backlog pauses, but only for its own snapshot or deleted data. Heartbeats, votes and
+replies never wait.
 """
 
 from __future__ import annotations
@@ -23,10 +29,12 @@ import structlog
 
 from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.dispatch import NodeEvent, handles
+from raftcache.cluster.replica.catch_up import CatchUp
 from raftcache.cluster.replica.replica import Replica
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes, reserve_bytes
 from raftcache.raft.compaction import log_trimming
+from raftcache.raft.group import RaftGroup
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
@@ -37,6 +45,8 @@ LARGE_LOG: Final = 1 / 16
 """Required entries above this fraction of the reserve are assumed to serve a lagging replica."""
 FOLLOWER_HEADROOM_BYTES: Final = 40 * 1024 * 1024
 """A follower that is replaying accepts entries while this much is free. A quorum may need it."""
+MAX_UNAPPLIED: Final = 1 / 2
+"""Unapplied entries on disk, as a fraction of the capacity, at which followers drop new ones."""
 MIN_PROGRESS_BYTES_PER_S: Final = 1024 * 1024
 """Slower snapshots, backups and replicas count as stalled, and do not throttle writes.
 
@@ -44,6 +54,8 @@ A full reserve still delays writes for a local snapshot, and for deleted data to
 """
 MAX_DELAY_S: Final = 0.4
 """Maximum time for which writes are delayed continuously, unless the memory reserve is full."""
+RELEASE_S: Final = 0.001
+"""Time for which a slow follower's group then proposes. A longer one would admit too much."""
 BACKOFF_S: Final = 10.0
 """Time without throttling after it has failed to keep usage within the reserve."""
 WARNING_INTERVAL_S: Final = 60.0
@@ -81,6 +93,8 @@ class MemoryReserve:
         """Each group's ``required_index`` at the last check."""
         self._rate = 0.0
         """Progress of snapshots, backups and lagging replicas, in bytes per second."""
+        self._catch_up = CatchUp(LARGE_LOG * self.limit, LOW * self.limit)
+        self._on_disk = settings.data_dir is not None
         self._checked_at = self._released_at = self._resume_at = self._warn_at = runtime.now()
 
     @handles(NodeEvent.TIMER)
@@ -100,6 +114,8 @@ class MemoryReserve:
             for replica in replicas:
                 replica.raft.snapshots.discard_old_state()
         target = int(HIGH * self.limit) - retained
+        if self._on_disk:
+            target = self._page_out(replicas, target)
         self._trim(replicas, target, log_trimming.drop_spare)
         required, caught_up_bytes = self._measure_logs(replicas)
         used = retained + sum(required.values())
@@ -113,9 +129,12 @@ class MemoryReserve:
             if retained > HIGH * self.limit:
                 self._abort_backups()
                 for replica in replicas:
+                    replica.raft.snapshots.abort_slow()
                     replica.raft.state_check.cancel()
+        paging = [x.raft for x in replicas if x.raft.log.paged_entries]
+        outpaced = self._catch_up.update(paging, now - self._checked_at)
         self._pace(replicas, used, caught_up_bytes, now)
-        self._throttle(replicas, required, retained, now)
+        self._throttle(replicas, required, retained, outpaced, now)
         self._request_snapshot(replicas)
 
     def _free(self) -> bool:
@@ -135,6 +154,20 @@ class MemoryReserve:
             return 0
         expected = max(charged, self._capacity) + self._overhead
         return max(0, self.allocated_bytes() - expected)
+
+    def _page_out(self, replicas: list[Replica], target: int) -> int:
+        """Page out large logs, and return the memory above which entries must be dropped.
+
+        Dropping the oldest entries costs a follower a snapshot, and frees only their
+        ``paged_memory``. That may therefore always use the reserve above ``HIGH``.
+        """
+        logs = [replica.raft.log for replica in replicas]
+        if sum([log.memory for log in logs]) <= min(target, LOW * self.limit):
+            return target
+        for replica in replicas:
+            log_trimming.page_out_all(replica.raft)
+        resident = sum([log.memory - log.paged_memory for log in logs])
+        return max(target, int((1 - HIGH) * self.limit) + min(resident, self.limit))
 
     @staticmethod
     def _trim(replicas: list[Replica], target: int, trim: log_trimming.Trim) -> None:
@@ -158,10 +191,9 @@ class MemoryReserve:
         required, caught_up_bytes = {}, 0
         for replica in replicas:
             log, index = replica.raft.log, log_trimming.required_index(replica.raft)
-            entry_bytes = log.memory // len(log.entries)
-            # ``Log.trim`` also keeps the entry at ``index`` and its predecessor.
-            required[replica.id] = entry_bytes * (log.last_index - index + 2)
+            required[replica.id] = log.memory_after(index)
             if required[replica.id] > LARGE_LOG * self.limit:
+                entry_bytes = log.memory // len(log.entries)
                 count = index - self._required_indexes.get(replica.id, index)
                 caught_up_bytes += entry_bytes * max(0, count)
             self._required_indexes[replica.id] = index
@@ -184,36 +216,56 @@ class MemoryReserve:
         self._allowed = min(max(self._allowed + change, low), HIGH * self.limit)
 
     def _throttle(
-        self, replicas: list[Replica], required: Mapping[int, int], retained: int, now: float
+        self,
+        replicas: list[Replica],
+        required: Mapping[int, int],
+        retained: int,
+        outpaced: list[int],
+        now: float,
     ) -> None:
-        """Decide which groups delay writes."""
+        """Decide which groups delay writes. In the ``outpaced`` ones, a follower is too slow."""
         used = retained + sum(required.values())
-        progressing = self._rate >= MIN_PROGRESS_BYTES_PER_S or buggify(
-            "writes throttled for a stalled snapshot or replica"
-        )
+        forced = buggify("writes throttled for a stalled snapshot or replica")
+        progressing = self._rate >= MIN_PROGRESS_BYTES_PER_S or forced
         delay = used > self._allowed and progressing and now >= self._resume_at
-        if not delay or now - self._released_at > MAX_DELAY_S:
-            delay, self._released_at = False, now
+        if self._catch_up.rate < MIN_PROGRESS_BYTES_PER_S and not forced:
+            outpaced = []
+        if not (delay or outpaced) or now - self._released_at > MAX_DELAY_S:
+            if outpaced:
+                self._runtime.call_later(RELEASE_S, self._resume_throttling, outpaced)
+            delay = False
+            outpaced = []
+            self._released_at = now
+        max_used = self.limit - FOLLOWER_HEADROOM_BYTES if delay else self.limit
+        unapplied = {x.id: _unapplied_bytes(x.raft) for x in replicas if x.raft.log.paged_entries}
+        disk_exhausted = sum(unapplied.values()) > MAX_UNAPPLIED * self._capacity
         for replica in replicas:
-            raft, lags = replica.raft, required[replica.id] > LARGE_LOG * self.limit
-            if raft.snapshots.storing or replica.machine.cache.discarded:
-                # This work cannot be aborted, and depends on no other node. However slow it is,
-                # only delaying writes limits the memory that it retains.
-                throttled = delay or (used > self.limit and (progressing or retained > 0))
-                if throttled and raft.snapshots.storing and not progressing:
+            raft = replica.raft
+            lags = required[replica.id] > LARGE_LOG * self.limit
+            fills_disk = disk_exhausted and unapplied.get(replica.id, 0) > LARGE_LOG * self.limit
+            # This work cannot be aborted, and depends on no other node. However slow it is, only
+            # delaying writes limits the memory that it retains.
+            has_local_work = bool(raft.snapshots.storing or replica.machine.cache.discarded)
+            exhausted = used > self.limit and (progressing or retained > 0)
+            raft.apply_throttled = has_local_work and (delay or exhausted)
+            if raft.apply_throttled:
+                throttled = True
+                if raft.snapshots.storing and not progressing:
                     self._warn_slow_snapshot(replica.id, now)
             elif raft.is_leader:
-                throttled = delay and (_retains(replica) or lags)
+                throttled = replica.id in outpaced or (delay and (_retains(replica) or lags))
             elif raft.fail_stop.stop:
-                # Entries accumulate until the snapshot arrives. Before that, a new leader may
-                # need them acknowledged in order to start the repair.
-                throttled = lags and raft.snapshots.expected and used > HIGH * self.limit
+                throttled = fills_disk or (lags and used > HIGH * self.limit)
             else:
-                behind = lags and raft.applied_index < raft.commit_index
-                throttled = delay and behind and used > self.limit - FOLLOWER_HEADROOM_BYTES
+                throttled = _applies(raft) and (fills_disk or (lags and used > max_used))
             if throttled:
                 mark("writes throttled to limit log and snapshot memory")
             replica.proposer.throttle(throttled)
+
+    def _resume_throttling(self, groups: list[int]) -> None:
+        for replica in self._replicas.values():
+            if replica.id in groups and replica.raft.is_leader:
+                replica.proposer.throttle(True)
 
     def _warn_slow_snapshot(self, group: int, now: float) -> None:
         # A leadership transfer does not help. If another replica is throttled too, the new leader
@@ -241,6 +293,20 @@ def _retains(replica: Replica) -> bool:
     """Return whether ``replica`` may hold extra memory for a snapshot or for deleted data."""
     cache = replica.machine.cache
     return bool(cache.table.held_for_snapshots or cache.discarded) or replica.raft.snapshots.active
+
+
+def _applies(raft: RaftGroup) -> bool:
+    """Return whether a follower can go on applying without further appends."""
+    awaits_skip = any(index > raft.commit_index for index in raft.log.skips)
+    return raft.applied_index < raft.commit_index and not awaits_skip
+
+
+def _unapplied_bytes(raft: RaftGroup) -> int:
+    """Return the size of the unapplied entries on disk, without those that are being replayed."""
+    start = raft.applied_index
+    if raft.fail_stop.stop is None:
+        start = max(start, raft.log.inherited_index)
+    return raft.log.bytes_between(start, raft.log.last_index)
 
 
 def _shrinkage(replica: Replica) -> int:

@@ -124,6 +124,8 @@ class Split(StateGate):
         if raft.fail_stop.stop is not None:
             return False
         for index in range(raft.applied_index + 1, raft.log.last_index + 1):
+            if raft.log.is_paged_out(index):
+                return False  # unknown until the entry is applied
             if (adopt := self._adopt_at(index)) is not None:
                 return not adopt.handoff
         return True

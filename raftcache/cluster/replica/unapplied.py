@@ -19,7 +19,7 @@ from raftcache.cache.command_batch import LIGHT, CommandBatch, decode_entry, fin
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.written_keys import ALL_KEYS, written_keys
 from raftcache.cache.ops import Adopt, Configure, Detach
-from raftcache.raft.log.log_entries import COMMAND, NO_OP, Entry
+from raftcache.raft.log.log_entries import COMMAND, NO_OP, PAGED_OUT, Entry
 
 MAX_ENTRIES: Final = 64
 MAX_ENTRY_BYTES: Final = 256 * 1024
@@ -54,7 +54,7 @@ class UnappliedChanges:
 def _changes_of(command: bytes) -> _Changes:
     if command == NO_OP:
         return 0, {}
-    if command[:1] != COMMAND or len(command) > MAX_ENTRY_BYTES:
+    if command[:1] != COMMAND or command is PAGED_OUT or len(command) > MAX_ENTRY_BYTES:
         return 0, {ALL_KEYS: None}
     try:
         time_ms, _, ops, *_ = decode_entry(memoryview(command)[1:])

@@ -41,8 +41,6 @@ if TYPE_CHECKING:
 
 RETRY_S: Final = 0.5
 """Delay before the next transfer after a failed or aborted one."""
-MAX_RETRY_S: Final = 2.0
-"""Time for which a follower expects that transfer, including the round trip."""
 _NEVER: Final = -1e18
 
 _logger = structlog.get_logger()
@@ -117,11 +115,6 @@ class SnapshotTransfer:
     @property
     def active(self) -> bool:
         return bool(self._outgoing or self._incoming or self.storing)
-
-    @property
-    def expected(self) -> bool:
-        """Whether a snapshot is arriving, or the retry of a failed one is due."""
-        return self._incoming is not None or self._runtime.now() - self._aborted_at < MAX_RETRY_S
 
     @property
     def pinned_index(self) -> int | None:
@@ -524,7 +517,7 @@ class SnapshotTransfer:
                 return
             self.received += 1
             if self._in_log(first):
-                self._group.on_repaired(first.index)
+                self._group.on_repaired(header)
             else:
                 self._runtime.background.run(partial(free_step, self._log.entries))
                 self._log.install(header)

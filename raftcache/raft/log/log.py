@@ -7,6 +7,7 @@ diskless cluster. ``storage.group_log`` extends it with a write-ahead log.
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, Callable, Iterable
+from operator import itemgetter
 from typing import Final
 
 from raftcache.native import core
@@ -28,8 +29,11 @@ ENTRY_OVERHEAD_BYTES: Final = 176
 MAX_TRIM_ENTRIES: Final = 16384
 MAX_TRIM_BYTES: Final = 16 * 1024 * 1024
 """Limits on what one step frees, because a log can be gigabytes long."""
+MAX_DROP_ENTRIES: Final = 131_072
+"""The same for paged-out entries. Dropping this many takes about 3 ms."""
 _CONFIGURATION: Final = CONFIGURATION[0]
 _SKIP: Final = SKIP[0]
+_command_of: Final = itemgetter(0)
 
 
 def free_step(entries: list[Entry]) -> bool:
@@ -52,6 +56,10 @@ class Log:
         self.last_index = 0
         self.bytes = 0
         """Total size of the commands in ``entries``, in bytes."""
+        self.paged_entries = 0
+        """Number of ``entries`` that are a ``placeholder``."""
+        self.paged_index = 0
+        """Index of the last entry that was paged out after it had been applied."""
         self.configurations = ConfigurationTracker()
         self.skips: dict[int, Skip] = {}
         """The ``Skip`` entries in the log, by their own index."""
@@ -72,7 +80,7 @@ class Log:
         self.stored_snapshot: StoredSnapshot | None = None
         """The snapshot found at startup, until the state machine has been restored from it."""
         self.applying_s = 0.0
-        """Time spent applying since the last stored snapshot, which estimates replay time."""
+        """CPU time spent applying since the last stored snapshot, which estimates replay time."""
 
     def vote(self, term: int, candidate: str | None) -> None:
         self.term, self.voted_for = term, candidate
@@ -80,21 +88,23 @@ class Log:
     # -- entries
 
     def entry_at(self, index: int) -> Entry | None:
+        """Return the entry at ``index``, which may be a ``placeholder``."""
         position = index - self.first_index
-        if not 0 <= position < len(self.entries):
-            return None
-        if self.entries[position][0] is PAGED_OUT:
-            self.page_in(index)
-        return self.entries[position]
-
-    def page_in(self, index: int) -> None:
-        """Replace the ``PAGED_OUT`` command at ``index`` with the one on disk."""
-        raise NotImplementedError
+        return self.entries[position] if 0 <= position < len(self.entries) else None
 
     @property
     def memory(self) -> int:
         """Memory that the entries use, in bytes."""
         return self.bytes + ENTRY_OVERHEAD_BYTES * len(self.entries)
+
+    @property
+    def paged_memory(self) -> int:
+        """The part of ``memory`` that remains if all entries are paged out."""
+        return 0
+
+    def memory_after(self, index: int) -> int:
+        """Estimate the part of ``memory`` for the entries from ``index - 1`` onward."""
+        return self.memory // len(self.entries) * (self.last_index - index + 2)
 
     def entries_after(self, index: int) -> list[Entry]:
         """Return the entries after ``index``, some of which may be ``PAGED_OUT``.
@@ -129,9 +139,7 @@ class Log:
 
     def truncate(self, index: int) -> None:
         """Remove the entry at ``index`` and all later entries."""
-        position = index - self.first_index
-        self.bytes -= sum([len(entry[0]) for entry in self.entries[position:]])
-        del self.entries[position:]
+        self._remove(slice(index - self.first_index, None))
         self.last_index = min(self.last_index, index - 1)
         self.durable_index = min(self.durable_index, self.last_index)
         self.inherited_index = min(self.inherited_index, self.last_index)
@@ -139,6 +147,17 @@ class Log:
         self.skips = {
             skip_index: skip for skip_index, skip in self.skips.items() if skip_index < index
         }
+
+    def _remove(self, positions: slice) -> None:
+        commands = [*map(_command_of, self.entries[positions])]
+        self.bytes -= sum(map(len, commands))
+        if self.paged_entries:
+            self.paged_entries -= commands.count(PAGED_OUT)
+        del self.entries[positions]
+
+    def _drop_before(self, index: int) -> None:
+        self._remove(slice(index - self.first_index))
+        self.first_index = index
 
     def trim(self, applied: int, keep_bytes: int, pinned: int | None) -> bool:
         """Drop the oldest entries, by one step toward ``keep_bytes`` of commands.
@@ -154,10 +173,51 @@ class Log:
             size += len(entries[count][0])
             count += 1
         if count:
-            del entries[:count]
-            self.first_index += count
-            self.bytes -= size
+            self._drop_before(self.first_index + count)
         return count == MAX_TRIM_ENTRIES or size >= MAX_TRIM_BYTES
+
+    # -- paging (an in-memory log keeps all commands in memory)
+
+    def is_paged_out(self, index: int) -> bool:
+        entry = self.entry_at(index)
+        return entry is not None and entry[0] is PAGED_OUT
+
+    def bytes_through(self, index: int) -> int:
+        """Return a running total of the bytes on disk up to ``index``. Use only differences."""
+        return 0
+
+    def bytes_between(self, start: int, end: int) -> int:
+        """Return the size on disk of the entries after ``start``, up to ``end``."""
+        return self.bytes_through(end) - self.bytes_through(start)
+
+    def page_out(self, applied: int, end: int) -> None:
+        """Page out the entries before ``end``, by one step, except those around ``applied``."""
+
+    async def read(self, index: int) -> list[Entry]:
+        """Read some consecutive entries from ``index`` onward, without changing the log.
+
+        The result is empty if the entry at ``index`` is no longer paged out.
+
+        Raises:
+            CorruptDataError: The data on disk is damaged.
+            OSError: The disk cannot be read.
+        """
+        return []
+
+    def page_in(self, entries: list[Entry]) -> None:
+        """Put the ``entries`` that ``read`` has just returned back into the log."""
+        for entry in entries:
+            position = entry[1] - self.first_index
+            if self.entries[position][0] is PAGED_OUT:
+                self.entries[position] = entry
+                self.bytes += len(entry[0]) - len(PAGED_OUT)
+                self.paged_entries -= 1
+
+    def drop_paged(self, index: int) -> None:
+        """Drop the entries before ``index``, by one step, but none after ``paged_index``."""
+        index = min(index, self.paged_index + 1, self.first_index + MAX_DROP_ENTRIES)
+        if index > self.first_index:
+            self._drop_before(index)
 
     # -- snapshots (an in-memory log stores none)
 
@@ -167,6 +227,7 @@ class Log:
         self.first_index, self.last_index = header.index - 1, header.index
         self.durable_index, self.inherited_index = header.index, 0
         self.bytes = len(header.previous[0]) + len(header.command)
+        self.paged_entries = self.paged_index = 0
         self.skips = {}
         self.configurations.on_truncated(0)
         self._load_configuration(header)
@@ -177,6 +238,10 @@ class Log:
     @property
     def snapshot_due(self) -> bool:
         """Whether the log has grown enough to be compacted into a snapshot."""
+        return False
+
+    def defers_snapshot(self, applied: int, committed: int) -> bool:
+        """Return whether a snapshot should wait until more committed entries are applied."""
         return False
 
     def has_snapshot_of(self, index: int) -> bool:
@@ -199,7 +264,7 @@ class Log:
     def delete_unused_snapshot(self, index: int) -> None:
         """Delete the stored snapshot at ``index``, unless it is the log's current snapshot."""
 
-    def drop_unread(self, snapshot_index: int) -> None:
+    def drop_unread(self, header: SnapshotHeader) -> None:
         """Drop the ``PAGED_OUT`` entries that a repair has skipped, before ``compact``."""
 
     def compact(self, snapshot_index: int) -> None:

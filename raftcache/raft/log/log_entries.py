@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 import msgspec
@@ -14,10 +15,16 @@ COMMAND: Final = b"\x40"
 CONFIGURATION: Final = b"\x41"
 SKIP: Final = b"\x42"
 PAGED_OUT: Final = COMMAND + b"paged out"
-"""Placeholder for a command that is still on disk after a restart. Compare it with ``is``."""
+"""Stands for a command that is only on disk. Compare it with ``is``."""
 
 Entry = tuple[bytes, int, int]
 """A log entry as (command, index, term), the layout that the PySyncObj library expects."""
+
+
+@lru_cache(maxsize=16)
+def placeholder(term: int) -> Entry:
+    """Return a paged-out entry. It has no index, so that all those of a term share one object."""
+    return (PAGED_OUT, 0, term)
 
 
 class Skip(msgspec.Struct, array_like=True, frozen=True):

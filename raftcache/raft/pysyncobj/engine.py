@@ -78,6 +78,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         """The leader that was last reported to the host."""
         self._max_bytes = 0
         """Size limit for the entries of the AppendEntries message that is being built."""
+        self._page: list[Entry] | None = None
+        """The entries for that message, if they are paged out of the log."""
         self._commit_limit = 0
         self._execute: Callable[[int, bytes], Any]
         conf = pysyncobj.SyncObjConf(
@@ -125,12 +127,14 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         entries, start = self._log.entries, index - self._log.first_index
         if batch_bytes is None:
             return entries[start : start + 1] if start >= 0 else []
+        if self._page:
+            entries = self._page
+            start = index - entries[0][1]
         size = 0
         for end in range(start, len(entries)):
-            if entries[end][0] is PAGED_OUT:
-                self._log.page_in(entries[end][1])
-            size += len(entries[end][0])
-            if size > self._max_bytes and end > start:
+            command = entries[end][0]
+            size += len(command)
+            if end > start and (size > self._max_bytes or command is PAGED_OUT):
                 return entries[start:end]
         return entries[start:]
 
@@ -238,7 +242,9 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         super()._checkCommandsToApply()
         return self._log.last_index
 
-    def next_append(self, node: str, max_bytes: int) -> tuple[int, int, int, list[Entry]]:
+    def next_append(
+        self, node: str, max_bytes: int, page: list[Entry] | None = None
+    ) -> tuple[int, int, int, list[Entry]]:
         """Build the next AppendEntries message for ``node`` and advance its nextIndex.
 
         PySyncObj would send all missing entries at once, even to a follower whose log may conflict
@@ -246,6 +252,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
 
         Args:
             max_bytes: Size limit for the entries, or 0 for a heartbeat without entries.
+            page: Entries read from disk, which include the next one. Without them, the message
+                ends before the first paged-out entry.
 
         Returns:
             The previous entry's index and term, the commit index, and the entries.
@@ -259,10 +267,12 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
             raise LookupError(f"log entry {next_index - 1} has been compacted")
         self._max_bytes = max_bytes
         self._outbox.connected.add(node)
+        self._page = page
         self.__sendAppendEntries()
+        self._page = None
         message = self._outbox.messages.pop()[1]
         entries = message["entries"]
-        if not max_bytes:
+        if entries and (not max_bytes or entries[0][0] is PAGED_OUT):
             self.next_index[node], entries = next_index, []
         return message["prevLogIdx"], message["prevLogTerm"], message["commit_index"], entries
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pysyncobj.journal
 
 from raftcache.raft.log.log import Log
-from raftcache.raft.log.log_entries import Entry
+from raftcache.raft.log.log_entries import PAGED_OUT, Entry
 from raftcache.runtime.buggify import mark
 
 
@@ -43,7 +43,10 @@ class Journal(pysyncobj.journal.Journal):  # type: ignore[misc]
         log.append(command, term)
 
     def __getitem__(self, item: int) -> Entry:
-        return self._log.entries[item]
+        entry = self._log.entries[item]
+        if entry[0] is PAGED_OUT:
+            return PAGED_OUT, self._log.first_index + item % len(self), entry[2]
+        return entry
 
     def __len__(self) -> int:
         return len(self._log.entries)

@@ -190,25 +190,44 @@ class Replication:
             max_bytes = 0
         remaining = MAX_BURST_BYTES
         while self._send_next(follower, max_bytes) < last and not probing:
+            if self._log.is_paged_out(follower.sent + 1):
+                self._group.log_reader.read_unsent(follower)
+                return
             remaining -= max_bytes
             if remaining <= 0 or buggify("appends sent in several iterations"):
                 follower.sent_at, self._resumed = NEVER, True
                 self._group.runtime.call_soon(self._group.schedule)
                 return
 
-    def _send_next(self, follower: Progress, max_bytes: int) -> int:
+    def send_page(self, node: str, page: list[Entry]) -> None:
+        """Send entries that were read from disk, unless ``node`` no longer expects them."""
+        follower = self._followers.get(node)
+        if follower is None or not (self._group.is_leader and follower.can_pipeline):
+            return
+        while page and page[0][1] <= follower.sent + 1 <= page[-1][1]:
+            mark("paged-out entries sent")
+            self._send_next(follower, self._max_append_bytes, page)
+        self._send_missing(follower)
+
+    def _send_next(
+        self, follower: Progress, max_bytes: int, page: list[Entry] | None = None
+    ) -> int:
         """Send the engine's next AppendEntries to ``follower``, and return the last index sent."""
-        prev_index, prev_term, commit, entries = self._engine.next_append(follower.node, max_bytes)
+        group, node = self._group, follower.node
+        prev_index, prev_term, commit, entries = self._engine.next_append(node, max_bytes, page)
         now, sent = self._now(), prev_index + len(entries)
         if self._log.skips:
-            commit = self._group.fail_stop.commit_for(sent)
+            commit = group.fail_stop.commit_for(sent)
         follower.sent_at, follower.commit_sent = now, commit
         clock_ms, match_all = self._clock.at_ms(now), self._followers.match_all
         term, pairs = self._log.term, [(entry[0], entry[2]) for entry in entries]
-        self._send(
-            follower.node,
-            wire.Append(self._id, term, prev_index, prev_term, commit, pairs, clock_ms, match_all),
+        message = wire.Append(
+            self._id, term, prev_index, prev_term, commit, pairs, clock_ms, match_all
         )
+        # Writes prolong neither state, so this cannot exempt an endless stream of entries.
+        if not group.leader_ready or (follower.stop and group.applied_index < follower.stop.index):
+            message.essential = True
+        self._send(node, message)
         return sent
 
     def send_commit(self, node: str) -> None:
@@ -278,6 +297,8 @@ class Replication:
                 follower.state = REPLICATE
                 if follower.sent < self._log.last_index:
                     self._send_missing(follower)
+            elif self._log.paged_entries:
+                self._group.log_reader.read_unsent(follower)
         elif reset:
             if not healthy:  # earlier acknowledgments may come from a since-deleted replica
                 self._engine.forget(node, index)
@@ -319,7 +340,9 @@ class Replication:
 
     def on_append(self, node: str, message: wire.Append) -> None:
         """Validate AppendEntries from ``node``, pass it to the engine, and reply."""
-        _, term, prev_index, prev_term, commit, pairs, clock_ms, match_all = astuple(message)
+        _, term, prev_index, prev_term, commit, pairs, clock_ms, match_all, essential = astuple(
+            message
+        )
         group, log = self._group, self._log
         if term < log.term:
             self._send(node, wire.TermNotice(self._id, log.term))
@@ -328,7 +351,8 @@ class Replication:
         self.leader_commit = commit
         self._followers.match_all = max(self._followers.match_all, match_all)
         check_commands(pairs)
-        if log.backlog > MAX_BACKLOG_BYTES or group.throttled or buggify("append dropped"):
+        throttled = group.throttled and not essential
+        if log.backlog > MAX_BACKLOG_BYTES or throttled or buggify("append dropped"):
             # Drop the entries. The next append will leave a gap, and its rejection carries the
             # index from which to resume.
             self.follow(node, term)

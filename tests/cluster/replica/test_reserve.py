@@ -15,7 +15,9 @@ from raftcache.cluster.replica import reserve
 from raftcache.cluster.request_context import RequestContext
 from raftcache.config import memory
 from raftcache.native import ENABLED
+from raftcache.raft.compaction import log_reader, log_trimming
 from raftcache.raft.compaction.snapshot_transfer import RETRY_S
+from raftcache.raft.group import RaftGroup
 from tests.support.cluster.stage import Stage
 
 MB = 1024**2
@@ -29,6 +31,9 @@ def small_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "MIN_RESERVE_BYTES", RESERVE)
     # The ratio of this rate to the reserve is the same as with a ``max_memory`` of 256 MB.
     monkeypatch.setattr(reserve, "MIN_PROGRESS_BYTES_PER_S", RESERVE // 64)
+    monkeypatch.setattr(memory, "MIN_HISTORY_BYTES", 0)
+    monkeypatch.setattr(log_trimming, "MAX_REQUIRED_BYTES", RESERVE // 8)
+    monkeypatch.setattr(log_reader, "WINDOW_BYTES", RESERVE // 16)
 
 
 def make_stage(groups: int = 1, *, durable: bool = False) -> Stage:
@@ -37,6 +42,31 @@ def make_stage(groups: int = 1, *, durable: bool = False) -> Stage:
     for group in range(groups):
         stage.lead(group, "n1")
     return stage
+
+
+def raft_of(stage: Stage, name: str = "n1") -> RaftGroup:
+    return stage.node(name).hosted[0].raft
+
+
+def overwrite(stage: Stage, count: int, via: str = "n1") -> None:
+    """Like ``write``, but to 40 keys, and check the memory of all logs."""
+    for number in range(count):
+        result = stage.set(stage.key_of(0, number % 40), VALUE, via)
+        assert result.status in (Status.OK, Status.CREATED)
+        stage.wait(0.002)
+        assert all(log_memory(stage, name) < RESERVE + MB for name in stage.cluster.nodes)
+
+
+def transfer(stage: Stage, name: str) -> None:
+    """Unlike ``Stage.lead``, this does not need all nodes to be ready."""
+    if (leader := stage.leader(0)) != name:
+        raft_of(stage, leader).transfers.begin(name)
+    stage.until(lambda: raft_of(stage, name).leader_ready)
+
+
+def wait_until_applied(stage: Stage, name: str) -> None:
+    index = max(raft_of(stage, each).commit_index for each in stage.cluster.nodes)
+    stage.until(lambda: raft_of(stage, name).applied_index >= index, 30.0)
 
 
 def log_memory(stage: Stage, name: str = "n1") -> int:
@@ -100,7 +130,7 @@ def test_reserve_delays_writes_so_that_one_snapshot_suffices() -> None:
 
 
 def test_spare_entries_give_way_to_retained_values_without_delaying_writes() -> None:
-    stage = make_stage(durable=True)
+    stage = make_stage()
     raft = stage.node().replicas[0].raft
     retain(stage, "n1", RESERVE // 4)
     stage.cluster.crash("n3", power=False)
@@ -158,10 +188,11 @@ def test_stopped_follower_limits_its_log_until_a_repair_succeeds(
     assert stage.stale(stage.key_of(0, 0), "n3").value == VALUE
 
 
-def start_transfer_with_full_reserve() -> Stage:
-    stage = make_stage()
+def start_transfer_with_full_reserve(*, durable: bool = False) -> Stage:
+    stage = make_stage(durable=durable)
     stage.cluster.crash("n3", power=False)
     write(stage, 200)
+    raft_of(stage).log.drop_paged(raft_of(stage).applied_index)
     retain(stage, "n1", 2 * RESERVE)
     stage.cluster.network.delay("n3", "n1", 0.02)
     stage.cluster.start("n3")
@@ -169,8 +200,9 @@ def start_transfer_with_full_reserve() -> Stage:
     return stage
 
 
-def test_aborted_snapshot_transfer_is_retried_after_a_delay() -> None:
-    stage = start_transfer_with_full_reserve()
+@pytest.mark.parametrize("durable", [False, True])
+def test_aborted_snapshot_transfer_is_retried_after_a_delay(durable: bool) -> None:
+    stage = start_transfer_with_full_reserve(durable=durable)
     snapshots = stage.node().replicas[0].raft.snapshots
     for _ in range(100):
         stage.node().write(RequestContext(stage.node().now() + 5.0), Set(stage.key_of(0), b"new"))
@@ -219,6 +251,8 @@ def test_follower_discards_old_state_only_if_snapshot_does_not_fit(
     stage.isolate("n3")
     stage.until(lambda: not stage.node().peers.connected("n3"), 10.0)
     write(stage, 90)
+    leader = stage.node().replicas[0].raft
+    leader.log.drop_paged(leader.applied_index)
     stage.cluster.network.heal()
     stage.cluster.network.delay("n3", "n1", 0.05)
     follower = stage.node("n3").hosted[0]
@@ -317,3 +351,137 @@ def test_stalled_local_snapshots_are_logged_and_do_not_block_reads(
     stage.wait(10.0)
     assert log.warning.call_count == 3
     assert all(stage.read(stage.key_of(0), name).value == VALUE for name in stage.cluster.names)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leader", ["n1", "n2"])
+@pytest.mark.parametrize(("missed", "copies"), [(4 * RESERVE, 0), (8 * RESERVE, 1)])
+def test_follower_catches_up_from_disk_within_the_history(
+    leader: str, missed: int, copies: int
+) -> None:
+    """The history is twice the capacity, or 6 times the reserve."""
+    stage = make_stage(durable=True)
+    stage.cluster.crash("n3", power=False)
+    retain(stage, "n1", RESERVE * 7 // 8)
+    raft_of(stage).snapshots.storing += 1
+    overwrite(stage, missed // len(VALUE))
+    raft_of(stage).snapshots.storing -= 1
+    assert raft_of(stage).log.has_snapshot_of(raft_of(stage).applied_index // 2)
+    transfer(stage, leader)
+    stage.cluster.start("n3")
+    stage.until(lambda: "n3" in stage.cluster.nodes)
+    wait_until_applied(stage, "n3")
+    assert raft_of(stage, "n3").snapshots.received == copies
+    stage.wait(2.0)
+    for node in stage.cluster.nodes.values():
+        assert node.data is not None and not node.hosted[0].raft.log.paged_entries
+        assert sum(segment.size for segment in node.data.wal.segments.retained) < 6 * MB
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("missed", [100, 600])
+def test_slow_follower_catches_up_from_disk_under_faster_writes(missed: int) -> None:
+    """It receives about 2 MB/s, and first a snapshot if it has missed more than the history."""
+    stage = make_stage(durable=True)
+    write(stage, 200)
+    stage.cluster.crash("n3", power=False)
+    overwrite(stage, missed)
+    stage.cluster.network.delay("n3", "n1", 0.2)
+    stage.cluster.start("n3")
+    leader = raft_of(stage)
+    stage.until(lambda: leader.is_responsive("n3"))
+    pipeline = [Set(stage.key_of(0, number), VALUE) for number in range(8)]
+    for _ in range(400):
+        assert {result.status for result in stage.batch(pipeline)} == {Status.OK}
+        stage.wait(0.01)
+        if leader.followers["n3"].match > leader.log.last_index - 10:
+            break
+    else:
+        pytest.fail("the follower has not caught up")
+    assert leader.snapshots.sent == (missed == 600)
+
+
+@pytest.mark.slow
+def test_history_survives_large_entries_beside_retained_values() -> None:
+    stage = make_stage(durable=True)
+    stage.cluster.crash("n3", power=False)
+    overwrite(stage, 60)
+    log = raft_of(stage).log
+    first_index = log.first_index
+    retain(stage, "n1", RESERVE * 7 // 8)
+    raft_of(stage).snapshots.storing += 1
+    stage.set(b"large", bytes(600_000))
+    stage.wait(0.2)
+    assert log.first_index == first_index
+
+
+@pytest.mark.slow
+def test_stalled_follower_does_not_delay_writes_for_entries_on_disk() -> None:
+    stage = make_stage(durable=True)
+    stage.isolate("n3")
+    for _ in range(150):
+        overwrite(stage, 1)
+        assert not raft_of(stage).throttled
+    assert stage.node().peers.connected("n3") and raft_of(stage).log.paged_entries
+
+
+def backlog_bytes(raft: RaftGroup) -> int:
+    return (raft.log.last_index - raft.applied_index) * len(VALUE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("crashed", [None, "n1"])
+def test_stopped_follower_limits_its_log_if_no_leader_takes_a_snapshot(
+    durable: bool, crashed: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage = make_stage(durable=durable)
+    write(stage, 1)
+    follower = raft_of(stage, "n3")
+    with monkeypatch.context() as patch:
+        for name in ("n1", "n2"):
+            patch.setattr(raft_of(stage, name).snapshots, "take", lambda: None)
+        follower.fail_stop.discard_state()
+        for leader in ("n1", "n2", "n1"):
+            transfer(stage, leader)
+            overwrite(stage, 100, leader)
+            assert backlog_bytes(follower) < 8 * MB
+    if crashed:  # the next leader needs the follower in order to commit
+        stage.cluster.crash(crashed, power=False)
+    stage.until(lambda: follower.caught_up and not follower.throttled, 10.0)
+    assert stage.set(b"new", b"value", "n3").status is Status.CREATED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("durable", [False, True])
+def test_follower_that_cannot_keep_up_with_applying_limits_its_backlog(
+    durable: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage = make_stage(durable=durable)
+    write(stage, 1)
+    follower, term = raft_of(stage, "n3"), raft_of(stage).log.term
+    with monkeypatch.context() as patch:
+        patch.setattr(follower, "_apply", lambda: None)
+        overwrite(stage, 300)
+        assert RESERVE // 2 < backlog_bytes(follower) < 8 * MB
+    wait_until_applied(stage, "n3")
+    assert follower.log.term == term and follower.snapshots.received == (not durable)
+
+
+@pytest.mark.slow
+def test_backlog_waits_for_a_snapshot_that_fills_the_reserve() -> None:
+    stage = make_stage(durable=True)
+    write(stage, 1)
+    follower, term = raft_of(stage, "n3"), raft_of(stage).log.term
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(follower, "_apply", lambda: None)
+        overwrite(stage, 60)
+        retain(stage, "n3", 2 * RESERVE)
+        follower.snapshots.storing += 1
+        stage.wait(0.1)
+    applied = follower.applied_index
+    stage.wait(3.0)
+    assert follower.applied_index == applied and follower.log.term == term
+    assert stage.read(stage.key_of(0, 39), "n3").value == VALUE
+    follower.snapshots.storing -= 1
+    wait_until_applied(stage, "n3")

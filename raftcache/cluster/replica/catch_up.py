@@ -1,0 +1,71 @@
+"""Throttling of writes for a slow follower whose entries are on the leader's disk.
+
+Those entries do not fill the memory reserve, but the WAL retains only a limited amount. Without
+throttling, a follower that is slower than the writes would need one snapshot after another. The
+groups in which a connected follower lags therefore share a token bucket. Their writes take from
+it, and the entries and snapshots that their followers receive refill it.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from raftcache.raft.compaction.log_trimming import required_index
+from raftcache.raft.group import RaftGroup
+
+WRITE_SHARE: Final = 3 / 4
+"""Bytes that may be written for each byte that a lagging follower receives."""
+
+
+class _Counters(NamedTuple):
+    """A leader's progress, in bytes."""
+
+    written: int
+    replicated: int
+    """The part of ``written`` that all connected followers have."""
+    transferred: int
+    """Acknowledged bytes of the snapshots that are being sent."""
+
+
+class CatchUp:
+    """The token bucket of a node, which holds up to ``burst_bytes``.
+
+    A follower lags if it lacks more than ``max_lag_bytes`` of a group's log.
+    """
+
+    def __init__(self, max_lag_bytes: float, burst_bytes: float) -> None:
+        self._max_lag_bytes = max_lag_bytes
+        self._burst_bytes = burst_bytes
+        self._tokens = burst_bytes
+        self._lagging: dict[int, _Counters] = {}
+        self.rate = 0.0
+        """Progress of the lagging followers, in bytes per second."""
+
+    def update(self, groups: list[RaftGroup], elapsed_s: float) -> list[int]:
+        """Account for the last ``elapsed_s``, and return the groups whose writes should wait."""
+        previous = self._lagging
+        self._lagging = {}
+        written = received = 0
+        for group in groups:
+            current = _counters(group)
+            if group.is_leader and current.written - current.replicated > self._max_lag_bytes:
+                self._lagging[group.id] = current
+                before = previous.get(group.id, current)
+                written += current.written - before.written
+                received += max(0, current.replicated - before.replicated)
+                received += max(0, current.transferred - before.transferred)
+        if not self._lagging:
+            self._tokens = self._burst_bytes
+            self.rate = 0.0
+            return []
+        self.rate = self.rate * max(0.0, 1 - elapsed_s) + received
+        tokens = self._tokens + WRITE_SHARE * received - written
+        self._tokens = min(max(tokens, -self._burst_bytes), self._burst_bytes)
+        return [*self._lagging] if self._tokens < 0 else []
+
+
+def _counters(group: RaftGroup) -> _Counters:
+    log = group.log
+    transferred = sum([group.snapshots.sent_bytes(node) or 0 for node in group.followers])
+    written = log.bytes_through(log.last_index)
+    return _Counters(written, log.bytes_through(required_index(group)), transferred)
