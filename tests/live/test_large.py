@@ -30,8 +30,8 @@ def test_full_nodes_pass_every_step(values: str, tmp_path: Path) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.exclusive
-def test_restart_beyond_the_log_fails_and_keeps_the_logs(tmp_path: Path) -> None:
-    result = run_large(tmp_path, "--size 64mb --values mixed --rate 16mb --steps restart")
+def test_downtime_beyond_the_history_fails_and_keeps_the_logs(tmp_path: Path) -> None:
+    result = run_large(tmp_path, "--size 64mb --values mixed --missed 300mb --steps downtime")
     assert result.returncode == 1, result.stdout + result.stderr
     assert "NEEDLESS FULL COPY" in result.stdout
     assert [*tmp_path.glob("*/nodes/n1.log")]

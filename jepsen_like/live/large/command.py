@@ -14,7 +14,7 @@ import uvloop
 from jepsen_like.live.command import report_error
 from jepsen_like.live.large.cluster import NODES
 from jepsen_like.live.large.probe import proc_bytes
-from jepsen_like.live.large.run import GB, MB, STEPS, LargeRun, Scenario
+from jepsen_like.live.large.run import DISK_FACTOR, GB, MB, STEPS, LargeRun, Scenario
 from jepsen_like.live.system import StartError
 from jepsen_like.live.verdict import results
 from raftcache.common.units import format_bytes, format_size, parse_size
@@ -22,8 +22,6 @@ from raftcache.config.memory import resident_bound
 
 RATES: Final = {"mixed": 3 * MB, "small": MB // 4}
 """The default write rates. Below 1 GB, they shrink with the log, because start-up times do not."""
-DISK_FACTOR: Final = 4
-"""The disk space that ``docs/operate/sizing.md`` advises, per byte of ``max_memory``."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -37,6 +35,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         " proportionally less below a size of 1gb)",
     )
     add("--keys", type=int, help="number of keys (default: as many as fit)")
+    add(
+        "--missed",
+        type=parse_size,
+        help="keys and values written in the step downtime (default: as many as in the fill)",
+    )
     add("--steps", nargs="*", choices=STEPS, default=STEPS, help="after the fill (default: all)")
     add("--directory", type=Path, default="/var/tmp", help="for data and logs (default: /var/tmp)")
     add("--keep", action="store_true", help="keep the report and the logs of a valid run too")
@@ -52,8 +55,8 @@ def command(arguments: argparse.Namespace) -> int:
 
 
 def _problem(arguments: argparse.Namespace) -> str | None:
-    if any(x is not None and x <= 0 for x in (arguments.rate, arguments.keys)):
-        return "--rate and --keys must be positive"
+    if any(x is not None and x <= 0 for x in (arguments.rate, arguments.keys, arguments.missed)):
+        return "--rate, --keys and --missed must be positive"
     if not arguments.directory.is_dir():
         return f"--directory: {arguments.directory} is not a directory"
     nodes = NODES + ("join" in arguments.steps)
@@ -73,7 +76,8 @@ def _test(values: str, arguments: argparse.Namespace) -> int:
     size, started = arguments.size, time.time()
     rate = arguments.rate or RATES[values] * min(size, GB) // GB
     directory = Path(tempfile.mkdtemp(prefix="raftcache-large-", dir=arguments.directory.resolve()))
-    run = LargeRun(Scenario(size, values, rate, arguments.keys, arguments.steps), directory)
+    scenario = Scenario(size, values, rate, arguments.keys, arguments.missed, arguments.steps)
+    run = LargeRun(scenario, directory)
     print(
         f"{NODES} nodes of {format_size(size)}, {values} values, {rate / MB:.2f} MB/s of writes,"
         f" RSS bound {run.system.resident_bound / MB:,.0f} MB, in {directory}",

@@ -32,8 +32,6 @@ class Sample(NamedTuple):
     """The innermost functions after ``LOCATE_AFTER_S`` of that stall."""
     resident_bytes: int
     """The peak since the previous sample."""
-    log_bytes: int
-    """Memory of the node's Raft logs."""
     votes: bool
     """Whether no replica waits for its restart check."""
 
@@ -57,7 +55,6 @@ class _Probe:
             sample = Sample(
                 *self._longest,
                 proc_bytes("self/status", "VmHWM"),
-                sum(each.log.memory for each in groups),
                 not any(each.restart_check.waiting for each in groups),
             )
             Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM

@@ -20,12 +20,11 @@ from jepsen_like.live.run import LiveRun
 from jepsen_like.live.systems.raftcache_processes import format_address
 from jepsen_like.live.verdict.outcome import RunPlan
 from jepsen_like.report.progress import ProgressLine
-from raftcache.cluster.replica.reserve import HIGH
-from raftcache.config.memory import capacity_bytes, reserve_bytes
+from raftcache.config.memory import capacity_bytes
 from raftcache.testing.local_cluster import PYTHON
 
 MB, GB = 2**20, 2**30
-STEPS: Final = ("restart", "failover", "wipe", "shrink", "backup", "join")
+STEPS: Final = ("restart", "downtime", "failover", "wipe", "shrink", "backup", "join")
 """The optional steps, which follow the fill."""
 STEP_TIMEOUT_S, STEP_TIMEOUT_S_PER_GB = 180.0, 600.0
 POLL_S: Final = 0.2
@@ -36,6 +35,8 @@ MAX_SHRUNK_KEYS_PER_GB: Final = 500_000
 MIN_SHARE: Final = 0.9
 """The share of the keys that each step must keep, and of the rate that a restart must sustain."""
 REPORTED_STALL_S: Final = 0.05
+DISK_FACTOR: Final = 4
+"""The disk size that ``docs/operate/sizing.md`` recommends, as a multiple of ``max_memory``."""
 _ROW: Final = "{:<11}{:>8}{:>10}{:>10}{:>8}{:>9}{:>12}{:>9}{:>12}"
 _COLUMNS: Final = "step,time s,outage s,stall ms,RSS MB,disk MB,write MB/s,copies,keys"
 
@@ -47,6 +48,8 @@ class Scenario:
     rate: int
     keys: int | None
     """None fills the nodes until every group evicts."""
+    missed: int | None
+    """Payload that a follower misses in the step ``downtime``. None is as much as the fill."""
     steps: Sequence[str]
 
 
@@ -95,6 +98,7 @@ class LargeRun(LiveRun):
         steps: dict[str, Callable[[], Awaitable[None]]] = {
             "fill": self._fill,
             **{f"restart {node}": partial(self._restart, node) for node in system.nodes},
+            "downtime": self._miss_writes,
             "failover": self._fail_over,
             "wipe": self._wipe,
             "shrink": self._shrink,
@@ -154,29 +158,29 @@ class LargeRun(LiveRun):
     async def _restart(self, node: str) -> None:
         system, bulk = self.system, self._bulk
         bulk.node = next(each for each in await self._leader_first() if each != node)
-        started_s, limit = self.clock(), HIGH * reserve_bytes(system.max_memory)
+        started_s = self.clock()
         async with self._stopped(node):
-            exited_s, written = self.clock() - started_s, bulk.written_bytes
-        log_bytes, payload = 1, 0.0
-
-        async def listens() -> object:
-            nonlocal log_bytes, payload
-            current = system.latest[bulk.node].log_bytes
-            if log_bytes < current < limit * MIN_SHARE:  # not yet trimmed
-                log_bytes, payload = current, bulk.written_bytes - written
-            return await system.status_of(node)
-
-        await self._until(f"{node} to listen", listens)
+            exited_s = self.clock() - started_s
+        await self._until(f"{node} to listen", partial(system.status_of, node))
         listened_s = self.clock() - started_s
-        max_rate = limit * payload / log_bytes / (listened_s - exited_s)
         await self._catch_up(node)
-        self._notes += [
+        self._notes.append(
             f"exited after {exited_s:.1f} s, listened after {listened_s:.1f} s, caught up after"
-            f" {self.clock() - started_s:.1f} s",
-            f"calculated: no copy up to {max_rate / MB:.2f} MB/s"
-            f" ({payload / MB:.1f} MB of writes took {log_bytes / MB:.1f} of {limit / MB:.0f} MB"
-            " of log)",
-        ]
+            f" {self.clock() - started_s:.1f} s"
+        )
+
+    async def _miss_writes(self) -> None:
+        """Keep a follower down for more writes than the memory reserve could hold."""
+        missed, values = self._scenario.missed, self._values
+        keys = int(missed / values.mean_payload) if missed else self._filled_keys
+        *_, node = await self._leader_first()
+        async with self._stopped(node):
+            await self._bulk.write((n % self._filled_keys for n in range(keys)), values)
+            missed_mb = self._bulk.written_bytes / MB
+        started_s = self.clock()
+        await self._catch_up(node)
+        elapsed_s = self.clock() - started_s
+        self._notes.append(f"{node} missed {missed_mb:,.0f} MB, and caught up in {elapsed_s:.1f} s")
 
     async def _fail_over(self) -> None:
         """Pause the leader while a restarted follower catches up.
@@ -353,6 +357,8 @@ class LargeRun(LiveRun):
                 self._fail("needless full copy", f"{node} installed {copies} of group {group}")
         if figures.resident_bytes > bound:
             self._fail("memory above the bound", f"more than {bound / MB:,.0f} MB")
+        if figures.disk_bytes > (max_disk := max(GB, DISK_FACTOR * self._scenario.size)):
+            self._fail("disk above the recommended size", f"more than {max_disk / MB:,.0f} MB")
         if bulk.outage_s > RESUME_LIMIT_S:
             self._fail("write outage", f"{bulk.outage_s:.1f} s")
         if self._stored_keys < MIN_SHARE * keys_before:
