@@ -275,8 +275,9 @@ class GroupLog(Log):
         start = max(self._next_applied_to_page, self.first_index + 1)
         if self.paged_index <= self.first_index:
             start = max(start, self._snapshot_index + 1)  # earlier segments may have been released
-        # The header of a snapshot needs the last two applied entries.
-        applied_indexes = range(start, min(end, applied - 1))[:MAX_TRIM_ENTRIES]
+        # ``drop_paged`` must keep the same entries as ``trim``.
+        applied_end = min(end, applied - 1, self.durable_index - 1)
+        applied_indexes = range(start, applied_end)[:MAX_TRIM_ENTRIES]
         if applied_indexes:
             self._replace_commands(applied_indexes)
             self.paged_index = applied_indexes[-1]

@@ -291,6 +291,16 @@ def test_read_ignores_a_failure_for_entries_that_are_gone(change: str) -> None:
     assert host.disk.errors["read"] == 1, "the second read must wait, and then be skipped"
 
 
+def test_last_durable_entries_are_not_dropped() -> None:
+    host = StorageHost()
+    log = host.open()
+    write(host, log, VALUES[:10])
+    fill(log, *VALUES[10:])
+    log.page_out(log.last_index, log.last_index)
+    log.drop_paged(log.last_index)
+    assert (log.first_index, log.durable_index) == (9, 10)
+
+
 def test_paged_entries_are_dropped_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_module, "MAX_DROP_ENTRIES", 10)
     _, log = log_with_history()
