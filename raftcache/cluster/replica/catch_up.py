@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from raftcache.raft.compaction.log_trimming import required_index
 from raftcache.raft.group import RaftGroup
+from raftcache.runtime.buggify import buggify
 
 WRITE_SHARE: Final = 3 / 4
 """Bytes that may be written for each byte that a lagging follower receives."""
@@ -30,19 +31,23 @@ class _Counters(NamedTuple):
 class CatchUp:
     """The token bucket of a node, which holds up to ``burst_bytes``.
 
-    A follower lags if it lacks more than ``max_lag_bytes`` of a group's log.
+    A follower lags if it lacks more than ``max_lag_bytes`` of a group's log. Below
+    ``min_rate`` bytes per second, the lagging followers count as stalled and delay no writes.
     """
 
-    def __init__(self, max_lag_bytes: float, burst_bytes: float) -> None:
+    def __init__(self, max_lag_bytes: float, burst_bytes: float, min_rate: float) -> None:
         self._max_lag_bytes = max_lag_bytes
         self._burst_bytes = burst_bytes
+        self._min_rate = min_rate
         self._tokens = burst_bytes
         self._lagging: dict[int, _Counters] = {}
-        self.rate = 0.0
+        self._rate = 0.0
         """Progress of the lagging followers, in bytes per second."""
 
     def update(self, groups: list[RaftGroup], elapsed_s: float) -> list[int]:
         """Account for the last ``elapsed_s``, and return the groups whose writes should wait."""
+        if groups and buggify("writes throttled for a follower that reads from disk"):
+            return [group.id for group in groups]
         previous = self._lagging
         self._lagging = {}
         written = received = 0
@@ -56,12 +61,14 @@ class CatchUp:
                 received += max(0, current.transferred - before.transferred)
         if not self._lagging:
             self._tokens = self._burst_bytes
-            self.rate = 0.0
+            self._rate = 0.0
             return []
-        self.rate = self.rate * max(0.0, 1 - elapsed_s) + received
+        self._rate = self._rate * max(0.0, 1 - elapsed_s) + received
         tokens = self._tokens + WRITE_SHARE * received - written
         self._tokens = min(max(tokens, -self._burst_bytes), self._burst_bytes)
-        return [*self._lagging] if self._tokens < 0 else []
+        if self._tokens >= 0 or self._rate < self._min_rate:
+            return []
+        return [*self._lagging]
 
 
 def _counters(group: RaftGroup) -> _Counters:

@@ -93,7 +93,7 @@ class MemoryReserve:
         """Each group's ``required_index`` at the last check."""
         self._rate = 0.0
         """Progress of snapshots, backups and lagging replicas, in bytes per second."""
-        self._catch_up = CatchUp(LARGE_LOG * self.limit, LOW * self.limit)
+        self._catch_up = CatchUp(LARGE_LOG * self.limit, LOW * self.limit, MIN_PROGRESS_BYTES_PER_S)
         self._on_disk = settings.data_dir is not None
         self._checked_at = self._released_at = self._resume_at = self._warn_at = runtime.now()
 
@@ -225,11 +225,10 @@ class MemoryReserve:
     ) -> None:
         """Decide which groups delay writes. In the ``outpaced`` ones, a follower is too slow."""
         used = retained + sum(required.values())
-        forced = buggify("writes throttled for a stalled snapshot or replica")
-        progressing = self._rate >= MIN_PROGRESS_BYTES_PER_S or forced
+        progressing = self._rate >= MIN_PROGRESS_BYTES_PER_S or buggify(
+            "writes throttled for a stalled snapshot or replica"
+        )
         delay = used > self._allowed and progressing and now >= self._resume_at
-        if self._catch_up.rate < MIN_PROGRESS_BYTES_PER_S and not forced:
-            outpaced = []
         if not (delay or outpaced) or now - self._released_at > MAX_DELAY_S:
             if outpaced:
                 self._runtime.call_later(RELEASE_S, self._resume_throttling, outpaced)
@@ -248,6 +247,8 @@ class MemoryReserve:
             has_local_work = bool(raft.snapshots.storing or replica.machine.cache.discarded)
             exhausted = used > self.limit and (progressing or retained > 0)
             raft.apply_throttled = has_local_work and (delay or exhausted)
+            if raft.lag and buggify("applying throttled"):
+                raft.apply_throttled = True
             if raft.apply_throttled:
                 throttled = True
                 if raft.snapshots.storing and not progressing:
