@@ -66,6 +66,8 @@ SNAPSHOT_LOAD_BYTES_PER_S: Final = 50 * 1024 * 1024
 """Measured load rate for a snapshot of small entries, in bytes per second."""
 SNAPSHOT_INTERVAL_S: Final = 10.0
 """Time since the last snapshot after which 25% of ``SNAPSHOT_AFTER_BYTES`` suffices."""
+WAL_SLACK: Final = 1.25
+"""Factor by which a WAL may exceed its usual maximum size while snapshots are being stored."""
 
 _log = structlog.get_logger()
 
@@ -338,6 +340,10 @@ class GroupLog(Log):
     @property
     def disk_writable(self) -> bool:
         return self._wal.disk_writable
+
+    @property
+    def wal_too_large(self) -> bool:
+        return self._wal.replay_bytes > WAL_SLACK * self._wal.max_history_bytes
 
     @property
     def _safe_index(self) -> int:

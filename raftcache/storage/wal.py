@@ -130,6 +130,8 @@ class WriteAheadLog:
         """Random initial value of the block checksums, so that clients cannot forge blocks."""
         self.segments = Segments(runtime, directory, self._schedule)
         self.max_history_bytes = math.inf
+        self.replay_bytes = 0
+        """Size of the segments that a restart would read."""
         self.read_lock = FifoLock()
         """Held during ``read_page``, so that reads neither pile up nor occupy all threads."""
         self._recovered: dict[int, RecoveredLog] = {}
@@ -373,8 +375,11 @@ class WriteAheadLog:
                 group.request_snapshot()
         if release:
             self._release()
-        if is_first:
-            self._unpin_oldest()
+        if is_first or release:
+            uncovered = segments.retained[len(self._covered_by_snapshots()) :]
+            self.replay_bytes = sum([segment.size for segment in uncovered])
+            if is_first:
+                self._unpin_oldest(uncovered)
         # Run callbacks last, because one group's callback may inspect another group.
         for record in block.records:
             self._groups[record.group].on_durable()
@@ -458,13 +463,11 @@ class WriteAheadLog:
         if not self._closed:
             self._release()
 
-    def _unpin_oldest(self) -> None:
+    def _unpin_oldest(self, uncovered: list[Segment]) -> None:
         """If a restart would read too much, request the snapshots that cover its first segment."""
-        retained = self.segments.retained[len(self._covered_by_snapshots()) :]
-        groups = self._groups
-        limit = sum([group.snapshot_after_bytes for group in groups.values()])
-        if len(retained) > 2 and sum([segment.size for segment in retained]) > limit:
-            self._request_snapshots(retained[0])
+        limit = sum([group.snapshot_after_bytes for group in self._groups.values()])
+        if len(uncovered) > 2 and self.replay_bytes > limit:
+            self._request_snapshots(uncovered[0])
 
     def _request_snapshots(self, segment: Segment) -> None:
         for number, last in segment.last_index.items():

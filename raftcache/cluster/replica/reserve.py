@@ -34,7 +34,7 @@ from raftcache.cluster.replica.replica import Replica
 from raftcache.config import Settings
 from raftcache.config.memory import capacity_bytes, reserve_bytes
 from raftcache.raft.compaction import log_trimming
-from raftcache.raft.group import RaftGroup
+from raftcache.raft.group import MAX_READ_LAG, RaftGroup
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
@@ -257,6 +257,9 @@ class MemoryReserve:
                 throttled = replica.id in outpaced or (delay and (_retains(replica) or lags))
             elif raft.fail_stop.stop:
                 throttled = fills_disk or (lags and used > HIGH * self.limit)
+            elif raft.log.wal_too_large and raft.lag > MAX_READ_LAG:
+                # Catching up is faster than storing snapshots, and would fill the disk.
+                throttled = _applies(raft) or any(x.raft.snapshots.storing for x in replicas)
             else:
                 throttled = _applies(raft) and (fills_disk or (lags and used > max_used))
             if throttled:

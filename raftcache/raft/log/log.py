@@ -277,6 +277,11 @@ class Log:
         """Whether new entries can be persisted, that is, the disk is neither full nor failing."""
         return True
 
+    @property
+    def wal_too_large(self) -> bool:
+        """Whether the node's snapshots have fallen behind its WAL."""
+        return False
+
     def begin_recovery(self) -> bool:
         """Persist that this replica has lost votes or entries. Return False if the write fails."""
         return True

@@ -425,6 +425,30 @@ def test_stalled_follower_does_not_delay_writes_for_entries_on_disk() -> None:
     assert stage.node().peers.connected("n3") and raft_of(stage).log.paged_entries
 
 
+@pytest.mark.slow
+def test_catching_up_waits_for_snapshots_if_the_wal_is_too_large(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stage = make_stage(durable=True)
+    stage.cluster.crash("n3", power=False)
+    overwrite(stage, 400)
+    stage.cluster.start("n3")
+    stage.until(lambda: "n3" in stage.cluster.nodes)
+    follower, data = raft_of(stage, "n3"), stage.node("n3").data
+    assert data is not None
+    data.wal.max_history_bytes = 4 * MB
+    stage.cluster.network.delay("n3", "n1", 0.01)
+    resumed = stage.node("n3").runtime.future()
+    with monkeypatch.context() as patch:
+        patch.setattr(follower.log, "store_snapshot", Mock(return_value=resumed))
+        patch.setattr(follower.log, "defers_snapshot", lambda *_: bool(follower.snapshots.storing))
+        stage.wait(3.0)
+        assert 5 * MB < sum(segment.size for segment in data.wal.segments.retained) < 8 * MB
+    resumed.set_result(False)
+    wait_until_applied(stage, "n3")
+    assert follower.snapshots.received == 0
+
+
 def backlog_bytes(raft: RaftGroup) -> int:
     return (raft.log.last_index - raft.applied_index) * len(VALUE)
 
