@@ -17,7 +17,6 @@ out, the WAL keeps their segments, even if a snapshot covers them.
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from collections.abc import AsyncIterable, Iterable
 from typing import Final
@@ -44,7 +43,7 @@ from raftcache.storage.paging import RecordIndex
 from raftcache.storage.replay import RecoveredLog
 from raftcache.storage.snapshot_files import SnapshotFiles
 from raftcache.storage.state_file import LogState, read_state, write_state
-from raftcache.storage.wal import WriteAheadLog, delete_soon
+from raftcache.storage.wal import WriteAheadLog
 
 STORE_RETRY_S: Final = 5.0
 """Delay before retrying after a snapshot could not be stored."""
@@ -414,7 +413,7 @@ class GroupLog(Log):
         if is_new_snapshot:
             self._snapshot_requested = False
             self.applying_s = 0.0
-            self._delete_old_snapshots()
+            self._snapshots.delete_before(self.durable.snapshot)
 
     # -- snapshots
 
@@ -425,6 +424,10 @@ class GroupLog(Log):
     @property
     def snapshot_after_bytes(self) -> int:
         return max(SNAPSHOT_AFTER_BYTES, 2 * self._snapshot_bytes)
+
+    @property
+    def snapshot_space(self) -> int:
+        return max(0, self.snapshot_after_bytes // 2 - self._snapshots.extra_bytes)
 
     @property
     def snapshot_due(self) -> bool:
@@ -496,7 +499,7 @@ class GroupLog(Log):
         return not self._closed
 
     def delete_unused_snapshot(self, index: int) -> None:
-        # The WAL may still reference an older snapshot. ``_delete_old_snapshots`` handles those.
+        # The WAL may still reference an older snapshot. ``on_written`` deletes those.
         if index > self._snapshot_index and not self._closed:
             self._snapshots.delete(index)
 
@@ -520,14 +523,7 @@ class GroupLog(Log):
             self._wal.request_write(self)
         else:
             # A newer snapshot from the leader was installed in the meantime.
-            self._delete_old_snapshots()
-
-    def _delete_old_snapshots(self) -> None:
-        """Delete snapshots older than the one that the WAL references, in a background thread."""
-        with contextlib.suppress(OSError):
-            names = self._disk.list(self._directory)
-            if old := self._snapshots.paths_before(names, self.durable.snapshot):
-                delete_soon(self._runtime, old, self._disk.delete_large)
+            self._snapshots.delete_before(self.durable.snapshot)
 
     def close(self) -> None:
         """Stop submitting records to the WAL. A write in progress is not interrupted."""

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError, Entry
+from raftcache.raft.log.log_entries import CorruptDataError, Entry
 from raftcache.runtime.checksums import crc32
 from raftcache.storage.format import LogRecord, decode_record
 
@@ -62,9 +62,7 @@ class Page(NamedTuple):
             start = offset - self.offset
             encoded = view[start : start + size]
             if crc32(encoded) != checksum:
-                raise CorruptDataError(
-                    f"{path}: corrupt record at offset {offset}; {CORRUPTION_REMEDY}"
-                )
+                raise CorruptDataError(f"{path}: corrupt record at offset {offset}")
             entries += decode_record(encoded).entries
         return entries
 

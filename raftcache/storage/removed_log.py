@@ -33,6 +33,7 @@ class RemovedLog:
     """
 
     snapshot_after_bytes = 0
+    snapshot_space = 0
 
     def __init__(
         self,

@@ -67,6 +67,8 @@ class SnapshotFiles:
         self._directory = directory
         self.storing: set[int] = set()
         """Indexes of the snapshots that are being written, or deleted unused."""
+        self.extra_bytes = 0
+        """Size of a new snapshot, from its first write until it fails or the old one is deleted."""
 
     def _path(self, index: int) -> str:
         return f"{self._directory}/{SNAPSHOTS.name(index)}"
@@ -96,6 +98,7 @@ class SnapshotFiles:
             return await self._write(path, header, source)
         except (OSError, EOFError, MemoryError):
             await self._delete_in_thread(header.index)
+            self.extra_bytes = 0
             raise
         finally:
             self.storing.discard(header.index)
@@ -110,6 +113,7 @@ class SnapshotFiles:
             async for chunk in chunks:
                 await in_thread(functools.partial(file.write, chunk, size))
                 size += len(chunk)
+                self.extra_bytes = size
                 if size - synced >= SYNC_BYTES:
                     await in_thread(file.sync)
                     synced = size
@@ -143,7 +147,17 @@ class SnapshotFiles:
             if index > newest:
                 self._runtime.disk.delete(self._path(index))
 
-    def paths_before(self, names: Iterable[str], newest: int) -> list[str]:
-        """Return the paths of the snapshots older than ``newest``, except those being written."""
-        indexes = SNAPSHOTS.numbers(names)
-        return [self._path(i) for i in indexes if i < newest and i not in self.storing]
+    def delete_before(self, newest: int) -> None:
+        """Delete the snapshots older than ``newest`` in a thread, except those being written."""
+        try:
+            indexes = SNAPSHOTS.numbers(self._runtime.disk.list(self._directory))
+        except OSError:
+            indexes = []
+        old = [index for index in indexes if index < newest and index not in self.storing]
+        for index in old:
+            self._delete_in_thread(index).add_done_callback(self._on_old_deleted)
+        if not old:
+            self.extra_bytes = 0
+
+    def _on_old_deleted(self, _: object) -> None:
+        self.extra_bytes = 0

@@ -26,7 +26,7 @@ import asyncio
 import contextlib
 import errno
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
@@ -84,6 +84,11 @@ class LoggedGroup(Protocol):
     @property
     def snapshot_after_bytes(self) -> int:
         """Log growth that makes this group take a snapshot."""
+        ...
+
+    @property
+    def snapshot_space(self) -> int:
+        """Free disk space that this group needs for its next snapshot, or the rest of it."""
         ...
 
     @property
@@ -416,6 +421,8 @@ class WriteAheadLog:
         low_on_space = False
         if any(group.released_index < group.durable.snapshot for group in groups.values()):
             low_on_space = self._is_low_on_space()
+            if low_on_space and self._covered_by_snapshots():
+                _log.warning("low disk space: dropping log entries kept for lagging replicas")
             self._limit_history(0 if low_on_space else self.max_history_bytes)
         indexes = {number: group.released_index for number, group in groups.items()}
         paths = segments.release(indexes, low_on_space=low_on_space)
@@ -440,7 +447,7 @@ class WriteAheadLog:
             group.drop_paged(last_indexes.get(number, 0))
 
     def _is_low_on_space(self) -> bool:
-        snapshot_bytes = sum([group.snapshot_after_bytes for group in self._groups.values()]) // 2
+        snapshot_bytes = sum([group.snapshot_space for group in self._groups.values()])
         needed = snapshot_bytes + MIN_FREE_SEGMENTS * self.segments.segment_bytes
         try:
             return (
@@ -451,8 +458,13 @@ class WriteAheadLog:
 
     def _delete(self, paths: list[str]) -> None:
         """Delete segment files, and schedule a check of the old segments that remain."""
-        if paths:
-            delete_soon(self._runtime, paths, self._runtime.disk.delete)
+
+        def delete_all() -> None:
+            for path in paths:
+                self._runtime.disk.delete(path)
+
+        if paths:  # failures are ignored, because leftover files are harmless
+            self._runtime.in_thread(delete_all).add_done_callback(lambda done: done.exception())
         if (self.segments.has_surplus or self._has_history) and not self._cleanup_scheduled:
             self._cleanup_scheduled = True
             self._runtime.call_later(CLEANUP_INTERVAL_S, self._clean_up)
@@ -479,13 +491,3 @@ class WriteAheadLog:
         self._closed = True
         if self._in_flight is None:
             self.segments.close()
-
-
-def delete_soon(runtime: Runtime, paths: Iterable[str], delete: Callable[[str], None]) -> None:
-    """Delete ``paths`` in a thread, ignoring failures because leftover files are harmless."""
-
-    def delete_all() -> None:
-        for path in paths:
-            delete(path)
-
-    runtime.in_thread(delete_all).add_done_callback(lambda done: done.exception())

@@ -266,6 +266,21 @@ def test_history_is_deleted_before_the_disk_is_full(free_segments: int, kept: bo
 
 
 @pytest.mark.usefixtures("small_segments")
+def test_history_does_not_leave_space_for_a_snapshot_twice() -> None:
+    state = bytes(20 * SEGMENT_BYTES)
+    host, log = log_with_history()
+    for free_segments in (None, 40, 40):
+        write(host, log, VALUES[:2])
+        host.disk.free_bytes = free_segments and free_segments * SEGMENT_BYTES
+        host.store(log, snapshot_at(log, log.last_index), state)
+        host.run(2 * wal.CLEANUP_INTERVAL_S)
+    assert log.first_index == 1
+    host.disk.free_bytes = 35 * SEGMENT_BYTES
+    host.run(2 * wal.CLEANUP_INTERVAL_S)
+    assert log.first_index > 1
+
+
+@pytest.mark.usefixtures("small_segments")
 def test_restart_ignores_damaged_history() -> None:
     host, log = log_with_history()
     write(host, log, VALUES)
