@@ -55,7 +55,7 @@ class Append(GroupMessage, tag=1):
         clock_ms: The leader's reading of the group clock.
         match_all: Index up to which no replica needs entries (see ``log_trimming``).
         essential: The leader needs these entries committed in order to serve, or to repair the
-            follower. Even a throttled follower accepts them.
+            follower. A throttled follower accepts them, unless they could fill its disk.
     """
 
     term: int

@@ -351,7 +351,7 @@ class Replication:
         self.leader_commit = commit
         self._followers.match_all = max(self._followers.match_all, match_all)
         check_commands(pairs)
-        throttled = group.throttled and not essential
+        throttled = group.throttled and not (essential and self._may_exceed_limits())
         if log.backlog > MAX_BACKLOG_BYTES or throttled or buggify("append dropped"):
             # Drop the entries. The next append will leave a gap, and its rejection carries the
             # index from which to resume.
@@ -388,6 +388,10 @@ class Replication:
             mark("append contained only entries already in log")
             if commit >= next_index:
                 mark("follower capped commit index at last matching entry")
+
+    def _may_exceed_limits(self) -> bool:
+        """Return False for a running replica whose WAL would leave no space for its snapshots."""
+        return self._group.fail_stop.stop is not None or not self._log.wal_too_large
 
     def _check_committed(self, prev_index: int, prev_term: int, entries: list[Entry]) -> None:
         """Raise ``WireError`` on a conflict with a committed entry (Raft section 5.4.3)."""

@@ -256,6 +256,22 @@ def test_throttled_follower_accepts_only_what_a_new_leader_needs() -> None:
     c.until(lambda: proposal.outcome is not None)
 
 
+@pytest.mark.parametrize("stopped", [False, True])
+def test_new_leader_waits_for_a_large_wal_only_if_the_follower_can_shrink_it(
+    stopped: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    c = cluster_with_lagging_follower()
+    monkeypatch.setattr(group_log.GroupLog, "wal_too_large", True)
+    follower = c.start("c").group
+    follower.throttled = True
+    c.run_for(1.0)
+    c.crash("a")
+    if stopped:
+        follower.fail_stop.discard_state()
+    c.run_for(3.0)
+    assert c["b"].is_leader and c["b"].group.leader_ready == stopped
+
+
 def test_throttled_follower_accepts_the_entry_that_its_repair_needs() -> None:
     c = RaftCluster(durable=True)
     c.elect("a")
