@@ -318,6 +318,7 @@ def test_slow_entries_trigger_snapshot() -> None:
     c = RaftCluster(durable=True)
     slow = c["b"]
     clock = slow.runtime.process.clock
+    slow.runtime.cpu_time = clock.now  # type: ignore[method-assign]
 
     def advance_slowly(payload: bytes | memoryview, decoded: Any) -> bool:
         clock._base += 0.3
