@@ -58,7 +58,9 @@ def trim(group: RaftGroup) -> None:
 
 
 def page_out_all(group: RaftGroup) -> None:
-    group.log.page_out(group.applied_index, group.log.last_index + 1)
+    """Page out all entries but a serving leader's unapplied ones, which flow control measures."""
+    end = group.applied_index if group.leader_ready else group.log.last_index + 1
+    group.log.page_out(group.applied_index, end)
 
 
 def prepare_snapshot(group: RaftGroup) -> None:
