@@ -147,8 +147,11 @@ def test_corrupt_disk_is_replaced_and_node_recovers() -> None:
 def test_undetected_loss_of_writes_is_repaired(family: str) -> None:
     options = Options(seconds=6.0, groups=1, clients=1, testers=())
     faults = [Fault(1.5 + seed / 2, 0.5, family, seed) for seed in range(8)]
-    outcome = run(2, options, faults=faults)
-    assert outcome.violations == []
+    for seed in range(2, 9):  # about 2 in 3 seeds reach an undetected rollback
+        outcome = run(seed, options, faults=faults)
+        assert outcome.violations == []
+        if outcome.counts["undetected rollbacks repaired"]:
+            break
     assert outcome.counts["undetected rollbacks repaired"] > 0
 
 
