@@ -85,7 +85,7 @@ from raftcache.cluster.warnings import Warnings
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
 from raftcache.config.load import blame
-from raftcache.config.memory import capacity_bytes, history_bytes, reserve_bytes
+from raftcache.config.memory import history_bytes, reserve_bytes
 from raftcache.config.types import LOCK_PREFIX
 from raftcache.native import ENABLED
 from raftcache.raft.log.log import Log
@@ -344,7 +344,7 @@ class Node:
             return None
         path = str(settings.data_dir.absolute())
         data = DataDirectory(self.runtime, path, directory_identity(settings))
-        data.wal.max_history_bytes = history_bytes(settings.max_memory)
+        data.wal.max_history_bytes = history_bytes(settings.capacity_bytes)
         return data
 
     def _make_peers(self) -> Peers:
@@ -714,7 +714,7 @@ def _profile(settings: Settings) -> NodeProfile:
         **settings.me.model_dump(),
         explicit_address=settings.own_address,
         zone=settings.zone or "",
-        memory_bytes=capacity_bytes(settings.max_memory),
+        memory_bytes=settings.capacity_bytes,
         memory_confirmed=settings.confirm_max_memory == settings.max_memory,
         replication=settings.replication,
         groups=settings.groups,
@@ -772,7 +772,7 @@ def _replica_options(settings: Settings, hosted: int, *, native: bool) -> Replic
         max_response_bytes=settings.max_response_bytes,
         max_frame=settings.max_frame,
         work=settings.work,
-        max_idle_log_bytes=reserve_bytes(settings.max_memory) // (4 * hosted),
+        max_idle_log_bytes=reserve_bytes(settings.capacity_bytes) // (4 * hosted),
     )
 
 

@@ -88,7 +88,7 @@ SMALL_MEMORY: Final = 1024 * 1024
 """Minimum ``max_memory`` that a node accepts."""
 CLAIMED_BYTES: Final = 320 * 1024
 """Memory that a node with ``SMALL_MEMORY`` reserves for the groups that must never evict."""
-DEFAULT_MEMORY: Final = 256 * 1024 * 1024
+DEFAULT_MEMORY: Final = 512 * 1024 * 1024
 SECRET: Final = "a secret of the simulation"
 MAX_SCRIPT_STEPS: Final = 2_000_000
 """Limit that stops an endless script. Simulated time does not advance while a script runs."""

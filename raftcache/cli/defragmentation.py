@@ -13,13 +13,13 @@ from typing import Final
 
 from raftcache.cache.keyspace.table import AnyTable
 from raftcache.cluster.dispatch import NodeEvent, handles
-from raftcache.config.memory import PROCESS_BYTES, capacity_bytes, reserve_bytes
+from raftcache.config.memory import FIXED_BYTES, reserve_bytes
 from raftcache.native import core
 from raftcache.node import Node
 from raftcache.runtime.process import resident_bytes
 
 MIN_WASTE_BYTES: Final = 8 * 1024 * 1024
-WASTE_DIVISOR: Final = 32
+WASTE_DIVISOR: Final = 64
 """Unused memory is reclaimed above both ``max_memory / WASTE_DIVISOR`` and ``MIN_WASTE_BYTES``."""
 STEP_WORK: Final = 100_000
 """Number of hash table slots to defragment per step, about 0.5 ms."""
@@ -40,12 +40,12 @@ class Defragmenter:
     def __init__(self, node: Node) -> None:
         self._node, self._runtime = node, node.runtime
         self._threshold = max(MIN_WASTE_BYTES, node.settings.max_memory // WASTE_DIVISOR)
-        self._capacity = capacity_bytes(node.settings.max_memory)
+        self._capacity = node.settings.capacity_bytes
         self._pending: list[AnyTable] = []
         """The key tables that the current defragmentation pass has yet to finish."""
         self._retry_at = self._check_at = self._runtime.now()
-        self._max_resident = node.settings.max_memory + PROCESS_BYTES * 0.9
-        self._reserve = self._spare = reserve_bytes(node.settings.max_memory)
+        self._max_resident = self._capacity + FIXED_BYTES // 2
+        self._reserve = self._spare = reserve_bytes(self._capacity)
         """Below ``_max_resident``, this much of the free extents stays resident for reuse."""
 
     @handles(NodeEvent.TIMER)

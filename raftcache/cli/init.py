@@ -110,13 +110,8 @@ class ClusterLayout:
     def unit(self) -> str:
         """Return the systemd unit, with a memory limit that suits ``max_memory``."""
         from raftcache.common.units import parse_size
-        from raftcache.config.limits import Limits
-        from raftcache.config.memory import container_limit
 
-        defaults = Limits()
-        limit = container_limit(
-            parse_size(self.max_memory), defaults.max_memory_clients, defaults.work.size
-        )
+        limit = parse_size(self.max_memory)
         return re.sub(r"(?m)^#MemoryMax=.*", f"MemoryMax={limit // 1024**2}M", UNIT.read_text())
 
     def check(self) -> None:

@@ -21,13 +21,13 @@ from raftcache.cli.systemd import SystemdNotifier
 from raftcache.common.network_errors import describe_address_error
 from raftcache.config import Settings
 from raftcache.config.load import blame
-from raftcache.config.memory import container_limit, effective_max_memory, resident_bound
+from raftcache.config.memory import resident_bound
 from raftcache.config.settings import PROTOCOLS
 from raftcache.native import ENABLED, core
 from raftcache.node import LayoutMismatchError, Node
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
 from raftcache.runtime.huge_pages import HugePages
-from raftcache.runtime.process import cgroup_limit_bytes, resident_bytes
+from raftcache.runtime.process import resident_bytes
 from raftcache.server.frontends import FrontEnds
 
 DNS_TIMEOUT_S: Final = 60.0
@@ -40,23 +40,12 @@ class ResidentMemory:
 
     def __init__(self, settings: Settings, node: Node) -> None:
         self._settings, self._node = settings, node
-        self._max_memory = settings.max_memory
 
     def measure(self) -> tuple[int, int]:
         """Return the resident bytes (0 if unknown) and their bound."""
-        settings, before = self._settings, self._max_memory
-        memory_limit = self._node.budgets.allocation.memory_limit
-        self._max_memory = effective_max_memory(settings.max_memory, memory_limit)
-        sizes = self._max_memory, settings.max_memory_clients, settings.work.size
-        bound = resident_bound(*sizes)
-        if self._max_memory > before and (limit := cgroup_limit_bytes()) and limit < bound:
-            _log.warning(
-                "maxmemory is too high for the cgroup: the node may be killed when it is full",
-                limit_bytes=limit,
-                needed_bytes=bound,
-                remedy=f"raise the cgroup memory limit to {container_limit(*sizes) // 1024**2} MB,"
-                " or lower maxmemory with CONFIG SET",
-            )
+        settings = self._settings
+        capacity = self._node.budgets.capacity(settings.node)
+        bound = max(settings.max_memory, resident_bound(capacity, settings.max_memory_clients))
         return resident_bytes() or 0, bound
 
 

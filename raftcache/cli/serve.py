@@ -134,10 +134,11 @@ def _serve(
         libc.mallopt(_M_TRIM_THRESHOLD, MALLOC_THRESHOLD_BYTES)
     from raftcache.config import SettingsError, load, permission_warning
     from raftcache.runtime.output import unblock_standard_streams
+    from raftcache.runtime.process import container_bytes
 
     unblock_standard_streams()
     try:
-        settings = load(flags, config, tuning)
+        settings = load(flags, config, tuning, container_bytes())
     except SettingsError as error:
         lines = [*error.problems]
         if any(problem.startswith("members: required") for problem in lines):
@@ -166,7 +167,7 @@ def _serve(
             "substituting eviction policy", requested=alias, substitute=settings.policy
         )
     settings = _apply_open_file_limit(settings)
-    _check_memory_limit(settings)
+    _log_memory(settings)
     core.install_allocator()
     try:
         uvloop.run(run(settings, install))
@@ -193,22 +194,45 @@ def _apply_open_file_limit(settings: Settings) -> Settings:
     return settings.model_copy(update={"max_clients": allowed})
 
 
-def _check_memory_limit(settings: Settings) -> None:
-    """Log a warning if the cgroup's memory limit is below the bound on resident memory."""
+def _log_memory(settings: Settings) -> None:
+    """Log the division of ``max_memory``, and warn if the cgroup's limit is lower than it needs."""
     import structlog
 
-    from raftcache.config.memory import container_limit, resident_bound
-    from raftcache.runtime.process import cgroup_limit_bytes
+    from raftcache.config.memory import MB, reserve_bytes, resident_bound
+    from raftcache.runtime import process
 
-    sizes = settings.max_memory, settings.max_memory_clients, settings.work.size
-    limit = cgroup_limit_bytes()
-    if limit is not None and limit < resident_bound(*sizes):
-        structlog.get_logger().warning(
-            "cgroup memory limit is too low: the node may be killed when it is full",
+    log = structlog.get_logger()
+    if settings.max_memory == process.container_bytes():
+        source = "cgroup"
+    elif "max_memory" in settings.model_fields_set:
+        source = "setting"
+    else:
+        source = "default"
+    capacity = settings.capacity_bytes
+    log.info(
+        "memory divided",
+        max_memory=settings.max_memory,
+        source=source,
+        capacity_bytes=capacity,
+        pool_bytes=settings.max_memory_clients,
+        reserve_bytes=reserve_bytes(capacity),
+    )
+    limit = process.cgroup_limit_bytes()
+    needed = resident_bound(capacity, settings.max_memory_clients)
+    if limit is None or limit >= needed:
+        return
+    if limit < settings.max_memory:
+        log.warning(
+            "max_memory exceeds the cgroup's limit",
             limit_bytes=limit,
-            needed_bytes=resident_bound(*sizes),
-            remedy=f"raise the limit to {container_limit(*sizes) // 1024**2} MB,"
-            " or lower max_memory or max_memory_clients",
+            remedy=f"raise the limit, or set max_memory to {limit // MB}mb",
+        )
+    else:
+        log.warning(
+            "large requests may not fit the cgroup's limit",
+            limit_bytes=limit,
+            needed_bytes=needed,
+            remedy="give the node at least 512 MB",
         )
 
 

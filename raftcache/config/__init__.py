@@ -12,7 +12,7 @@ per line; nothing is silently ignored.
 - ``tuning``: internal parameters, which ``Settings`` inherits but users do not configure.
 - ``types``: value types and their syntax.
 - ``settings``: validation across settings, and derived values.
-- ``memory``: the division of ``max_memory``, and the bound on resident memory.
+- ``memory``: the division of ``max_memory``.
 - ``load``: reads flags, environment and file.
 - ``reference``: describes the settings for ``--help``.
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
 
+from raftcache.config.memory import MIN_POOL_BYTES, POOL_PER_REQUEST
 from raftcache.config.tuning import MAX_WORK_STEPS, Tuning
 from raftcache.config.types import Duration, Size, setting
 
@@ -22,6 +23,7 @@ FRAME_OVERHEAD_BYTES: Final = 1024 * 1024
 
 MAX_VALUE_BYTES: Final = 8 * 1024**2
 MAX_WORK_BYTES: Final = 256 * 1024 * 1024
+MAX_SCRIPT_BYTES: Final = 2**30
 MAX_TRANSFER_S: Final = 115.0
 """Time that a request may wait while large commands are queued, forwarded, logged and applied."""
 
@@ -58,15 +60,6 @@ class Limits(Tuning):
         ge=1,
         le=2**30,
     )
-    max_work_bytes: Size = setting(
-        "Limits",
-        "Maximum temporary memory per node for all Redis commands, transactions and scripts in"
-        " progress, in addition to `max_memory`. Beyond it, the largest is rejected and has no"
-        " effect. The effective limit is at least 16 times `max_value_bytes`.",
-        default=MAX_WORK_BYTES,
-        ge=1,
-        le=2**40,
-    )
     default_timeout: Duration = setting(
         "Limits",
         "Timeout for requests that do not specify one. Unless it is set, it grows by 10 times any"
@@ -91,29 +84,15 @@ class Limits(Tuning):
     )
     max_memory_clients: Size = setting(
         "Limits",
-        "Maximum memory per node for client requests, replies and connections, in addition to"
-        " `max_memory`. Above 50%, large requests and replies are delayed, and operations that"
-        " need more memory get status 503. At the limit, the largest client is disconnected. One"
-        " Redis command or transaction may use 50%. Must be at least twice the largest batch,"
-        " response, or key and value.",
+        "Part of `max_memory` for the requests, replies and scripts in progress. Large requests"
+        " wait their turn for it. One Redis command or transaction may have a third of this size."
+        " A value above the default reduces the capacity. Must be at least twice the largest"
+        " batch, response, or key and value.",
         redis="maxmemory-clients",
-        default=256 * 1024**2,
+        default=MIN_POOL_BYTES,
+        shown_default="`96mb`, rising to `384mb` in a node of 4 GB, and at least 3 times the"
+        " largest size limit",
         ge=1024**2,
-    )
-    max_watch_history: Size = setting(
-        "Limits",
-        "Maximum memory per node for the history of key changes from which watch streams resume,"
-        " in addition to `max_memory`. It is divided equally among the watched groups, and is"
-        " used only while the cluster has watchers.",
-        default=32 * 1024**2,
-        ge=0,
-    )
-    max_script_memory: Size = setting(
-        "Limits",
-        "Maximum memory that one Lua script execution may allocate.",
-        default=256 * 1024**2,
-        ge=1,
-        le=2**30,
     )
     script_isolation: Literal["auto", "process"] = setting(
         "Limits",
@@ -127,6 +106,9 @@ class Limits(Tuning):
         """Raise the internal limits that would contradict the settings."""
         frame = self.max_payload_bytes + FRAME_OVERHEAD_BYTES
         self._derive("max_frame", max(self.max_frame, frame))
+        self._derive("max_work_bytes", max(self.max_memory_clients, MIN_POOL_BYTES))
+        self._derive("max_script_memory", min(self.max_work_bytes, MAX_SCRIPT_BYTES))
+        self._derive("max_watch_history", self.max_memory_clients // 12)
         self._derive("max_timeout", max(self.max_timeout, self.default_timeout))
 
     @property
@@ -136,11 +118,8 @@ class Limits(Tuning):
 
     @property
     def max_command_bytes(self) -> int:
-        """Maximum total size of the arguments of a Redis command or transaction.
-
-        The other half of ``max_memory_clients`` allows for the overhead of each argument.
-        """
-        return self.max_memory_clients // 2
+        """Maximum total size of the arguments of a Redis command or transaction."""
+        return max(self.max_memory_clients // POOL_PER_REQUEST, self.max_payload_bytes)
 
     @property
     def work(self) -> WorkLimits:

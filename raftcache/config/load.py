@@ -80,7 +80,10 @@ def blame(setting: str, action: str) -> Iterator[None]:
 
 
 def load(
-    flags: Mapping[str, Any], config: Path | None = None, tuning: Sequence[str] = ()
+    flags: Mapping[str, Any],
+    config: Path | None = None,
+    tuning: Sequence[str] = (),
+    container_bytes: int | None = None,
 ) -> Settings:
     """Load the settings from flags, the environment, a TOML file and the defaults, in order of
     precedence.
@@ -89,6 +92,7 @@ def load(
         flags: The value of each setting's flag, or None if the flag was not given.
         config: Path of the TOML file, if any.
         tuning: Overrides of ``Tuning`` fields, as ``name=value``.
+        container_bytes: The limit of the node's own cgroup, the default of ``max_memory``.
 
     Raises:
         SettingsError: The file cannot be read, or the settings are invalid.
@@ -96,6 +100,8 @@ def load(
     values = {} if config is None else _read_file(config)
     values |= EnvSettingsSource(Settings)()
     values |= {name: value for name, value in flags.items() if value is not None}
+    if container_bytes is not None:
+        values.setdefault("max_memory", container_bytes)
     overrides = values.pop("tuning", {})
     if not isinstance(overrides, dict):
         raise SettingsError(["tuning: expected a table"])

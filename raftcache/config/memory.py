@@ -1,54 +1,61 @@
-"""The division of ``max_memory``, and the resulting bound on a node's resident memory.
+"""The division of ``max_memory``, which bounds a whole node. All sizes are in bytes.
 
-``docs/operate/sizing.md`` lists what each part holds, and ``benchmarks/cluster_memory.py`` checks
-the bound. All sizes are in bytes.
+A node needs a fixed part, and a *pool* for the requests in progress. Of the remainder, the
+*capacity* holds cache entries. The rest grows with the data: the *reserve* for logs and snapshots,
+idempotency records and fragmentation. Eviction depends only on the capacity, so it is the same on
+all replicas.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-MIN_RESERVE_BYTES: Final = 16 * 1024**2
+MB: Final = 1024**2
+MIN_BOUND_BYTES: Final = 512 * MB
+"""The lowest ``max_memory`` that is a bound. Below it, the fixed part and the pool do not fit."""
+FIXED_BYTES: Final = 202 * MB
+"""The interpreter, connections, Lua workers, the kernel's memory and one command-line process."""
+MIN_POOL_BYTES: Final = 96 * MB
+MAX_POOL_BYTES: Final = 384 * MB
+POOL_PER_REQUEST: Final = 3
+"""Size of the pool relative to the largest request or reply, which is copied on its way."""
+CAPACITY_PERCENT: Final = 90
+MIN_CAPACITY_BYTES: Final = 32 * MB
+"""The capacity that an enlarged pool must leave."""
+TINY_CAPACITY_BYTES: Final = 16 * MB
+"""Up to this capacity, a node below ``MIN_BOUND_BYTES`` gives half to entries, instead of 3/8."""
+MIN_RESERVE_BYTES: Final = 16 * MB
 """Enough for a few of the largest regular log entries."""
-MIN_HISTORY_BYTES: Final = 64 * 1024**2
-PROCESS_BYTES: Final = 100 * 1024**2
-"""Memory that does not depend on the settings: the interpreter, code and I/O buffers."""
-OUTSIDE_BOUND_BYTES: Final = 668 * 1024**2
-"""Allowance for Lua, the kernel and the other memory that ``resident_bound`` excludes."""
+MIN_HISTORY_BYTES: Final = 64 * MB
 
 
-def reserve_bytes(max_memory: int) -> int:
+def default_pool_bytes(max_memory: int) -> int:
+    """Return 1/8 of the memory beyond 1 GB, between ``MIN_POOL_BYTES`` and ``MAX_POOL_BYTES``."""
+    share = (max_memory - 1024 * MB) // 8
+    return min(max(share, MIN_POOL_BYTES), MAX_POOL_BYTES)
+
+
+def capacity_bytes(max_memory: int, pool: int = 0) -> int:
+    """Return the memory for cache entries. A ``pool`` below the default adds none."""
+    if max_memory < MIN_BOUND_BYTES:
+        return max(max_memory * 3 // 8, min(max_memory // 2, TINY_CAPACITY_BYTES))
+    remainder = max_memory - FIXED_BYTES - max(pool, default_pool_bytes(max_memory))
+    return remainder * CAPACITY_PERCENT // 100 // MB * MB
+
+
+def resident_bound(capacity: int, pool: int) -> int:
+    """Return the memory that a node needs for ``capacity`` and ``pool``."""
+    return FIXED_BYTES + max(pool, MIN_POOL_BYTES) + capacity * 100 // CAPACITY_PERCENT
+
+
+def reserve_bytes(capacity: int) -> int:
     """Return the memory for Raft logs and for the old values that snapshots and backups retain."""
-    return max(max_memory // 4, MIN_RESERVE_BYTES)
+    return max(capacity // 16, MIN_RESERVE_BYTES)
 
 
-def capacity_bytes(max_memory: int) -> int:
-    """Return the memory for cache entries: 75% of ``max_memory``, or at least 50% below 64 MB."""
-    return max(max_memory - reserve_bytes(max_memory), max_memory // 2)
-
-
-def history_bytes(max_memory: int) -> int:
+def history_bytes(capacity: int) -> int:
     """Return the size up to which the WAL keeps the entries that a lagging replica lacks.
 
     The WAL of a full node reaches this size between two snapshots anyway.
     """
-    return max(2 * capacity_bytes(max_memory), MIN_HISTORY_BYTES)
-
-
-def effective_max_memory(max_memory: int, memory_limit: int) -> int:
-    """Return ``max_memory``, plus the capacity added by ``CONFIG SET maxmemory memory_limit``."""
-    return max_memory + max(0, memory_limit - capacity_bytes(max_memory))
-
-
-def resident_bound(max_memory: int, max_memory_clients: int, max_work_bytes: int) -> int:
-    """Return the bound on a node's peak resident memory.
-
-    The 25% beyond ``max_memory`` covers fragmentation, the resizing of hash tables, idempotency
-    sessions and the ghost queues of S3-FIFO.
-    """
-    return max_memory + max_memory // 4 + max_memory_clients + max_work_bytes + PROCESS_BYTES
-
-
-def container_limit(max_memory: int, max_memory_clients: int, max_work_bytes: int) -> int:
-    """Return the recommended cgroup memory limit. The Helm chart repeats this formula."""
-    return resident_bound(max_memory, max_memory_clients, max_work_bytes) + OUTSIDE_BOUND_BYTES
+    return max(2 * capacity, MIN_HISTORY_BYTES)

@@ -8,6 +8,7 @@ from typing import Annotated, Final
 from pydantic_settings import BaseSettings
 
 from raftcache.config.limits import MAX_GROUPS, Limits
+from raftcache.config.memory import MIN_BOUND_BYTES
 from raftcache.config.tuning import DEFAULT_ELECTION_TIMEOUT_S
 from raftcache.config.types import (
     Addresses,
@@ -150,7 +151,7 @@ class SettingsSchema(BaseSettings, Limits):
         "Maximum time that a node delays its shutdown to protect data. With `memory`, it waits"
         " until the other replicas of each group form a majority. With `leave_on_stop`, it waits"
         " until its replicas have moved. A second signal ends the wait. Unless it is set, it is"
-        " 30 s per 256 MB of `max_memory`, and at least 30 s.",
+        " 30 s per 192 MB of capacity, and at least 30 s.",
         default=30.0,
         ge=0,
     )
@@ -178,11 +179,13 @@ class SettingsSchema(BaseSettings, Limits):
 
     max_memory: Size = setting(
         "Cache",
-        "Maximum memory per node for cache entries (75%) and for Raft logs and snapshots (25%). At"
-        " the limit, entries are evicted according to `policy`. A lower value takes effect once a"
+        "Maximum memory of the whole node, including its requests and connections. The part for"
+        " keys and values is the node's capacity, beyond which `policy` evicts entries. A value"
+        " below `512mb` gives a smaller cache, but is no bound. A lower value takes effect once a"
         " majority of the members has it, or with `confirm_max_memory`.",
         redis="maxmemory",
-        default=256 * 1024**2,
+        default=MIN_BOUND_BYTES,
+        shown_default="the memory limit of the node's own cgroup, or else `512mb`",
         ge=1024**2,
     )
     confirm_max_memory: Size = setting(

@@ -13,6 +13,15 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 
 from raftcache.common.units import format_size
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES
+from raftcache.config.memory import (
+    MB,
+    MIN_BOUND_BYTES,
+    MIN_CAPACITY_BYTES,
+    POOL_PER_REQUEST,
+    capacity_bytes,
+    default_pool_bytes,
+    resident_bound,
+)
 from raftcache.config.schema import SettingsSchema
 from raftcache.config.tuning import DEFAULT_ELECTION_TIMEOUT_S, MAX_LEASE_S
 from raftcache.config.types import (
@@ -52,10 +61,17 @@ class Settings(SettingsSchema):
 
     def model_post_init(self, context: object, /) -> None:
         self._derive("default_timeout", self.default_timeout + REQUEST_SLACKS * self.slack_s)
-        scale = max(1, self.max_memory // Settings.model_fields["max_memory"].default)
+        pool = max(default_pool_bytes(self.max_memory), POOL_PER_REQUEST * self.max_payload_bytes)
+        self._derive("max_memory_clients", pool)
+        scale = max(1, self.capacity_bytes // capacity_bytes(MIN_BOUND_BYTES))
         self._derive("recovery_grace", scale * self.recovery_grace)
         super().model_post_init(context)
         self._derive("lease_duration", min(MAX_LEASE_S, self.election_timeout / 2))
+
+    @property
+    def capacity_bytes(self) -> int:
+        """The part of ``max_memory`` for cache entries."""
+        return capacity_bytes(self.max_memory, self.max_memory_clients)
 
     @property
     def policy_alias(self) -> str | None:
@@ -230,6 +246,13 @@ def _value_problems(s: Settings) -> Iterator[str]:
             f"max_memory_clients: {format_size(s.max_memory_clients)} must be at least"
             f" {format_size(2 * s.max_payload_bytes)}, twice the largest of max_batch_bytes,"
             f" max_response_bytes and max_value_bytes + {format_size(s.max_key_bytes)} for the key"
+        )
+    if s.max_memory >= MIN_BOUND_BYTES and s.capacity_bytes < MIN_CAPACITY_BYTES:
+        needed_mb = resident_bound(MIN_CAPACITY_BYTES, s.max_memory_clients) // MB + 1
+        yield (
+            f"max_memory: {format_size(s.max_memory)} leaves too little for data beside the"
+            f" {format_size(s.max_memory_clients)} of max_memory_clients; raise it to at least"
+            f" {needed_mb}mb, or lower max_memory_clients or the size limits"
         )
 
 

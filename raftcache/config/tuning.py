@@ -12,6 +12,7 @@ from typing import ClassVar, Final
 from pydantic import BaseModel, Field
 from pydantic_settings import SettingsConfigDict
 
+from raftcache.config.memory import MIN_POOL_BYTES
 from raftcache.config.types import Boolean, Duration, Integer, Size
 
 DEFAULT_ELECTION_TIMEOUT_S: Final = 0.3
@@ -29,6 +30,9 @@ class Tuning(BaseModel):
     lease_duration: Duration = Field(default=DEFAULT_ELECTION_TIMEOUT_S / 2, gt=0, le=MAX_LEASE_S)
     max_frame: Size = Field(default=64 * 1024**2, le=2**30)
     max_timeout: Duration = Field(default=60.0, gt=0)
+    max_work_bytes: Size = Field(default=MIN_POOL_BYTES, ge=1, le=2**40)
+    max_script_memory: Size = Field(default=MIN_POOL_BYTES, ge=1, le=2**30)
+    max_watch_history: Size = Field(default=MIN_POOL_BYTES // 12, ge=0)
 
     # Replication
     max_in_flight: Integer = Field(default=3, ge=1, le=1000)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import resource
 from collections.abc import Iterator
@@ -41,18 +40,37 @@ def system_bytes() -> int | None:
 
 def cgroup_limit_bytes(root: Path = Path("/")) -> int | None:
     """Return the lowest memory limit of this process's cgroup and its ancestors, if any."""
-    limits = _cgroup_limits(root, "memory", "limit_in_bytes")
-    return min((size for (size,) in limits), default=None)
+    return min(filter(None, _memory_limits(root)), default=None)
+
+
+def container_bytes(root: Path = Path("/")) -> int | None:
+    """Return ``cgroup_limit_bytes`` if this process's own cgroup has a limit.
+
+    The limit of an ancestor alone is shared with other services, as in a systemd slice.
+    """
+    own_limit = next(_memory_limits(root), None)
+    return own_limit and cgroup_limit_bytes(root)
+
+
+def _memory_limits(root: Path) -> Iterator[int | None]:
+    """Yield the limits, innermost first. One that the host's memory cannot reach is None."""
+    for numbers in _cgroup_limits(root, "memory", "limit_in_bytes"):
+        is_limited = numbers and numbers[0] < (system_bytes() or 0)
+        yield numbers[0] if is_limited else None
 
 
 def cpu_quota(root: Path = Path("/")) -> float:
     """Return the share of a core that this process's cgroups allow it, at most 1."""
-    limits = _cgroup_limits(root, "cpu", "cfs_quota_us", "cfs_period_us")
+    limits = filter(None, _cgroup_limits(root, "cpu", "cfs_quota_us", "cfs_period_us"))
     return min([1.0, *(quota / period for quota, period in limits if quota > 0)])
 
 
 def _cgroup_limits(root: Path, controller: str, *v1_names: str) -> Iterator[list[int]]:
-    """Yield the numbers in the limit files of this process's cgroup and of each ancestor."""
+    """Yield the numbers in the limit files of this process's cgroup and of each ancestor.
+
+    A cgroup without a limit yields an empty list. A container may have its own cgroup mounted as
+    the root, so missing directories are skipped.
+    """
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
@@ -65,10 +83,14 @@ def _cgroup_limits(root: Path, controller: str, *v1_names: str) -> Iterator[list
         else:
             continue
         cgroup = Path(path.lstrip("/"))
-        for directory in (cgroup, *cgroup.parents):
-            files = (root / mount / directory / f"{controller}.{name}" for name in names)
-            with contextlib.suppress(OSError, ValueError):  # not mounted, or "max"
+        for directory in (root / mount / each for each in (cgroup, *cgroup.parents)):
+            if not directory.is_dir():
+                continue
+            files = (directory / f"{controller}.{name}" for name in names)
+            try:
                 yield [int(word) for file in files for word in file.read_text().split()]
+            except (OSError, ValueError):  # the controller is disabled, or the limit is "max"
+                yield []
 
 
 def allow_clients(count: int) -> int:

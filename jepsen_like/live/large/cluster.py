@@ -16,8 +16,7 @@ from jepsen_like.live.lasting_command import ProtectedClient
 from jepsen_like.live.system import SystemOptions
 from jepsen_like.live.systems.proxy import ProxyNetwork
 from jepsen_like.live.systems.raftcache_processes import RaftcacheSystem
-from raftcache.config.memory import container_limit, resident_bound
-from raftcache.config.settings import Settings
+from raftcache.config.memory import capacity_bytes, default_pool_bytes, resident_bound
 from raftcache.testing.local_cluster import PYTHON
 
 NODES: Final = 3
@@ -53,11 +52,8 @@ class LargeCluster(RaftcacheSystem):
     def __init__(self, max_memory: int) -> None:
         super().__init__(SystemOptions(NODES, GROUPS, spares=1), _DirectNetwork())
         self.max_memory = max_memory
-        limits = [
-            Settings.model_fields[x].default for x in ("max_memory_clients", "max_work_bytes")
-        ]
-        self.resident_bound = resident_bound(max_memory, *limits)
-        self.container_limit = container_limit(max_memory, *limits)
+        pool = default_pool_bytes(max_memory)
+        self.resident_bound = max(max_memory, resident_bound(capacity_bytes(max_memory), pool))
         self.figures = Figures()
         self.latest: dict[str, probe.Sample] = {}
         self._offsets: Counter[Path] = Counter()

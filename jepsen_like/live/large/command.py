@@ -18,7 +18,7 @@ from jepsen_like.live.large.run import DISK_FACTOR, GB, MB, STEPS, LargeRun, Sce
 from jepsen_like.live.system import StartError
 from jepsen_like.live.verdict import results
 from raftcache.common.units import format_bytes, format_size, parse_size
-from raftcache.config.memory import resident_bound
+from raftcache.config.memory import MIN_BOUND_BYTES
 
 RATES: Final = {"mixed": 3 * MB, "small": MB // 4}
 """The default write rates. Below 1 GB, they shrink with the log, because start-up times do not."""
@@ -61,7 +61,7 @@ def _problem(arguments: argparse.Namespace) -> str | None:
         return f"--directory: {arguments.directory} is not a directory"
     nodes = NODES + ("join" in arguments.steps)
     for name, per_node, free in (
-        ("memory", resident_bound(arguments.size, 0, 0), proc_bytes("meminfo", "MemAvailable")),
+        ("memory", max(arguments.size, MIN_BOUND_BYTES), proc_bytes("meminfo", "MemAvailable")),
         ("disk space", DISK_FACTOR * arguments.size, shutil.disk_usage(arguments.directory).free),
     ):
         if nodes * per_node > free:

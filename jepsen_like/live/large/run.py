@@ -149,10 +149,10 @@ class LargeRun(LiveRun):
         stored, used = [sum(await self._per_group(name)) for name in ("entries", "bytes")]
         if stored < (scenario.keys or 0):
             raise _StepError(f"only {stored:,} keys fit; lower --keys")
-        payload, limit = stored * values.mean_payload, self.system.container_limit
+        payload, limit = stored * values.mean_payload, scenario.size
         self._notes.append(
             f"{used / capacity:.0%} full; payload {payload / MB:,.0f} MB, which is"
-            f" {payload / limit:.0%} of the recommended container limit of {limit / MB:,.0f} MB"
+            f" {payload / limit:.0%} of {limit / MB:,.0f} MB"
         )
 
     async def _restart(self, node: str) -> None:

@@ -28,7 +28,6 @@ from jepsen_like.waivers import waive
 from raftcache.cache.keyspace import ring
 from raftcache.cluster.topology import Topology
 from raftcache.config import Settings
-from raftcache.config.memory import capacity_bytes
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import ALL_INCARNATIONS, MemberEntry, MemberList
 
@@ -429,4 +428,4 @@ def _awaited_for_zones(topology: Topology, staying: set[str], lost: set[str]) ->
 
 
 def _memory(settings: Settings) -> int:
-    return capacity_bytes(settings.max_memory)
+    return settings.capacity_bytes

@@ -32,7 +32,7 @@ from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.catch_up import CatchUp
 from raftcache.cluster.replica.replica import Replica
 from raftcache.config import Settings
-from raftcache.config.memory import capacity_bytes, reserve_bytes
+from raftcache.config.memory import reserve_bytes
 from raftcache.raft.compaction import log_trimming
 from raftcache.raft.group import MAX_READ_LAG, RaftGroup
 from raftcache.runtime.buggify import buggify, mark
@@ -79,8 +79,8 @@ class MemoryReserve:
     ) -> None:
         self._runtime = runtime
         self._replicas, self._deleted = replicas, deleted
-        self.limit = reserve_bytes(settings.max_memory)
-        self._capacity = capacity_bytes(settings.max_memory)
+        self.limit = reserve_bytes(settings.capacity_bytes)
+        self._capacity = settings.capacity_bytes
         self.allocated_bytes: Callable[[], int] | None = None
         """Returns the memory of the process's stored data. If None, only logs are limited."""
         self._abort_backups = abort_backups

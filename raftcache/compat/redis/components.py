@@ -39,7 +39,7 @@ class RedisComponents:
         self.wall = node.wall
         self.reply_builder = ReplyBuilder(runtime.tick, node.settings.max_memory_clients // 4)
         self.allowance = Allowance(
-            runtime.now, node.settings.max_command_time, node.settings.work.size
+            runtime.now, node.settings.max_command_time, node.settings.max_work_bytes
         )
         node.replica_manager.make_evaluator = partial(CommandEvaluator, self)
         node.sequencer.evaluator = CrossGroupCommandEvaluator(
