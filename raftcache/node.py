@@ -63,6 +63,7 @@ from raftcache.cluster.messages import (
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.metadata.users import UserStore
 from raftcache.cluster.overview import OverviewCollector
+from raftcache.cluster.replica.container import ContainerGuard
 from raftcache.cluster.replica.interfaces import ReplicaOptions
 from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.replica.near_holders import NearHolders
@@ -85,7 +86,7 @@ from raftcache.cluster.warnings import Warnings
 from raftcache.cluster.watch.watchers import Watches
 from raftcache.config import Settings, split_address
 from raftcache.config.load import blame
-from raftcache.config.memory import history_bytes, reserve_bytes
+from raftcache.config.memory import are_similar, history_bytes, reserve_bytes
 from raftcache.config.types import LOCK_PREFIX
 from raftcache.native import ENABLED
 from raftcache.raft.log.log import Log
@@ -225,7 +226,15 @@ class Node:
         self.backups = BackupCoordinator(runtime, peers, topology, self.replicas, settings)
         manager = self.replica_manager
         self.reserve = MemoryReserve(
-            runtime, settings, manager.replicas, manager.deleted, self.backups.frozen.abort_all
+            runtime,
+            settings,
+            manager.replicas,
+            manager.deleted,
+            self.backups.frozen.abort_all,
+            partial(self.budgets.capacity, self.name),
+        )
+        self.container = ContainerGuard(
+            runtime, settings, manager.replicas, lambda: self.memory_pressure.resident()[0]
         )
         file = None if self.data is None else HintFile(runtime, self.data.users)
         self.users = UserStore(
@@ -284,6 +293,8 @@ class Node:
         self.controller.awaited_members = self.users.awaited_members
         # Budgets react to reports, and send reports of their own.
         self.reports.listener = self.budgets.on_report
+        # The controller needs the agreed settings, and owns the budgets.
+        self.agreement.granted_bytes = partial(self.budgets.granted_bytes, self.name)
 
     def _register_handlers(self) -> None:
         self.dispatcher.register(
@@ -299,6 +310,7 @@ class Node:
             self.removals,
             self.replica_manager,
             self.reserve,
+            self.container,
             self.forced_recovery,
             self.clock,
             self.router,
@@ -715,11 +727,12 @@ def _profile(settings: Settings) -> NodeProfile:
         explicit_address=settings.own_address,
         zone=settings.zone or "",
         memory_bytes=settings.capacity_bytes,
-        memory_confirmed=settings.confirm_max_memory == settings.max_memory,
+        memory_confirmed=are_similar(settings.confirm_max_memory, settings.max_memory),
         replication=settings.replication,
         groups=settings.groups,
         release=__version__,
         cluster_version=cluster_version.CLUSTER_VERSION,
+        max_capacity_bytes=settings.max_capacity_bytes,
     )
 
 

@@ -39,6 +39,11 @@ _TUNING: Final = {
     "max_frame": "Encoded size of a request to one group. It grows to 1 MB more than the largest"
     " payload that `max_value_bytes`, `max_batch_bytes` and `max_response_bytes` allow.",
     "max_timeout": "Timeout that a request may specify. It is at least `default_timeout`.",
+    "max_work_bytes": "Temporary memory of a node's commands, transactions and scripts. It grows"
+    " with `max_memory_clients`.",
+    "max_script_memory": "Memory of one Lua script execution. It grows with `max_memory_clients`.",
+    "max_watch_history": "Changes per node from which watch streams resume: 1/12 of"
+    " `max_memory_clients`",
     "max_in_flight": "Large batches that a group replicates concurrently across fast links",
     "max_apply_attempts": "Consecutive crashes at one log entry before the replica stops there",
     "state_check_interval": "Interval at which replicas compare digests of their state",
@@ -222,7 +227,7 @@ def render() -> str:
     named = (
         (f"`{name}`", f"`{format_value(syntax_of(field), field.default)}`", _description(name))
         for name, field in Tuning.model_fields.items()
-        if field.annotation is not bool
+        if field.annotation is not bool and name != "cgroup_limit"
     )
     blocks.append(table(("Name", "Value", "Description"), named))
     for section, constants in _CONSTANTS.items():

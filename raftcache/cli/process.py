@@ -159,6 +159,9 @@ async def _run(
             async with asyncio.timeout(settings.shutdown_grace):
                 await node.graceful_stop.transfer_leadership()
                 await front_ends.drain(settings.shutdown_grace)
+                # The next container may be too small for the old snapshots.
+                while node.reserve.shrinking:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
     finally:
         systemd.close()
         huge_pages.stop()

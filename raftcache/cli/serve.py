@@ -134,11 +134,10 @@ def _serve(
         libc.mallopt(_M_TRIM_THRESHOLD, MALLOC_THRESHOLD_BYTES)
     from raftcache.config import SettingsError, load, permission_warning
     from raftcache.runtime.output import unblock_standard_streams
-    from raftcache.runtime.process import container_bytes
 
     unblock_standard_streams()
     try:
-        settings = load(flags, config, tuning, container_bytes())
+        settings = load(flags, config, tuning, _memory_defaults())
     except SettingsError as error:
         lines = [*error.problems]
         if any(problem.startswith("members: required") for problem in lines):
@@ -194,44 +193,54 @@ def _apply_open_file_limit(settings: Settings) -> Settings:
     return settings.model_copy(update={"max_clients": allowed})
 
 
-def _log_memory(settings: Settings) -> None:
-    """Log the division of ``max_memory``, and warn if the cgroup's limit is lower than it needs."""
-    import structlog
+def _memory_defaults() -> dict[str, int]:
+    """Return the cgroup's limit, also as ``max_memory`` unless only an ancestor imposes it.
 
-    from raftcache.config.memory import MB, reserve_bytes, resident_bound
+    An ancestor, such as a systemd slice, shares its memory with other services.
+    """
     from raftcache.runtime import process
 
+    limit = process.cgroup_limit_bytes()
+    if limit is None:
+        return {}
+    if process.has_own_memory_limit():
+        return {"cgroup_limit": limit, "max_memory": limit}
+    return {"cgroup_limit": limit}
+
+
+def _log_memory(settings: Settings) -> None:
+    """Log the division of ``max_memory``, and warn if the cgroup's limit is too low."""
+    import structlog
+
+    from raftcache.config.memory import MIN_BOUND_BYTES, reserve_bytes
+
     log = structlog.get_logger()
-    if settings.max_memory == process.container_bytes():
+    limit = settings.cgroup_limit
+    is_set = "max_memory" in settings.model_fields_set
+    if settings.max_memory == limit:
         source = "cgroup"
-    elif "max_memory" in settings.model_fields_set:
+    elif is_set:
         source = "setting"
     else:
         source = "default"
-    capacity = settings.capacity_bytes
     log.info(
         "memory divided",
         max_memory=settings.max_memory,
         source=source,
-        capacity_bytes=capacity,
+        capacity_bytes=settings.capacity_bytes,
         pool_bytes=settings.max_memory_clients,
-        reserve_bytes=reserve_bytes(capacity),
+        reserve_bytes=reserve_bytes(settings.capacity_bytes),
     )
-    limit = process.cgroup_limit_bytes()
-    needed = resident_bound(capacity, settings.max_memory_clients)
-    if limit is None or limit >= needed:
-        return
-    if limit < settings.max_memory:
+    if is_set and settings.excessive_max_memory:
         log.warning(
-            "max_memory exceeds the cgroup's limit",
-            limit_bytes=limit,
-            remedy=f"raise the limit, or set max_memory to {limit // MB}mb",
+            "reducing max_memory to the cgroup's limit",
+            configured=settings.excessive_max_memory,
+            remedy="raise the limit, or remove the setting",
         )
-    else:
+    if 0 < limit < MIN_BOUND_BYTES:
         log.warning(
-            "large requests may not fit the cgroup's limit",
+            "large requests may not fit in the cgroup's limit",
             limit_bytes=limit,
-            needed_bytes=needed,
             remedy="give the node at least 512 MB",
         )
 

@@ -83,7 +83,7 @@ def load(
     flags: Mapping[str, Any],
     config: Path | None = None,
     tuning: Sequence[str] = (),
-    container_bytes: int | None = None,
+    defaults: Mapping[str, Any] | None = None,
 ) -> Settings:
     """Load the settings from flags, the environment, a TOML file and the defaults, in order of
     precedence.
@@ -92,7 +92,7 @@ def load(
         flags: The value of each setting's flag, or None if the flag was not given.
         config: Path of the TOML file, if any.
         tuning: Overrides of ``Tuning`` fields, as ``name=value``.
-        container_bytes: The limit of the node's own cgroup, the default of ``max_memory``.
+        defaults: Defaults that depend on the machine, also of ``Tuning`` fields.
 
     Raises:
         SettingsError: The file cannot be read, or the settings are invalid.
@@ -100,8 +100,6 @@ def load(
     values = {} if config is None else _read_file(config)
     values |= EnvSettingsSource(Settings)()
     values |= {name: value for name, value in flags.items() if value is not None}
-    if container_bytes is not None:
-        values.setdefault("max_memory", container_bytes)
     overrides = values.pop("tuning", {})
     if not isinstance(overrides, dict):
         raise SettingsError(["tuning: expected a table"])
@@ -114,7 +112,7 @@ def load(
     values = {name: value for name, value in values.items() if name not in internal}
     values |= {name: value for name, value in overrides.items() if name in internal}
     try:
-        settings = Settings(**values)
+        settings = Settings(**{**(defaults or {}), **values})
     except ValidationError as error:
         problems += _problems(error)
     if problems:

@@ -27,6 +27,12 @@ TINY_CAPACITY_BYTES: Final = 16 * MB
 MIN_RESERVE_BYTES: Final = 16 * MB
 """Enough for a few of the largest regular log entries."""
 MIN_HISTORY_BYTES: Final = 64 * MB
+TOLERANCE: Final = 0.02
+"""Relative difference between limits that count as equal, such as those of two kinds of host."""
+
+
+def are_similar(size: int, other: int) -> bool:
+    return abs(size - other) <= TOLERANCE * max(size, other)
 
 
 def default_pool_bytes(max_memory: int) -> int:

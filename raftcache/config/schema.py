@@ -181,8 +181,9 @@ class SettingsSchema(BaseSettings, Limits):
         "Cache",
         "Maximum memory of the whole node, including its requests and connections. The part for"
         " keys and values is the node's capacity, beyond which `policy` evicts entries. A value"
-        " below `512mb` gives a smaller cache, but is no bound. A lower value takes effect once a"
-        " majority of the members has it, or with `confirm_max_memory`.",
+        " below `512mb` gives a smaller cache, but is no bound. A value above the cgroup's limit is"
+        " reduced to it. A lower value takes effect once a majority of the members has it, within"
+        " 2%, or with `confirm_max_memory`.",
         redis="maxmemory",
         default=MIN_BOUND_BYTES,
         shown_default="the memory limit of the node's own cgroup, or else `512mb`",

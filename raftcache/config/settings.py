@@ -53,6 +53,7 @@ class Settings(SettingsSchema):
 
     model_config = SettingsConfigDict(env_prefix=ENV_PREFIX, env_ignore_empty=True)
     _policy_alias: str | None = None
+    _excessive_max_memory: int | None = None
 
     def __init__(self, **values: Any) -> None:
         super().__init__(**values)
@@ -60,6 +61,9 @@ class Settings(SettingsSchema):
             self._policy_alias = values["policy"]
 
     def model_post_init(self, context: object, /) -> None:
+        if 0 < self.cgroup_limit < self.max_memory:
+            self._excessive_max_memory = self.max_memory
+            object.__setattr__(self, "max_memory", self.cgroup_limit)
         self._derive("default_timeout", self.default_timeout + REQUEST_SLACKS * self.slack_s)
         pool = max(default_pool_bytes(self.max_memory), POOL_PER_REQUEST * self.max_payload_bytes)
         self._derive("max_memory_clients", pool)
@@ -72,6 +76,18 @@ class Settings(SettingsSchema):
     def capacity_bytes(self) -> int:
         """The part of ``max_memory`` for cache entries."""
         return capacity_bytes(self.max_memory, self.max_memory_clients)
+
+    @property
+    def max_capacity_bytes(self) -> int:
+        """The highest capacity that fits in ``cgroup_limit``, or 0 without that limit."""
+        if not self.cgroup_limit:
+            return 0
+        return max(capacity_bytes(self.cgroup_limit, self.max_memory_clients), self.capacity_bytes)
+
+    @property
+    def excessive_max_memory(self) -> int | None:
+        """The configured ``max_memory``, if ``cgroup_limit`` is lower and has replaced it."""
+        return self._excessive_max_memory
 
     @property
     def policy_alias(self) -> str | None:

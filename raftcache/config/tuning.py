@@ -75,6 +75,7 @@ class Tuning(BaseModel):
     max_script_keys: Integer = Field(default=2_000_000, ge=1)
 
     # Process
+    cgroup_limit: Size = Field(default=0, ge=0)  # detected at startup; 0 means none
     huge_pages: Boolean = True
     reload_interval: Duration = Field(default=10.0, gt=0)
     log_rate_limit: Integer = Field(default=1, ge=1)

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from raftcache.config import split_address
+from raftcache.config.memory import are_similar
 from raftcache.raft.log.configuration import Configuration
 
 MAX_LIST_BYTES: Final = 24 * 1024
@@ -56,6 +57,8 @@ class NodeProfile(msgspec.Struct, array_like=True, frozen=True):
     """Whether ``confirm_max_memory`` lets a reduced limit take effect without a majority."""
     groups: int = 0
     """The minimum number of groups."""
+    max_capacity_bytes: int = 0
+    """The highest ``memory_bytes`` that the node's container can hold, or 0 without a limit."""
 
     def __post_init__(self) -> None:
         """Reject an invalid address, which would keep nodes that store it from starting."""
@@ -131,7 +134,7 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
     def allows_memory_reduction(self, profile: NodeProfile) -> bool:
         """Return whether the operator or a majority has confirmed ``profile.memory_bytes``."""
         others = (each.profile for each in self.members if each.profile.id != profile.id)
-        count = 1 + sum(other.memory_bytes == profile.memory_bytes for other in others)
+        count = 1 + sum(are_similar(x.memory_bytes, profile.memory_bytes) for x in others)
         return profile.memory_confirmed or 2 * count > len(self.members)
 
     def requested_groups(self) -> int:
@@ -143,7 +146,8 @@ class MemberList(msgspec.Struct, array_like=True, frozen=True):
         """Return the effective memory limit that a majority of the members has, or 0 if none."""
         limits = sorted(each.memory_bytes for each in self.members)
         median = limits[len(limits) // 2] if limits else 0
-        return median if 2 * limits.count(median) > len(limits) else 0
+        count = sum(are_similar(limit, median) for limit in limits)
+        return median if 2 * count > len(limits) else 0
 
     def newer_than(self, other: MemberList) -> bool:
         """Return whether this list supersedes ``other``.

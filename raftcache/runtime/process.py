@@ -43,13 +43,9 @@ def cgroup_limit_bytes(root: Path = Path("/")) -> int | None:
     return min(filter(None, _memory_limits(root)), default=None)
 
 
-def container_bytes(root: Path = Path("/")) -> int | None:
-    """Return ``cgroup_limit_bytes`` if this process's own cgroup has a limit.
-
-    The limit of an ancestor alone is shared with other services, as in a systemd slice.
-    """
-    own_limit = next(_memory_limits(root), None)
-    return own_limit and cgroup_limit_bytes(root)
+def has_own_memory_limit(root: Path = Path("/")) -> bool:
+    """Return whether this process's cgroup has a limit, rather than only an ancestor."""
+    return next(_memory_limits(root), None) is not None
 
 
 def _memory_limits(root: Path) -> Iterator[int | None]:

@@ -12,13 +12,20 @@ import yaml
 from raftcache.cli import serve
 from raftcache.cli.init import UNIT, ClusterLayout
 from raftcache.common.units import parse_size
-from raftcache.config import Settings
+from raftcache.config import SettingsError, load
 from raftcache.config.limits import Limits
-from raftcache.config.memory import capacity_bytes, container_limit, resident_bound
+from raftcache.config.memory import (
+    MIN_BOUND_BYTES,
+    MIN_CAPACITY_BYTES,
+    capacity_bytes,
+    default_pool_bytes,
+    resident_bound,
+)
 from raftcache.runtime import process
 from tests.support.paths import ROOT
 
 MB = 1024**2
+NODE = {"node": "n1", "members": "n1=127.0.0.1:7001/127.0.0.1:8001", "memory": True}
 
 
 def limit_mb(max_memory: str) -> int:
@@ -28,16 +35,40 @@ def limit_mb(max_memory: str) -> int:
     )
 
 
-def test_capacity_is_three_quarters_from_64_mb_and_never_falls() -> None:
-    capacities = [capacity_bytes(size * MB) for size in range(1, 5000)]
-    assert capacities == sorted(set(capacities))
-    assert all(4 * capacity_bytes(size * MB) >= 3 * size * MB for size in range(64, 5000))
+def test_capacity_never_falls_and_fits_its_bound() -> None:
+    sizes = range(MB, 6000 * MB, MB)
+    capacities = [capacity_bytes(size) for size in sizes]
+    assert capacities == sorted(capacities)
+    for size, capacity in zip(sizes, capacities, strict=True):
+        if size >= MIN_BOUND_BYTES:
+            assert resident_bound(capacity, default_pool_bytes(size)) <= size
 
 
-@pytest.mark.parametrize("size", [64 * MB, 256 * MB, 100_000 * MB])
-def test_container_limit_exceeds_the_resident_bound(size: int) -> None:
-    sizes = size, 8 * MB, 2 * MB
-    assert resident_bound(*sizes) == 1.25 * size + 110 * MB < container_limit(*sizes)
+@pytest.mark.parametrize(
+    ("values", "capacity_mb", "pool_mb"),
+    [
+        ({}, 192, 96),
+        ({"max_memory": "256mb"}, 96, 96),
+        ({"max_memory": "1gb"}, 653, 96),
+        ({"max_memory": "4gb"}, 3159, 384),
+        ({"max_memory": "1gb", "max_memory_clients": "196mb"}, 563, 196),
+        ({"max_memory": "1gb", "max_memory_clients": "64mb"}, 653, 64),
+        ({"max_memory": "1gb", "max_batch_bytes": "64mb"}, 567, 192),
+        ({"max_memory": "4gb", "cgroup_limit": "1gb"}, 653, 96),
+    ],
+)
+def test_division_of_max_memory(values: dict[str, str], capacity_mb: int, pool_mb: int) -> None:
+    settings = load(NODE, defaults=values)
+    assert settings.capacity_bytes == capacity_mb * MB
+    assert settings.max_memory_clients == pool_mb * MB
+
+
+def test_pool_that_leaves_no_capacity_is_rejected_with_a_working_remedy() -> None:
+    values = NODE | {"max_value_bytes": "100mb"}
+    with pytest.raises(SettingsError) as error:
+        load(values)
+    (advice,) = re.findall(r"raise it to at least (\w+)", str(error.value))
+    assert load(values | {"max_memory": advice}).capacity_bytes >= MIN_CAPACITY_BYTES
 
 
 def test_compose_memory_follows_the_formula() -> None:
@@ -57,32 +88,58 @@ def test_init_unit_memory_follows_the_formula(size: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("cgroup", "files", "expected"),
+    ("cgroup", "files", "expected", "is_own"),
     [
-        ("0::/", {"memory.max": "500"}, 500),
-        ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": "700"}, 700),
-        ("0::/a", {"a/memory.max": "max"}, None),
-        ("5:cpu:/x\n4:memory:/docker/1", {"memory/memory.limit_in_bytes": "900"}, 900),
+        ("0::/", {"memory.max": "500"}, 500, True),
+        ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": "700"}, 700, False),
+        ("0::/a/b", {"a/b/cgroup.procs": "", "a/memory.max": "700"}, 700, False),
+        ("0::/a/b", {"a/b/memory.max": "800", "a/memory.max": "700"}, 700, True),
+        ("0::/a", {"a/memory.max": "max"}, None, False),
+        ("5:cpu:/x\n4:memory:/docker/1", {"memory/memory.limit_in_bytes": "900"}, 900, True),
+        ("4:memory:/\n0::/", {"memory/memory.limit_in_bytes": str(2**63 - 4096)}, None, False),
     ],
 )
 def test_cgroup_limit_is_the_lowest_in_the_hierarchy(
-    tmp_path: Path, cgroup: str, files: dict[str, str], expected: int | None
+    tmp_path: Path, cgroup: str, files: dict[str, str], expected: int | None, is_own: bool
 ) -> None:
     paths = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     for name, text in (paths | {"proc/self/cgroup": cgroup}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert process.cgroup_limit_bytes(tmp_path) == expected
+    assert process.has_own_memory_limit(tmp_path) == is_own
 
 
-@pytest.mark.parametrize(("limit", "warnings"), [(None, 0), (932 * MB, 0), (931 * MB, 1)])
-def test_serve_warns_about_a_low_cgroup_limit(
-    monkeypatch: pytest.MonkeyPatch, limit: int | None, warnings: int
+@pytest.mark.parametrize(
+    ("limit", "is_own", "flag", "expected", "source", "warning"),
+    [
+        (None, False, None, 512 * MB, "default", None),
+        (2048 * MB, True, None, 2048 * MB, "cgroup", None),
+        (2048 * MB, False, None, 512 * MB, "default", None),
+        (2048 * MB, True, "1gb", 1024 * MB, "setting", None),
+        (1024 * MB, True, "2gb", 1024 * MB, "cgroup", "reducing max_memory"),
+        (256 * MB, True, None, 256 * MB, "cgroup", "large requests may not fit"),
+        (256 * MB, False, None, 256 * MB, "cgroup", "large requests may not fit"),
+    ],
+)
+def test_serve_takes_max_memory_from_its_cgroup(
+    monkeypatch: pytest.MonkeyPatch,
+    limit: int | None,
+    is_own: bool,
+    flag: str | None,
+    expected: int,
+    source: str,
+    warning: str | None,
 ) -> None:
     monkeypatch.setattr(process, "cgroup_limit_bytes", lambda: limit)
+    monkeypatch.setattr(process, "has_own_memory_limit", lambda: is_own)
+    settings = load(NODE | {"max_memory": flag}, defaults=serve._memory_defaults())
     with structlog.testing.capture_logs() as events:
-        serve._check_memory_limit(Settings.model_construct(max_memory=256 * MB, groups=6))
-    assert ["1600 MB" in event["remedy"] for event in events] == [True] * warnings
+        serve._log_memory(settings)
+    division, *warnings = events
+    assert (division["max_memory"], division["source"]) == (expected, source)
+    assert len(warnings) == (warning is not None)
+    assert all(event["event"].startswith(warning) for event in warnings)
 
 
 @pytest.mark.parametrize(

@@ -336,6 +336,11 @@ class SnapshotReader:
         self._participant = Participant()
         self._outgoing: SnapshotReader | None = None
 
+    @property
+    def entry_bytes(self) -> int:
+        """Charged size of the entries that have been decoded."""
+        return self._cache.table.used
+
     def add(self, data: bytes) -> None:
         """Decode the next chunk."""
         if self._rest:

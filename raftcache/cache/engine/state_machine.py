@@ -11,7 +11,7 @@ work. The operations beyond it get the result ``POSTPONED``, and the router resu
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import MsgspecError
@@ -893,19 +893,29 @@ def _postpone(results: Results, count: int) -> None:
 class SnapshotRestorer:
     """A builder that restores a state machine from snapshot chunks as they arrive.
 
-    It can run in another thread. Both methods raise ``SnapshotError``, a ``ValueError``, if the
-    data is invalid.
+    ``finish`` can run in another thread. Both methods raise ``SnapshotError``, a ``ValueError``, if
+    the data is invalid. ``on_chunk`` is called after each chunk.
     """
 
-    def __init__(self, table_type: type[AnyTable] = DEFAULT_TABLE) -> None:
+    def __init__(
+        self,
+        table_type: type[AnyTable] = DEFAULT_TABLE,
+        on_chunk: Callable[[], None] = lambda: None,
+    ) -> None:
         self._reader = snapshot.SnapshotReader(valid_settings, table_type)
+        self._on_chunk = on_chunk
+        self.pending_bytes = 0
+        """Charged size of the entries that have been decoded, until ``finish`` returns them."""
 
     def add(self, data: bytes) -> None:
         """Decode the next chunk, which may end at any byte."""
         self._reader.add(data)
+        self.pending_bytes = self._reader.entry_bytes
+        self._on_chunk()
 
     def finish(self) -> Machine:
         """Return the restored state machine. Call this after the last chunk."""
+        self.pending_bytes = 0
         return Machine(self._reader.finish())
 
 

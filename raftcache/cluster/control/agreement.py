@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 import structlog
@@ -28,6 +28,7 @@ from raftcache.cluster.control.reports import REPORT_TTL_S, Reports
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.topology import Topology
+from raftcache.config.memory import MB, are_similar
 from raftcache.runtime.effects import Runtime
 
 _DERIVED: Final = (
@@ -52,6 +53,9 @@ _log = structlog.get_logger()
 
 class SettingsAgreement:
     """One node's view of the majority value of each cluster-wide setting."""
+
+    granted_bytes: Callable[[], int]
+    """Returns the sum of the budgets on this node. ``Node`` sets it."""
 
     def __init__(
         self,
@@ -130,6 +134,23 @@ class SettingsAgreement:
         return lower and not topology.member_list.allows_memory_reduction(topology.me)
 
     def memory_conflict(self) -> str | None:
+        """Return an error if this node is too small for its groups."""
+        return self._container_conflict() or self._reduction_conflict()
+
+    def _container_conflict(self) -> str | None:
+        capacity = self._topology.me.max_capacity_bytes
+        if not capacity:
+            return None
+        granted = self.granted_bytes()
+        if granted <= capacity or are_similar(granted, capacity):
+            return None
+        return (
+            f"the container is too small: this node's groups may store {granted // MB} MB, and it"
+            f" can hold {capacity // MB} MB. Raise its memory limit, or accept the eviction: run"
+            f" CONFIG SET maxmemory {capacity // MB}mb"
+        )
+
+    def _reduction_conflict(self) -> str | None:
         """Return an error if an unapproved reduction of ``max_memory`` would evict keys."""
         if not self._reduction_pending():
             return None

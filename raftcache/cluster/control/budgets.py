@@ -99,6 +99,10 @@ class Budgets:
     def grant(self, group: int) -> Grant | None:
         return self.allocation.grants[group] if group < len(self.allocation.grants) else None
 
+    def granted_bytes(self, node: str) -> int:
+        """Return the sum of the budgets of the groups that have, or will have, data on ``node``."""
+        return sum(grant.budget for grant in self.allocation.grants if node in grant.nodes)
+
     def is_settled(self, group: int) -> bool:
         """On the controller, return whether the leader of ``group`` has no grant left to apply."""
         grant, report = self.grant(group), self._reports.last(group)

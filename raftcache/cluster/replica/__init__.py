@@ -10,6 +10,7 @@
 - ``receipts``: the results of forwarded writes, from which a lost reply is recovered.
 - ``reserve``: limits the memory of the logs and of the values that snapshots retain.
   ``catch_up``: slows writes down for a follower that receives entries from disk.
+- ``container``: stops a node whose data outgrows its container.
 - ``evaluator``: the interface for Redis commands and scripts, whose effects the leader logs.
 - ``lock_table``: requests that wait for keys locked by a cross-group transaction.
 - ``near_leases``: leases on the copies of keys in clients' near caches, and the writes that wait

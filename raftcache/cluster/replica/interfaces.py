@@ -11,6 +11,7 @@ from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
 from raftcache.cache.ops import Configure
 from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, Batch
 from raftcache.cluster.replica.backpressure import Backpressure
+from raftcache.cluster.replica.container import ContainerGuard
 from raftcache.cluster.replica.demand import BudgetSource, DemandTracker
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.replica.lock_table import LockTable
@@ -103,6 +104,7 @@ class ReplicaHost(Protocol):
     """Rate limiter for touches, shared by all groups on the node."""
     group_metrics: dict[int, GroupMetrics]
     holders: NearHolders
+    container: ContainerGuard
 
     @property
     def clock(self) -> TimeSource: ...

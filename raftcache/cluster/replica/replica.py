@@ -364,7 +364,7 @@ class Replica:
         return 0.0 if self.machine.native else RESIZE_S_PER_KEY * len(self.machine.cache)
 
     def snapshot_reader(self) -> SnapshotRestorer:
-        return SnapshotRestorer(self.options.table_type)
+        return self._host.container.new_restorer(self.options.table_type)
 
     def install(self, restored: Machine, elapsed_ms: int = 0) -> None:
         """Replace the state with a restored snapshot, preserving this replica's statistics.

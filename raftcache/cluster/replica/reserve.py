@@ -76,11 +76,13 @@ class MemoryReserve:
         replicas: Mapping[int, Replica],
         deleted: list[Replica],
         abort_backups: Callable[[], None],
+        agreed_capacity: Callable[[], int],
     ) -> None:
         self._runtime = runtime
         self._replicas, self._deleted = replicas, deleted
         self.limit = reserve_bytes(settings.capacity_bytes)
         self._capacity = settings.capacity_bytes
+        self._agreed_capacity = agreed_capacity
         self.allocated_bytes: Callable[[], int] | None = None
         """Returns the memory of the process's stored data. If None, only logs are limited."""
         self._abort_backups = abort_backups
@@ -287,10 +289,27 @@ class MemoryReserve:
         for replica in replicas:
             snapshots = replica.raft.snapshots
             snapshots.peak_bytes = max(snapshots.peak_bytes, replica.machine.stats.bytes)
-        if sum(x.raft.snapshots.peak_bytes for x in replicas) > self._capacity + LOW * self.limit:
+        if self._exceeds_capacity(replicas):
             replica = max(replicas, key=_shrinkage)
-            if _shrinkage(replica) * len(replicas) > LOW * self.limit:
+            if _shrinkage(replica) * len(replicas) > self._slack_bytes:
                 replica.raft.log.request_snapshot()
+
+    @property
+    def _slack_bytes(self) -> float:
+        return LOW * min(self.limit, reserve_bytes(self._agreed_capacity()))
+
+    def _exceeds_capacity(self, replicas: list[Replica]) -> bool:
+        """Return whether a restart could load more than the capacity."""
+        peak_bytes = sum([replica.raft.snapshots.peak_bytes for replica in replicas])
+        return peak_bytes > self._agreed_capacity() + self._slack_bytes
+
+    @property
+    def shrinking(self) -> bool:
+        """Whether the snapshots on disk have yet to follow a lower ``CONFIG SET maxmemory``."""
+        if not self._on_disk or self._agreed_capacity() >= self._capacity:
+            return False
+        replicas = [*self._replicas.values()]
+        return self._exceeds_capacity(replicas) or any(x.raft.snapshots.storing for x in replicas)
 
 
 def _retains(replica: Replica) -> bool:

@@ -13,7 +13,9 @@ from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.replica.demand import granted_budget, usage
 from raftcache.cluster.replica.interfaces import ReplicaHost, ReplicaState
+from raftcache.config.memory import are_similar
 from raftcache.raft.log.proposals import ProposalOutcome
+from raftcache.raft.member_list import MemberList
 from raftcache.runtime.buggify import buggify
 
 
@@ -92,11 +94,26 @@ class SettingsWriter:
         if replica.id != 0:
             return desired
         cluster_id, listed = self._host.cluster_metadata(settings)
-        current = members.revision >= settings.revision
+        configured_memory = settings.configured_memory
+        if members.revision >= settings.revision:
+            configured_memory = _configured_memory(members, settings)
         return replace(
             desired,
             cluster_id=cluster_id,
             members=listed,
             allocation=budgets.log_allocation(settings),
-            configured_memory=(current and members.majority_memory()) or settings.configured_memory,
+            configured_memory=configured_memory,
         )
+
+
+def _configured_memory(members: MemberList, settings: Configure) -> int:
+    """Return the capacity of the majority. A change of it ends a ``CONFIG SET maxmemory``."""
+    before = settings.configured_memory
+    after = members.majority_memory()
+    if not after or are_similar(before, after):
+        return before
+    # While the members shrink one by one, the override keeps the remaining ones from filling up.
+    is_shrinking = 0 < settings.memory_limit <= after < before
+    if is_shrinking and any(are_similar(before, x.memory_bytes) for x in members.members):
+        return before
+    return after

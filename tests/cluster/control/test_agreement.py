@@ -8,7 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from raftcache.cache.ops import ConfigOverride, Configure, Set, Status
+from raftcache.compat.redis.server.replies import OK
 from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client
 
 MB = 1024 * 1024
 KEYS = 40
@@ -136,6 +138,51 @@ def test_max_memory_reduction_takes_effect_with_approval(approval: str) -> None:
         stage.submit(ConfigOverride(MB // 2), 0)
     stage.until(lambda: stage.ready() and count_keys(stage) <= 10)
     stage.until(lambda: sum(settings_of(stage, x).budget_bytes for x in range(2)) == MB // 2)
+
+
+def test_max_memory_counts_similar_values_toward_a_majority() -> None:
+    stage = filled_cluster(3)
+    restart(stage, "n1", max_memory=MB)
+    restart(stage, "n2", max_memory=MB + 8192)
+    stage.until(lambda: stage.ready() and count_keys(stage) <= 10)
+
+
+def test_container_that_cannot_hold_the_budget_is_not_ready_until_it_is_lowered() -> None:
+    stage = filled_cluster(3)
+    restart(stage, "n2", cgroup_limit=8 * MB)
+    reason = str(stage.node("n2").not_ready_reason())
+    assert reason.startswith("the container is too small")
+    assert not stage.node("n2").reporter.can_become_ready()
+    assert count_keys(stage) == KEYS
+    command = reason[reason.index("CONFIG") :].split()
+    assert Client(stage, "n1").pipeline((*command,)) == [OK]
+    stage.until(stage.ready)
+
+
+def test_container_with_a_slightly_lower_limit_is_ready() -> None:
+    stage = filled_cluster(3)
+    restart(stage, "n2", cgroup_limit=16 * MB - 8192)
+    assert stage.ready() and stage.node("n2").status().pending_settings == ()
+
+
+def test_maxmemory_above_the_container_of_another_node_is_rejected() -> None:
+    stage = filled_cluster(3)
+    restart(stage, "n2", cgroup_limit=32 * MB)
+    client = Client(stage, "n1")
+    (reply,) = client.pipeline(("CONFIG", "SET", "maxmemory", "17mb"))
+    assert b"the container of n2 can hold at most %d bytes" % (16 * MB) in reply
+    assert settings_of(stage).memory_limit == 0
+    assert client.pipeline(("CONFIG", "SET", "maxmemory", "16mb")) == [OK]
+
+
+def test_maxmemory_lasts_until_the_last_container_has_shrunk() -> None:
+    stage = filled_cluster(3)
+    stage.submit(ConfigOverride(MB // 2), 0)
+    for name in stage.cluster.names:
+        assert settings_of(stage).memory_limit == MB // 2
+        restart(stage, name, cgroup_limit=MB)
+        stage.until(stage.ready)
+    stage.until(lambda: settings_of(stage).memory_limit == 0)
 
 
 def test_shared_settings_change_only_with_majority() -> None:

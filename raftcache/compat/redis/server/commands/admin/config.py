@@ -277,7 +277,14 @@ def _parse_memory(value: bytes, minimum: int) -> int:
 
 def _max_memory(backend: Backend, value: bytes) -> ConfigChange:
     """Set every node's capacity. Unlike in Redis, 0 restores the configured capacities."""
-    return {"memory_limit": _parse_memory(value, 0) and _parse_memory(value, MIN_MEMORY_BYTES)}
+    limit = _parse_memory(value, 0) and _parse_memory(value, MIN_MEMORY_BYTES)
+    for node, member in backend.topology.listed.items():
+        if 0 < (capacity := member.profile.max_capacity_bytes) < limit:
+            raise ValueError(
+                f"the container of {node} can hold at most {capacity} bytes of data; raise its"
+                " memory limit first"
+            )
+    return {"memory_limit": limit}
 
 
 def _policy(backend: Backend, value: bytes) -> ConfigChange:
