@@ -233,9 +233,7 @@ class Node:
             self.backups.frozen.abort_all,
             partial(self.budgets.capacity, self.name),
         )
-        self.container = ContainerGuard(
-            runtime, settings, manager.replicas, lambda: self.memory_pressure.resident()[0]
-        )
+        self.container = ContainerGuard(runtime, settings, self._stored_bytes, self._resident_bytes)
         file = None if self.data is None else HintFile(runtime, self.data.users)
         self.users = UserStore(
             peers, self.router, self.replicas, topology, self.clock, settings, file
@@ -339,6 +337,12 @@ class Node:
 
     def _has_transactions(self) -> bool:
         return self.sequencer.busy and self.router.leaders.select_sequencer() is not None
+
+    def _stored_bytes(self) -> int:
+        return sum([x.machine.stats.bytes for x in self.replica_manager.replicas.values()])
+
+    def _resident_bytes(self) -> int:
+        return self.memory_pressure.resident()[0]
 
     def _shared_client_bytes(self) -> int:
         return self.watches.queued_bytes + self.holders.queued_bytes

@@ -7,8 +7,8 @@ node exits shortly before that, and logs the remedy.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 from weakref import WeakSet
 
 from raftcache.cache.engine.state_machine import SnapshotRestorer
@@ -17,9 +17,6 @@ from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.config import Settings
 from raftcache.config.memory import MB, reserve_bytes
 from raftcache.runtime.effects import Runtime
-
-if TYPE_CHECKING:
-    from raftcache.cluster.replica.replica import Replica
 
 MAX_RESIDENT: Final = 7 / 8
 """Fraction of the container up to which a node may hold excess data, for example to evict it."""
@@ -32,11 +29,11 @@ class ContainerGuard:
         self,
         runtime: Runtime,
         settings: Settings,
-        replicas: Mapping[int, Replica],
+        stored_bytes: Callable[[], int],
         resident_bytes: Callable[[], int],
     ) -> None:
         self._runtime = runtime
-        self._replicas = replicas
+        self._stored_bytes = stored_bytes
         self._resident_bytes = resident_bytes
         self._limit = settings.cgroup_limit
         self._capacity = settings.max_capacity_bytes
@@ -55,7 +52,7 @@ class ContainerGuard:
     def check(self) -> None:
         if not self._limit:
             return
-        data_bytes = sum([replica.machine.stats.bytes for replica in self._replicas.values()])
+        data_bytes = self._stored_bytes()
         data_bytes += sum([restorer.pending_bytes for restorer in self._restorers])
         if data_bytes <= self._max_data_bytes:
             return
