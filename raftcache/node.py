@@ -311,6 +311,7 @@ class Node:
             self.container,
             self.forced_recovery,
             self.clock,
+            self.router.large_writes,
             self.router,
             self.router.forwarder,
             self._resolver,
@@ -607,6 +608,9 @@ class Node:
 
     # -- clients (``Service``)
 
+    def pending_operations(self) -> int:
+        return self.router.operations
+
     def random_int(self) -> int:
         return self.runtime.random.getrandbits(63)
 
@@ -624,7 +628,11 @@ class Node:
     ) -> None:
         kind = BatchKind.STALE_READ if stale else _READ
         finish = sample(self.usage.traffic, ops, finish)
-        self.router.submit(context, ops, finish, group, max_staleness, kind, arc=arc, slots=slots)
+
+        def submit(finish: FinishCallback) -> None:
+            self.router.submit(context, ops, finish, group, max_staleness, kind, arc, slots)
+
+        self.router.large_writes.submit(context, ops, submit, finish)
 
     def submit_batch(
         self,
@@ -648,7 +656,8 @@ class Node:
         fall_back: bool = True,
     ) -> None:
         finish = sample(self.usage.traffic, (op,), finish)
-        self.sequencer.atomically(context, op, finish, fall_back)
+        submit = partial(self.sequencer.atomically, context, op, fall_back=fall_back)
+        self.router.large_writes.submit(context, (op,), submit, finish, cross_group=True)
 
     def sequence(
         self,
@@ -657,7 +666,9 @@ class Node:
         finish: FinishCallback,
         group: int = 0,
     ) -> None:
-        self.router.sequence(context, ops, sample(self.usage.traffic, ops, finish), group)
+        finish = sample(self.usage.traffic, ops, finish)
+        submit = partial(self.router.sequence, context, ops, group=group)
+        self.router.large_writes.submit(context, ops, submit, finish, cross_group=True)
 
     def _note_version(self, arc: Arc, finish: FinishCallback, results: Sequence[Result]) -> None:
         """Record a remote group's version counter for ``known_versions``, then ``finish``."""
@@ -737,6 +748,7 @@ def _profile(settings: Settings) -> NodeProfile:
         release=__version__,
         cluster_version=cluster_version.CLUSTER_VERSION,
         max_capacity_bytes=settings.max_capacity_bytes,
+        max_write_bytes=settings.max_command_bytes,
     )
 
 

@@ -139,6 +139,7 @@ class Cause(enum.IntEnum):
     REVOKED = 1
     BLOCKED = 2
     ARC_SPLIT = 3
+    POOL_FULL = 13
 
     # LIMIT_EXCEEDED
     VALUE_TOO_LONG = 4
@@ -1032,6 +1033,9 @@ BLOCKED: Final = Result(Status.UNAVAILABLE, number=Cause.BLOCKED)
 
 As a vote, it is a no vote after which the transaction is retried until its deadline.
 """
+POOL_FULL: Final = Result(Status.UNAVAILABLE, number=Cause.POOL_FULL)
+"""Result of an operation that has not started, because other requests use the memory."""
+POOL_FULL_REASON: Final = "Other requests in progress fill max_memory_clients"
 ARC_SPLIT: Final = Result(Status.UNAVAILABLE, number=Cause.ARC_SPLIT)
 """Result of an operation that was submitted to an arc that has split. The slot map has advanced."""
 PIPELINE_FULL: Final = Result(Status.LIMIT_EXCEEDED, number=Cause.PIPELINE_FULL)

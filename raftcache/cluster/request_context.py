@@ -27,7 +27,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from raftcache.cache.ops import Result, Status
+from raftcache.cache.ops import POOL_FULL, Result, Status
 
 DEADLINE_TOLERANCE_S: Final = 0.005
 """Maximum difference between the deadlines in a batch. The first request's applies to all."""
@@ -72,6 +72,13 @@ class RequestContext(msgspec.Struct, eq=False):
     """Whether an operation has ended as ``PIPELINE_FULL``, and so may need to be resubmitted."""
     traceparent: str = ""
     """The request's span on this node (W3C Trace Context), if it is sampled."""
+    waited_for_pool: bool = False
+    """Whether a wait for the pool has used up a part of the timeout."""
+
+    @property
+    def expired_result(self) -> Result:
+        """The result of an operation whose deadline has passed before it was submitted."""
+        return POOL_FULL if self.waited_for_pool else Result(Status.UNAVAILABLE)
 
     def extend(self, deadline: float) -> None:
         """Move an extensible deadline to ``deadline``, if that is later."""

@@ -93,6 +93,10 @@ class Service(Protocol):
         """Return for how long the oldest operation in progress has waited, in seconds."""
         ...
 
+    def pending_operations(self) -> int:
+        """Return the number of operations of this node's clients that have no result yet."""
+        ...
+
     def random_int(self) -> int:
         """Return a random 63-bit integer."""
         ...

@@ -19,6 +19,7 @@ from raftcache.cluster.messages import ClientAddresses
 from raftcache.cluster.placement import place_groups, shared_leaders
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import Member, split_address
+from raftcache.config.memory import POOL_PER_REQUEST
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import (
     BootstrapConfig,
@@ -221,6 +222,16 @@ class Topology:
         listed = self.listed
         shares = (self.memory_bytes(x) // listed[x].shares for x in nodes if x in listed)
         return max(1, min(shares, default=self.me.memory_bytes // self.max_hosted))
+
+    def max_write_bytes(self, nodes: Iterable[str]) -> int:
+        """Return the largest write for which this node and all of ``nodes`` have memory."""
+        profiles = [self.me, *(self.members[x] for x in nodes if x in self.members)]
+        return min((x.max_write_bytes for x in profiles if x.max_write_bytes), default=0)
+
+    def max_effects_bytes(self, nodes: Iterable[str]) -> int | None:
+        """Return the pool of the smallest of ``nodes``, or None unless it is below this node's."""
+        limit = self.max_write_bytes(nodes)
+        return POOL_PER_REQUEST * limit if limit < self.me.max_write_bytes else None
 
     # -- leaders
 

@@ -112,14 +112,12 @@ class Limits(Tuning):
         self._derive("max_timeout", max(self.max_timeout, self.default_timeout))
 
     @property
-    def max_queued_bytes(self) -> int:
-        """Limit on keys and values in progress. The other half is for requests and replies."""
-        return self.max_memory_clients // 2
-
-    @property
     def max_command_bytes(self) -> int:
         """Maximum total size of the arguments of a Redis command or transaction."""
-        return max(self.max_memory_clients // POOL_PER_REQUEST, self.max_payload_bytes)
+        return self.command_bytes_in(self.max_memory_clients)
+
+    def command_bytes_in(self, pool: int) -> int:
+        return max(pool // POOL_PER_REQUEST, self.max_payload_bytes)
 
     @property
     def work(self) -> WorkLimits:

@@ -430,6 +430,7 @@ class FastPath:
     traces: bool
     max_idempotency_key_bytes: int
     max_batch_bytes: int
+    read_capacity: int
     max_timeout_ms: float
     readonly_staleness_s: float
     lease_until: float

@@ -23,6 +23,16 @@ static PyTypeObject FastPathType, CallersType;
 /* The lowest possible ``max_command_bytes``. A longer command or transaction seems incomplete, and goes to Python. */
 #define MAX_REDIS_INPUT_BYTES (512 * 1024)
 
+/* Must match ``server.net.limits``. */
+#define MIN_PIPELINE_READS 16
+#define PIPELINE_DIVISOR 4
+
+/* Like ``ClientMemoryBudget.pipeline_reads``. */
+static inline Py_ssize_t pipeline_reads(const FastPath *fastpath)
+{
+    return Py_MAX(MIN_PIPELINE_READS, (fastpath->read_capacity - fastpath->pending_reads) / PIPELINE_DIVISOR);
+}
+
 /* Return whether the lowercase ``name`` names a list, sorted set or stream command. */
 static int is_queue_command(const char *name)
 {
@@ -85,8 +95,12 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
         }
         if (outcome == PARSED) {
             pipeline->end = input.pos;
+            for (uint32_t i = operations; i < pipeline->operation_count; i++)
+                pipeline->reads += pipeline->operations[i].code != SET;
             commands = pipeline->command_count, operations = pipeline->operation_count;
         }
+        if (outcome == PARSED && input.pos < input.end && pipeline->reads >= pipeline_reads(fastpath))
+            outcome = DEFERRED;
         if (outcome == DEFERRED || (size_t)(pipeline->end - pipeline->begin) > knobs.max_pipeline_bytes) {
             pipeline->command_count = commands, pipeline->operation_count = operations;
             return DEFERRED;
@@ -173,6 +187,8 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
     uint8_t writes[MAX_GROUPS] = {0}, evaluated[MAX_GROUPS] = {0}, seen[MAX_GROUPS] = {0};
     const Operation *op = pipeline->operations, *end = op + pipeline->operation_count;
     fastpath->tick_operations += pipeline->operation_count * (pipeline->plans == NULL ? 1 : PLANNED_WEIGHT);
+    client->pending_reads = pipeline->reads;
+    fastpath->pending_reads += pipeline->reads;
     for (; op < end; op += 1 + op->parts) {
         writes[op->group] |= !reads_keys(op->code) && !(op->object && (PyObject *)Py_TYPE(op->object) == query_type);
         evaluated[op->group] |= op->evaluated;
@@ -244,6 +260,7 @@ static int process_input(Client *client, PyObject *data)
     pipeline.client = client, pipeline.command_count = pipeline.operation_count = pipeline.transaction = 0;
     pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.snapshot_read = pipeline.confined = 0,
     pipeline.session.key.length = 0;
+    pipeline.reads = 0;
     pipeline.sequenced = pipeline.awaits_value = 0, pipeline.timeout_ms = 0;
     pipeline.staleness_s = client->read_only ? fastpath->readonly_staleness_s : LINEARIZABLE;
     PyObject *scope = Py_XNewRef(client->session_scope); /* ``pipeline.session`` may point into it */
@@ -486,6 +503,7 @@ static int send_replies(FastPath *fastpath, Client *client, int may_retry, int l
 {
     Output output = {0};
     int ok = 1;
+    fastpath->pending_reads -= client->pending_reads;
     uint16_t completed = client->snapshot_read ? count_unchanged_commands(client) : client->command_count;
     for (uint16_t i = 0; ok && i < completed; i++) {
         Command *command = &client->commands[i];
@@ -651,6 +669,7 @@ static PyObject *fastpath_new(PyTypeObject *type, PyObject *args, PyObject *keyw
     Py_SETREF(fastpath->date, PyBytes_FromString(""));
     Py_SETREF(fastpath->led_groups, PyByteArray_FromStringAndSize(NULL, MAX_GROUPS));
     fastpath->groups = 1;
+    fastpath->read_capacity = PY_SSIZE_T_MAX;
     fastpath->max_key_bytes = (size_t)max_key_bytes, fastpath->max_value_bytes = (size_t)max_value_bytes;
     fastpath->max_response_bytes = (size_t)max_response_bytes;
     fastpath->open_batches = raw_calloc(BATCH_KINDS * MAX_GROUPS, sizeof *fastpath->open_batches);
@@ -736,6 +755,7 @@ static PyMemberDef fastpath_members[] = {
     {"traces", T_BOOL, offsetof(FastPath, traces), 0, NULL},
     {"max_idempotency_key_bytes", T_PYSSIZET, offsetof(FastPath, max_idempotency_key_bytes), 0, NULL},
     {"max_batch_bytes", T_PYSSIZET, offsetof(FastPath, max_batch_bytes), 0, NULL},
+    {"read_capacity", T_PYSSIZET, offsetof(FastPath, read_capacity), 0, NULL},
     {"max_timeout_ms", T_DOUBLE, offsetof(FastPath, max_timeout_ms), 0, NULL},
     {"readonly_staleness_s", T_DOUBLE, offsetof(FastPath, readonly_staleness_s), 0, NULL},
     {"lease_until", T_DOUBLE, offsetof(FastPath, lease_until), 0, NULL},

@@ -59,6 +59,8 @@ class NodeProfile(msgspec.Struct, array_like=True, frozen=True):
     """The minimum number of groups."""
     max_capacity_bytes: int = 0
     """The highest ``memory_bytes`` that the node's container can hold, or 0 without a limit."""
+    max_write_bytes: int = 0
+    """The largest write for which the node has memory."""
 
     def __post_init__(self) -> None:
         """Reject an invalid address, which would keep nodes that store it from starting."""

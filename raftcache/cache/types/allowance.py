@@ -38,7 +38,7 @@ class Claim:
 
     __slots__ = (
         "_allowance", "_alone_s", "_before", "_is_alone", "_measure", "_started", "exceeded",
-        "on_trial", "spent_s",
+        "max_bytes", "on_trial", "spent_s",
     )  # fmt: skip
 
     def __init__(self, allowance: Allowance, is_alone: Callable[[], bool] | None = None) -> None:
@@ -48,6 +48,8 @@ class Claim:
         self._measure: Callable[[], int] | None = None
         self._started, self._before = 0.0, 0
         self.on_trial = self.exceeded = False
+        self.max_bytes = UNLIMITED
+        """A lower limit for this claim alone, because a smaller replica must apply its effects."""
         self.spent_s = 0.0
         """Time of earlier attempts that counts toward the deadline."""
 
@@ -82,12 +84,14 @@ class Claim:
         size = self._measure() - self._before
         if size <= SMALL_BYTES:
             return
+        if size > self.max_bytes:
+            raise self._exceed(f"max_memory_clients ({self.max_bytes} bytes on the smallest node)")
         held, limit = allowance.held, allowance.max_bytes
         held[self] = size
         excess = sum(held.values()) - limit
         if excess > 0 and (size == max(held.values()) or excess > limit // OVERDRAFT_DIVISOR):
             del held[self]
-            raise self._exceed(f"max_work_bytes ({limit} bytes for all commands on the node)")
+            raise self._exceed(f"max_memory_clients ({limit} bytes for all commands on the node)")
 
     def _exceed(self, limit: str) -> LimitError:
         self.exceeded = True

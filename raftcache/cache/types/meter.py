@@ -43,7 +43,7 @@ _thread: Final = _Thread()
 
 def _exceeded(limit: int, of_bytes: bool) -> LimitError:
     excess = (
-        f"processes more than {limit} bytes (max_work_bytes)"
+        f"processes more than {limit} bytes (see max_memory_clients)"
         if of_bytes
         else f"takes more than {limit} steps (max_work_steps)"
     )

@@ -6,6 +6,7 @@
 - ``read_window``: lets the reads of a remote group share batches.
 - ``forwarder``: sends batches to other nodes and returns their results.
 - ``client_memory``: counts results in flight toward ``max_memory_clients``, and delays large reads.
+- ``large_writes``: delays large writes until all their replicas have memory for them.
 - ``revocation``: cancels the requests whose authorization has ended.
 - ``rejections``: counts the writes that are rejected for lack of memory, and names their group.
 """

@@ -8,9 +8,9 @@ This memory counts toward ``max_memory_clients`` (see ``server.net.limits``) and
   them or another node sent them. A copy counts until its last reference is dropped, whether from a
   partially completed request, an output buffer, or a queue to another node.
 
-While copies take half of ``max_memory_clients``, reads with large results wait, at most until their
-deadline. The size of a result is known only after the read, so the result is discarded and the read
-is repeated later. Results of writes are never discarded.
+While copies take half of ``max_memory_clients``, or unread replies most of it, reads with large
+results wait, which extends a default timeout. The size of a result is known only after the read, so
+the result is discarded and the read is repeated later. Results of writes are never discarded.
 
 If no replies are being sent, the copies belong to partially completed requests, which could wait
 for each other forever. To prevent that deadlock, copies may then use all of ``max_memory_clients``,
@@ -19,14 +19,25 @@ and one request at a time may exceed the limit.
 
 from __future__ import annotations
 
-from collections import deque
+import math
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from sys import getrefcount
 from typing import Final, NamedTuple
 
-from raftcache.cache.command_batch import Results
-from raftcache.cache.ops import Atomic, Call, Eval, Export, ReadUnchanged, Result, Scan, Status
-from raftcache.cluster.batches import MUTATING_KINDS, Batch, ClientRequest
+from raftcache.cache.command_batch import Results, total_value_bytes
+from raftcache.cache.ops import (
+    POSTPONED,
+    Atomic,
+    Call,
+    Eval,
+    Export,
+    ReadUnchanged,
+    Result,
+    Scan,
+    Status,
+)
+from raftcache.cluster.batches import FOLLOWER_KINDS, MUTATING_KINDS, Batch, ClientRequest
 from raftcache.cluster.messages import BatchKind
 from raftcache.runtime.buggify import buggify, mark
 
@@ -54,24 +65,39 @@ class ClientMemory:
 
     def __init__(self, now: Callable[[], float], limit: int) -> None:
         self._now, self.limit = now, limit
+        self.on_resize: list[Callable[[], object]] = []
+        """Listeners for changes of ``limit``."""
+        self.write_bytes = 0
+        """Size of the large writes that have reserved memory (see ``large_writes``)."""
+        self.write_failed_at = -math.inf
+        """When a large write last timed out after it had been submitted."""
+        self.work_bytes: Callable[[], int] = lambda: 0
+        """Callback that returns the temporary memory of evaluations and unfinished replies."""
         self.sources: list[Callable[[], int]] = []
         """Callbacks that each return the size in bytes of some shared state."""
         self.recent_state_bytes = 0
         """``state_bytes`` as of the last ``on_timer``."""
         self.has_slow_clients: Callable[[], bool] = lambda: False
         """Callback that returns whether any client has unread replies."""
+        self.has_unread_backlog: Callable[[], bool] = lambda: False
+        """Callback that returns whether unread replies take most of the limit."""
         self.evict_slow_clients: Callable[[], None] = lambda: None
         self.has_unsent_replies: Callable[[], bool] = lambda: False
         """Callback that returns whether replies to other nodes are waiting to be sent."""
         self._copies: dict[int, tuple[bytes, float]] = {}
         """Each copy and the time at which it was first counted, by ``id(value)``."""
         self._copied_bytes = 0
-        self._waiting: deque[_Waiter] = deque()
+        self._waiting: OrderedDict[Batch, _Waiter] = OrderedDict()
         self._reserved: dict[Batch, int] = {}
         """The bytes reserved for each batch that is being retried."""
         self._favored: ClientRequest | None = None
         """The one request that may exceed the limit."""
         self._progress_at = 0.0
+
+    def resize(self, limit: int) -> None:
+        self.limit = limit
+        for listener in self.on_resize:
+            listener()
 
     @property
     def state_bytes(self) -> int:
@@ -95,20 +121,35 @@ class ClientMemory:
                 self._copies[id(value)] = value, self._now()
                 self._copied_bytes += len(value)
 
-    def admit(self, batch: Batch, results: Results, retry: Callable[[Batch], object]) -> bool:
-        """Count the copies in ``results``, or postpone a read batch and return False.
+    def admit(
+        self, batch: Batch, results: Results, retry: Callable[[Batch], object]
+    ) -> Results | None:
+        """Count the copies in ``results`` and return the results to use, some maybe postponed.
 
-        The caller must then discard the results. ``retry`` is called once memory is available.
+        Return None if a read batch must wait. ``retry`` is then called once memory is available.
         """
         reserved = self._reserved.pop(batch, None) is not None
-        if is_small(results):
-            return True
-        copies = [*_copies(batch.ops, results, forwarded=bool(batch.sent_to))]
+        if self.is_exempt(results):
+            return results
         may_wait = not reserved and batch.kind not in MUTATING_KINDS
-        if may_wait and self.postpone(batch, sum(map(len, copies)), retry):
-            return False
+        results = self._separate(batch, results, is_full=may_wait and self._available_bytes() <= 0)
+        if _has_short_values(results):
+            copies = []
+            size = results.size if batch.parts and self.has_unread_backlog() else 0
+        else:
+            copies = [*_copies(batch.ops, results, forwarded=bool(batch.sent_to))]
+            size = sum(map(len, copies))
+        if may_wait and self.postpone(batch, size, retry):
+            return None
         self.track(copies)
-        return True
+        return results
+
+    def is_exempt(self, results: Results) -> bool:
+        """Return whether ``results`` neither count as copies nor wait."""
+        size = results.size
+        if size < MIN_WAITING_BYTES:
+            return size <= LARGE_RESULT_BYTES * len(results)
+        return _has_short_values(results) and not self.has_unread_backlog()
 
     def postpone(self, batch: Batch, size: int, retry: Callable[[Batch], object]) -> bool:
         """Queue ``batch`` for ``retry`` and return True if its results must wait for memory."""
@@ -121,14 +162,47 @@ class ClientMemory:
         mark("batch waits for memory for large results")
         if not self._waiting:
             self._progress_at = self._now()
+        self._waiting[batch] = _Waiter(batch, size, retry)
         if any(request.has_partial_results for request in requests):
-            self._waiting.appendleft(_Waiter(batch, size, retry))
-        else:
-            self._waiting.append(_Waiter(batch, size, retry))
+            self._waiting.move_to_end(batch, last=False)
         return True
 
+    def _separate(self, batch: Batch, results: Results, *, is_full: bool) -> Results:
+        """Postpone the pipelines whose large results do not fit, unless that leaves none.
+
+        The small reads of other clients then do not wait with them. For another node, large values
+        fit up to a quarter of the limit, because that node must copy them.
+        """
+        if batch.kind not in FOLLOWER_KINDS or results.locked:
+            return results
+        if not is_full and (batch.parts or results.size <= self.limit // 4):
+            return results
+        free_bytes = 0 if is_full else self.limit // 4
+        separated = [*results]
+        start = postponed = 0
+        for length in batch.pipeline_lengths() or [1] * len(results):
+            size = total_value_bytes(separated[start : start + length])
+            if size >= MIN_WAITING_BYTES and free_bytes <= 0:
+                separated[start : start + length] = [POSTPONED] * length
+                postponed += length
+            free_bytes -= size
+            start += length
+        if not 0 < postponed < len(results):
+            return results
+        mark("large reads separated from small ones")
+        return Results(separated)
+
+    def is_backlogged(self) -> bool:
+        """Return whether large copies are being sent, so that further ones should wait."""
+        return self._draining and self.copied_bytes > self.limit // 4
+
+    def is_waiting(self, batch: Batch) -> bool:
+        return batch in self._waiting
+
     def _available_bytes(self) -> int:
-        limit = self.limit // 2 if self._draining else self.limit
+        if self.has_unread_backlog():
+            return 0
+        limit = self.limit // 2 if self._draining or self.write_bytes else self.limit
         return limit - self.copied_bytes - sum(self._reserved.values())
 
     @property
@@ -142,18 +216,19 @@ class ClientMemory:
         if not (self._reserved or self._waiting or self._favored or self._copies):
             return
         self._reserved = {x: size for x, size in self._reserved.items() if not x.is_canceled(now)}
-        self._waiting = deque(each for each in self._waiting if not each.batch.is_canceled(now))
+        for batch in [batch for batch in self._waiting if batch.is_canceled(now)]:
+            del self._waiting[batch]
         if self._favored and not (self._favored.has_partial_results or self._reserved):
             self._favored = None
         while self._available_bytes() > 0 and self._waiting:
-            self._resume(self._waiting.popleft())
+            self._resume(self._waiting.popitem(last=False)[1])
         if not self._waiting:
             return
         if now - self._progress_at >= STALL_S:
             self.evict_slow_clients()
         elif self._favored or self._reserved or self._draining:
             return
-        waiter = self._waiting.popleft()
+        _, waiter = self._waiting.popitem(last=False)
         self._favored = waiter.batch.parts[0][0] if waiter.batch.parts else None
         self._resume(waiter)
 
@@ -163,8 +238,8 @@ class ClientMemory:
         waiter.retry(waiter.batch)
 
 
-def is_small(results: Results) -> bool:
-    """Return whether ``results`` are exempt from the accounting."""
+def _has_short_values(results: Results) -> bool:
+    """Return whether ``results`` count only once they are replies."""
     size = results.size
     return size <= LARGE_BATCH_BYTES and size <= LARGE_RESULT_BYTES * len(results)
 

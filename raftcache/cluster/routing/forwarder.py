@@ -128,7 +128,8 @@ class Forwarder:
         memory.sources.append(lambda: self._buffered_bytes + self._fragment_bytes())
         memory.has_unsent_replies = lambda: any(self._queued_chunks.values())
         self._max_response_bytes = limits.max_response_bytes
-        self._max_buffered_bytes = min(limits.max_queued_bytes, MAX_FRAME_BYTES // 3)
+        buffered_bytes = max(limits.max_memory_clients // 2, 2 * limits.max_payload_bytes)
+        self._max_buffered_bytes = min(buffered_bytes, MAX_FRAME_BYTES // 3)
         self._max_frame, self._timeout_s = limits.max_frame, limits.default_timeout
         self._serving: dict[Batch, tuple[str, int, int]] = {}
         """The sender, its incarnation and the ``Forward.id`` of each batch being executed."""
@@ -486,7 +487,9 @@ class Forwarder:
             batch.end_attempt(ProposalOutcome.APPLIED, replica.receipts.resolve(attempt, count))
 
     def is_in_progress(self, batch: Batch) -> bool:
-        """Return whether the local ``batch`` is waiting for a large command to finish."""
+        """Return whether the local ``batch`` is waiting for a large command or for memory."""
+        if self._memory.is_waiting(batch):
+            return True
         replica = self._replicas.get(batch.group)
         return batch.working or (replica is not None and (replica.busy or batch in replica.delayed))
 
@@ -547,8 +550,9 @@ class Forwarder:
         if self._peers.incarnation_of(node) != incarnation:
             mark("reply to a restarted node dropped")
             return  # the node has restarted and reuses message ids
-        if not self._memory.admit(batch, results, self._execute):
+        if (admitted := self._memory.admit(batch, results, self._execute)) is None:
             return
+        results = admitted
         chunk_bytes = -1 if len(results) > 1 and buggify("reply in chunks") else MAX_CHUNK_BYTES
         if batch.kind is BatchKind.SCAN and results and self._peers.congested(node):
             chunk_bytes = 0  # the queue counts as client memory, unlike the send buffer

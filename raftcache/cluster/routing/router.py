@@ -47,6 +47,7 @@ from raftcache.cache.ops import (
     ARC_SPLIT,
     BLOCKED,
     PIPELINE_FULL,
+    POOL_FULL,
     POSTPONED,
     REVOKED,
     AcquireLease,
@@ -90,8 +91,9 @@ from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, LoadRep
 from raftcache.cluster.packing import has_chunks
 from raftcache.cluster.replica.replica import Replica
 from raftcache.cluster.request_context import RequestContext
-from raftcache.cluster.routing.client_memory import ClientMemory, is_small
+from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.forwarder import Forwarder
+from raftcache.cluster.routing.large_writes import LargeWrites
 from raftcache.cluster.routing.leader_hints import LeaderHints
 from raftcache.cluster.routing.read_window import ReadWindow
 from raftcache.cluster.routing.rejections import MemoryRejections
@@ -178,6 +180,7 @@ class Router:
         self.forwarder = Forwarder(
             runtime, peers, topology, replicas, self.leaders, limits, self.memory
         )
+        self.large_writes = LargeWrites(runtime, peers, topology, limits, self.memory)
         self.total_operations = 0
         """Number of client operations accepted since startup."""
         self.operations = 0
@@ -216,7 +219,7 @@ class Router:
             return
         if context.deadline <= self._runtime.now():
             # The request expired before it got here, and the client may have given up.
-            finish([_UNAVAILABLE] * len(ops))
+            finish([context.expired_result] * len(ops))
             return
         count, (keys, size) = len(ops), keys_and_size(ops)
         if size > self.limits.max_frame and not has_chunks(ops[-1]):
@@ -226,7 +229,7 @@ class Router:
             return
         is_step = count and type(ops[0]) in _TWO_PHASE_COMMIT
         if not count or (self._full(count, size) and not is_step):
-            finish([_UNAVAILABLE] * count)
+            finish([POOL_FULL] * count)
             return
         self.total_operations += 0 if is_step else count
         request = ClientRequest(context, count, finish)
@@ -261,12 +264,12 @@ class Router:
         count, size, group, results = len(ops), ops.size, owner_of(arc), None
         if kind in self._immediate_kinds and group in self._replicas:
             results = self._replicas[group].reader.read_now(arc, ops, kind, callers.max_staleness_s)
-            if results is not None and is_small(results) and not results.locked:
+            if results is not None and self.memory.is_exempt(results) and not results.locked:
                 self.total_operations += count
                 self._call_guarded(finish, results)
                 return
         if self._full(count, size):
-            finish([_UNAVAILABLE] * count)
+            finish([POOL_FULL] * count)
             return
         self.total_operations += count
         self.operations += count
@@ -310,8 +313,10 @@ class Router:
             finish([REVOKED] * count)
         elif size > self.limits.max_frame:
             finish([ENCODED_TOO_LARGE] * count)
-        elif context.deadline <= self._runtime.now() or self._full(count, size):
-            finish([_UNAVAILABLE] * count)
+        elif context.deadline <= self._runtime.now():
+            finish([context.expired_result] * count)
+        elif self._full(count, size):
+            finish([POOL_FULL] * count)
         else:
             self.total_operations += count
             batch = Batch(
@@ -328,12 +333,16 @@ class Router:
         return context.deadline + self.limits.max_extension_s if context.extensible else 0.0
 
     def _full(self, count: int, size: int) -> bool:
-        """Return whether a request would exceed the queue limits. An empty queue takes any."""
+        """Return whether a request would exceed the queue limits. An empty queue takes any.
+
+        Large writes have their own limit. Each can be queued twice: as a whole, and in steps.
+        """
         if not self.outstanding:
             return False
+        memory = self.memory
         return (
             self.operations + count > self.limits.max_queued_operations
-            or self.bytes + size > self.limits.max_queued_bytes
+            or self.bytes + size - 2 * memory.write_bytes > memory.limit // 2
         )
 
     def _indexes_by_group(
@@ -507,8 +516,9 @@ class Router:
         if batch.attempt is not None:
             results = self._settle(batch, outcome, results)
         if outcome is ProposalOutcome.APPLIED:
-            if not self.memory.admit(batch, results, self._dispatch):
+            if (admitted := self.memory.admit(batch, results, self._dispatch)) is None:
                 return
+            results = admitted
             if results.has_memory_error:
                 results = Results(self.rejections.record_batch(batch, results))
             if batch.maybe_applied and type(batch.ops[0]) is Prepare:
@@ -569,12 +579,16 @@ class Router:
         if batch.extensible_until:
             batch.deadline = max(batch.deadline, self._runtime.now() + self.limits.default_timeout)
             batch.extensible_until = batch.deadline + self.limits.max_extension_s
+        max_held_bytes = min(
+            MAX_BATCH_REPLY_FACTOR * self.limits.max_response_bytes,
+            self.limits.command_bytes_in(self.memory.limit),
+        )
         for request, _, span in batch.parts:
             request.context.extend(batch.deadline)
             # Values shared with the cache count too: after an overwrite, only the result holds
             # them.
             request.held_bytes += total_value_bytes(results[span])
-            if request.held_bytes <= MAX_BATCH_REPLY_FACTOR * self.limits.max_response_bytes:
+            if request.held_bytes <= max_held_bytes:
                 continue
             for index in range(len(ops))[span]:
                 if results[index].status is not _LOCKED or type(ops[index]) in _TWO_PHASE_COMMIT:
@@ -623,6 +637,8 @@ class Router:
     def _give_up(self, batch: Batch) -> None:
         """Fail the batch without retrying and without waiting for the current attempt."""
         cause = BLOCKED if batch.blocked and not self.leaderless(batch.group) else _UNAVAILABLE
+        if self.memory.is_waiting(batch):
+            cause = POOL_FULL
         maybe_applied = batch.in_flight_write or batch.maybe_applied
         if maybe_applied and self.leaders.no_leader_expected(batch.group):
             mark("write in doubt on a node without a majority")
@@ -787,7 +803,6 @@ class Router:
         now = self._runtime.now()
         self.leaders.on_timer()
         self.forwarder.on_timer()
-        self.memory.on_timer()
         if self.outstanding:
             for batch, since in self.outstanding.items():
                 self.outstanding[batch] = since or now
@@ -796,11 +811,13 @@ class Router:
                 group for group in groups if self.leaders.no_leader_expected(group)
             }
             for batch in list(self.outstanding):
-                if not batch.sent_to and self.forwarder.is_in_progress(batch):
+                is_local = not batch.sent_to or self.memory.is_waiting(batch)
+                if is_local and self.forwarder.is_in_progress(batch):
                     batch.extend(now + self.limits.default_timeout)
                 stranded = batch.group in leaderless_groups and _fails_without_leader(batch)
                 if batch.deadline <= now or stranded:
                     self._give_up(batch)
+        self.memory.on_timer()
         for group in list(self._parked):
             self.on_change(group)
 

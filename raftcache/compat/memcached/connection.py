@@ -233,6 +233,11 @@ class MemcachedConnection(ClientConnection):
         held = len(self._parser) + (0 if self._deferred is None else len(self._deferred.value))
         return held + sum(call.size for call in (*self._calls, self._next) if call)
 
+    @property
+    def request_bytes(self) -> int:
+        parsed_bytes = self.input_bytes - len(self._parser)
+        return parsed_bytes + max(self._parser.request_bytes, self.unread_backlog)
+
     def discard_input(self) -> None:
         self._parser, self._next, self._deferred = MemcachedParser(0, 0), None, None
 
@@ -327,10 +332,13 @@ class MemcachedConnection(ClientConnection):
     def _plan(self) -> None:
         """Collect the buffered commands that will be submitted together as the next batch."""
         size = 0
+        reads = 0
+        max_reads = self._memory.pipeline_reads(self._backend.context.service.pending_operations())
         probed_keys: dict[bytes, bool] = {}
         while not self._calls or (
             len(self._calls) < MAX_BATCH_COMMANDS
             and size < MAX_BATCH_BYTES
+            and reads < max_reads
             and not self._tick.exhausted
         ):
             call, self._next = self._next, None
@@ -350,6 +358,7 @@ class MemcachedConnection(ClientConnection):
                 return
             self._calls.append(call)
             size += call.size
+            reads += 0 if call.name == b"set" else len(call.ops)
             if call.exclusive:
                 if call.name == b"flush_all":
                     self._backend.flush_login = self.logins[-1]

@@ -15,6 +15,8 @@ from raftcache.cache.engine.reply_limit import MAX_ENTRY_REPLY_BYTES
 from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
 from raftcache.cache.ops import (
     INT64_MAX,
+    POOL_FULL,
+    POOL_FULL_REASON,
     REVOKED,
     REVOKED_REASON,
     VALUE_TOO_LONG,
@@ -110,6 +112,8 @@ def checked(result: Result) -> Result:
         error = TOO_LARGE if result == VALUE_TOO_LONG else _ERRORS[result.status]
         if result.status in MEMORY_ERRORS:
             error = f"{error}: {describe_memory_error(result)}"
+        elif result == POOL_FULL:
+            error = f"{UNAVAILABLE}: {POOL_FULL_REASON}"
         elif result == REVOKED:
             error = REVOKED_ERROR
         raise MemcachedError(error)

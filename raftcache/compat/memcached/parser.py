@@ -83,6 +83,15 @@ class MemcachedParser:
         return len(self._data)
 
     @property
+    def request_bytes(self) -> int:
+        """Size of the next value if it has been announced, or else of an incomplete line."""
+        if self._pending_args is not None:
+            return self._size
+        if self._data[:1] == _REQUEST_MAGIC and len(self._data) >= FRAME.size:
+            return min(int(FRAME.unpack_from(self._data)[6]), self.max_value_bytes)
+        return self._searched
+
+    @property
     def mid_request(self) -> bool:
         return bool(self._data or self._to_discard) or self._pending_args is not None
 

@@ -37,7 +37,10 @@ class RedisComponents:
             node, node.watches.recorder, node.reports, self.channels.subscriptions, node.settings
         )
         self.wall = node.wall
-        self.reply_builder = ReplyBuilder(runtime.tick, node.settings.max_memory_clients // 4)
+        memory = node.client_memory
+        self.reply_builder = ReplyBuilder(
+            runtime.tick, memory.limit // 4, runtime.now, memory.is_backlogged
+        )
         self.allowance = Allowance(
             runtime.now, node.settings.max_command_time, node.settings.max_work_bytes
         )
@@ -46,7 +49,18 @@ class RedisComponents:
             node.transactions, node.replicas, self, node.holders.prefixes
         )
         node.dispatcher.register(self.scripts, self.names, self.waits, self.channels, self.feeds)
-        node.client_memory.sources.append(self._client_bytes)
+        node.dispatcher.register(self.reply_builder)
+        memory.sources.append(self._client_bytes)
+        memory.work_bytes = self._work_bytes
+        memory.on_resize.append(partial(self._resize, node))
+
+    def _resize(self, node: Node) -> None:
+        pool = node.client_memory.limit
+        self.reply_builder.limit = pool // 4
+        self.allowance.max_bytes = min(pool, node.settings.max_work_bytes)
+
+    def _work_bytes(self) -> int:
+        return self.reply_builder.held_bytes + sum(self.allowance.held.values())
 
     def _client_bytes(self) -> int:
         return (

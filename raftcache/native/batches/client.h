@@ -103,6 +103,8 @@ typedef struct {
     uint16_t command_count, operation_count, command_capacity, operation_capacity;
     /* Number of operations that have no result yet. */
     uint32_t pending_operations;
+    /* ``Pipeline.reads`` of the pipeline in flight. */
+    uint32_t pending_reads;
     /* Unparsed input, or NULL. All input is stored here first, and remains while earlier commands are in flight. */
     PyObject *unparsed;
     /* Whether ``unparsed`` currently counts toward the client's memory. */
@@ -228,6 +230,8 @@ static PyObject *results_of(const Client *client, const Command *command)
 typedef struct {
     const Client *client;
     uint32_t command_count, operation_count;
+    /* Number of operations of the complete commands that may return a value. */
+    uint32_t reads;
     /* 1-based index of the open ``Atomic`` that receives operations, or 0 outside a transaction. */
     uint32_t transaction;
     /* Whether the pipeline is read-only and includes a cross-group read (``compat/snapshot_read.h``). */
@@ -259,6 +263,12 @@ typedef struct {
  * - DEFERRED: the pipeline ends before the command, which is incomplete or does not fit.
  * - PARSED: the command was added to the pipeline. */
 enum { FALLBACK, DEFERRED, PARSED };
+
+/* Return the outcome for an incomplete value. Only Python can make a large one wait (``large_writes.LARGE_BYTES``). */
+static inline int incomplete_value(size_t length)
+{
+    return length < 256 * 1024 ? DEFERRED : FALLBACK;
+}
 
 static inline int is_digit(uint8_t byte)
 {

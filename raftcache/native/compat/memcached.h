@@ -116,7 +116,7 @@ static int parse_write(const FastPath *fastpath, Input *input, Input *line, Oper
         return PARSED;
     op->value = (Span){input->pos, (size_t)size};
     if (input->end - input->pos < size + 2)
-        return DEFERRED;
+        return incomplete_value((size_t)size);
     input->pos += size + 2;
     return input->pos[-2] == '\r' && input->pos[-1] == '\n' ? PARSED : FALLBACK;
 }

@@ -16,7 +16,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
-from raftcache.cache.ops import REVOKED, REVOKED_REASON, Result, Status
+from raftcache.cache.ops import POOL_FULL, POOL_FULL_REASON, REVOKED, REVOKED_REASON, Result, Status
 from raftcache.cache.result_views import DateRejection
 from raftcache.server.http.validation import shorten
 
@@ -356,6 +356,11 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
 def detail_of(result: Result) -> str:
     if result.status in MEMORY_ERRORS:
         return describe_memory_error(result)
+    if result == POOL_FULL:
+        return f"{POOL_FULL_REASON}. The operation was not applied; retry it or raise the limit."
+    if result.status is Status.LIMIT_EXCEEDED and result.value:
+        text = result.value.decode(errors="replace").removeprefix("ERR ")
+        return f"{text[:1].upper()}{text[1:]}."
     if result == REVOKED:
         return f"{REVOKED_REASON}. Nothing was applied; retry the request."
     return _FAILURES[result.status][1]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import StreamReader, web
 
 from raftcache.cache.engine.sessions import CLIENT_PREFIX
-from raftcache.cache.ops import INT64_MAX, REVOKED, Read, Result, Status, Write
+from raftcache.cache.ops import INT64_MAX, POOL_FULL, REVOKED, Read, Result, Status, Write
 from raftcache.cluster.request_context import RequestContext
 from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.server.acl import RequiredPermissions, User
@@ -23,6 +23,7 @@ from raftcache.server.http.problems import (
     ProblemError,
     ProblemType,
     bad_request,
+    detail_of,
     malformed,
     problem_for_result,
 )
@@ -209,7 +210,7 @@ async def read_body(
     if length and stream.is_eof():
         body = stream.read_nowait()
     else:
-        body = await _receive_body(stream, limit, too_large, timeout_s)
+        body = await _receive_body(request, limit, too_large, timeout_s, query.timeout is None)
     if (connection := caller_of(request)).revoked:
         if not connection.logins[-1].valid:
             raise problem_for_result(REVOKED)
@@ -257,21 +258,35 @@ async def reject_body(request: web.Request) -> None:
 
 
 async def _receive_body(
-    stream: StreamReader, limit: int, too_large: ProblemType, timeout_s: float
+    request: web.Request, limit: int, too_large: ProblemType, timeout_s: float, extensible: bool
 ) -> bytes:
+    """If the timeout is ``extensible``, it does not include waits for the pool."""
+    stream = request.content
+    handler = handler_of(request)
+    connection = handler.connection
+    deadline = connection.now() + timeout_s
+    remaining_s = timeout_s
     body = bytearray()
     try:
-        async with asyncio.timeout(None if stream.is_eof() else timeout_s):
-            async for chunk in stream.iter_any():
-                body += chunk
-                if len(body) > limit:
-                    raise _size_error(too_large, limit)
+        while not await _read_until(stream, body, limit, remaining_s):
+            remaining_s = deadline - connection.now()
+            if extensible and connection.throttled:
+                remaining_s += connection.server.limits.max_extension_s
+            elif extensible:
+                remaining_s += handler.extension_s
+            if remaining_s <= 0:
+                raise TimeoutError
+            remaining_s = min(remaining_s, timeout_s)
+        if len(body) > limit:
+            raise _size_error(too_large, limit)
         if (problem := stream.exception()) is not None:
             raise problem
         return bytes(body)
     except TimeoutError:
         if not limit:
             raise malformed(_NO_BODY) from None
+        if connection.throttled:
+            raise ProblemError(ProblemType.UNAVAILABLE, detail_of(POOL_FULL), close=True) from None
         raise ProblemError(
             ProblemType.REQUEST_TIMEOUT,
             f"Timed out reading the body after {timeout_s:g} seconds. Nothing was applied."
@@ -280,6 +295,19 @@ async def _receive_body(
         ) from None
     finally:
         body.clear()  # an error's traceback keeps it alive until the next garbage collection
+
+
+async def _read_until(stream: StreamReader, body: bytearray, limit: int, timeout_s: float) -> bool:
+    """Extend ``body`` until it is complete or exceeds ``limit``. Return False after a timeout."""
+    try:
+        async with asyncio.timeout(None if stream.is_eof() else timeout_s):
+            async for chunk in stream.iter_any():
+                body += chunk
+                if len(body) > limit:
+                    break
+    except TimeoutError:
+        return False
+    return True
 
 
 def _size_error(kind: ProblemType, limit: int) -> ProblemError:

@@ -34,7 +34,7 @@ from raftcache.server.acl.passwords import digest_of
 from raftcache.server.acl.user import Selector
 from raftcache.server.net.arrival import ArrivalTracker
 from raftcache.server.net.fastpath import Client
-from raftcache.server.net.limits import ACCOUNTING_BYTES
+from raftcache.server.net.limits import ACCOUNTING_BYTES, SMALL_BYTES
 from raftcache.server.net.output_buffer import CHUNK_BYTES, LazyReply, Rendered, ReplyWriter
 
 if TYPE_CHECKING:
@@ -119,6 +119,8 @@ class ClientConnection(Client):
         self._message_bytes = 0
         self.memory_bytes = 0
         """The memory use last reported to ``ClientMemoryBudget``."""
+        self._reply_bytes = 0
+        """The size of the unwritten replies that was last reported."""
         self._uncounted = 0
         """Bytes of input and push messages that were added since memory use was last reported."""
         self._unsent = 0
@@ -127,8 +129,10 @@ class ClientConnection(Client):
         """Monotonic time of the last observed change in the write buffer's size."""
         self._unread = False
         """Whether the cache values in unread replies count as the client's memory."""
-        self._reading_stopped = False
-        """Whether ``ClientMemoryBudget`` has paused reading."""
+        self.received_bytes = 0
+        """Total input, except for that of the fast path."""
+        self._throttled_at: float | None = None
+        """Monotonic time at which ``ClientMemoryBudget`` paused reading, or None."""
         self._paused = False
 
     # -- protocol interface
@@ -159,6 +163,20 @@ class ClientConnection(Client):
     def input_bytes(self) -> int:
         """Memory used by the client's input, in bytes."""
         return self.backlog
+
+    @property
+    def request_bytes(self) -> int:
+        """Size of the current request or transaction, including announced input that is to come."""
+        raise NotImplementedError
+
+    @property
+    def in_transaction(self) -> bool:
+        return False
+
+    @property
+    def awaits_reply(self) -> bool:
+        """Whether the current request is complete, and the node is working on it."""
+        return self.busy
 
     def discard_input(self) -> None:
         """Discard buffered input, except for requests that are already in flight."""
@@ -241,7 +259,7 @@ class ClientConnection(Client):
         self._writer.resume()
         self._unread = False
         self._memory.record_reading(self, True)
-        if self.memory_bytes:
+        if self.memory_bytes or self._reply_bytes:
             self.account_memory()
         self.resume_processing()
 
@@ -336,6 +354,7 @@ class ClientConnection(Client):
             return
         self.fastpath_eligible = False
         self.server.traffic.received_bytes += len(data)
+        self.received_bytes += len(data)
         self.feed(data)
         if not self.busy:
             self.resume_processing()
@@ -361,10 +380,21 @@ class ClientConnection(Client):
         """
         backlog = self.backlog + len(self.unparsed or b"")
         blocked = self.busy or self.pending_operations or self._resume_scheduled
-        return bool(blocked) and self._writer.writable and backlog > MAX_BACKLOG_BYTES
+        limit = SMALL_BYTES if self._memory.tight else MAX_BACKLOG_BYTES
+        return bool(blocked) and self._writer.writable and backlog > limit
+
+    @property
+    def unread_backlog(self) -> int:
+        """The input that a client has sent while it does not read its replies."""
+        return 0 if self._writer.writable else self.backlog + len(self.unparsed or b"")
+
+    @property
+    def throttled(self) -> bool:
+        """Whether the client waits for the pool."""
+        return self._throttled_at is not None and not self.input_stopped
 
     def _pause_or_resume(self) -> None:
-        transport, pause = self.transport, self._reading_stopped or self.backlog_full
+        transport, pause = self.transport, self.throttled or self.backlog_full
         if transport is None or transport.is_closing() or pause == self._paused:
             return
         self._paused = pause
@@ -378,7 +408,11 @@ class ClientConnection(Client):
     def begin_request(self, since: float, timeout_s: float) -> RequestContext:
         """Return the context of the next request or pipeline, whose timeout starts at ``since``."""
         self._abandonable = RequestContext(
-            since + timeout_s, extensible=True, timeout_s=timeout_s, caller=self
+            since + timeout_s,
+            extensible=True,
+            timeout_s=timeout_s,
+            caller=self,
+            waited_for_pool=self.arrival.waited_for_pool,
         )
         return self._abandonable
 
@@ -469,11 +503,15 @@ class ClientConnection(Client):
         if self._messages is not None:
             self._write_messages()
         self.busy, self._abandonable = False, None
+        if self.memory_bytes and not self.in_transaction:
+            self._memory.on_request_end(self)
         self._writer.add(replies)
         if self._pushed:
             self._writer.add(self._pushed)
             self._pushed = []
         self.resume_processing()
+        if self._writer:
+            self.account_memory()
 
     def push(self, message: bytes) -> None:
         """Send an out-of-band message after the replies to earlier requests."""
@@ -549,6 +587,8 @@ class ClientConnection(Client):
             start = index + 1
         self._writer.add((chunks[start:],))
         self.resume_processing()
+        if self._writer:
+            self.account_memory()
 
     def _write(self, transport: asyncio.Transport) -> None:
         """Write pending replies. Abort on an error, so that the client does not wait forever."""
@@ -557,7 +597,7 @@ class ClientConnection(Client):
         except Exception:
             _log.exception("failed to write replies")
             self.abort()
-        if self.memory_bytes or not self._writer.writable:
+        if self.memory_bytes or self._reply_bytes or not self._writer.writable:
             self.account_memory()
 
     # -- memory and connection slots
@@ -565,6 +605,11 @@ class ClientConnection(Client):
     def account_memory(self) -> None:
         """Report the connection's memory use to ``ClientMemoryBudget``."""
         self._uncounted = size = 0
+        writer = self._writer
+        reply_bytes = writer.queued_bytes + (0 if writer.writable else self.unsent)
+        if reply_bytes != self._reply_bytes:
+            self._reply_bytes = reply_bytes
+            self._memory.update_replies(self, reply_bytes)
         if self.transport is not None:
             size = self.input_bytes + len(self.unparsed or b"") + self._message_bytes
             size += self._writer.memory_bytes(self.transport, self._unread)
@@ -573,12 +618,24 @@ class ClientConnection(Client):
             self._memory.update(self, size)
 
     def throttle_reading(self, paused: bool) -> None:
-        """Pause or resume reading on behalf of ``ClientMemoryBudget``."""
-        self.arrival.set_paused(paused, self.now())
-        self._reading_stopped = paused and not self.input_stopped
-        if paused and self.unparsed and not self.pending_operations:
-            self.fastpath_eligible = False  # only Python counts the pause toward the timeout
+        """Pause or resume reading on behalf of ``ClientMemoryBudget``.
+
+        The pause extends the timeout, by up to ``max_extension_s``. It does not if a large write
+        has timed out meanwhile, because the timeouts must not add up during an outage.
+        """
+        now = self.now()
+        since = self._throttled_at
+        self._throttled_at = now if paused else None
+        if since is not None:
+            self.last_active_at = now
+            has_outage = self._memory.write_failed_at > since
+            extension_s = 0.0 if has_outage else self.server.context.limits.max_extension_s
+            self.on_pause_end(min(now - since, extension_s), now - since)
         self._pause_or_resume()
+
+    def on_pause_end(self, extension_s: float, paused_s: float) -> None:
+        if paused_s > extension_s:
+            self.arrival.record_pause(paused_s - extension_s)
 
     def account_unread(self) -> None:
         """Count the cache values in unread replies until the write buffer has drained."""
@@ -616,7 +673,8 @@ class ClientConnection(Client):
     def idle_s(self) -> float:
         """Seconds since the client was last active; 0 while requests are in flight."""
         self.sync_activity()
-        return 0.0 if self.busy or self.pending_operations else self.now() - self.last_active_at
+        waits = self.busy or self.pending_operations or self.throttled
+        return 0.0 if waits else self.now() - self.last_active_at
 
     @property
     def idle_timeout_s(self) -> float:
@@ -642,7 +700,7 @@ class ClientConnection(Client):
 
     def stop_input(self) -> None:
         """Discard buffered and future input. In-flight requests still get their replies."""
-        self.input_stopped, self.fastpath_eligible, self._reading_stopped = True, False, False
+        self.input_stopped, self.fastpath_eligible = True, False
         self.discard_input()
 
     def close_with(self, message: bytes) -> None:

@@ -166,6 +166,9 @@ class FastPath:
             max_value_bytes=limits.max_value_bytes,
             max_response_bytes=limits.max_response_bytes,
         )
+        memory = context.clients.memory
+        self.native.read_capacity = memory.read_capacity
+        memory.on_read_capacity.append(partial(setattr, self.native, "read_capacity"))
         service.topology.listen(self._on_leader_change)
         service.topology.on_slots.append(lambda _: service.runtime.call_soon(self._update_slots))
         self._update_slots()

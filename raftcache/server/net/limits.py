@@ -5,9 +5,17 @@ snapshots and peer connections need descriptors too (see ``runtime.process``).
 
 The memory budget (``max_memory_clients``) covers everything from the first byte read to the last
 byte passed to the kernel: partial requests, queued transactions, watched keys, in-flight requests
-and unread replies. Above 50% of the budget, the node pauses reading from clients that use much
-memory, and resumes them a few at a time. At 100%, the client that uses the most is disconnected, as
-with Redis's ``maxmemory-clients``.
+and unread replies. At 100%, a client is disconnected, as with Redis's ``maxmemory-clients``: one
+that has stalled in a large request, or else the one that uses the most.
+
+Most of the budget is for the copies that writes need on their way (see ``routing.large_writes``),
+so it is *tight* long before. Clients with a large request then wait in a queue, while their input
+stays in the sockets. The node reads only from those at the head whose requests fit into a *window*,
+and always from the first. A client leaves the queue when its request or transaction ends, or when
+it stalls. Small requests never wait.
+
+The size of a reply is unknown until it exists. Pipelines are therefore shortened as the reads in
+flight and the unread replies approach 50% of the budget (see ``pipeline_reads``).
 
 State that clients share, such as queued watch events, also counts toward the budget (see
 ``cluster.routing.client_memory``). Disconnecting a client would not release that state, so at most
@@ -22,11 +30,13 @@ import math
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
 from raftcache.cluster.routing.client_memory import STALL_S, ClientMemory
+from raftcache.cluster.routing.large_writes import LARGE_BYTES
 from raftcache.server.acl.failures import network_of
 
 if TYPE_CHECKING:
@@ -41,9 +51,18 @@ SHED_DIVISOR: Final = 32
 ACCOUNTING_BYTES: Final = 8 * 1024
 """Granularity of memory accounting, which is too slow per request. Smaller amounts count as 0."""
 SMALL_BYTES: Final = 64 * 1024
-"""A client that uses no more than this is never paused."""
-LARGE_REQUESTS: Final = 16
-"""Number of large requests assumed to fit in the budget. By default, that allows 8 MB each."""
+"""The read-ahead while the budget is tight, and the input that counts as progress."""
+TIGHT_DIVISOR: Final = 8
+WINDOW_DIVISOR: Final = 6
+STALL_TICKS: Final = 2
+"""``TICK_S`` intervals without progress after which a client in the window has stalled."""
+MAX_WORK_TICKS: Final = 60
+"""Replaces ``STALL_TICKS`` while the node works on the client's request."""
+READ_BYTES: Final = 4096
+"""The largest value that a reply copies from the cache."""
+MIN_PIPELINE_READS: Final = 16
+PIPELINE_DIVISOR: Final = 4
+"""A pipeline gets this fraction of the free memory for replies. Both must match ``dispatch.h``."""
 TICK_S: Final = 0.5
 UNREAD_TICKS: Final = 2
 """``TICK_S`` intervals after which the values in unread replies count as client memory.
@@ -71,9 +90,20 @@ class _Rank(NamedTuple):
     """
 
     authenticated: bool
+    active: bool
+    """False if the client has stalled in a large request."""
     negated_bytes: int
     arrival: int
     client: ClientConnection
+
+
+@dataclass(slots=True)
+class _LargeRequest:
+    size: int = 0
+    received: int = 0
+    """The client's ``received_bytes`` at its last progress."""
+    idle_ticks: int = 0
+    paused: bool = False
 
 
 class ClientMemoryBudget:
@@ -85,24 +115,23 @@ class ClientMemoryBudget:
         self._shared: ClientMemory | None = None
         self.evicted = 0
         """Number of clients disconnected to enforce the limit on client memory."""
-        self._tight = False
-        """Whether connections use more than half of ``_limit``."""
+        self.tight = False
         self._holders: dict[ClientConnection, _Rank] = {}
         """Clients whose reported memory use is not 0."""
         self._ranking: list[_Rank] = []
         """The values of ``_holders``, sorted."""
         self._arrivals = itertools.count()
-        self._paused: dict[ClientConnection, None] = {}
-        """Clients whose reading is paused, in the order in which they will be resumed."""
-        self._favored: dict[ClientConnection, None] = {}
-        """Clients that are exempt from pausing, so that their large requests can complete."""
-        self._min_favored = 1
-        """Number of clients to favor even if no memory is free.
-
-        It doubles while they send nothing, so that they cannot block the paused clients for long.
-        """
-        self._progress = 0
-        """Bytes by which the favored clients' memory has changed in this ``TICK_S`` interval."""
+        self._large: dict[ClientConnection, _LargeRequest] = {}
+        """The queue of large requests."""
+        self._stalled: dict[ClientConnection, int] = {}
+        """Each stalled client's ``received_bytes``. It rejoins the queue once it makes progress."""
+        self._window_factor = 1
+        """Doubles while the clients in the window stall, so that many cannot block the queue."""
+        self._replies: dict[ClientConnection, int] = {}
+        """The size of each client's unwritten replies, including values shared with the cache."""
+        self._reply_bytes = 0
+        self.on_read_capacity: list[Callable[[int], object]] = []
+        """Listeners for changes of ``read_capacity``."""
         self._unread: dict[ClientConnection, int] = {}
         """For each client, the ``TICK_S`` intervals since it stopped reading its replies."""
         self._slow: dict[ClientConnection, tuple[float, int]] = {}
@@ -114,6 +143,18 @@ class ClientMemoryBudget:
         self._shared = shared
         shared.has_slow_clients = lambda: bool(self._slow)
         shared.evict_slow_clients = self._evict_slow
+        shared.has_unread_backlog = lambda: self._reply_bytes > self.max_bytes * 3 // 4
+
+    def resize(self, max_bytes: int) -> None:
+        """Change the size of the whole pool."""
+        self.max_bytes = max_bytes
+        if self._shared is not None:
+            self._shared.resize(max_bytes)
+        self._publish_read_capacity()
+
+    @property
+    def write_failed_at(self) -> float:
+        return -math.inf if self._shared is None else self._shared.write_failed_at
 
     @property
     def used_bytes(self) -> int:
@@ -156,24 +197,23 @@ class ClientMemoryBudget:
         delta = size - client.memory_bytes
         client.memory_bytes = size
         self._connection_bytes += delta
-        limit = self._limit
-        if client in self._favored:
-            self._progress += abs(delta)
+        was_queued = client in self._large
+        self._update_queue(client)
         self.update_rank(client)
-        if size <= SMALL_BYTES:
-            self._favored.pop(client, None)
-            if client in self._paused:
-                del self._paused[client]
-                client.throttle_reading(False)
-        elif delta > 0 and self._connection_bytes > limit // 2:
-            # When the budget first becomes tight, pause all large clients; otherwise each would
-            # read once more before being paused.
-            self._pause_large([client] if self._tight else list(self._holders))
-        self._tight = self._connection_bytes > limit // 2
-        while self._connection_bytes > limit:
+        while self._connection_bytes > self._limit:
             self._evict(self._ranking[0].client)
-        if self._paused:
-            self._resume()
+        was_tight = self.tight
+        self.tight = self._connection_bytes > self.max_bytes // TIGHT_DIVISOR
+        if self.tight != was_tight or (self.tight and (was_queued or client in self._large)):
+            self._move_window()
+
+    def has_space(self, client: ClientConnection, size: int) -> bool:
+        """Return whether ``client`` can use ``size`` more bytes without being disconnected."""
+        own_bytes = client.memory_bytes + size
+        stalled_bytes = sum(each.memory_bytes for each in self._stalled if each is not client)
+        if self._connection_bytes - stalled_bytes + size <= self._limit:
+            return True
+        return any(each.memory_bytes > own_bytes for each in self._holders)
 
     def update_rank(self, client: ClientConnection) -> None:
         """Update the eviction order after a change of ``memory_bytes`` or ``authenticated``."""
@@ -182,27 +222,102 @@ class ClientMemoryBudget:
             del self._ranking[bisect_left(self._ranking, previous)]
         if client.memory_bytes:
             arrival = next(self._arrivals) if previous is None else previous.arrival
-            rank = _Rank(client.authenticated, -client.memory_bytes, arrival, client)
+            active = client not in self._stalled
+            rank = _Rank(client.authenticated, active, -client.memory_bytes, arrival, client)
             self._holders[client] = rank
             insort(self._ranking, rank)
         else:
             self._holders.pop(client, None)
 
-    def _pause_large(self, clients: list[ClientConnection]) -> None:
-        for client in clients:
-            if client.memory_bytes > SMALL_BYTES and client not in self._favored:
-                self._paused[client] = None
-                client.throttle_reading(True)
+    # -- large requests
 
-    def _resume(self) -> None:
-        """Resume as many paused clients as the budget or ``_min_favored`` allows."""
-        capacity = (self._limit // 2 - self._connection_bytes) // (self.max_bytes // LARGE_REQUESTS)
-        while self._paused and len(self._favored) < max(capacity, self._min_favored):
-            client = next(iter(self._paused))
-            del self._paused[client]
-            self._favored[client] = None
-            client.throttle_reading(False)
-        self._schedule_tick()
+    def _update_queue(self, client: ClientConnection) -> None:
+        size = client.request_bytes if client.memory_bytes else 0
+        if size < LARGE_BYTES:
+            self._stalled.pop(client, None)
+            request = self._large.pop(client, None)
+            if request is not None and request.paused:
+                client.throttle_reading(False)
+            return
+        if client in self._stalled:
+            if client.received_bytes - self._stalled[client] < SMALL_BYTES:
+                return
+            del self._stalled[client]
+        if client not in self._large:
+            self._large[client] = _LargeRequest(received=client.received_bytes)
+            self._schedule_tick()
+        self._large[client].size = size
+
+    def on_request_end(self, client: ClientConnection) -> None:
+        """Move a client to the end of the queue, in case its next request is large too."""
+        if client in self._large:
+            request = self._large[client] = self._large.pop(client)
+            request.idle_ticks = 0
+            self._window_factor = 1
+            self._move_window()
+
+    def _move_window(self) -> None:
+        """Pause the clients beyond the window, and resume the others."""
+        free_bytes = self._window_factor * self.max_bytes // WINDOW_DIVISOR
+        for position, (client, request) in enumerate(self._large.items()):
+            free_bytes -= request.size
+            paused = self.tight and position > 0 and free_bytes < 0
+            if paused != request.paused:
+                request.paused = paused
+                request.idle_ticks = 0
+                client.throttle_reading(paused)
+
+    def _remove_stalled(self) -> None:
+        """Remove stalled clients from the queue, and disconnect those beyond half the budget."""
+        stalled = []
+        for client, request in self._large.items():
+            if client.received_bytes - request.received >= SMALL_BYTES:
+                request.received = client.received_bytes
+                request.idle_ticks = 0
+                self._window_factor = 1
+            elif not request.paused:
+                request.idle_ticks += 1
+                if request.idle_ticks >= (MAX_WORK_TICKS if client.awaits_reply else STALL_TICKS):
+                    stalled.append(client)
+        for client in stalled:
+            del self._large[client]
+            self._stalled[client] = client.received_bytes
+            self.update_rank(client)
+        if not self._large:
+            self._window_factor = 1
+            return
+        if stalled:
+            self._window_factor *= 2
+        self._move_window()
+        holders = sorted(self._stalled, key=lambda client: client.memory_bytes)
+        total = sum(client.memory_bytes for client in holders)
+        while total > self.max_bytes // 2:
+            total -= holders[-1].memory_bytes
+            self._evict(holders.pop())
+
+    # -- replies
+
+    @property
+    def read_capacity(self) -> int:
+        """Number of reads whose replies are sure to fit beside the unwritten ones."""
+        return max(0, self.max_bytes // 2 - self._reply_bytes) // READ_BYTES
+
+    def pipeline_reads(self, in_flight: int) -> int:
+        """Return how many reads a pipeline may start while ``in_flight`` others have no reply."""
+        return max(MIN_PIPELINE_READS, (self.read_capacity - in_flight) // PIPELINE_DIVISOR)
+
+    def update_replies(self, client: ClientConnection, size: int) -> None:
+        """Record the size of the replies that ``client`` has yet to receive."""
+        previous = self._replies.pop(client, 0)
+        if size:
+            self._replies[client] = size
+        if size != previous:
+            self._reply_bytes += size - previous
+            self._publish_read_capacity()
+
+    def _publish_read_capacity(self) -> None:
+        for listener in self.on_read_capacity:
+            listener(self.read_capacity)
 
     def record_reading(self, client: ClientConnection, keeps_up: bool) -> None:
         """Record that the client's write buffer has drained (``keeps_up``) or filled."""
@@ -215,7 +330,7 @@ class ClientMemoryBudget:
             self._schedule_tick()
 
     def _schedule_tick(self) -> None:
-        if self._timer is None and (self._paused or self._unread):
+        if self._timer is None and (self._large or self._unread):
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 
     def _tick(self) -> None:
@@ -225,14 +340,8 @@ class ClientMemoryBudget:
             if self._unread[client] == UNREAD_TICKS:
                 del self._unread[client]
                 client.account_unread()
-        if not self._paused:
-            self._min_favored = 1
-        elif self._progress < SMALL_BYTES:
-            # The favored clients have stopped sending. Favoring more and more clients either
-            # completes some requests or exhausts the budget, so no client waits long.
-            self._min_favored *= 2
-        self._progress = 0
-        self._resume()
+        self._remove_stalled()
+        self._schedule_tick()
 
 
 class Congestion:

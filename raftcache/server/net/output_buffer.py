@@ -142,12 +142,17 @@ class ReplyWriter:
         else:
             transport.write(b"".join(chunks))
 
+    @property
+    def queued_bytes(self) -> int:
+        """Size of the queued replies, including the values that they share with the cache."""
+        return sum(map(_weight, self._queue)) if self._queue else 0
+
     def memory_bytes(self, transport: asyncio.Transport, unread: bool) -> int:
         """Return the size of the copied output, or of all pending output if ``unread``."""
         unsent = transport.get_write_buffer_size()
         if not unread:
             return max(0, unsent - self._uncopied)
-        return unsent + sum(map(_weight, self._queue))
+        return unsent + self.queued_bytes
 
 
 def _weight(reply: Rendered | LazyReply) -> int:

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from raftcache.cache.command_batch import CommandBatch
-from raftcache.cache.ops import REVOKED, Get, Result, Status
+from raftcache.cache.ops import POOL_FULL, REVOKED, Get, Result, Status
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
@@ -86,7 +86,7 @@ def test_read_is_counted_and_limited(via: str) -> None:
     router.limits = router.limits.model_copy(update={"max_queued_operations": 1})
     before = metrics.read_seconds.count
     read = Read(stage, via)
-    assert Read(stage, via).results == [Result(Status.UNAVAILABLE)]
+    assert Read(stage, via).results == [POOL_FULL]
     assert read.result().status is Status.NOT_FOUND
     assert (router.operations, router.bytes) == (0, 0)
     assert (metrics.read_seconds.count - before, metrics.follower_reads) == (1, via == "n2")

@@ -218,7 +218,7 @@ def test_queue_limit_rejects_only_excess_operations(stage: Stage) -> None:
 
 def test_queue_limit_admits_single_oversized_request(stage: Stage) -> None:
     node = stage.node()
-    node.router.limits = Limits.model_construct(max_memory_clients=20)
+    node.router.memory.resize(20)
     assert stage.set(b"large", b"v" * 100).status is Status.CREATED
 
 

@@ -280,5 +280,6 @@ def test_keys_reply_counts_while_it_is_built() -> None:
     client = Client(stage)
     assert client.call("MSET " + " ".join(f"{new_name()} x" for _ in range(1000))) == OK
     memory_of(client).max_bytes = 100_000
-    client.call("KEYS *")
-    assert client.closed
+    assert b"does not fit into max_memory_clients (100000 bytes)" in client.call("KEYS *")
+    assert client.call("PING") == b"+PONG\r\n"
+    assert memory_of(client).used_bytes == 0

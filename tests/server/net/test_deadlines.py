@@ -12,6 +12,7 @@ import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, RESP_PORT
 from raftcache.cache.ops import Status
+from raftcache.config.limits import Limits
 from tests.support.cluster.stage import Stage
 from tests.support.server.connections import MEMCACHED_PORT, PLAIN, WRITES, PortClient
 
@@ -63,12 +64,16 @@ def test_slowly_sent_command_gets_full_timeout_once_complete(stage: Stage, port:
     assert client.received_commands().count(SUCCESS[port]) == 2
 
 
-@pytest.mark.parametrize("port", WRITES)
-def test_time_while_reading_is_paused_counts_toward_timeout(stage: Stage, port: int) -> None:
+@pytest.mark.parametrize("port", [RESP_PORT, MEMCACHED_PORT])
+def test_wait_for_pool_extends_timeout_up_to_a_limit(
+    stage: Stage, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Limits, "max_extension_s", 3.0)
     client = PortClient(stage, port)
+    client.run_in_node(setattr, client.connection, "fastpath", None)  # it serves no large request
     for paused_s, reply in (
-        (1.2 * REQUEST_TIMEOUT_S, NOT_APPLIED[port]),
-        (0.8 * REQUEST_TIMEOUT_S, SUCCESS[port]),
+        (3.0 + 1.2 * REQUEST_TIMEOUT_S, b"max_memory_clients"),
+        (3.0 + 0.8 * REQUEST_TIMEOUT_S, SUCCESS[port]),
     ):
         client.run_in_node(client.connection.throttle_reading, True)
         stage.wait(paused_s)

@@ -85,6 +85,7 @@ class FakeService:
         self.runtime = AsyncioRuntime()
         self.tick = self.runtime.tick
         self.queue_delay_s = lambda: 0.0
+        self.pending_operations = lambda: 0
         self.client_memory = ClientMemory(self.now, 2**27)
         self.balancer = self.overviews = self.replica_manager = self.reporter = self
         self.name, self.preferred = "n1", SimpleNamespace(is_avoided=lambda name: False)

@@ -9,7 +9,17 @@ from raftcache.cache.engine.reply_limit import MAX_ENTRY_REPLY_BYTES
 from raftcache.cache.engine.transaction import MAX_EDITED_BYTES
 from raftcache.cache.errors import LimitError, RedisError, TooLargeError
 from raftcache.cache.memory_errors import describe_memory_error
-from raftcache.cache.ops import BLOCKED, LIMITS, REVOKED, REVOKED_REASON, Cause, Result, Status
+from raftcache.cache.ops import (
+    BLOCKED,
+    LIMITS,
+    POOL_FULL,
+    POOL_FULL_REASON,
+    REVOKED,
+    REVOKED_REASON,
+    Cause,
+    Result,
+    Status,
+)
 from raftcache.compat.redis.commands.context import WRONG_TYPE
 from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 
@@ -85,6 +95,7 @@ BLOCKED_ERROR: Final = (
     "CLUSTERDOWN Timed out waiting for a locked key, a near cache lease or eviction; the command"
     " was not applied"
 )
+POOL_FULL_ERROR: Final = f"CLUSTERDOWN {POOL_FULL_REASON}; the command was not applied"
 REVOKED_ERROR: Final = f"CLUSTERDOWN {REVOKED_REASON}; the command was not applied"
 
 VALUES_TOO_LARGE: Final = (
@@ -135,6 +146,8 @@ def checked(result: Result, **texts: str) -> Result:
             text = result.value.decode() if result.value else LIMIT_ERRORS.get(result.number, text)
         elif result == BLOCKED:
             text = BLOCKED_ERROR
+        elif result == POOL_FULL:
+            text = POOL_FULL_ERROR
         elif result == REVOKED:
             text = REVOKED_ERROR
         elif text.endswith(OUT_OF_MEMORY):

@@ -159,6 +159,8 @@ class _Evaluation:
     ) -> None:
         self._renew, self._forwarded = renew, forwarded
         self.claim = Claim(owner.allowance)
+        topology = owner.transactions.topology
+        self.claim.max_bytes = topology.max_effects_bytes(topology.members) or self.claim.max_bytes
         self.claim.on_trial = len(ops) > 1
         self._owner, self._transactions = owner, owner.transactions
         self._runtime = owner.transactions.runtime

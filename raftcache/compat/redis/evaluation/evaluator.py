@@ -357,11 +357,19 @@ class CommandEvaluator(Evaluator):
         self, batch: Batch, results: Results, long_replies: Sequence[Iterator[bytes]]
     ) -> None:
         def on_built(replies: Sequence[Result]) -> None:
-            resolved = [resolve_placeholders(each, replies) for each in results]
+            resolved: list[Result] = []
+            for each in results:
+                if may_omit and has_placeholder(each) and each.number > len(replies):
+                    mark("reads postponed after large replies")
+                    break
+                resolved.append(resolve_placeholders(each, replies))
+            resolved += [POSTPONED] * (len(results) - len(resolved))
             batch.end_attempt(_APPLIED, Results(resolved))
 
+        may_omit = len(long_replies) > 1 and not any(each.parts for each in results)
         batch.begin_slow_work()
-        self._build_replies(long_replies, on_built)
+        max_bytes = self._leader.options.max_response_bytes
+        self._host.reply_builder.write(long_replies, max_bytes, on_built, may_omit=may_omit)
 
     def _build_replies(
         self, replies: Sequence[Iterator[bytes]], finish: Callable[[Sequence[Result]], None]
@@ -382,6 +390,8 @@ class CommandEvaluator(Evaluator):
             self._end_if_due(submission, now, ProposalOutcome.SPLIT if is_older else _NOT_APPLIED)
         prepares = bool(self.prepares) and (self._prepares_next or not self._runnable)
         claim = Claim(self._host.allowance, lambda: not prepares and self._has_one_client())
+        topology = self._leader.topology
+        claim.max_bytes = topology.max_effects_bytes(self._leader.raft.voters) or claim.max_bytes
         evaluation = self._evaluation = _Evaluation(now, claim, arc)
         self._prepares_next = not prepares
         run = self._evaluate_prepares if prepares else self._evaluate_pipelines

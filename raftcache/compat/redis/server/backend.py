@@ -73,6 +73,11 @@ class Backend:
         self.on_disconnect: list[Callable[[Session], None]] = []
         """Callbacks that release their references to a closed connection's session."""
 
+    def resize_pool(self, pool: int) -> None:
+        """Apply ``CONFIG SET maxmemory-clients``."""
+        self.max_command_bytes = self.limits.command_bytes_in(pool)
+        self.context.clients.memory.resize(pool)
+
     def addresses(self, tls: bool) -> dict[str, tuple[str, int]]:
         """Return the TLS or plaintext RESP address of each member that has one."""
         return self.topology.addresses("resp", tls)

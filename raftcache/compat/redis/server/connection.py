@@ -93,6 +93,7 @@ MAX_BATCH_OPERATIONS: Final = 4096
 """Number of operations at which a batch of pipelined commands is considered full."""
 MAX_BATCH_EDITS: Final = 16
 """Limits the commands with ``CommandSpec.edits``, which can stall a group on large values."""
+POOL_POLL_S: Final = 0.01
 REJECTIONS: Final = {
     DisconnectReason.TOO_MANY_CLIENTS: error(TOO_MANY_CLIENTS),
     DisconnectReason.MEMORY_LIMIT: error(f"ERR {EVICTION_MESSAGE}"),
@@ -269,6 +270,8 @@ class _Batch:
         self.messages: list[tuple[Publication, bool]] = []
         self.exclusive: Plan | None = None
         self.count = self.edits = 0
+        self.reads = 0
+        """Number of operations that may return a value."""
         self.last_command = ""
         self.sequenced = False
         """Whether the batch has a cross-group write."""
@@ -433,6 +436,18 @@ class Connection(ClientConnection):
         return self._parser.buffered_bytes + self.session.argv_bytes + self.session.memory_bytes
 
     @property
+    def request_bytes(self) -> int:
+        session = self.session
+        if session.blocked is not None:
+            return 0
+        size = self._parser.request_bytes + self.unread_backlog
+        return size + session.argv_bytes + session.transaction_bytes + session.working_bytes
+
+    @property
+    def in_transaction(self) -> bool:
+        return self.session.queue is not None
+
+    @property
     def idle_timeout_s(self) -> float:
         return super().idle_timeout_s if self.session.subscriber is None else 0.0
 
@@ -523,6 +538,7 @@ class Connection(ClientConnection):
         commands, self._commands = self._commands, []
         try:
             if not commands and self._parser.has_input:
+                self._parser.max_command_bytes = self._backend.max_command_bytes
                 commands = self._parser.commands(not self.authenticated)
                 session.argv_bytes = self._parser.returned_bytes
         except ProtocolError as exc:
@@ -581,6 +597,7 @@ class Connection(ClientConnection):
         """Plan commands until the batch ends. If the first one must wait, arrange to resume."""
         backend, session, tick = self._backend, self.session, self._tick
         pause = None if self._expired else backend.pause  # expired commands fail without waiting
+        max_reads = self._memory.pipeline_reads(backend.service.pending_operations())
         for args in commands:
             if pause is not None and pause.delays(session, args):
                 if not batch.count:
@@ -611,6 +628,7 @@ class Connection(ClientConnection):
                 or session.read_only != batch.read_only  # the new mode applies to the next batch
                 or batch.edits >= MAX_BATCH_EDITS
                 or len(batch.ops) >= MAX_BATCH_OPERATIONS
+                or batch.reads >= max_reads
                 or tick.exhausted
             ):
                 return
@@ -632,6 +650,7 @@ class Connection(ClientConnection):
         if isinstance(plan, OpsPlan):
             self._replies.append(OpsPlan(plan.ops, _render_nothing) if self._muted else plan)
             batch.ops.extend(plan.ops)
+            batch.reads += 0 if name == "set" else len(plan.ops)
             batch.edits += command is not None and command.edits
         elif isinstance(plan, bytes):
             self._replies.append(b"" if self._muted else plan)
@@ -772,8 +791,18 @@ class Connection(ClientConnection):
             if any(each.status not in _WITHOUT_EFFECT for each in results):
                 self._maybe_applied, self._context = True, self._context.shielded()
         await self.session.next_tick()
+        if reads and self.session.working_bytes:
+            await self._wait_for_pool()
         self._set_next_deadline(results)
         return results
+
+    async def _wait_for_pool(self) -> None:
+        """Delay a command that collects a large reply, for up to ``max_extension_s``."""
+        deadline = self.now() + self._backend.limits.max_extension_s
+        while self.throttled and self.now() < deadline:
+            await self.sleep(POOL_POLL_S)
+        if self.transport is None:
+            raise _Disconnected
 
     def _abandon_scan(self) -> None:
         """End a lost client's wait for a ``Scan`` at once, to free the keys collected so far."""

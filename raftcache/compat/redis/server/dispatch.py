@@ -260,7 +260,7 @@ async def _run_in_chunks(session: Session, command: CommandSpec, args: list[byte
         assert isinstance(ops_plan, OpsPlan)
         replies.append(ops_plan.reply(await session.submit(ops_plan.ops)))
         size += len(replies[-1])
-        session.charge(len(replies[-1]))
+        session.charge_reply(len(replies[-1]))
         if size > session.backend.limits.max_response_bytes + len(args) * 32:
             checked(Result(Status.RESPONSE_TOO_LARGE))
     return command.join(replies)

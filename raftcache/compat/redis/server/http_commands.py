@@ -182,7 +182,8 @@ async def commands(request: web.Request, query: TimeoutQuery) -> web.Response:
         cast(RespServer, server.context.servers["resp"]), connection_of(request)
     )
     connection_of(request).on_disconnect = client.half_close
-    replies = await client.execute(data, handler.received_at, timeout_s)
+    extension_s = handler.extension_s if query.timeout is None else 0.0
+    replies = await client.execute(data, handler.received_at + extension_s, timeout_s)
     connection_of(request).on_disconnect = None
     connection_of(request).charge(len(replies))
     reader = ReplyConverter(replies)

@@ -47,7 +47,7 @@ class Parser:
 
     def __init__(self, max_value_bytes: int, max_command_bytes: int) -> None:
         self._max_value_bytes = max_value_bytes
-        self._max_command_bytes = max_command_bytes
+        self.max_command_bytes = max_command_bytes
         self.has_input = False
         """Whether there is input that ``commands`` has not examined yet."""
         self.returned_bytes = 0
@@ -79,6 +79,11 @@ class Parser:
     @property
     def buffered_bytes(self) -> int:
         return len(self._data) + len(self._pending) + self._partial_bytes()
+
+    @property
+    def request_bytes(self) -> int:
+        """Memory of the partially received command once its current argument is complete."""
+        return self._partial_bytes() + (0 if self._too_long else self._remaining)
 
     @property
     def mid_request(self) -> bool:
@@ -225,7 +230,7 @@ class Parser:
                     self._check_header_length(offset, end, "bulk")
                     break
                 length = _SIZES.get(data[offset:end], -1)
-                if length < 0 or unauthenticated or self._size + length > self._max_command_bytes:
+                if length < 0 or unauthenticated or self._size + length > self.max_command_bytes:
                     length = self._parse_bulk_length(data[offset:end], unauthenticated)
                 self._size += length
                 offset, remaining = end + 2, length + 2
@@ -266,10 +271,10 @@ class Parser:
         if length > max(self._max_value_bytes, MAX_LINE_BYTES) and not is_payload:
             limit = self._max_value_bytes
             self._too_long = f"ERR value of {length} bytes exceeds max_value_bytes ({limit})"
-        elif self._size + length > self._max_command_bytes:
-            limit = self._max_command_bytes
+        elif self._size + length > self.max_command_bytes:
+            limit = self.max_command_bytes
             self._too_long = (
-                f"ERR command exceeds {limit} bytes (50% of max_memory_clients); split the"
+                f"ERR command exceeds {limit} bytes (a third of max_memory_clients); split the"
                 " values across several commands"
             )
         if self._too_long:

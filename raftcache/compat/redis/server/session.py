@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from msgspec.msgpack import decode
 
+from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.ring import Arc
 from raftcache.cache.ops import Atomic, Packed, Read, Result, Write
 from raftcache.cluster.batches import FinishCallback
@@ -288,6 +289,16 @@ class Session:
         self.working_bytes += size
         if self.connection is not None and self.working_bytes >= ACCOUNTING_BYTES:
             self.connection.account_memory()
+
+    def charge_reply(self, size: int) -> None:
+        """Like ``charge``, but raise ``LimitError`` instead of evicting the client."""
+        memory = self.backend.context.clients.memory
+        if self.connection is not None and not memory.has_space(self.connection, size):
+            raise LimitError(
+                f"ERR the reply does not fit into max_memory_clients ({memory.max_bytes} bytes);"
+                " request fewer keys at a time"
+            )
+        self.charge(size)
 
     def retain(self, arguments: Sequence[bytes], overhead: int = ARGUMENT_BYTES) -> int:
         """Charge for ``arguments`` until the transaction ends, and return their total length."""

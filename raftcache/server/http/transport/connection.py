@@ -124,6 +124,25 @@ class HttpConnection(ClientConnection):
         size = self.backlog + self._charged_bytes
         return size + (0 if dropped or handler is None else handler.size)
 
+    @property
+    def request_bytes(self) -> int:
+        handler = self._handler
+        if handler is None or not self.busy or handler.wait is not None or handler.upgraded:
+            return 0
+        return handler.size + handler.expected_bytes + self._charged_bytes
+
+    @property
+    def awaits_reply(self) -> bool:
+        return self.busy and self._handler is not None and self._handler.complete
+
+    def on_pause_end(self, extension_s: float, paused_s: float) -> None:
+        """The timeout of an HTTP request has started with its headers."""
+        handler = self._handler
+        if self.busy and handler is not None and not handler.complete:
+            handler.extension_s += extension_s
+            handler.context.extend(handler.context.deadline + extension_s)
+            handler.context.waited_for_pool = True
+
     def charge(self, size: int) -> None:
         """Charge ``size`` bytes until the request ends, which may evict the client.
 
@@ -334,6 +353,8 @@ class HttpConnection(ClientConnection):
         if send_continue and self.transport is not None:
             self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         self.continue_parsing()
+        if self.memory_bytes:
+            self._memory.update(self, self.memory_bytes)  # ``request_bytes`` has changed
 
     def _reject(self, problem: ProblemError) -> None:
         """Stop parsing, and report ``problem`` unless the response has already been sent."""

@@ -180,6 +180,8 @@ class SingleRequestHandler(web.RequestHandler):
         """The timeout of the current long poll or stream, if any (see ``request.long_lived``)."""
         self.waited_s = 0.0
         """Time spent in a long poll or stream, which is excluded from the latency."""
+        self.extension_s = 0.0
+        """Time by which waits for the pool have extended the default timeout."""
         self._remaining: int | None = None
         """Body bytes still expected. None during the headers or a chunked body."""
         self._framing_bytes = 0
@@ -214,6 +216,11 @@ class SingleRequestHandler(web.RequestHandler):
     def complete(self) -> bool:
         """Whether the whole request has been received."""
         return self.head is not None and self.body.is_eof()
+
+    @property
+    def expected_bytes(self) -> int:
+        """Size of the body that is still to come, if it is known and the endpoint reads it."""
+        return (self._remaining or 0) if self.accepts_input else 0
 
     @property
     def expectation(self) -> str | None:

@@ -79,7 +79,7 @@ def test_long_members_are_charged_by_size() -> None:
     server.machine.cache.limits = WorkLimits(size=220_000)
     assert server.call("ZRANGESTORE", "to", "z", 0, 0) == b":1\r\n"
     for call in ("ZRANGESTORE to z 0 2", "ZUNION 2 z z", "ZPOPMAX z 3", "SORT z ALPHA"):
-        assert b"max_work_bytes" in server.call(*call.split())
+        assert b"max_memory_clients" in server.call(*call.split())
 
 
 def test_zremrange_is_not_limited_if_few_members_remain(large: Server) -> None:

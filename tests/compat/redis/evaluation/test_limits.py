@@ -229,9 +229,9 @@ def test_allowance_rejects_the_largest_and_never_a_small_claim() -> None:
 
     largest, medium = claim(100 * MB), claim(12 * MB)
     claim(MB)
-    with pytest.raises(LimitError, match="max_work_bytes"):
+    with pytest.raises(LimitError, match="max_memory_clients"):
         claim(2 * MB)
-    with pytest.raises(LimitError, match="max_work_bytes"):
+    with pytest.raises(LimitError, match="max_memory_clients"):
         largest.check()
     medium.check()
 

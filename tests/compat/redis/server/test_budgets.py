@@ -50,9 +50,7 @@ TOLERANCE: Final = 5.0
 milliseconds.
 """
 MAX_MEMORY_BYTES: Final = 512 * 1024 * 1024
-"""Maximum memory growth of the node. ``max_memory_clients``, ``max_queued_bytes`` and
-the memory reserve account for 50% of it.
-"""
+"""Maximum memory growth of the node. It includes ``max_memory_clients`` and the reserve."""
 CLIENTS: Final = 20
 MAX_ARGS: Final = 40_000
 MAX_CONCURRENT_ARGS: Final = MAX_ARGS // CLIENTS

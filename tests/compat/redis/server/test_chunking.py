@@ -129,7 +129,7 @@ async def test_large_transaction_size_is_limited(served: Served) -> None:
     commands = [("SET", "a", "v" * SMALL.max_value_bytes)] * 40
     replies = await wire.pipeline(("MULTI",), *others, *commands, ("EXEC",), ("DBSIZE",))
     assert replies[-2].startswith(b"-EXECABORT") and replies[-1] == b":0\r\n"
-    assert any(b"50% of max_memory_clients" in each for each in replies)
+    assert any(b"a third of max_memory_clients" in each for each in replies)
 
 
 async def test_watch_of_many_keys_covers_last_key(served: Served) -> None:
@@ -250,7 +250,7 @@ def test_command_size_is_limited_on_both_paths(native: bool) -> None:
         [("MSET", *["k", value] * 11)],
         [("RPUSH", "k", *[value] * 11)],
     ):
-        assert b"50% of max_memory_clients" in b"".join(client.pipeline(*commands))
+        assert b"a third of max_memory_clients" in b"".join(client.pipeline(*commands))
         assert client.pipeline(("DBSIZE",)) == [b":0\r\n"]
 
 

@@ -14,7 +14,7 @@ from tests.support.resp.simulated_client import Client, front_end
 
 SIZE = 8_000_000
 TOO_LARGE = (
-    b"-ERR transaction exceeds the limit of 33554432 bytes (50% of max_memory_clients); split"
+    b"-ERR transaction exceeds the limit of 33554432 bytes (a third of max_memory_clients); split"
     b" it into smaller transactions\r\n"
 )
 LIMITS: dict[str, Any] = {

@@ -59,7 +59,7 @@ LINES: Final = [(kind, line.split()) for kind, lines in CALLS.items() for line i
 LOWERED: Final = {
     "steps": (Cache, "allow", lambda _, meter: meter.allow(1, UNLIMITED), b"max_work_steps"),
     "more steps": (Cache, "allow", lambda _, x: x.allow(3 * SIZE, UNLIMITED), b"max_work_steps"),
-    "bytes": (Cache, "allow", lambda _, meter: meter.allow(UNLIMITED, SIZE), b"max_work_bytes"),
+    "bytes": (Cache, "allow", lambda _, meter: meter.allow(UNLIMITED, SIZE), b"max_memory_clients"),
     "lcs bytes": (lcs, "MAX_BYTES", 1, b"for LCS"),
 }
 SCRIPT: Final = """

@@ -329,7 +329,7 @@ def plan_for_reply(session: Session, calls: Sequence[tuple[CommandSpec, list[byt
 
 def describe_size_limit(backend: Backend) -> str:
     """Format the maximum size of a transaction for an error message."""
-    return f"{backend.max_command_bytes} bytes (50% of max_memory_clients)"
+    return f"{backend.max_command_bytes} bytes (a third of max_memory_clients)"
 
 
 def _too_large_error(backend: Backend) -> LimitError:

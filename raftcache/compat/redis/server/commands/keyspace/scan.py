@@ -65,7 +65,7 @@ class KeyList:
     def add(self, names: list[bytes]) -> None:
         self.chunks.append(b"".join(map(bulk, names)))
         self.count, self.size = self.count + len(names), self.size + sum(map(len, names))
-        self._session.charge(2 * len(self.chunks[-1]))  # the reply will be a copy
+        self._session.charge_reply(2 * len(self.chunks[-1]))  # the reply will be a copy
 
     def check_size(self) -> None:
         if self.count > 1 and self.size > (limit := self._session.limits.max_response_bytes):
@@ -187,7 +187,7 @@ async def _visible_page(session: Session, op: Scan, point: int, limit: int) -> V
         charged = page.size
         if page.add(await _read_at(session, op, point)):
             return page
-        session.charge(page.size - charged)
+        session.charge_reply(page.size - charged)
         op = replace(op, cursor=page.position, count=min(2 * op.count, MAX_COUNT))
 
 

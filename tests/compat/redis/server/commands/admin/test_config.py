@@ -51,6 +51,18 @@ async def test_maxmemory_clients_must_fit_largest_request(served: Served) -> Non
     assert b"argument must be between 67108864 and" in rejected
 
 
+async def test_maxmemory_clients_cannot_take_the_memory_of_the_data(served: Served) -> None:
+    rejected = await served.call("CONFIG", "SET", "maxmemory-clients", "1gb")
+    assert b"raise max_memory_clients in the raftcache configuration" in rejected
+
+
+async def test_maxmemory_clients_applies_to_the_whole_pool(served: Served) -> None:
+    assert await served.call("CONFIG", "SET", "maxmemory-clients", "64mb") == b"+OK\r\n"
+    assert served.server.context.clients.memory.max_bytes == 2**26
+    assert served.node.client_memory.limit == served.redis.allowance.max_bytes == 2**26
+    assert served.redis.reply_builder.limit == 2**24
+
+
 async def test_key_miss_notifications_are_rejected(served: Served) -> None:
     assert b"key-miss events" in await served.call("CONFIG", "SET", "notify-keyspace-events", "Em")
 

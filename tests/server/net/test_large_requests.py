@@ -1,0 +1,157 @@
+"""Large requests wait in their sockets while the pool is tight, and pipelines are shortened."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import pytest
+
+from jepsen_like.simulation import cluster
+from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, RESP_PORT
+from raftcache.server.net.limits import SMALL_BYTES, STALL_TICKS, TICK_S
+from tests.support.resp.wire import command
+from tests.support.server.connections import MEMCACHED_PORT, PLAIN
+from tests.support.server.node import NodeConnection, ServedNode
+
+POOL: Final = 4 * 2**20
+VALUE: Final = bytes(1_000_000)
+WRITE: Final[dict[int, Callable[[bytes], bytes]]] = {
+    HTTP_PORT: lambda value: (
+        b"PUT /v1/keys/k HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(value), value)
+    ),
+    RESP_PORT: lambda value: command("SET", "k", value),
+    MEMCACHED_PORT: lambda value: b"set k 0 0 %d\r\n%b\r\n" % (len(value), value),
+}
+SUCCESS: Final = {HTTP_PORT: b"HTTP/1.1 20", RESP_PORT: b"+OK", MEMCACHED_PORT: b"STORED"}
+STALL_S: Final = (STALL_TICKS + 1) * TICK_S
+
+
+class Sender(NodeConnection):
+    """A client whose input stays in the socket while the node has paused reading."""
+
+    paused = False
+    unsent = b""
+
+    def pause_reading(self) -> None:
+        self.paused = True
+
+    def resume_reading(self) -> None:  # type: ignore[override]
+        self.paused = False
+
+    def step(self) -> None:
+        if self.unsent and not self.paused:
+            chunk, self.unsent = self.unsent[:SMALL_BYTES], self.unsent[SMALL_BYTES:]
+            self.send(chunk)
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> ServedNode:
+    monkeypatch.setattr(cluster, "MAX_VALUE_BYTES", len(VALUE))
+    sizes = dict.fromkeys(("max_batch_bytes", "max_response_bytes"), len(VALUE))
+    return ServedNode(groups=1, max_memory_clients=POOL, **sizes)
+
+
+def start(server: ServedNode, port: int, data: bytes) -> Sender:
+    client = Sender(server, port, "10.0.0.1")
+    client.unsent = data
+    client.step()
+    return client
+
+
+def finish(server: ServedNode, clients: list[Sender]) -> list[Sender]:
+    """Send all input, and return the clients in the order of their replies."""
+    order: dict[Sender, None] = {}
+    for _ in range(2000):
+        for client in clients:
+            client.step()
+        server.wait(0.01)
+        order |= {client: None for client in clients if client.data or client.closed}
+        if len(order) == len(clients):
+            break
+    return [*order]
+
+
+@pytest.mark.parametrize("port", WRITE)
+def test_large_writes_beyond_the_pool_succeed_in_order(server: ServedNode, port: int) -> None:
+    clients = [start(server, port, WRITE[port](VALUE)) for _ in range(10)]
+    assert finish(server, clients) == clients
+    assert all(client.data.startswith(SUCCESS[port]) for client in clients)
+
+
+@pytest.mark.parametrize("port", WRITE)
+def test_wait_behind_a_slow_sender_extends_the_timeout(server: ServedNode, port: int) -> None:
+    slow = start(server, RESP_PORT, WRITE[RESP_PORT](VALUE))
+    others = [start(server, port, WRITE[port](VALUE)) for _ in range(9)]
+    for _ in range(int(2 * REQUEST_TIMEOUT_S / TICK_S) + 1):
+        slow.step()
+        server.wait(TICK_S)
+    assert all(client.paused and not client.data for client in others)
+    small = [start(server, each, WRITE[each](bytes(200_000))) for each in WRITE]
+    assert finish(server, small) and not slow.data
+    finish(server, [slow, *others])
+    assert all(client.data.startswith(SUCCESS[port]) for client in others)
+    assert all(x.data.startswith(SUCCESS[each]) for x, each in zip(small, WRITE, strict=True))
+
+
+def test_own_http_timeout_during_the_wait_names_the_limit(server: ServedNode) -> None:
+    for _ in range(9):
+        start(server, RESP_PORT, WRITE[RESP_PORT](VALUE))
+    request = WRITE[HTTP_PORT](VALUE).replace(b"/k ", b"/k?timeout=100ms ")
+    client = start(server, HTTP_PORT, request)
+    server.wait(0.2)
+    assert client.data.startswith(b"HTTP/1.1 503")
+    assert b"max_memory_clients" in client.data
+
+
+@pytest.mark.parametrize("port", WRITE)
+def test_stalled_senders_lose_their_place_and_are_evicted_first(
+    server: ServedNode, port: int
+) -> None:
+    stalled = [start(server, RESP_PORT, WRITE[RESP_PORT](VALUE)[:900_000]) for _ in range(4)]
+    for _ in range(100):
+        for each in stalled:
+            each.step()
+        server.wait(STALL_S / 15)
+    assert not any(each.unsent for each in stalled)
+    client = start(server, port, WRITE[port](VALUE))
+    finish(server, [client])
+    assert client.data.startswith(SUCCESS[port])
+    assert any(b"Client evicted" in each.data for each in stalled)
+
+
+def test_transactions_beyond_the_pool_are_received_one_at_a_time(server: ServedNode) -> None:
+    data = command("MULTI") + command("SET", "k", bytes(10_000)) * 90 + command("EXEC")
+    clients = [start(server, RESP_PORT, data) for _ in range(6)]
+    for _ in range(200):
+        for client in clients:
+            client.step()
+        server.wait(0.01)
+    assert all(b"*90\r\n+OK" in client.data for client in clients)
+
+
+READS: Final = {
+    RESP_PORT: (command("GET", "k"), b"$4000"),
+    MEMCACHED_PORT: (b"get k\r\n", b"VALUE k"),
+    HTTP_PORT: (b"GET /v1/keys/k HTTP/1.1\r\nHost: a\r\n\r\n", b"200 OK"),
+}
+
+
+@pytest.mark.parametrize("port", READS)
+@pytest.mark.parametrize("native", [True, False], ids=["C", "Python"])
+def test_pipelines_of_slow_readers_are_shortened(
+    server: ServedNode, port: int, native: bool
+) -> None:
+    server.connect(RESP_PORT, WRITE[RESP_PORT](bytes(4000)))
+    request, reply = READS[port]
+    clients = [server.connect(port, PLAIN[port]) for _ in range(10)]
+    for client in clients:
+        client.reads = False
+        connection: Any = client._connection
+        connection.fastpath = connection.fastpath if native else None
+        client.send(request * 500)
+    server.wait(STALL_S)
+    assert not any(client.closed for client in clients)
+    counts = [client.data.count(reply) for client in clients]
+    assert min(counts) > 0
+    assert sum(counts) * 4000 < POOL
