@@ -188,15 +188,16 @@ def test_tls_delivers_large_values_and_pipelines_in_order(secured: TlsCluster) -
     assert pipeline.delete("long").execute() == [True, *[value, GREETING] * 5, 1]
 
 
+def resident_bytes(secured: TlsCluster) -> int:
+    with open(f"/proc/{secured.other.process.process.pid}/statm") as file:
+        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
 def test_tls_does_not_copy_unread_values_per_client(secured: TlsCluster) -> None:
     client, node = secured.redis(secured.other), secured.other
     client.set("long", bytes(4_000_000))
 
-    def resident() -> int:
-        with open(f"/proc/{node.process.process.pid}/statm") as file:
-            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-    before = resident()
+    before = resident_bytes(secured)
     with contextlib.ExitStack() as stack:
         for _ in range(10):
             raw = stack.enter_context(socket.socket())
@@ -207,7 +208,7 @@ def test_tls_does_not_copy_unread_values_per_client(secured: TlsCluster) -> None
             slow = stack.enter_context(secured.context().wrap_socket(raw, server_hostname=HOST))
             slow.sendall(f'AUTH "{PASSWORD}"\r\nGET long\r\n'.encode())
             read(slow, b"$4000000")
-        assert resident() - before < 20_000_000
+        assert resident_bytes(secured) - before < 20_000_000
     client.delete("long")
 
 
@@ -250,6 +251,31 @@ def test_tampered_tls_record_closes_connection(secured: TlsCluster) -> None:
         with contextlib.suppress(OSError):
             assert read(connection) == b""
     secured.other.wait_for_log("bad record mac", since)
+
+
+@pytest.mark.parametrize("is_established", [False, True])
+def test_input_after_an_invalid_record_does_not_reach_other_connections(
+    secured: TlsCluster, is_established: bool
+) -> None:
+    port = secured.other.ports["resp"]
+    with secured.connect(port) as bystander:
+        with secured.connect(port) if is_established else connect_plain(port) as connection:
+            socket.socket.sendall(connection, (b"\x16\x03\x03\x00\x20" + bytes(32)) * 100)
+            with contextlib.suppress(OSError):
+                read(connection)
+        assert can_read_greeting(bystander, "resp")
+
+
+def test_tls_connections_keep_no_buffers(secured: TlsCluster) -> None:
+    request = f'AUTH "{PASSWORD}"\r\nECHO {"x" * 30_000}end\r\n'.encode()
+    with contextlib.ExitStack() as stack:
+        port = secured.other.ports["resp"]
+        connections = [stack.enter_context(secured.connect(port)) for _ in range(200)]
+        before = resident_bytes(secured)
+        for connection in connections:
+            connection.sendall(request)
+            read(connection, b"end")
+        assert resident_bytes(secured) - before < 20_000 * len(connections)
 
 
 # -- stalled handshakes

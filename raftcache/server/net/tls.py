@@ -7,6 +7,10 @@ The event loop's own TLS transport is not used, because it has these limitations
 - It cannot reply to a plaintext client in that client's protocol, or half-close a connection.
 - It encrypts a large value all at once, which takes a full copy for each client.
 - It does not yield to other work.
+
+A memory BIO grows to the largest size passed and never shrinks, so all connections share one pair.
+Both must be empty before another connection runs, and thus before any callback, also after an
+error. OpenSSL keeps an incomplete record in a buffer of the session, which it frees afterward.
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ if TYPE_CHECKING:
     from raftcache.server.net.connection import ClientConnection
 
 SLICE_BYTES: Final = 2 * tls.RECORD_BYTES
-"""Limits each call to OpenSSL, whose buffers grow to the largest size passed and never shrink."""
+"""Limits each call to OpenSSL, and so the ciphertext beyond a full write buffer."""
 MAX_PAUSE_S: Final = 0.1
 """After handshake steps, others pause for as long as those took, up to this limit.
 
@@ -84,6 +88,8 @@ class TlsManager:
         self.runtime, self.settings, self._on_files = runtime, settings, on_files
         self.client_chains: dict[TlsTransport, list[CertificateId]] = {}
         """The certificates whose revocation closes each connection."""
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
         self._dropped_at: dict[str, float] = {}
         self._handshakes: dict[str, dict[TlsTransport, None]] = {}
         """Handshakes in progress by client network, oldest first."""
@@ -199,7 +205,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._shared, self._connection = shared, connection
         self._delayed = connection.server.context.clients.delayed
         self.network = ""
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = shared.incoming
+        self._outgoing = shared.outgoing
         self._loaded: _Loaded | None = None
         """The files that were loaded when the handshake started, or None before that."""
         self._handshake_started = self._open = self._failed = self._eof_received = False
@@ -282,22 +289,24 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._shared.begin_handshake(self)
             self._loaded = self._shared.loaded
             self._ssl = self._loaded.context.wrap_bio(self._incoming, self._outgoing, True)
-        self._incoming.write(data)
         try:
-            self._ssl.do_handshake()
+            try:
+                self._incoming.write(data)
+                self._ssl.do_handshake()
+            finally:
+                early_input = self._incoming.read()
+                self._socket.write(self._outgoing.read())
         except ssl.SSLWantReadError:
-            self._socket.write(self._outgoing.read())
+            pass
         except ssl.SSLError as error:
             self._report(describe_tls_failure(error, "the client", "this node's"))
             self._failed = True
             # Do not close: if the client has sent more data, a reset would destroy the alert.
-            self._socket.write(self._outgoing.read())
             self._socket.write_eof()
         else:
-            self._socket.write(self._outgoing.read())
-            self._on_handshake()
+            self._on_handshake(early_input)
 
-    def _on_handshake(self) -> None:
+    def _on_handshake(self, early_input: bytes) -> None:
         shared = self._shared
         self._end_handshake()
         certificate: Any = self._ssl.getpeercert()
@@ -311,8 +320,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                 return
         self._open = True
         self._connection.on_handshake(tls.names_of(certificate))
-        if self._incoming.pending:
-            self.data_received(b"")
+        if early_input:
+            self.data_received(early_input)
 
     def _check_revocation(self) -> str | None:
         from raftcache.runtime.certificates import verified_chain
@@ -354,9 +363,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         chunks: list[bytes] = []
         ended = False
         try:
-            for offset in range(0, len(data) or 1, SLICE_BYTES):
-                self._incoming.write(data[offset : offset + SLICE_BYTES])
-                tls.decrypt(self._ssl, self._incoming, chunks)
+            self._decrypt(data, chunks)
         except ssl.SSLZeroReturnError:
             ended = True
         except ssl.SSLError as error:
@@ -367,6 +374,18 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if ended:
             self._socket.pause_reading()  # otherwise further input would accumulate
             self.eof_received()
+
+    def _decrypt(self, data: bytes, chunks: list[bytes]) -> None:
+        try:
+            self._incoming.write(data)
+            tls.decrypt(self._ssl, self._incoming, chunks)
+        except BaseException:
+            self._incoming.read()
+            raise
+        finally:
+            alert = self._outgoing.read()
+            if alert and (self._shutdown is None or self._unsent):  # not after ``close_notify``
+                self._socket.write(alert)
 
     def eof_received(self) -> bool:
         if not self._open:
@@ -400,8 +419,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._unsent or self._full or len(data) > SLICE_BYTES:
             self.writelines((data,))
         elif self._open and self._shutdown is None:
-            self._ssl.write(data)
-            self._socket.write(self._outgoing.read())
+            self._encrypt(data)
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
         if self._open and self._shutdown is None:
@@ -416,14 +434,21 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             data = unsent.popleft()
             if len(data) > SLICE_BYTES:
                 unsent.appendleft(data[SLICE_BYTES:])
-            self._unsent_bytes -= self._ssl.write(data[:SLICE_BYTES])
-            self._socket.write(self._outgoing.read())
+                data = data[:SLICE_BYTES]
+            self._unsent_bytes -= len(data)
+            self._encrypt(data)
         if self._shutdown is not None and not unsent and not self._socket.is_closing():
             with contextlib.suppress(ssl.SSLError):  # do not wait for the client's close_notify
                 self._ssl.unwrap()
             if self._outgoing.pending:
                 self._socket.write(self._outgoing.read())
             self._shutdown()
+
+    def _encrypt(self, data: Any) -> None:
+        try:
+            self._ssl.write(data)
+        finally:
+            self._socket.write(self._outgoing.read())
 
     def pause_writing(self) -> None:
         self._full = True
