@@ -44,6 +44,8 @@ class HttpServer(Server[HttpConnection]):
         """Bounds the memory of responses being encoded, which no client is charged for."""
         self.deletions = 0
         """Number of prefix deletions in progress."""
+        self.idle_handlers = 0
+        """Number of connections that keep a request handler for reuse."""
         self.application = _shared_application()
         """The aiohttp application. It can be replaced until the first request."""
         self._metrics_page, self._metrics_expiry = (b"", ""), -math.inf

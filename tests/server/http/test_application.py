@@ -156,6 +156,21 @@ async def test_handler_is_reused_only_after_ordinary_request(
     await http.until(lambda: not server.web_server.connections)
 
 
+async def test_idle_handlers_are_limited(
+    http: RunningServer, server: HttpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcache.server.http.transport.connection.MAX_IDLE_HANDLERS", 2)
+    for _ in range(2):
+        wires = [await http.connect() for _ in range(5)]
+        for wire in wires * 2:
+            wire.send(GET)
+            await wire.read_response()
+        await http.until(lambda: len(server.web_server.connections) == 2)
+        for wire in wires:
+            wire.close()
+        await http.until(lambda: not server.web_server.connections)
+
+
 async def test_idle_connection_retains_no_request_or_response(
     http: RunningServer, server: HttpServer
 ) -> None:

@@ -28,6 +28,8 @@ from raftcache.server.net.output_buffer import Rendered
 if TYPE_CHECKING:
     from raftcache.server.http.server import HttpServer
 
+MAX_IDLE_HANDLERS: Final = 256
+"""An idle handler doubles the memory of its connection."""
 _DISCONNECT_PROBLEMS: Final = {
     DisconnectReason.TOO_MANY_CLIENTS: (
         ProblemType.TOO_MANY_CLIENTS,
@@ -191,7 +193,7 @@ class HttpConnection(ClientConnection):
             self._reject(incomplete_request())
 
     def _take_handler(self) -> SingleRequestHandler:
-        handler, self._idle_handler = self._idle_handler, None
+        handler = self._pop_idle_handler()
         if handler is None or handler.detached:
             return SingleRequestHandler(self)
         handler.reset()
@@ -200,13 +202,22 @@ class HttpConnection(ClientConnection):
     def _release_handler(self, handler: SingleRequestHandler) -> None:
         """Keep ``handler`` for reuse, or close it. Its request must have ended."""
         self._handler = None
-        if handler.reusable and not self._close_after_request:
+        has_space = self.server.idle_handlers < MAX_IDLE_HANDLERS
+        if has_space and handler.reusable and not self._close_after_request:
             self._idle_handler = handler
+            self.server.idle_handlers += 1
         else:
             handler.close()
 
+    def _pop_idle_handler(self) -> SingleRequestHandler | None:
+        handler = self._idle_handler
+        if handler is not None:
+            self._idle_handler = None
+            self.server.idle_handlers -= 1
+        return handler
+
     def _release_idle_handler(self) -> None:
-        handler, self._idle_handler = self._idle_handler, None
+        handler = self._pop_idle_handler()
         if handler is not None:
             handler.abort()
 
