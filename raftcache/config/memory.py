@@ -27,6 +27,8 @@ TINY_CAPACITY_BYTES: Final = 16 * MB
 MIN_RESERVE_BYTES: Final = 16 * MB
 """Enough for a few of the largest regular log entries."""
 MIN_HISTORY_BYTES: Final = 64 * MB
+UNSENT_BYTES: Final = 32 * 1024
+"""Output that may wait in a client's socket. The kernel can exceed it by one packet of 64 KB."""
 
 
 def default_pool_bytes(max_memory: int) -> int:
@@ -46,6 +48,14 @@ def capacity_bytes(max_memory: int, pool: int = 0) -> int:
 def resident_bound(capacity: int, pool: int) -> int:
     """Return the memory that a node needs for ``capacity`` and ``pool``."""
     return FIXED_BYTES + max(pool, MIN_POOL_BYTES) + capacity * 100 // CAPACITY_PERCENT
+
+
+def receive_buffer_bytes(pool: int) -> int:
+    """Return the size of a client socket's receive buffer: 128 KB, and more with a larger pool.
+
+    It limits the input that waits in the kernel, but also the input per round trip.
+    """
+    return max(pool, MIN_POOL_BYTES) // 768
 
 
 def reserve_bytes(capacity: int) -> int:

@@ -52,6 +52,8 @@ SETUP_S: Final = 0.001
 """Charged to the tick's budget for the set-up and login of a connection."""
 MAX_EXCESS: Final = 256
 """Descriptors by which all connections may exceed ``max_clients`` (see ``OTHER_OPEN_FILES``)."""
+MAX_UNREAD_BYTES: Final = 4 * 1024**2
+"""Input of the waiting connections. A cgroup is charged for it only once they are accepted."""
 POLL_INTERVAL_S: Final = 0.02
 NEGLIGIBLE_WAIT_S: Final = 0.05
 
@@ -79,6 +81,9 @@ class AcceptQueue:
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[tuple[float, socket.socket]] = deque()
         """Connections with their arrival times, oldest first."""
+        self._unread: dict[socket.socket, int] = {}
+        """The input that each waiting connection had when it was accepted."""
+        self._unread_bytes = 0
         self._overloaded = False
         self._turns = 0
         self._ends = itertools.cycle(_OVERLOAD_ORDER)
@@ -103,14 +108,20 @@ class AcceptQueue:
                 self._overloaded = True
                 self._pause_accepting()
                 break
+            if self._unread_bytes >= MAX_UNREAD_BYTES:
+                self._pause_accepting()
+                break
             try:
-                self._waiting.append((now, self._socket.accept()[0]))
+                sock, _ = self._socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 break
             except OSError as error:  # no descriptor or memory
                 _log.warning("cannot accept connections", error=str(error))
                 self._pause_accepting()
                 break
+            self._waiting.append((now, sock))
+            self._unread[sock] = self._runtime.unread_bytes(sock)
+            self._unread_bytes += self._unread[sock]
             self._clients.waiting += 1
         self._defer_turns()
 
@@ -155,6 +166,7 @@ class AcceptQueue:
     def _pop(self, end: int) -> socket.socket:
         _, sock = self._waiting[end]
         del self._waiting[end]
+        self._unread_bytes -= self._unread.pop(sock)
         self._clients.waiting -= 1
         if not self._waiting:
             self._overloaded = False

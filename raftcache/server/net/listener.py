@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
+from raftcache.config.memory import UNSENT_BYTES, receive_buffer_bytes
 from raftcache.native import core
 from raftcache.runtime.counters import Traffic
 from raftcache.server.net.accept_queue import AcceptQueue
@@ -62,6 +63,7 @@ class Server(Generic[C]):
             port = int(bound.sockets[0].getsockname()[1])
             for sock in bound.sockets:
                 _enable_keepalive(sock, self.context.tcp_keepalive_s)
+                _limit_buffers(sock, receive_buffer_bytes(self.context.limits.max_memory_clients))
                 self._listen(sock.dup(), protocol, tls)
         self.traffic.port = self.traffic.port or port
         self.traffic.addresses.setdefault("plain" if tls is None else "tls", str(port))
@@ -167,6 +169,18 @@ def _bind_unix_socket(path: str, mode: int) -> socket.socket:
         sock.close()
         raise
     return sock
+
+
+def _limit_buffers(sock: socket.socket, receive_bytes: int) -> None:
+    """Limit the kernel's buffers, which cgroup v2 counts. Accepted sockets inherit the limits.
+
+    Unlike ``SO_SNDBUF``, ``TCP_NOTSENT_LOWAT`` does not limit the data in flight, and so costs no
+    throughput. Nothing like it exists for input.
+    """
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes // 2)  # Linux doubles it
+    if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        with contextlib.suppress(OSError):  # gVisor and WSL 1 may lack it
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
 
 
 def _enable_keepalive(sock: socket.socket, idle_s: float) -> None:

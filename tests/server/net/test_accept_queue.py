@@ -143,6 +143,14 @@ async def test_connections_beyond_free_slots_wait_in_the_kernel(port: Port) -> N
     assert sorted(await port.serve()) == [*range(70)]
 
 
+async def test_connections_beyond_the_unread_input_wait_in_the_kernel(port: Port) -> None:
+    with patch.object(accept_queue, "MAX_UNREAD_BYTES", 6):
+        await port.connect(10)
+        assert port.clients.waiting == 6
+        await port.serve()
+        assert await port.serve() == [*range(10)]
+
+
 async def test_oldest_are_closed_if_another_port_takes_their_slots(port: Port) -> None:
     await port.connect(RESERVED_SLOTS + 5)
     for _ in range(accept_queue.MAX_EXCESS):

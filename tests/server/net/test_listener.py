@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import socket
-from contextlib import ExitStack
+import sys
+import termios
+from contextlib import ExitStack, suppress
 
 import pytest
 import uvloop
 
+from raftcache.config.memory import UNSENT_BYTES
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import http_server
 
@@ -51,5 +55,39 @@ def test_accepted_connections_have_socket_options() -> None:
                 assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
                 assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 300
                 assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == 100
+
+    uvloop.run(connect())
+
+
+@pytest.mark.parametrize("keepalive_s", [0, 300])
+def test_socket_buffers_of_a_stalled_connection_are_limited(keepalive_s: float) -> None:
+    def queued_bytes(sock: socket.socket, request: int) -> int:
+        return int.from_bytes(fcntl.ioctl(sock, request, bytes(4)), sys.byteorder)
+
+    def fill(sock: socket.socket) -> None:
+        sock.setblocking(False)
+        with suppress(BlockingIOError):
+            while True:
+                sock.send(bytes(1_000_000))
+
+    async def connect() -> None:
+        server = http_server(FakeService())
+        server.context.tcp_keepalive_s = keepalive_s
+        address = "127.0.0.1", await server.start("127.0.0.1", 0)
+        with ExitStack() as stack:
+            stack.callback(server.close)
+            client = stack.enter_context(socket.create_connection(address))
+            for _ in range(200):
+                await asyncio.sleep(0)
+            (connection,) = server.connections
+            assert connection.transport is not None
+            sock = stack.enter_context(connection.transport.get_extra_info("socket").dup())
+            for _ in range(100):  # a fast reader makes the kernel enlarge its buffer
+                fill(client)
+                sock.recv(10_000_000)
+            fill(client)
+            fill(sock)
+            assert queued_bytes(sock, termios.FIONREAD) <= 128 * 1024
+            assert queued_bytes(sock, termios.TIOCOUTQ) <= UNSENT_BYTES + 128 * 1024
 
     uvloop.run(connect())
