@@ -29,6 +29,12 @@ MIN_RESERVE_BYTES: Final = 16 * MB
 MIN_HISTORY_BYTES: Final = 64 * MB
 UNSENT_BYTES: Final = 32 * 1024
 """Output that may wait in a client's socket. The kernel can exceed it by one packet of 64 KB."""
+TOLERANCE: Final = 0.02
+"""Relative difference between limits that count as equal, such as those of two kinds of host."""
+
+
+def are_similar(size: int, other: int) -> bool:
+    return abs(size - other) <= TOLERANCE * max(size, other)
 
 
 def default_pool_bytes(max_memory: int) -> int:
