@@ -4,5 +4,6 @@
 - ``cluster``: the nodes, and the figures that are collected from them.
 - ``load``: the bulk writes.
 - ``run``: the steps and their checks.
+- ``contained``: the cgroup test, which is built on ``cgroup`` and ``uses``.
 - ``command``: ``python -m jepsen_like large``.
 """

@@ -12,13 +12,16 @@ from typing import Final
 import uvloop
 
 from jepsen_like.live.command import report_error
-from jepsen_like.live.large.cluster import NODES
+from jepsen_like.live.large.cluster import NODES, LargeCluster
+from jepsen_like.live.large.contained import CGROUP_STEPS, TLS_CONNECTIONS, ContainedRun
 from jepsen_like.live.large.probe import proc_bytes
 from jepsen_like.live.large.run import DISK_FACTOR, GB, MB, STEPS, LargeRun, Scenario
+from jepsen_like.live.large.uses import USES
 from jepsen_like.live.system import StartError
 from jepsen_like.live.verdict import results
 from raftcache.common.units import format_bytes, format_size, parse_size
 from raftcache.config.memory import MIN_BOUND_BYTES
+from raftcache.runtime.process import allow_open_files
 
 RATES: Final = {"mixed": 3 * MB, "small": MB // 4}
 """The default write rates. Below 1 GB, they shrink with the log, because start-up times do not."""
@@ -27,7 +30,12 @@ RATES: Final = {"mixed": 3 * MB, "small": MB // 4}
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--size", type=parse_size, default="2gb", help="max_memory of each node (default: 2gb)")
-    add("--values", nargs="+", choices=RATES, default=[*RATES], help="data sets (default: both)")
+    add(
+        "--cgroup",
+        action="store_true",
+        help="run each node in a cgroup of --size instead, and send large requests (needs root)",
+    )
+    add("--values", nargs="+", choices=RATES, help="data sets (default: both; mixed in cgroups)")
     add(
         "--rate",
         type=parse_size,
@@ -40,7 +48,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=parse_size,
         help="keys and values written in the step downtime (default: as many as in the fill)",
     )
-    add("--steps", nargs="*", choices=STEPS, default=STEPS, help="after the fill (default: all)")
+    steps = dict.fromkeys((*STEPS, *CGROUP_STEPS))
+    add("--steps", nargs="*", choices=steps, help="after the fill (default: all)")
+    add("--uses", nargs="+", choices=USES, default=[*USES], help="with --cgroup (default: all)")
     add("--directory", type=Path, default="/var/tmp", help="for data and logs (default: /var/tmp)")
     add("--keep", action="store_true", help="keep the report and the logs of a valid run too")
     parser.set_defaults(run=command)
@@ -50,16 +60,27 @@ def command(arguments: argparse.Namespace) -> int:
     """Return 0 if all runs are valid, 1 on a violation, and otherwise 2."""
     if problem := _problem(arguments):
         return report_error("large", problem)
-    statuses = [_test(values, arguments) for values in arguments.values]
+    default_values = ["mixed"] if arguments.cgroup else RATES
+    statuses = [_test(values, arguments) for values in arguments.values or default_values]
     return min(filter(None, statuses), default=0)
 
 
+def _steps(arguments: argparse.Namespace) -> list[str]:
+    available = CGROUP_STEPS if arguments.cgroup else STEPS
+    return [step for step in available if arguments.steps is None or step in arguments.steps]
+
+
 def _problem(arguments: argparse.Namespace) -> str | None:
+    if unavailable := {*(arguments.steps or ())}.difference(_steps(arguments)):
+        verb = "is not available with" if arguments.cgroup else "requires"
+        return f"the step {min(unavailable)} {verb} --cgroup"
+    if arguments.cgroup and arguments.keys:
+        return "--keys is not available with --cgroup, which needs full nodes"
     if any(x is not None and x <= 0 for x in (arguments.rate, arguments.keys, arguments.missed)):
         return "--rate, --keys and --missed must be positive"
     if not arguments.directory.is_dir():
         return f"--directory: {arguments.directory} is not a directory"
-    nodes = NODES + ("join" in arguments.steps)
+    nodes = NODES + ("join" in _steps(arguments))
     for name, per_node, free in (
         ("memory", max(arguments.size, MIN_BOUND_BYTES), proc_bytes("meminfo", "MemAvailable")),
         ("disk space", DISK_FACTOR * arguments.size, shutil.disk_usage(arguments.directory).free),
@@ -76,8 +97,13 @@ def _test(values: str, arguments: argparse.Namespace) -> int:
     size, started = arguments.size, time.time()
     rate = arguments.rate or RATES[values] * min(size, GB) // GB
     directory = Path(tempfile.mkdtemp(prefix="raftcache-large-", dir=arguments.directory.resolve()))
-    scenario = Scenario(size, values, rate, arguments.keys, arguments.missed, arguments.steps)
-    run = LargeRun(scenario, directory)
+    steps = _steps(arguments)
+    scenario = Scenario(size, values, rate, arguments.keys, arguments.missed, steps, arguments.uses)
+    if arguments.cgroup:
+        allow_open_files((NODES + 1) * TLS_CONNECTIONS)
+        run: LargeRun = ContainedRun(scenario, directory)
+    else:
+        run = LargeRun(scenario, directory, LargeCluster(size))
     print(
         f"{NODES} nodes of {format_size(size)}, {values} values, {rate / MB:.2f} MB/s of writes,"
         f" RSS bound {run.system.resident_bound / MB:,.0f} MB, in {directory}",

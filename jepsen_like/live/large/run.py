@@ -51,6 +51,8 @@ class Scenario:
     missed: int | None
     """Payload that a follower misses in the step ``downtime``. None is as much as the fill."""
     steps: Sequence[str]
+    """The steps after the fill, in order."""
+    uses: Sequence[str] = ()
 
 
 class _StepError(Exception):
@@ -59,8 +61,10 @@ class _StepError(Exception):
 
 class LargeRun(LiveRun):
     system: LargeCluster
+    header = _ROW.format(*_COLUMNS.split(","))
+    linger_s = LINGER_S
 
-    def __init__(self, scenario: Scenario, directory: Path) -> None:
+    def __init__(self, scenario: Scenario, directory: Path, system: LargeCluster) -> None:
         plan = RunPlan(
             seconds=0.0,
             seed=0,
@@ -72,7 +76,7 @@ class LargeRun(LiveRun):
             attempt_timeout_s=TIMEOUT_S / 2,
             fault_free_s=0.0,
         )
-        super().__init__(LargeCluster(scenario.size), plan, directory)
+        super().__init__(system, plan, directory)
         self._scenario = scenario
         self._values = Values(value_sizes(scenario.values))
         self._bulk = Load(self.system.nodes[0], self.system.address)
@@ -82,7 +86,7 @@ class LargeRun(LiveRun):
         self._awaited = ""
 
     async def _inject(self) -> None:
-        self._print(_ROW.format(*_COLUMNS.split(",")))
+        self._print(self.header)
         try:
             async with asyncio.TaskGroup() as self._tasks:
                 self._background = [self._tasks.create_task(self._monitor())]
@@ -93,9 +97,9 @@ class LargeRun(LiveRun):
             self._fail("step incomplete", str(errors.exceptions[0]))
         self._progress.clear()
 
-    async def _run_steps(self) -> None:
+    def _steps(self) -> dict[str, Callable[[], Awaitable[None]]]:
         system = self.system
-        steps: dict[str, Callable[[], Awaitable[None]]] = {
+        return {
             "fill": self._fill,
             **{f"restart {node}": partial(self._restart, node) for node in system.nodes},
             "downtime": self._miss_writes,
@@ -105,10 +109,13 @@ class LargeRun(LiveRun):
             "backup": self._back_up,
             "join": self._join,
         }
-        for name, action in steps.items():
-            if name.split()[0] in ("fill", *self._scenario.steps):
-                async with self.faults.fault(name, "started"):
-                    await self._step(name, action)
+
+    async def _run_steps(self) -> None:
+        for step in ("fill", *self._scenario.steps):
+            for name, action in self._steps().items():
+                if name.split()[0] == step:
+                    async with self.faults.fault(name, "started"):
+                        await self._step(name, action)
 
     async def _step(self, name: str, action: Callable[[], Awaitable[None]]) -> None:
         self.phase, self._notes, self._awaited = name, [], ""
@@ -120,7 +127,7 @@ class LargeRun(LiveRun):
             async with asyncio.timeout(timeout_s):
                 self._bulk.node, *_ = await self._leader_first()
                 await action()
-                await asyncio.sleep(LINGER_S)
+                await asyncio.sleep(self.linger_s)
                 await self._catch_up(*self.system.nodes)
                 self._stored_keys = sum(await self._per_group("entries"))
         except TimeoutError:
@@ -378,7 +385,13 @@ class LargeRun(LiveRun):
             self._notes.append(f"stall on {location}")
         for label, texts in (("logged", figures.warnings), ("retried", bulk.errors)):
             self._notes += [f"{label} ({times:,}): {text}" for text, times in texts.most_common(3)]
-        row = _ROW.format(
+        self._print("\n    ".join([self._row(seconds), *self._notes]))
+
+    def _row(self, seconds: float) -> str:
+        figures = self.system.figures
+        bulk = self._bulk
+        stall_s, _ = figures.stall
+        return _ROW.format(
             self.phase,
             f"{seconds:.1f}",
             f"{bulk.outage_s:.2f}",
@@ -389,7 +402,6 @@ class LargeRun(LiveRun):
             f"{figures.copies.total()} of {figures.transfers}",
             f"{self._stored_keys:,}",
         )
-        self._print("\n    ".join([row, *self._notes]))
 
     def _print(self, text: str) -> None:
         self._log(text)

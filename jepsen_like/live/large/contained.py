@@ -1,0 +1,268 @@
+"""The cgroup test: the large test with each node in its own cgroup, and with large requests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import operator
+import os
+import shutil
+import threading
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from itertools import count, islice
+from pathlib import Path
+from typing import Final
+
+from jepsen_like.live.large.cgroup import Cgroup, Usage
+from jepsen_like.live.large.cluster import GROUPS, LargeCluster
+from jepsen_like.live.large.run import MB, POLL_S, LargeRun, Scenario
+from jepsen_like.live.large.uses import CREATE_USER, USES, Command, Connection, Use, UseError, encode
+from jepsen_like.live.lasting_command import PROTECTED
+from jepsen_like.live.systems.raftcache_processes import format_address
+from raftcache.testing.launcher import ServerProcess
+from raftcache.testing.local_cluster import PYTHON, serve_command
+
+USE_STEPS: Final = ("single", "parallel", "copy")
+CGROUP_STEPS: Final = ("backup", "restart", "wipe", "connect", *USE_STEPS)
+MIN_MARGIN: Final = 0.03
+SAMPLE_S: Final = 0.02
+HEALTH_CHECK_S: Final = 5.0
+TLS_CONNECTIONS: Final = 1000
+_LINGERING_CLI: Final = """import signal
+from raftcache.cli import main
+try:
+    main()
+except SystemExit as exit:
+    print("exit status", exit.code or 0, flush=True)
+    signal.pause()"""
+"""Keeps its memory after the command, so that the command coincides with every peak."""
+_GET: Final = encode([("GET", f"{PROTECTED}page")])
+_ROW: Final = "{:<21}{:>7}{:>9}{:>8}{:>9}{:>6}{:>9}{:>8}{:>9}"
+
+
+class ContainedCluster(LargeCluster):
+    """Nodes without memory settings, whose ports accept both TLS and plaintext."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__(limit)
+        self.cgroups = {node: Cgroup(f"raftcache-{os.getpid()}-{node}") for node in self.nodes}
+        self.peak = Usage()
+        """The highest usage of any cgroup since this was last reset."""
+        self._helpers: list[ServerProcess] = []
+        self._stopped = threading.Event()
+
+    async def prepare(self) -> None:
+        for cgroup in self.cgroups.values():
+            cgroup.create(self.max_memory)
+        self._create_ca()
+        self.tls_context = self._context
+        self._context = None  # the other clients use plaintext
+        await super().prepare()
+        threading.Thread(target=self._sample, daemon=True).start()
+
+    def settings_for_test(self, node: str) -> dict[str, object]:
+        return {"tls_only": False}
+
+    def commands(self, node: str) -> Sequence[Sequence[str]]:
+        return [self.cgroups[node].command(serve_command(self.directory / f"{node}.toml"))]
+
+    def run_beside(self, node: str, name: str, *arguments: str) -> Path:
+        """Start Python in the cgroup of ``node``, and return the file with its output."""
+        config = {"RAFTCACHE_CONFIG": str(self.directory / f"{node}.toml")}
+        environment = {**os.environ, **self.environment(node), **config}
+        command = self.cgroups[node].command([*PYTHON, *arguments])
+        output = self.directory / f"{node}.{name}"
+        self._helpers = [each for each in self._helpers if each.poll() is None]
+        self._helpers.append(ServerProcess(command, output, environment, watches_stdin=False))
+        return output
+
+    def _sample(self) -> None:
+        """Runs in a thread, because large requests keep the event loop busy."""
+        while not self._stopped.wait(SAMPLE_S):
+            for node, cgroup in self.cgroups.items():
+                for pid in self.pids(node):
+                    with contextlib.suppress(OSError):
+                        usage = cgroup.measure(pid)
+                        self.peak = max(self.peak, usage)
+
+    async def stop(self) -> None:
+        self._stopped.set()
+        for helper in self._helpers:
+            helper.kill()
+            helper.wait()
+        await super().stop()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(10):
+                for cgroup in self.cgroups.values():
+                    while not cgroup.remove():  # noqa: ASYNC110  (Lua workers outlive their node)
+                        await asyncio.sleep(POLL_S)
+
+
+class ContainedRun(LargeRun):
+    system: ContainedCluster
+    header = _ROW.format(
+        "step", "time s", "payload", "margin", "peak MB", "node", "helpers", "kernel", "sockets"
+    )
+    linger_s = 0.0
+
+    def __init__(self, scenario: Scenario, directory: Path) -> None:
+        super().__init__(scenario, directory, ContainedCluster(scenario.size))
+        self._connections: dict[str, list[Connection]] = {}
+        self._new_keys = count(2**40)
+        self._failed_before = 0
+        self._highest = (0, "")
+
+    async def _inject(self) -> None:
+        try:
+            await super()._inject()
+        finally:
+            for node in [*self._connections]:
+                self._disconnect(node)
+        peak, step = self._highest
+        self._print(f"smallest margin: {1 - peak / self._scenario.size:.1%}, in {step}")
+
+    def _steps(self) -> dict[str, Callable[[], Awaitable[None]]]:
+        steps = super()._steps()
+        steps["connect"] = self._connect
+        for step in USE_STEPS:
+            for name in self._scenario.uses:
+                steps[f"{step} {name}"] = partial(self._use, step, name)
+        return steps
+
+    # -- steps
+
+    async def _fill(self) -> None:
+        system = self.system
+        self._background.append(self._tasks.create_task(self._check_health()))
+        await super()._fill()
+        await self._run([CREATE_USER])
+        for node in system.nodes:
+            url = f"--url=http://{format_address(system.address(node, 'http'))}"
+            output = system.run_beside(node, "status", "-c", _LINGERING_CLI, "status", url)
+            await self._until("raftcache status", partial(_has_exited, output))
+
+    async def _check_health(self) -> None:
+        while True:
+            for node in self.system.nodes:
+                self.system.run_beside(node, "ready", "-m", "raftcache", "ready")
+            await asyncio.sleep(HEALTH_CHECK_S)
+
+    async def _connect(self) -> None:
+        """Read 20 KB on each TLS connection of each node. The connections stay open."""
+
+        async def connect(node: str) -> None:
+            address = self.system.address(node, "resp")
+            connection = await Connection.open(address, ssl=self.system.tls_context)
+            self._connections.setdefault(node, []).append(connection)
+            await connection.exchange(_GET)
+
+        await self._run([("SET", f"{PROTECTED}page", os.urandom(20_000))])
+        for node in self.system.nodes:
+            await self._succeed(connect(node) for _ in range(TLS_CONNECTIONS))
+
+    async def _use(self, step: str, name: str) -> None:
+        system = self.system
+        leader, follower, last = await self._leader_first()
+        nodes = {"single": [leader], "parallel": system.nodes, "copy": [leader, follower]}[step]
+        uses = {node: USES[name](node) for node in nodes}
+        for use in uses.values():
+            if use is uses[leader] or use.keys != uses[leader].keys:
+                await self._run(use.setup)
+        requests = [
+            partial(self._send, node, use, encode(pipeline), len(pipeline))
+            for node, use in uses.items()
+            for pipeline in use.clients
+        ]
+        await self._refill()
+        if step == "copy":
+            await self._start_copy(last)
+        await self._succeed(send() for send in requests)
+        await self._catch_up(*system.nodes)
+        await self._run(("DEL", key) for key in set().union(*(x.keys for x in uses.values())))
+        await self._refill()
+        ping = encode([("PING",)])
+        await self._succeed(x.exchange(ping) for each in self._connections.values() for x in each)
+
+    async def _start_copy(self, node: str) -> None:
+        system = self.system
+
+        async def has_started() -> bool:
+            return system.figures.transfers > 0
+
+        self._disconnect(node)
+        async with self._stopped(node):
+            await asyncio.to_thread(shutil.rmtree, system.data_dir(node))
+        await self._until(f"a copy to {node}", has_started, POLL_S / 10)
+        if len(system.figures.copies) >= GROUPS:
+            self._fail("step incomplete", "the copy ended before the requests began")
+
+    async def _refill(self) -> None:
+        """Write new keys until every group evicts again."""
+        before = await self._per_group("evictions")
+        while not all(map(operator.gt, await self._per_group("evictions"), before)):
+            keys = islice(self._new_keys, 8 * self._values.pipeline_keys)
+            await self._bulk.write(keys, self._values)
+
+    # -- requests
+
+    async def _run(self, commands: Iterable[Command]) -> None:
+        async def run() -> None:
+            connection = await Connection.open(self.system.address(self._bulk.node, "resp"))
+            with contextlib.closing(connection):
+                await connection.run(commands)
+
+        await self._succeed([run()])
+
+    async def _send(self, node: str, use: Use, request: bytes, replies: int) -> None:
+        connection = await Connection.open(self.system.address(node, "resp"))
+        with contextlib.closing(connection):
+            found = use.count(await connection.exchange(request, replies))
+        if found != use.expected:
+            raise UseError(f"{node} returned {found}, not {use.expected}")
+
+    async def _succeed(self, requests: Iterable[Awaitable[object]]) -> None:
+        """Await ``requests`` concurrently, and report the failures."""
+        errors: Counter[str] = Counter()
+        for result in await asyncio.gather(*requests, return_exceptions=True):
+            if isinstance(result, UseError | OSError):
+                errors[str(result) or repr(result)] += 1
+            elif isinstance(result, BaseException):
+                raise result
+        for text, times in errors.most_common(3):
+            self._fail("request failed", f"({times:,}) {text}")
+
+    def _disconnect(self, node: str) -> None:
+        for connection in self._connections.pop(node, []):
+            connection.close()
+
+    # -- results
+
+    def _check(self, seconds: float, keys_before: int) -> None:
+        system = self.system
+        for node, cgroup in system.cgroups.items():
+            if cgroup.kills:
+                self._fail("killed for memory", f"a process in the cgroup of {node}")
+        if system.peak.total > (1 - MIN_MARGIN) * self._scenario.size:
+            self._fail("margin too small", f"below {MIN_MARGIN:.0%}")
+        for text, times in self._bulk.errors.most_common(3):
+            self._fail("steady write failed", f"({times:,}) {text}")
+        failed = self.measurements.total.failed - self._failed_before
+        self._failed_before += failed
+        # The workers also send requests to a node that is stopping or starting.
+        if failed and not self.phase.startswith(("restart", "wipe", "copy")):
+            self._fail("small request failed", f"{failed:,} times")
+
+    def _row(self, seconds: float) -> str:
+        peak = self.system.peak
+        self.system.peak = Usage()
+        self._highest = max(self._highest, (peak.total, self.phase))
+        limit = self._scenario.size
+        payload = self._stored_keys * self._values.mean_payload
+        shares = f"{payload / limit:.1%}", f"{1 - peak.total / limit:.1%}"
+        return _ROW.format(self.phase, f"{seconds:.1f}", *shares, *(f"{x / MB:.0f}" for x in peak))
+
+
+async def _has_exited(output: Path) -> bool:
+    return "exit status" in await asyncio.to_thread(output.read_text)
