@@ -10,17 +10,21 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
+resources:
+  limits:
+    # The size of each node. 1Gi holds about 600 MB of keys and values (docs/operate/sizing.md).
+    # Below 512Mi, large requests may not fit. To change it later, see docs/operate/kubernetes.md.
+    # To run without a limit, set this to null, and give the size as requests.memory.
+    memory: 1Gi
+  # The memory request defaults to the limit. The CPU request defaults to 250m per Gi of memory, from
+  # 250m to 1. Request 1 for a busy node of any size.
+  requests: {}
+
 # Node settings (see docs/reference/configuration.md), except those that the chart manages through
-# the values below. A change triggers a rolling restart.
+# its other values. A change triggers a rolling restart.
 settings:
-  max_memory: 256mb
   # Evicts the least recently used keys, except job queues, locks and sessions (docs/concepts/eviction.md).
   policy: cache-lru
-
-# By default, the memory request and limit follow from the settings (docs/operate/sizing.md), and the
-# CPU request is 250m per GB of max_memory, from 250m to 1. Request 1 for a busy node of any size.
-# Setting only requests.memory removes the memory limit.
-resources: {}
 
 bootstrap:
   # Run `raftcache bootstrap` in a Job during `helm install`. With tools that only run `helm
@@ -32,8 +36,8 @@ persistence:
   # replicas fails at once. If all pods restart together, run `raftcache bootstrap` again, or set
   # settings.fixed_membership.
   enabled: true
-  # Defaults to four times max_memory, plus 1Gi. Only the size at installation takes effect. To
-  # enlarge the volumes later, see docs/operate/kubernetes.md.
+  # Defaults to four times the memory limit. Only the size at installation takes effect. To enlarge
+  # the volumes later, see docs/operate/kubernetes.md.
   size: ""
   storageClass: ""
 
@@ -108,7 +112,7 @@ securityContext:
 
 # Must exceed recovery_grace plus shutdown_grace plus 5 seconds. Without persistence, a terminating
 # pod may have to transfer its data to other nodes, and recovery_grace defaults to this value minus
-# 20 seconds. Defaults to 120, plus 120 per GB of max_memory.
+# 20 seconds. Defaults to 60, plus 150 per Gi of the memory limit.
 terminationGracePeriodSeconds: null
 fullnameOverride: ""
 podAnnotations: {}

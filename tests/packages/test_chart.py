@@ -13,7 +13,6 @@ import pytest
 import yaml
 
 from raftcache.config import Settings
-from raftcache.config.memory import container_limit
 from tests.support.deploy.pods import Objects, Pods, emulated_pods, only
 from tests.support.paths import ROOT
 from tests.support.programs import from_conda_forge
@@ -117,32 +116,71 @@ def test_settings_change_restarts_pods_but_scaling_does_not() -> None:
     assert pod({"replicaCount": 5}) == pod({}) != pod({"settings": {"policy": "s3fifo"}})
 
 
+def node_container(objects: Objects) -> Any:
+    (container,) = only(objects, "StatefulSet")["spec"]["template"]["spec"]["containers"]
+    return container
+
+
+def max_memory_source(objects: Objects) -> Any:
+    variables = {each["name"]: each for each in node_container(objects)["env"]}
+    return variables.get("RAFTCACHE_MAX_MEMORY", {}).get("valueFrom")
+
+
+@pytest.mark.e2e
+def test_default_node_takes_its_limit_of_1_gb() -> None:
+    objects = render({})
+    assert node_container(objects)["resources"] == {
+        "limits": {"memory": "1Gi"},
+        "requests": {"memory": "1Gi", "cpu": "250m"},
+    }
+    assert max_memory_source(objects) == {"resourceFieldRef": {"resource": "limits.memory"}}
+    assert "max_memory" not in node_config(objects)
+
+
 @pytest.mark.e2e
 @pytest.mark.parametrize(
-    ("settings", "cpu", "disk", "grace_s"),
+    ("limit", "size", "cpu", "disk"),
     [
-        ({}, "250m", "2Gi", 120),
-        ({"max_memory": "1.5 GiB", "max_value_bytes": "32m"}, "375m", "7Gi", 240),
-        (
-            {"max_memory": 2**33, "max_memory_clients": "1gb", "max_work_bytes": "65536kb"},
-            "1000m",
-            "33Gi",
-            1080,
-        ),
+        ("256Mi", 2**28, "250m", "1Gi"),
+        ("512Mi", 2**29, "250m", "2Gi"),
+        ("1.5Gi", 3 * 2**29, "375m", "6Gi"),
+        ("1610612736000m", 3 * 2**29, "375m", "6Gi"),
+        ("512M", 512 * 10**6, "250m", "2Gi"),
+        ("2G", 2 * 10**9, "465m", "8Gi"),
+        ("3e9", 3 * 10**9, "698m", "12Gi"),
+        (2**33, 2**33, "1000m", "32Gi"),
+        ("1Ti", 2**40, "1000m", "4096Gi"),
     ],
 )
-def test_resources_follow_the_settings(settings: Any, cpu: str, disk: str, grace_s: int) -> None:
-    objects = render({"settings": settings})
-    node = Settings(**node_config(objects), node="cache-raftcache-0")
-    limit = container_limit(node.max_memory, node.max_memory_clients, node.work.size)
-    memory, spec = {"memory": f"{limit // 2**20}Mi"}, only(objects, "StatefulSet")["spec"]
-    pod = spec["template"]["spec"]
-    assert pod["containers"][0]["resources"] == {
-        "limits": memory,
-        "requests": memory | {"cpu": cpu},
+def test_resources_follow_the_memory_limit(limit: Any, size: int, cpu: str, disk: str) -> None:
+    objects = render({"resources": {"limits": {"memory": limit}}})
+    assert node_container(objects)["resources"] == {
+        "limits": {"memory": limit},
+        "requests": {"memory": limit, "cpu": cpu},
     }
-    assert pod["terminationGracePeriodSeconds"] == grace_s
+    spec = only(objects, "StatefulSet")["spec"]
     assert spec["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"] == disk
+    node = Settings(**node_config(objects), node="cache-raftcache-0", max_memory=size)
+    needed_s = node.recovery_grace + node.shutdown_grace + 5
+    assert needed_s < spec["template"]["spec"]["terminationGracePeriodSeconds"] < 4 * needed_s
+
+
+@pytest.mark.e2e
+def test_node_without_a_limit_takes_its_request() -> None:
+    objects = render({"resources": {"limits": {"memory": None}, "requests": {"memory": "4Gi"}}})
+    assert node_container(objects)["resources"] == {
+        "limits": {},
+        "requests": {"memory": "4Gi", "cpu": "1000m"},
+    }
+    assert max_memory_source(objects) == {"resourceFieldRef": {"resource": "requests.memory"}}
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("size", ["32mb", "1 GiB", 2**30])
+def test_max_memory_within_the_limit_is_kept(size: Any) -> None:
+    objects = render({"settings": {"max_memory": size}})
+    assert node_config(objects)["max_memory"] == str(size)
+    assert max_memory_source(objects) is None
 
 
 @pytest.mark.e2e
@@ -150,7 +188,7 @@ def test_explicit_resources_and_affinity_replace_the_defaults() -> None:
     limits, affinity = {"limits": {"cpu": "100m", "memory": "1Gi"}}, {"podAntiAffinity": {}}
     objects = render({"resources": limits, "affinity": affinity})
     pod = only(objects, "StatefulSet")["spec"]["template"]["spec"]
-    assert pod["containers"][0]["resources"] == limits | {"requests": {}}
+    assert pod["containers"][0]["resources"] == limits | {"requests": {"memory": "1Gi"}}
     assert pod["affinity"] == affinity
 
 
@@ -209,6 +247,10 @@ def test_longest_release_name_yields_valid_names() -> None:
     [
         ({"replicas": 5}, "replicas"),
         ({"settings": {"password": "x"}}, "settings.password is managed by the chart"),
+        ({"settings": {"max_memory": "1025mb"}}, "set only resources.limits.memory"),
+        ({"resources": {"limits": {"memory": "256M"}}}, "at least 256Mi"),
+        ({"resources": {"limits": {"memory": "2gb"}}}, "use a unit such as Mi or Gi"),
+        ({"resources": None}, "set resources.limits.memory"),
         ({"podLabels": {"app.kubernetes.io/name": "x"}}, "remove it from podLabels"),
         ({"tls": {"authClients": "yes"}}, "requires tls.enabled=true"),
         ({"backup": {"enabled": True}}, "exactly one of backup.url and backup.existingClaim"),

@@ -268,8 +268,8 @@ def add_memory_while_a_pod_is_down(release: Release) -> None:
         # Without a free volume, the pod stays pending.
         cluster.output("kubectl delete pvc data-raftcache-0 --wait=false")
         cluster.output("kubectl delete pod raftcache-0")
-        upgrading = pool.submit(release.follow, [upgrade])
-        poll(lambda: "2560Mi" in json.dumps(release.pods()), "the rollout has started")
+        upgrading = pool.submit(release.follow, [upgrade], "settings.max_memory=1gb")
+        poll(lambda: '"2Gi"' in json.dumps(release.pods()), "the rollout has started")
         release.await_rollout("waiting for raftcache-0")
         assert [release.uids().get(x) for x in (1, 2)] == [before[1], before[2]]
         assert not upgrading.done()
@@ -279,13 +279,13 @@ def add_memory_while_a_pod_is_down(release: Release) -> None:
     for number, pod in release.pods().items():
         assert 'max_memory = "1gb"' in pod["metadata"]["annotations"]["raftcache/config"]
         claim = cluster.get(f"pvc data-raftcache-{number}")
-        assert claim["spec"]["resources"]["requests"]["storage"] == "5Gi"
+        assert claim["spec"]["resources"]["requests"]["storage"] == "8Gi"
 
 
 def restart_all_pods(release: Release) -> None:
     release.follow(shell_examples(PAGE, "Restart all pods"), "settings.fixed_membership=true")
     (claim,) = release.cluster.get("statefulset raftcache")["spec"]["volumeClaimTemplates"]
-    assert claim["spec"]["resources"]["requests"]["storage"] == "5Gi"
+    assert claim["spec"]["resources"]["requests"]["storage"] == "8Gi"
     release.status()
 
 

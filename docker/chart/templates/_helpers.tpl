@@ -50,38 +50,59 @@ app.kubernetes.io/component: node
 {{- if has (.Values.settings.fixed_membership | toString | lower) (list "true" "yes" "on" "1") }}true{{ end }}
 {{- end }}
 
-{{/* Converts a size setting, such as 1.5gb or a number of bytes, to MB. Defaults to 256. */}}
+{{/* The field of the resources that gives a node's size: "limits", or "requests" without a memory limit. */}}
+{{- define "raftcache.memoryField" -}}
+{{- $resources := .Values.resources | default dict }}
+{{- if ($resources.limits).memory }}limits
+{{- else if ($resources.requests).memory }}requests
+{{- else }}{{ fail "set resources.limits.memory to the size of each node, such as 1Gi" }}
+{{- end }}
+{{- end }}
+
+{{/* A node's size in MB, from a Kubernetes quantity such as 1.5Gi, 2G, 2e9 or a number of bytes. */}}
 {{- define "raftcache.megabytes" -}}
-{{- $size := . | default "256mb" | toJson | lower }}
+{{- $field := include "raftcache.memoryField" . }}
+{{- $quantity := (get .Values.resources $field).memory | toJson | trimAll "\"" }}
+{{- $number := regexFind "^[0-9.]+([eE][+]?[0-9]+)?" $quantity }}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "m" 1e-3 }}
+{{- $unit := get $units (trimPrefix $number $quantity) }}
+{{- if not (and $number $unit) }}
+{{- fail (printf "resources.%s.memory is %s; use a unit such as Mi or Gi" $field $quantity) }}
+{{- end }}
+{{- $megabytes := divf (mulf $number $unit) 1048576 | floor | int }}
+{{- if lt $megabytes 256 }}
+{{- fail (printf "resources.%s.memory is %s; a node needs at least 256Mi, and 512Mi for large requests" $field $quantity) }}
+{{- end }}
+{{- $megabytes }}
+{{- end }}
+
+{{/* Rejects a settings.max_memory above the node's size. The units of a setting are always binary. */}}
+{{- define "raftcache.checkMaxMemory" -}}
+{{- $size := .Values.settings.max_memory | toJson | lower }}
 {{- $unit := get (dict "" 1 "k" 1024 "m" 1048576 "g" 1073741824 "t" 1099511627776) (regexFind "[kmgt]" $size) }}
-{{- divf (mulf (regexFind "[0-9.]+" $size) $unit) 1048576 | ceil | int }}
+{{- $megabytes := divf (mulf (regexFind "[0-9.]+" $size) $unit) 1048576 | floor | int }}
+{{- if gt $megabytes (include "raftcache.megabytes" . | int) }}
+{{- $field := include "raftcache.memoryField" . }}
+{{- fail (printf "settings.max_memory exceeds resources.%s.memory; remove it, and set only resources.%s.memory" $field $field) }}
+{{- end }}
 {{- end }}
 
-{{- define "raftcache.maxMemory" -}}
-{{ include "raftcache.megabytes" .Values.settings.max_memory }}
-{{- end }}
-
+{{/* Outlasts the default recovery_grace, which is 30 s per 192 MB of capacity. */}}
 {{- define "raftcache.gracePeriod" -}}
 {{- $given := .Values.terminationGracePeriodSeconds -}}
-{{ kindIs "invalid" $given | ternary (div (include "raftcache.maxMemory" .) 1024 | mul 120 | add 120) $given }}
+{{- $derived := div (include "raftcache.megabytes" . | mul 150) 1024 | add 60 -}}
+{{ kindIs "invalid" $given | ternary $derived $given }}
 {{- end }}
 
-{{/*
-A node's resources. The memory is container_limit in raftcache/config/memory.py. An explicit request
-or limit replaces the defaults for that resource, which could contradict it.
-*/}}
+{{/* A node's resources. A CPU limit replaces the default CPU request, which could exceed it. */}}
 {{- define "raftcache.resources" -}}
-{{- $settings := .Values.settings }}
-{{- $size := include "raftcache.maxMemory" . }}
-{{- $work := $settings.max_value_bytes | default "8mb" | include "raftcache.megabytes" | mul 16 | max (include "raftcache.megabytes" $settings.max_work_bytes) }}
-{{- $memory := add $size (div $size 4) (include "raftcache.megabytes" $settings.max_memory_clients) $work 100 668 | printf "%dMi" }}
-{{- $resources := merge (.Values.resources | default dict | deepCopy) (dict "requests" dict "limits" dict) }}
-{{- if not (or $resources.requests.memory $resources.limits.memory) }}
-{{- $_ := set $resources.requests "memory" $memory }}
-{{- $_ := set $resources.limits "memory" $memory }}
+{{- $megabytes := include "raftcache.megabytes" . }}
+{{- $resources := merge (deepCopy .Values.resources) (dict "requests" dict "limits" dict) }}
+{{- if not $resources.requests.memory }}
+{{- $_ := set $resources.requests "memory" $resources.limits.memory }}
 {{- end }}
 {{- if not (or (hasKey $resources.requests "cpu") $resources.limits.cpu) }}
-{{- $_ := set $resources.requests "cpu" (div (mul $size 250) 1024 | max 250 | min 1000 | printf "%dm") }}
+{{- $_ := set $resources.requests "cpu" (div (mul $megabytes 250) 1024 | max 250 | min 1000 | printf "%dm") }}
 {{- end }}
 {{- toYaml $resources }}
 {{- end }}

@@ -1,6 +1,6 @@
 {{- $host := printf "$(RAFTCACHE_NODE).%s" (include "raftcache.podDomain" .) }}
 {{- /* Kubernetes would reject a change to an immutable field only after Helm has applied other objects. */}}
-{{- $size := .Values.persistence.size | default (divf (include "raftcache.maxMemory" .) 256 | ceil | add1 | printf "%dGi") }}
+{{- $size := .Values.persistence.size | default (divf (include "raftcache.megabytes" .) 256 | ceil | int | printf "%dGi") }}
 {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
 {{- if deepEqual .spec.selector.matchLabels (include "raftcache.selectorLabels" $ | fromYaml) }}
 {{- if ne .metadata.name (include "raftcache.fullname" $) }}
@@ -84,6 +84,14 @@ spec:
                 fieldRef: { fieldPath: spec.nodeName }
             - name: RAFTCACHE_ZONE
               value: $(HOST_ZONE)/$(HOST_NAME)
+            {{- if hasKey .Values.settings "max_memory" }}
+            {{- include "raftcache.checkMaxMemory" . }}
+            {{- else }}
+            # Some container runtimes hide the cgroup's limit from the node.
+            - name: RAFTCACHE_MAX_MEMORY
+              valueFrom:
+                resourceFieldRef: { resource: {{ include "raftcache.memoryField" . }}.memory }
+            {{- end }}
           ports:
             - { name: peer, containerPort: 7000 }
             - { name: http, containerPort: 8000 }

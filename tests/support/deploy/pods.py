@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from raftcache.common.units import parse_size
 from tests.support.deploy.image import image_environment
 from tests.support.deploy.namespaces import NamespaceNetwork, network
 from tests.support.paths import ROOT
@@ -102,7 +103,10 @@ class Pods:
         found = image_environment()
         found |= {"PATH": f"{self.directory}/bin:{os.defpath}", "PYTHONPATH": str(ROOT)}
         for each in container["env"]:
-            if "valueFrom" in each:
+            if "resourceFieldRef" in each.get("valueFrom", {}):
+                kind, resource = each["valueFrom"]["resourceFieldRef"]["resource"].split(".")
+                found[each["name"]] = str(parse_size(container["resources"][kind][resource] + "B"))
+            elif "valueFrom" in each:
                 field = each["valueFrom"]["fieldRef"]["fieldPath"]
                 # labels are not emulated
                 found[each["name"]] = {"metadata.name": pod, "spec.nodeName": "host"}.get(field, "")
