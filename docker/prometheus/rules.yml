@@ -83,13 +83,14 @@ groups:
           summary: "Group {{ $labels.group }} evicts more keys in 5 minutes than it holds"
           description: "Keys may be evicted before they are read again. If the hit rate is too low, raise max_memory or add nodes."
 
+      # A healthy full node is close to its limit, so a lower threshold would always fire.
       - alert: RaftcacheMemoryAboveBound
         expr: process_resident_memory_bytes > (raftcache_memory_resident_bound_bytes > 0)
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Node {{ $labels.instance }} uses more memory than its settings account for"
-          description: "The process may be killed if it has a memory limit. Check for very large commands and scripts."
+          summary: "Node {{ $labels.instance }} exceeds its memory limit"
+          description: "The host may run out of memory and kill the process. Check for very large commands and scripts."
 
       - alert: RaftcacheReplicaStopped
         expr: raftcache_cluster_stopped_replicas > 0

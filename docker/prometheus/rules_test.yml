@@ -99,13 +99,13 @@ tests:
       - { eval_time: 20m, alertname: RaftcacheWritesRejected }
       - { eval_time: 25m, alertname: RaftcacheHighEvictionRate }
 
-  - name: the cache is far too small, and one node exceeds its memory bound
+  - name: the cache is far too small, and one of two full nodes exceeds its memory limit
     interval: 1m
     input_series:
       - { series: 'raftcache_group_evictions_total{instance="n1", group="0"}', values: "0+1000x30" }
       - { series: 'raftcache_group_keys{instance="n1", group="0"}', values: "1000x30" }
       - { series: 'process_resident_memory_bytes{instance="n1"}', values: "90 110x29" }
-      - { series: 'process_resident_memory_bytes{instance="n2"}', values: "90x30" }
+      - { series: 'process_resident_memory_bytes{instance="n2"}', values: "98x30" }
       - { series: 'raftcache_memory_resident_bound_bytes{instance="n1"}', values: "100x30" }
       - { series: 'raftcache_memory_resident_bound_bytes{instance="n2"}', values: "100x30" }
     alert_rule_test:
@@ -123,8 +123,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: n1 }
             exp_annotations:
-              summary: "Node n1 uses more memory than its settings account for"
-              description: "The process may be killed if it has a memory limit. Check for very large commands and scripts."
+              summary: "Node n1 exceeds its memory limit"
+              description: "The host may run out of memory and kill the process. Check for very large commands and scripts."
 
   - name: max_memory differs on one node
     interval: 1m

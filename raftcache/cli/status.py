@@ -276,7 +276,7 @@ def _member_problems(
             and 0 < view["memory"]["resident_bound_bytes"] < view["memory"]["resident_bytes"]
         ):
             yield (
-                f"[yellow]{name} exceeds its memory bound[/yellow]: {_format_resident(view)}."
+                f"[yellow]{name} exceeds its memory limit[/yellow]: {_format_resident(view)}."
                 " Check for very large commands and scripts."
             )
         if view is not None and (pending := view["pending_settings"]):
@@ -334,9 +334,14 @@ def memory_notes(memory: ClusterView, nodes: Mapping[str, ClusterView | None]) -
         sum(each[field] for each in groups)
         for field in ("recent_evictions", "recent_rejected_writes")
     )
-    return [
+    summary = (
         f"Fullest node: {fullest['node']}, at {format_percent(_used_bytes(fullest), capacity)} of"
-        f" its {format_bytes(capacity)} capacity ({format_bytes(pinned)} cannot be evicted).",
+        f" its {format_bytes(capacity)} capacity ({format_bytes(pinned)} cannot be evicted)."
+    )
+    if limit := fullest["memory"]["resident_bound_bytes"]:
+        summary += f" Its memory limit is {format_bytes(limit)}."
+    return [
+        summary,
         f"Last minute: {pluralize(evicted, 'key')} evicted, {pluralize(rejected, 'write')} rejected"
         " for lack of memory.",
     ]
@@ -425,16 +430,15 @@ def new_table(title: str, left: Sequence[str], right: Sequence[str]) -> Table:
 def members_table(
     queried: ClusterView, nodes: Mapping[str, ClusterView | None], *, wide: bool = True
 ) -> Table:
-    """Build the table of members. Only a ``wide`` table has the capacity and resident memory."""
+    """Build the table of members. Only a ``wide`` table has the capacity and the limit."""
     from rich.markup import escape
 
     detail_columns = (
         ["zone", "release"] if any(x["zone"] for x in queried["members"]) else ["release"]
     )
     left = ("member", "http", "state", *detail_columns, "leader of")
-    table = new_table(
-        "Members", left, ("replicas", "keys", "memory", *(["resident"] if wide else ()))
-    )
+    memory_columns = ("data", "capacity", "resident", "limit") if wide else ("data",)
+    table = new_table("Members", left, ("replicas", "keys", *memory_columns))
     for member in queried["members"]:
         name = member["id"]
         view, http = nodes[name], escape(member["http"])
@@ -449,7 +453,13 @@ def members_table(
         if view is None:
             table.add_row(name, http, state, *details, leads)
             continue
-        hosted, used = _hosted(view), format_bytes(_used_bytes(view))
+        hosted = _hosted(view)
+        sizes = {
+            "data": format_bytes(_used_bytes(view)),
+            "capacity": format_bytes(view["capacity_bytes"]),
+            "resident": _format_if_known(view["memory"]["resident_bytes"]),
+            "limit": _format_if_known(view["memory"]["resident_bound_bytes"]),
+        }
         table.add_row(
             name,
             http,
@@ -458,18 +468,18 @@ def members_table(
             leads or "-",
             str(len(hosted)),
             f"{sum(group['entries'] for group in hosted):,}",
-            *(
-                (f"{used} of {format_bytes(view['capacity_bytes'])}", _format_resident(view))
-                if wide
-                else (used,)
-            ),
+            *(sizes[column] for column in memory_columns),
         )
     return table
 
 
 def _format_resident(view: ClusterView) -> str:
     size, bound = view["memory"]["resident_bytes"], view["memory"]["resident_bound_bytes"]
-    return f"{format_bytes(size)} of {format_bytes(bound)}" if size else "-"
+    return f"{format_bytes(size)} of {format_bytes(bound)}"
+
+
+def _format_if_known(size: int) -> str:
+    return format_bytes(size) if size else "-"
 
 
 def _format_state(view: ClusterView | None) -> str:

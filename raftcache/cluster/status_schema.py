@@ -205,7 +205,8 @@ class MemoryStatus(msgspec.Struct, frozen=True):
     resident_bytes: int = 0
     """Resident memory of the node's process in bytes, or 0 if unknown."""
     resident_bound_bytes: int = 0
-    """The bound on ``resident_bytes`` that follows from the node's settings, or 0 if unknown."""
+    """The node's memory limit in bytes, or 0 if unknown. It is ``max_memory``, or what the node
+    needs if that is below 512 MB."""
 
 
 class SplitStatus(msgspec.Struct, frozen=True):
@@ -353,7 +354,7 @@ class NodeOverview(msgspec.Struct, frozen=True):
     resident_bytes: int = 0
     """Resident memory of the node's process, in bytes."""
     resident_bound_bytes: int = 0
-    """The bound on ``resident_bytes`` that follows from the node's settings."""
+    """The node's memory limit, in bytes."""
 
 
 class GroupOverview(msgspec.Struct, frozen=True):

@@ -529,7 +529,7 @@ def _memory_metrics(status: ClusterStatus) -> Iterable[Metric]:
     )
     yield _Gauge(
         "raftcache_memory_resident_bound_bytes",
-        "Upper bound on `process_resident_memory_bytes`, derived from this node's settings.",
+        "Memory limit of this node: `max_memory`, or what the node needs if that is below 512 MB.",
         value=memory.resident_bound_bytes,
     )
     yield _Gauge(

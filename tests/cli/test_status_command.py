@@ -219,6 +219,18 @@ def test_status_reports_a_full_node_as_full(capsys: pytest.CaptureFixture[str]) 
     assert output.count("%") == 1
 
 
+def test_status_shows_data_capacity_and_limit(capsys: pytest.CaptureFixture[str]) -> None:
+    groups = [replica(0, "n1", bytes=1500 * 2**20)]
+    view = view_of("n1", ["n1"], "n1", groups=groups, capacity_bytes=1600 * 2**20)
+    view["memory"] |= {"resident_bytes": 1950 * 2**20, "resident_bound_bytes": 2**31}
+    print_status(view, {"n1": view}, {})
+    output = " ".join(capsys.readouterr().out.split())
+    assert "DATA CAPACITY RESIDENT LIMIT" in output
+    assert "1.5 GB 1.6 GB 1.9 GB 2.0 GB" in output
+    assert "Its memory limit is 2.0 GB." in output
+    assert "exceeds" not in output
+
+
 @pytest.mark.parametrize("columns", [None, 80, 140])
 def test_status_truncates_nothing_with_long_host_names(
     columns: int | None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -261,7 +273,7 @@ def test_status_fails_if_any_node_reports_memory_alarm(
     output = " ".join(capsys.readouterr().out.split())
     assert "Low memory: Group 0 is nearly full." in output
     assert "Last minute: 2 keys evicted, 0 writes rejected" in output
-    assert "n2 exceeds its memory bound: 2.0 KB of 1.0 KB" in output
+    assert "n2 exceeds its memory limit: 2.0 KB of 1.0 KB" in output
     other["memory"]["groups"][0]["recent_rejected_writes"] = 1
     print_status(view, {"n1": view, "n2": other}, {})
     output = capsys.readouterr().out

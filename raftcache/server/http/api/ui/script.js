@@ -259,12 +259,12 @@ function renderNodes({node: localId, nodes, groups}) {
       : ledGroups.length > 6 ? `leads ${ledGroups.length} groups`
       : `leads group${ledGroups.length > 1 ? "s" : ""} ${formatList(ledGroups)}`);
     setField("resident", !up || !node.resident_bytes ? ""
-      : `process uses ${formatUsage(node.resident_bytes, node.resident_bound_bytes)}`);
+      : `process: ${formatUsage(node.resident_bytes, node.resident_bound_bytes)} limit`);
     cells.get(node.id + " resident").className =
       node.resident_bytes > node.resident_bound_bytes ? "degraded" : "";
     setField("memory", !up ? ""
       : !groups.some(group => group.replicas.includes(node.id)) ? "no replicas"
-      : `data uses ${formatUsage(node.bytes, node.capacity_bytes)}`);
+      : `data: ${formatUsage(node.bytes, node.capacity_bytes)} capacity`);
     cells.get(node.id + " bar").parentNode.hidden = !up;
     cells.get(node.id + " bar").style.width = 100 * node.bytes / (node.capacity_bytes || 1) + "%";
   }
