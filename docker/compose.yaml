@@ -12,8 +12,8 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # Derived from RAFTCACHE_MAX_MEMORY below (docs/operate/sizing.md).
-  mem_limit: 1600m
+  # A node sizes itself to this limit, which should be at least 512m (docs/operate/sizing.md).
+  mem_limit: 512m
   restart: unless-stopped
   # Must exceed recovery_grace plus shutdown_grace.
   stop_grace_period: 45s
@@ -34,7 +34,6 @@ x-environment: &environment
     n5=n5.peers:7000/n5.localhost:${RAFTCACHE_HTTP_PORTS:-800}5/n5:6379
   RAFTCACHE_GROUPS: ${RAFTCACHE_GROUPS:-4}
   RAFTCACHE_REPLICATION: ${RAFTCACHE_REPLICATION:-3}
-  RAFTCACHE_MAX_MEMORY: 256mb
   RAFTCACHE_NO_EVICT_PREFIXES: "demo:"
   # Peer traffic uses the internal "peers" network. Set your own secret if untrusted containers can
   # join that network.

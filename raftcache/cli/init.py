@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import math
 import os
 import re
 import secrets
@@ -108,11 +109,15 @@ class ClusterLayout:
         return found | {"tls_auth_clients": "no"}
 
     def unit(self) -> str:
-        """Return the systemd unit, with a memory limit that suits ``max_memory``."""
-        from raftcache.common.units import parse_size
+        """Return the systemd unit, with the memory limit that bounds each node.
 
-        limit = parse_size(self.max_memory)
-        return re.sub(r"(?m)^#MemoryMax=.*", f"MemoryMax={limit // 1024**2}M", UNIT.read_text())
+        ``node.toml`` repeats it, so that a node that is started by hand keeps its capacity.
+        """
+        from raftcache.common.units import parse_size
+        from raftcache.config.memory import MB, MIN_BOUND_BYTES
+
+        limit_mb = math.ceil(max(parse_size(self.max_memory), MIN_BOUND_BYTES) / MB)
+        return re.sub(r"(?m)^#MemoryMax=.*", f"MemoryMax={limit_mb}M", UNIT.read_text())
 
     def check(self) -> None:
         """Validate the settings of every node. Raise ``CommandError`` if any are invalid."""
@@ -335,8 +340,13 @@ def init(
         ),
     ] = None,
     max_memory: Annotated[
-        str, typer.Option(metavar="SIZE", help="Memory per node for cache entries and the log.")
-    ] = "256mb",
+        str,
+        typer.Option(
+            metavar="SIZE",
+            help="Total memory of each node. It is also the limit of the node's systemd service,"
+            " which gets at least 512mb.",
+        ),
+    ] = "512mb",
     ports: Annotated[
         str,
         typer.Option("--ports", metavar="PORTS", help="Peer, HTTP, Redis and memcached ports."),
