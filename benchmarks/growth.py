@@ -29,6 +29,7 @@ import uvloop
 from measuring import machine
 from measuring.stats import format_number, text_table
 
+from raftcache.config.memory import MAX_POOL_BYTES, MB, resident_bound
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
 from raftcache.tools.loadgen.load import fill, parse_address
 from raftcache.tools.loadgen.protocols import DIALECTS, resp_request
@@ -185,8 +186,9 @@ def main() -> int:
     overhead_factor = (
         1.2 + 150 / args.value_bytes
     )  # Allow for uneven groups and per-entry overhead.
+    capacity = int(args.megabytes * overhead_factor) * MB
     settings = {
-        "max_memory": f"{int(args.megabytes * overhead_factor) + 128}mb",
+        "max_memory": resident_bound(capacity, MAX_POOL_BYTES),
         "leader_placement": "spread",
     }
     with tempfile.TemporaryDirectory(prefix="raftcache-growth-") as directory:

@@ -1,6 +1,6 @@
 """Measure capacity and throughput while one cluster grows from 3 to 6 to 12 nodes.
 
-    python benchmarks/scale_out.py [--quota 0.12] [--max-memory 64mb]
+    python benchmarks/scale_out.py [--quota 0.12] [--max-memory 128mb]
 
 Every node has the same memory and CPU quota, so that one machine can stand in for many. Clients
 that route send writes to a group's leader and reads to its replicas, as the Python client does.
@@ -25,6 +25,7 @@ from measuring.stats import BenchmarkError, RunResult, Runs, interleave, print_t
 
 from raftcache.cluster.slots import SlotMap
 from raftcache.common.units import parse_size
+from raftcache.config.memory import capacity_bytes
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
 from raftcache.tools.loadgen.load import fill, parse_address
 from raftcache.tools.loadgen.protocols import DIALECTS, http_message
@@ -61,7 +62,7 @@ def grow(cluster: LocalCluster, nodes: int) -> None:
 def count_keys_held(cluster: LocalCluster, max_memory: int) -> int:
     """Write more than fits, followed by ``KEYS``, and return how many keys remain."""
     addresses = [parse_address(each) for each in cluster.resp]
-    count = len(addresses) * max_memory // 3 // FILLER_BYTES
+    count = len(addresses) * capacity_bytes(max_memory) // 2 // FILLER_BYTES
     uvloop.run(fill(DIALECTS["resp"], addresses, Workload("get", count, FILLER_BYTES)))
     with redis.Redis(*addresses[0]) as client:
         held = client.dbsize()
@@ -94,7 +95,7 @@ def run_load(
 def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--quota", type=float, default=0.12, help="cores per node")
-    parser.add_argument("--max-memory", default="64mb")
+    parser.add_argument("--max-memory", default="128mb")
     parser.add_argument("--seconds", type=float, default=4, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=3)
     return parser

@@ -203,7 +203,7 @@ _TEXTS = {
         {bytes:,}-byte values."""),
     "memory": ("Bytes per key", """One replica stores {megabytes} MB of each kind of value, once.
         Keys have 16 bytes. A number without a unit counts the elements, which have 10 bytes.
-        *Resident* is the growth of the process, *charged* is what counts toward `max_memory`, and
+        *Resident* is the growth of the process, *charged* is what counts toward the capacity, and
         *Valkey* is the growth of its `used_memory`. The Raft log is
         [not included](../operate/sizing.md#memory)."""),
 }  # fmt: skip

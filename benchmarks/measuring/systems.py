@@ -25,8 +25,8 @@ from .delay import delayed
 from .stats import BenchmarkError
 
 START_TIMEOUT_S = 30.0
-DEFAULTS = ClusterSpec(port=0, settings={"groups": None})
-"""The settings of ``raftcache serve``. ``LocalCluster`` would otherwise set the demo's groups."""
+DEFAULTS = ClusterSpec(port=0, settings={"groups": None, "max_memory": "512mb"})
+"""The settings of ``raftcache serve`` without a cgroup, in place of those of the demo."""
 NEAR_CACHE = dataclasses.replace(
     DEFAULTS, settings={**DEFAULTS.settings, "near_cache_prefixes": NEAR_CACHE_PREFIX}
 )

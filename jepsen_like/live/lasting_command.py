@@ -44,6 +44,7 @@ from jepsen_like.workloads.counters import CounterClient, WrongReplyError
 from raftcache.client import Unavailable
 from raftcache.cluster.slots import SlotMap
 from raftcache.common.units import format_size, parse_size
+from raftcache.config.memory import capacity_bytes
 from raftcache.tools.errors import UsageError
 
 FAULTS: Final = {
@@ -58,7 +59,7 @@ FAULTS: Final = {
     "full-disk": 3,
 }
 """The number of nodes for each fault. With 4 and 6, the survivors must evict to add replicas."""
-SIZE, SOAK_SIZE = 64 * 2**20, 256 * 2**20
+SIZE, SOAK_SIZE = 128 * 2**20, 512 * 2**20
 """The default ``max_memory``. That of a soak test is also the nodes' default."""
 ZONES: Final = 3
 DELAY_S: Final = 0.2
@@ -121,7 +122,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"minimum duration of a fault (default: 30), or of --soak (default: {SOAK_S:g})",
     )
     parser.add_argument(
-        "--size", type=parse_size, help="max_memory of each node (default: 64mb, 256mb with --soak)"
+        "--size",
+        type=parse_size,
+        help="max_memory of each node (default: 128mb, 512mb with --soak)",
     )
     parser.add_argument(
         "--rate", type=int, default=60, help="checked requests per second (default: 60)"
@@ -216,7 +219,7 @@ class FullCluster(RaftcacheSystem):
             raise StartError("mounting a tmpfs requires root")
         self.fault, self._overrides = fault, arguments.settings
         self._seconds, self._max_memory = seconds, format_size(size)
-        self.scale = math.ceil(size / SOAK_SIZE)
+        self.scale = math.ceil(capacity_bytes(size) / capacity_bytes(SOAK_SIZE))
         """Factor for ``WAIT_LIMIT_S`` and for the writes that replace the cache's contents."""
         self.zones = {node: f"z{i % ZONES}" for i, node in enumerate(self.machines)}
 

@@ -88,8 +88,8 @@ MaxMemoryOption = Annotated[
     str | None,
     typer.Option(
         metavar="SIZE",
-        help="Memory per node for cache entries and the log.",
-        show_default="256mb",
+        help="Total memory of each node.",
+        show_default="512mb, or less in a small container",
     ),
 ]
 PolicyOption = Annotated[

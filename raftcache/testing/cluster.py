@@ -71,7 +71,8 @@ class Cluster:
             exit.
         tls: Whether the client ports use TLS, with a new CA in the subdirectory ``certs``.
         **settings: Settings for every node, such as ``max_memory="64mb"``. See
-            docs/reference/configuration.md.
+            docs/reference/configuration.md. ``max_memory`` defaults to 512 MB, or to a share of
+            a container that is too small for that.
 
     Attributes:
         redis_url: Redis URL of the load balancer, including the password if one is set.

@@ -26,7 +26,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftcache.config import Settings
+from raftcache.config.memory import MB, MIN_BOUND_BYTES
 from raftcache.config.tuning import Tuning
+from raftcache.runtime.process import cgroup_limit_bytes
 from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
@@ -98,7 +100,10 @@ class ClusterSpec:
     directory: Path | None = None
     memory: bool = False
     settings: Mapping[str, object] = field(default_factory=dict)
-    """Additional settings for every node. A value of None leaves the setting unset."""
+    """Additional settings for every node. A value of None leaves the setting unset.
+
+    ``max_memory`` defaults to ``memory_share``.
+    """
     environment: dict[str, str] = field(default_factory=dict)
     """Environment variables for the nodes, in addition to those of this process."""
     peer_address: Callable[[str, str, str], str] = lambda node, other, address: address
@@ -220,6 +225,7 @@ class LocalCluster:
         self._settings = {
             **({"memory": True} if self.memory else {}),
             "groups": groups,
+            "max_memory": f"{memory_share(count) // MB}mb",
             "secret": secrets.token_urlsafe(32),
             **self._make_certificates(),
             **self._inherited_settings(),
@@ -515,6 +521,17 @@ class LocalCluster:
             node.process.kill()
         for node in self.nodes:
             node.process.wait()
+
+
+def memory_share(nodes: int) -> int:
+    """Return the ``max_memory`` for each of ``nodes`` nodes that share this process's cgroup.
+
+    By default, each would take the cgroup's whole limit. One share is left for their clients.
+    """
+    limit = cgroup_limit_bytes()
+    if limit is None:
+        return MIN_BOUND_BYTES
+    return min(limit // (nodes + 1), MIN_BOUND_BYTES)
 
 
 def _leaders(status: Mapping[str, Any]) -> tuple[str | None, ...]:

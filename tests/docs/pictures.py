@@ -97,7 +97,7 @@ def violation(directory: Path) -> bytes:
 
 def failover(directory: Path) -> bytes:
     """Kill a node of a cluster under load, and return a screenshot of ``/ui`` in PNG format."""
-    spec = ClusterSpec(port=0, settings={"max_memory": "64MB"})
+    spec = ClusterSpec(port=0, settings={"max_memory": "128MB"})
     with LocalCluster(spec) as cluster, ExitStack() as stack:
         cluster.wait_until_ready()
         (port,), rng = free_ports(1), random.Random(1)

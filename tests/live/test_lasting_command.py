@@ -36,7 +36,7 @@ def test_full_cluster_serves_during_lasting_fault(fault: str, reads: str) -> Non
 
 def test_short_soak_serves_pooled_clients(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "jepsen_like", "lasting", "--soak", "--seconds", "120"]
-    command += ["--size", "64mb", "--setting", "reads=lease"]
+    command += ["--size", "128mb", "--setting", "reads=lease"]
     environment = os.environ | {"TMPDIR": str(tmp_path)}
     result = subprocess.run(command, capture_output=True, text=True, env=environment)
     assert result.returncode == 0, result.stdout + result.stderr

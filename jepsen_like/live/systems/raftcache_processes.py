@@ -57,8 +57,10 @@ from raftcache.testing.local_cluster import serve_command, settings_toml, write_
 from raftcache.tools.ca import CaDirectory
 
 STATUS_TIMEOUT_S: Final = 0.5
+MAX_MEMORY: Final = "512mb"
+"""The nodes share a cgroup, whose whole limit each would take by default."""
 SMALL_MEMORY: Final = {
-    "max_memory": "52mb",
+    "max_memory": "96mb",
     "no_evict_prefixes": KeyKind.PROTECTED.prefix,
 }
 """Settings for eviction tests, in which about 1,000 large values fill one group.
@@ -169,6 +171,7 @@ class RaftcacheSystem(ProcessSystem):
         del node
         return {
             "default_timeout": TIMEOUT,
+            "max_memory": MAX_MEMORY,
             **(SMALL_MEMORY if self._small_memory else {}),
             **self._extra_settings,
         }
