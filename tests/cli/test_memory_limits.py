@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import structlog.testing
 import yaml
 
 from raftcache.cli import serve
-from raftcache.cli.init import UNIT, ClusterLayout
+from raftcache.cli.init import ClusterLayout
 from raftcache.common.units import parse_size
 from raftcache.config import SettingsError, load
-from raftcache.config.limits import Limits
 from raftcache.config.memory import (
     MIN_BOUND_BYTES,
     MIN_CAPACITY_BYTES,
@@ -22,17 +23,12 @@ from raftcache.config.memory import (
     resident_bound,
 )
 from raftcache.runtime import process
+from raftcache.testing import local_cluster
+from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.paths import ROOT
 
 MB = 1024**2
 NODE = {"node": "n1", "members": "n1=127.0.0.1:7001/127.0.0.1:8001", "memory": True}
-
-
-def limit_mb(max_memory: str) -> int:
-    return (
-        container_limit(parse_size(max_memory), Limits().max_memory_clients, Limits().work.size)
-        // MB
-    )
 
 
 def test_capacity_never_falls_and_fits_its_bound() -> None:
@@ -71,20 +67,38 @@ def test_pool_that_leaves_no_capacity_is_rejected_with_a_working_remedy() -> Non
     assert load(values | {"max_memory": advice}).capacity_bytes >= MIN_CAPACITY_BYTES
 
 
-def test_compose_memory_follows_the_formula() -> None:
+def test_compose_nodes_take_their_size_from_a_limit_that_is_a_bound() -> None:
     services = yaml.safe_load((ROOT / "docker/compose.yaml").read_text())["services"].values()
-    nodes = [each for each in services if "RAFTCACHE_MAX_MEMORY" in each.get("environment", {})]
+    nodes = [each for each in services if "RAFTCACHE_MEMBERS" in each.get("environment", {})]
     assert len(nodes) >= 5
     for node in nodes:
-        assert "RAFTCACHE_MAX_MEMORY_CLIENTS" not in node["environment"]
-        assert node["mem_limit"] == f"{limit_mb(node['environment']['RAFTCACHE_MAX_MEMORY'])}m"
+        assert "RAFTCACHE_MAX_MEMORY" not in node["environment"]
+        assert parse_size(node["mem_limit"]) >= MIN_BOUND_BYTES
 
 
-@pytest.mark.parametrize("size", ["256mb", "2gb"])
-def test_init_unit_memory_follows_the_formula(size: str) -> None:
+@pytest.mark.parametrize(
+    ("size", "limit"), [("64mb", "512M"), ("2gb", "2048M"), ("1000000000", "954M")]
+)
+def test_init_unit_limit_is_max_memory_or_the_lowest_bound(size: str, limit: str) -> None:
     unit = ClusterLayout(Path(), (), False, (), size).unit()
-    assert re.findall(r"(?m)^MemoryMax=(.*)", unit) == [f"{limit_mb(size)}M"]
-    assert f"#MemoryMax={limit_mb('256mb')}M\n" in UNIT.read_text()
+    assert re.findall(r"(?m)^MemoryMax=(.*)", unit) == [limit]
+
+
+@pytest.mark.parametrize(
+    ("limit_mb", "nodes", "share_mb"),
+    [(None, 3, 512), (8192, 3, 512), (2048, 3, 512), (2048, 7, 256), (1024, 3, 256)],
+)
+def test_local_cluster_gives_each_node_its_share(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, limit_mb: int | None, nodes: int, share_mb: int
+) -> None:
+    monkeypatch.delenv("RAFTCACHE_MAX_MEMORY", raising=False)
+    monkeypatch.setattr(local_cluster, "cgroup_limit_bytes", lambda: limit_mb and limit_mb * MB)
+    monkeypatch.setattr(local_cluster, "ServerProcess", Mock())
+    cluster = LocalCluster(ClusterSpec(nodes, port=0, directory=tmp_path))
+    cluster.start()
+    cluster.add_node()
+    for config in (cluster.shared_config, *(node.config for node in cluster.nodes)):
+        assert tomllib.loads(config.read_text())["max_memory"] == f"{share_mb}mb"
 
 
 @pytest.mark.parametrize(
