@@ -80,7 +80,8 @@ def test_docker_guide_documents_every_compose_variable() -> None:
 def test_docker_guide_environment_file_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     (block,) = blocks(GUIDE, "ini")
     variables = dict(line.split("=", 1) for line in block.text.splitlines())
-    settings = load_settings(variables, monkeypatch)
+    (limit,) = re.findall(r"--memory (\w+)", read(GUIDE))
+    settings = load_settings(variables | {"RAFTCACHE_MAX_MEMORY": limit}, monkeypatch)
     assert settings.member_ids == ("n1", "n2", "n3")
     assert settings.me.peer == "10.0.0.1:7000"
     (stop_timeout_s,) = re.findall(r"--stop-timeout (\d+)", read(GUIDE))

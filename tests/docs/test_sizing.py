@@ -1,15 +1,15 @@
-"""Tests the arithmetic of the sizing guide against the code and the guide's measurements."""
+"""Tests the figures of the sizing guide against the code."""
 
 from __future__ import annotations
 
 from raftcache.cluster.control.splitter import automatic_target
 from raftcache.common.units import parse_size
 from raftcache.config import memory
-from raftcache.config.limits import Limits
 from tests.support.docs.pages import read
 
 MB, GB = 1024**2, 1024**3
-DEFAULTS = Limits().max_memory_clients, Limits().work.size
+PAYLOAD_SHARES = (0.94, 70 / 178)
+"""The part of the capacity that is payload, with mixed and with small values."""
 
 
 def table(start: str) -> list[list[str]]:
@@ -20,40 +20,51 @@ def table(start: str) -> list[list[str]]:
     return [line.strip("| ").split(" | ") for line in text.splitlines() if "---" not in line]
 
 
-def number(cell: str) -> float:
-    return float(cell.split()[0])
+def megabytes(size: int) -> str:
+    return f"{size // MB:,} MB"
 
 
-def measured(name: str) -> list[str]:
-    return next(row[1:] for row in table("Per GB") if row[0].startswith(name))
+def test_guide_starts_with_the_table_of_containers() -> None:
+    text = read("docs/operate/sizing.md")
+    assert text.index("|") == text.index("| Container") < text.index("\n## ")
 
 
-def test_machine_table_follows_the_rules_and_measurements() -> None:
-    for ram, cores, nodes, setting, *found in table("Memory")[1:]:
-        size, count = parse_size(setting.strip("`")), int(nodes)
-        part = (parse_size(ram) - max(GB, parse_size(ram) / 16)) / count
-        assert count <= int(cores)
-        assert memory.container_limit(size, *DEFAULTS) <= part
-        assert 0 <= 0.8 * part - GB - size < GB / 2
+def test_container_table_follows_the_division_of_memory() -> None:
+    for container, *found in table("Container")[1:]:
+        size = parse_size(container)
+        capacity = memory.capacity_bytes(size)
+        payloads = [share * capacity for share in PAYLOAD_SHARES]
         assert found == [
-            *(f"{count * size / GB * number(x):.1f} GB" for x in measured("Payload")),
-            f"{4 * count * size / GB:.0f} GB",
-            f"{size / GB * number(measured('Restart')[0]):.0f} s",
+            megabytes(capacity),
+            *(f"{payload / MB:,.0f} MB ({payload / size:.0%})" for payload in payloads),
+            f"{4 * size // GB} GB",
         ]
 
 
-def test_memory_table_follows_the_formulas() -> None:
-    for setting, *found in table("`max_memory`")[1:]:
-        size = parse_size(setting.strip("`"))
-        limit = memory.container_limit(size, *DEFAULTS)
-        sizes = memory.capacity_bytes(size), memory.resident_bound(size, *DEFAULTS), limit
-        shares = (f"{number(x) * size / limit:.0%}" for x in measured("Payload"))
-        assert found == [*(f"{x // MB:,} MB" for x in sizes), *shares]
+def test_parts_add_up_to_max_memory() -> None:
+    _, _, *columns = zip(*table("Part"), strict=True)
+    for heading, *found in columns:
+        size = parse_size(heading.removeprefix("In "))
+        capacity = memory.capacity_bytes(size)
+        parts = [capacity, memory.default_pool_bytes(size), memory.reserve_bytes(capacity)]
+        rest = size - sum(part // MB * MB for part in parts)
+        assert found == [megabytes(part) for part in (*parts, rest)]
 
 
-def test_allowances_add_up_to_the_constant() -> None:
-    allowances = (row[-1] for row in table("Feature")[1:] if row[-1] != "None")
-    assert sum(map(parse_size, allowances)) == memory.OUTSIDE_BOUND_BYTES
+def test_examples_follow_the_division_of_memory() -> None:
+    text = " ".join(read("docs/operate/sizing.md").split())
+    reduced = memory.capacity_bytes(GB, 192 * MB)
+    assert f'`max_memory_clients = "192mb"` leaves a capacity of {megabytes(reduced)}' in text
+    small = memory.capacity_bytes(256 * MB)
+    assert f"`256mb` has a capacity of {megabytes(small)}" in text
+    bound = memory.resident_bound(small, memory.MIN_POOL_BYTES)
+    assert f"in this case {bound / MB:.0f} MB" in text
+
+
+def test_guides_shrink_to_the_capacity_of_1_gb() -> None:
+    command = f"CONFIG SET maxmemory {memory.capacity_bytes(GB) // MB}mb"
+    assert command in read("docs/operate/change-settings.md")
+    assert command in read("docs/operate/kubernetes.md")
 
 
 def test_group_table_matches_the_splitter() -> None:
