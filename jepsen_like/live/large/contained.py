@@ -18,7 +18,15 @@ from typing import Final
 from jepsen_like.live.large.cgroup import Cgroup, Usage
 from jepsen_like.live.large.cluster import GROUPS, LargeCluster
 from jepsen_like.live.large.run import MB, POLL_S, LargeRun, Scenario
-from jepsen_like.live.large.uses import CREATE_USER, USES, Command, Connection, Use, UseError, encode
+from jepsen_like.live.large.uses import (
+    CREATE_USER,
+    USES,
+    Command,
+    Connection,
+    Use,
+    UseError,
+    encode,
+)
 from jepsen_like.live.lasting_command import PROTECTED
 from jepsen_like.live.systems.raftcache_processes import format_address
 from raftcache.testing.launcher import ServerProcess
