@@ -31,7 +31,12 @@ from typing import Final, NamedTuple
 
 from raftcache.common.units import format_size, parse_size
 from raftcache.config import split_address
-from raftcache.config.memory import capacity_bytes, resident_bound
+from raftcache.config.memory import (
+    MIN_CONNECTION_BYTES,
+    MIN_POOL_BYTES,
+    capacity_bytes,
+    resident_bound,
+)
 from raftcache.testing.local_cluster import PYTHON, ClusterSpec, LocalCluster, cluster_status
 
 MB: Final = 1024**2
@@ -337,7 +342,7 @@ def plot(sampler: Sampler, phases: list[tuple[str, float]], args: argparse.Names
         running = numpy.array([each for each in samples if each[1]])
         positions = numpy.interp(running[:, 0], ends, range(len(ends)))
         axes.plot(positions, running[:, 1] / MB, label=node, linewidth=1)
-    bound = resident_bound(args.max_memory, args.max_memory_clients, max_work_bytes=0)
+    bound = _bound(args)
     for size, text, color in (
         (bound, "bound", "firebrick"),
         (args.max_memory, "max_memory", "dimgray"),
@@ -356,6 +361,13 @@ def plot(sampler: Sampler, phases: list[tuple[str, float]], args: argparse.Names
     axes.set_title(_describe(args), loc="left")
     axes.legend(loc="lower right", ncols=4, frameon=False)
     figure.savefig(args.plot, dpi=110)
+
+
+def _bound(args: argparse.Namespace) -> int:
+    """Return the node's bound, without the parts for requests and connections that are not sent."""
+    unused = MIN_CONNECTION_BYTES + max(0, MIN_POOL_BYTES - args.max_memory_clients)
+    capacity = capacity_bytes(args.max_memory, args.max_memory_clients)
+    return int(resident_bound(capacity, args.max_memory_clients) - unused)
 
 
 def _describe(args: argparse.Namespace) -> str:
@@ -394,7 +406,7 @@ def main() -> int:
         "no_evict_prefixes": ["s"],
     }
     capacity = capacity_bytes(args.max_memory)
-    bound = resident_bound(args.max_memory, args.max_memory_clients, max_work_bytes=0)
+    bound = _bound(args)
     print(f"{_describe(args)}; capacity {capacity // MB} MB, bound {bound // MB} MB")
     print(
         f"{'phase':<18}{'seconds':>8}{'stored MB':>11}{'peak MB':>9}{'snapshots':>11}{'errors':>8}"
