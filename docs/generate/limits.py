@@ -60,7 +60,8 @@ _TUNING: Final = {
     "client_header_timeout": "Time for an HTTP client to send the request headers",
     "tcp_keepalive": "Idle time before TCP keepalive probes are sent to a client",
     "tls_handshake_timeout": "Time for a client to complete the TLS handshake",
-    "max_tls_handshakes": "Concurrent TLS handshakes per node",
+    "max_tls_handshakes": "Concurrent TLS handshakes per node. With a `max_clients` below 4,000,"
+    " it is half of that setting or of its default.",
     "max_watchers": "Watch streams and blocking HTTP reads per node",
     "max_wait": "Wait of a blocking HTTP read, and the refresh lease of `recache`",
     "max_watch_buffer": "Unsent events of a watch stream",

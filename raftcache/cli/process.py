@@ -45,7 +45,8 @@ class ResidentMemory:
         """Return the resident bytes (0 if unknown) and their bound."""
         settings = self._settings
         capacity = self._node.budgets.capacity(settings.node)
-        bound = max(settings.max_memory, resident_bound(capacity, settings.max_memory_clients))
+        needed = resident_bound(capacity, settings.max_memory_clients, settings.connection_bytes)
+        bound = max(settings.max_memory, needed)
         return resident_bytes() or 0, bound
 
 

@@ -27,6 +27,13 @@ TINY_CAPACITY_BYTES: Final = 16 * MB
 MIN_RESERVE_BYTES: Final = 16 * MB
 """Enough for a few of the largest regular log entries."""
 MIN_HISTORY_BYTES: Final = 64 * MB
+MAX_DEFAULT_CLIENTS: Final = 10_000
+CLIENT_BYTES: Final = 10 * 1024
+"""The memory of a plaintext connection, including 4 KB in the kernel."""
+TLS_CLIENT_BYTES: Final = 42 * 1024
+"""20 KB, or 30 KB with a client certificate. Half of the clients may be in a handshake of 54 KB."""
+MIN_CONNECTION_BYTES: Final = 50 * MB
+"""The share of connections in ``FIXED_BYTES``."""
 UNSENT_BYTES: Final = 32 * 1024
 """Output that may wait in a client's socket. The kernel can exceed it by one packet of 64 KB."""
 TOLERANCE: Final = 0.02
@@ -43,17 +50,33 @@ def default_pool_bytes(max_memory: int) -> int:
     return min(max(share, MIN_POOL_BYTES), MAX_POOL_BYTES)
 
 
-def capacity_bytes(max_memory: int, pool: int = 0) -> int:
-    """Return the memory for cache entries. A ``pool`` below the default adds none."""
+def default_connection_bytes(max_memory: int) -> int:
+    """Return the memory for connections, which grows by 1/16 of the memory beyond 2 GB.
+
+    It does not depend on TLS, so that enabling TLS evicts nothing.
+    """
+    share = MIN_CONNECTION_BYTES + max(0, max_memory - 2048 * MB) // 16
+    return min(share, MAX_DEFAULT_CLIENTS * TLS_CLIENT_BYTES)
+
+
+def default_max_clients(max_memory: int, client_bytes: int) -> int:
+    hundreds = default_connection_bytes(max_memory) // client_bytes // 100
+    return min(100 * hundreds, MAX_DEFAULT_CLIENTS)
+
+
+def capacity_bytes(max_memory: int, pool: int = 0, connections: int = 0) -> int:
+    """Return the memory for cache entries. Parts below their defaults add none."""
     if max_memory < MIN_BOUND_BYTES:
         return max(max_memory * 3 // 8, min(max_memory // 2, TINY_CAPACITY_BYTES))
     remainder = max_memory - FIXED_BYTES - max(pool, default_pool_bytes(max_memory))
+    remainder -= max(connections, default_connection_bytes(max_memory)) - MIN_CONNECTION_BYTES
     return remainder * CAPACITY_PERCENT // 100 // MB * MB
 
 
-def resident_bound(capacity: int, pool: int) -> int:
-    """Return the memory that a node needs for ``capacity`` and ``pool``."""
-    return FIXED_BYTES + max(pool, MIN_POOL_BYTES) + capacity * 100 // CAPACITY_PERCENT
+def resident_bound(capacity: int, pool: int, connections: int = 0) -> int:
+    """Return the memory that a node needs for these parts."""
+    fixed = FIXED_BYTES + max(0, connections - MIN_CONNECTION_BYTES)
+    return fixed + max(pool, MIN_POOL_BYTES) + capacity * 100 // CAPACITY_PERCENT
 
 
 def receive_buffer_bytes(pool: int) -> int:

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from pydantic_settings import BaseSettings
 
 from raftcache.config.limits import MAX_GROUPS, Limits
-from raftcache.config.memory import MIN_BOUND_BYTES
+from raftcache.config.memory import MAX_DEFAULT_CLIENTS, MIN_BOUND_BYTES
 from raftcache.config.tuning import DEFAULT_ELECTION_TIMEOUT_S
 from raftcache.config.types import (
     Addresses,
@@ -328,13 +328,16 @@ class SettingsSchema(BaseSettings, Limits):
     )
     max_clients: Integer = setting(
         "Network",
-        "Maximum number of concurrent client connections to this node. The value is reduced if"
+        "Maximum number of concurrent client connections to this node. Each connection beyond the"
+        " default can reduce the capacity by 10 KB, or by 42 KB with TLS. The value is reduced if"
         " the limit on open files is too low. At the limit, the node first closes connections"
         " that are unauthenticated or have sent no request, then idle HTTP connections. If there"
         " are none, new clients can run only administrative requests such as /healthz, /metrics,"
         " INFO and CLIENT LIST, and HTTP batches that only renew lock: keys.",
         redis="maxclients",
-        default=10_000,
+        default=MAX_DEFAULT_CLIENTS,
+        shown_default="`5100`, or `1200` with TLS, rising to `10000` in a node of 3 GB, or of 8 GB"
+        " with TLS",
         ge=1,
     )
     resp_timeout: Duration = setting(

@@ -14,11 +14,15 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, Settings
 from raftcache.common.units import format_size
 from raftcache.config.limits import FRAME_OVERHEAD_BYTES
 from raftcache.config.memory import (
+    CLIENT_BYTES,
     MB,
     MIN_BOUND_BYTES,
     MIN_CAPACITY_BYTES,
     POOL_PER_REQUEST,
+    TLS_CLIENT_BYTES,
     capacity_bytes,
+    default_connection_bytes,
+    default_max_clients,
     default_pool_bytes,
     resident_bound,
 )
@@ -67,6 +71,10 @@ class Settings(SettingsSchema):
         self._derive("default_timeout", self.default_timeout + REQUEST_SLACKS * self.slack_s)
         pool = max(default_pool_bytes(self.max_memory), POOL_PER_REQUEST * self.max_payload_bytes)
         self._derive("max_memory_clients", pool)
+        clients = default_max_clients(self.max_memory, self.client_bytes)
+        self._derive("max_clients", clients)
+        handshakes = max(clients, self.max_clients) // 2
+        self._derive("max_tls_handshakes", min(handshakes, self.max_tls_handshakes))
         scale = max(1, self.capacity_bytes // capacity_bytes(MIN_BOUND_BYTES))
         self._derive("recovery_grace", scale * self.recovery_grace)
         super().model_post_init(context)
@@ -75,14 +83,25 @@ class Settings(SettingsSchema):
     @property
     def capacity_bytes(self) -> int:
         """The part of ``max_memory`` for cache entries."""
-        return capacity_bytes(self.max_memory, self.max_memory_clients)
+        return capacity_bytes(self.max_memory, self.max_memory_clients, self.connection_bytes)
+
+    @property
+    def client_bytes(self) -> int:
+        """The memory of one client connection."""
+        return CLIENT_BYTES if self.tls_cert_file is None else TLS_CLIENT_BYTES
+
+    @property
+    def connection_bytes(self) -> int:
+        """The part of ``max_memory`` for client connections."""
+        return max(self.max_clients * self.client_bytes, default_connection_bytes(self.max_memory))
 
     @property
     def max_capacity_bytes(self) -> int:
         """The highest capacity that fits in ``cgroup_limit``, or 0 without that limit."""
         if not self.cgroup_limit:
             return 0
-        return max(capacity_bytes(self.cgroup_limit, self.max_memory_clients), self.capacity_bytes)
+        capacity = capacity_bytes(self.cgroup_limit, self.max_memory_clients, self.connection_bytes)
+        return max(capacity, self.capacity_bytes)
 
     @property
     def excessive_max_memory(self) -> int | None:
@@ -264,11 +283,12 @@ def _value_problems(s: Settings) -> Iterator[str]:
             f" max_response_bytes and max_value_bytes + {format_size(s.max_key_bytes)} for the key"
         )
     if s.max_memory >= MIN_BOUND_BYTES and s.capacity_bytes < MIN_CAPACITY_BYTES:
-        needed_mb = resident_bound(MIN_CAPACITY_BYTES, s.max_memory_clients) // MB + 1
+        needed = resident_bound(MIN_CAPACITY_BYTES, s.max_memory_clients, s.connection_bytes)
         yield (
             f"max_memory: {format_size(s.max_memory)} leaves too little for data beside the"
-            f" {format_size(s.max_memory_clients)} of max_memory_clients; raise it to at least"
-            f" {needed_mb}mb, or lower max_memory_clients or the size limits"
+            f" {format_size(s.max_memory_clients)} of max_memory_clients and {s.max_clients}"
+            f" connections; raise it to at least {needed // MB + 1}mb, or lower max_clients,"
+            " max_memory_clients or the size limits"
         )
 
 

@@ -44,6 +44,7 @@ class FrontEnds:
         metrics.clients = lambda: clients.count
         metrics.waiting_connections = lambda: clients.waiting + len(clients.delayed)
         context = ServerContext(service, settings, clients, access, settings.tcp_keepalive, native)
+        context.max_client_slots = settings.connection_bytes // settings.client_bytes
         self._audit = context.audit = Audit(service, settings.log_rate_limit)
         self._audit_log: LogFile | None = None
         if settings.audit_log is not None:

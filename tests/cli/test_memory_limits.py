@@ -14,11 +14,12 @@ import yaml
 from raftcache.cli import serve
 from raftcache.cli.init import ClusterLayout
 from raftcache.common.units import parse_size
-from raftcache.config import SettingsError, load
+from raftcache.config import Settings, SettingsError, load
 from raftcache.config.memory import (
     MIN_BOUND_BYTES,
     MIN_CAPACITY_BYTES,
     capacity_bytes,
+    default_connection_bytes,
     default_pool_bytes,
     resident_bound,
 )
@@ -37,7 +38,8 @@ def test_capacity_never_falls_and_fits_its_bound() -> None:
     assert capacities == sorted(capacities)
     for size, capacity in zip(sizes, capacities, strict=True):
         if size >= MIN_BOUND_BYTES:
-            assert resident_bound(capacity, default_pool_bytes(size)) <= size
+            parts = default_pool_bytes(size), default_connection_bytes(size)
+            assert resident_bound(capacity, *parts) <= size
 
 
 @pytest.mark.parametrize(
@@ -46,10 +48,12 @@ def test_capacity_never_falls_and_fits_its_bound() -> None:
         ({}, 192, 96),
         ({"max_memory": "256mb"}, 96, 96),
         ({"max_memory": "1gb"}, 653, 96),
-        ({"max_memory": "4gb"}, 3159, 384),
+        ({"max_memory": "4gb"}, 3043, 384),
         ({"max_memory": "1gb", "max_memory_clients": "196mb"}, 563, 196),
         ({"max_memory": "1gb", "max_memory_clients": "64mb"}, 653, 64),
         ({"max_memory": "1gb", "max_batch_bytes": "64mb"}, 567, 192),
+        ({"max_memory": "1gb", "max_clients": "10000"}, 610, 96),
+        ({"max_memory": "1gb", "max_clients": "10"}, 653, 96),
         ({"max_memory": "4gb", "cgroup_limit": "1gb"}, 653, 96),
     ],
 )
@@ -59,8 +63,23 @@ def test_division_of_max_memory(values: dict[str, str], capacity_mb: int, pool_m
     assert settings.max_memory_clients == pool_mb * MB
 
 
-def test_pool_that_leaves_no_capacity_is_rejected_with_a_working_remedy() -> None:
-    values = NODE | {"max_value_bytes": "100mb"}
+@pytest.mark.parametrize(
+    ("size", "plain", "with_tls"),
+    [("512mb", 5100, 1200), ("3gb", 10_000, 2700), ("8gb", 10_000, 10_000)],
+)
+def test_max_clients_follows_the_memory(size: str, plain: int, with_tls: int) -> None:
+    settings = Settings(**NODE, max_memory=size)
+    secured = Settings(**NODE, max_memory=size, tls_cert_file=__file__, tls_key_file=__file__)
+    assert (settings.max_clients, secured.max_clients) == (plain, with_tls)
+    assert secured.max_tls_handshakes <= with_tls // 2
+    assert secured.capacity_bytes == settings.capacity_bytes
+
+
+@pytest.mark.parametrize("setting", [{"max_value_bytes": "100mb"}, {"max_clients": "50000"}])
+def test_part_that_leaves_no_capacity_is_rejected_with_a_working_remedy(
+    setting: dict[str, str],
+) -> None:
+    values = NODE | setting
     with pytest.raises(SettingsError) as error:
         load(values)
     (advice,) = re.findall(r"raise it to at least (\w+)", str(error.value))

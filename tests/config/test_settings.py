@@ -285,7 +285,7 @@ def test_max_frame_fits_largest_size_limit(limit: str) -> None:
 
 
 def test_recovery_grace_grows_with_max_memory_unless_it_is_set() -> None:
-    assert [load_settings(max_memory=x).recovery_grace for x in ("64mb", "3gb")] == [30, 360]
+    assert [load_settings(max_memory=x).recovery_grace for x in ("64mb", "3gb")] == [30, 330]
     assert load_settings(max_memory="3gb", recovery_grace="5s").recovery_grace == 5
 
 

@@ -73,3 +73,10 @@ def test_group_table_matches_the_splitter() -> None:
         assert {automatic_target(2, (GB,) * int(x), 3) for x in counts.split(" or ")} == {
             int(expected)
         }
+
+
+def test_connection_table_follows_the_division_of_memory() -> None:
+    for node, *found in table("Size")[1:]:
+        size = parse_size(node.removeprefix("Up to "))
+        costs = memory.CLIENT_BYTES, memory.TLS_CLIENT_BYTES
+        assert found == [f"{memory.default_max_clients(size, cost):,}" for cost in costs]

@@ -26,7 +26,7 @@ ALL_FEATURES = {
     "auth": {"usersSecret": "users"},
     "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
     "backup": {"enabled": True, "existingClaim": "backups", "envSecret": "storage"},
-    "settings": {"groups": 2, "no_evict_prefixes": ["lock:", 'a"b'], "max_clients": 1_000_000},
+    "settings": {"groups": 2, "no_evict_prefixes": ["lock:", 'a"b'], "max_value_bytes": 1_000_000},
     "persistence": {"storageClass": "fast"},
     "service": {"annotations": {"a": "b"}},
     "imagePullSecrets": [{"name": "registry"}],

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftcache.cluster.service import Service
 from raftcache.config.limits import Limits
+from raftcache.config.memory import MAX_DEFAULT_CLIENTS
 from raftcache.native import ENABLED
 from raftcache.server.acl import Access
 from raftcache.server.acl.audit import Audit
@@ -26,6 +27,8 @@ class ServerContext:
     tcp_keepalive_s: float = 300.0
     native: bool = True
     """Whether to use the C fast path for common commands, if it is available."""
+    max_client_slots: int = MAX_DEFAULT_CLIENTS
+    """The highest ``max_clients`` for which ``max_memory`` has a share."""
     traces: Traces | None = None
     servers: dict[str, Server[Any]] = field(default_factory=dict)
     """The node's servers, by protocol."""

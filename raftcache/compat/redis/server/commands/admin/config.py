@@ -300,6 +300,11 @@ def _events(backend: Backend, value: bytes) -> ConfigChange:
 
 def _max_clients(backend: Backend, value: bytes) -> ConfigChange:
     requested = _parse_integer(value, 1, 2**32 - 1)
+    if requested > (slots := backend.context.max_client_slots):
+        raise ValueError(
+            f"this node has memory for {slots} clients; for more, restart it with a higher"
+            " max_clients, which reduces its capacity"
+        )
     if (allowed := allow_clients(requested)) < requested:
         raise ValueError(
             "The operating system is not able to handle the specified number of clients, try with"

@@ -27,6 +27,12 @@ async def test_config_set_is_all_or_nothing(served: Served) -> None:
     assert await wire.reply() == b"-ERR max number of clients reached\r\n"
 
 
+async def test_config_set_rejects_more_clients_than_the_memory_holds(served: Served) -> None:
+    served.server.context.max_client_slots = 30
+    assert b"memory for 30 clients" in await served.call("CONFIG", "SET", "maxclients", 31)
+    assert await served.call("CONFIG", "SET", "maxclients", 30) == b"+OK\r\n"
+
+
 async def test_config_set_timeout_disconnects_idle_client(served: Served) -> None:
     idle = await served.connect()
     await idle.call("PING")
