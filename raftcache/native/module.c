@@ -2,6 +2,7 @@
 
 #define _GNU_SOURCE 1 /* for memmem */
 
+#include "base/small_objects.h"
 #include "storage/glob.h"
 #include "storage/table_type.h"
 #include "storage/wal_writer.h"

@@ -277,22 +277,15 @@ static void *extent_realloc(void *context, void *block, size_t bytes)
     return moved;
 }
 
-/* ``install_allocator()``: use extents from now on, unless ``tracemalloc`` or Python's debug hooks are active. Call it
- * before creating an event loop, because uvloop's fork handler allocates and must run after this one. */
-static PyObject *install_allocator(PyObject *module, PyObject *unused)
+static void install_extents(void)
 {
-    PyMemAllocatorEx allocator;
-    PyMem_GetAllocator(PYMEM_DOMAIN_RAW, &allocator);
-    if (HAS_EXTENTS && !extents.installed && allocator.ctx == NULL) {
-        extents.installed = 1, extents.page_bytes = (size_t)sysconf(_SC_PAGESIZE);
-        extents.dirty = (Ring){&extents.dirty, &extents.dirty};
-        for (Ring *bin = extents.bins; bin < extents.bins + BINS; bin++)
-            *bin = (Ring){bin, bin};
-        pthread_atfork(lock_extents, unlock_extents, unlock_extents);
-        allocator = (PyMemAllocatorEx){NULL, extent_malloc, extent_calloc, extent_realloc, extent_free};
-        PyMem_SetAllocator(PYMEM_DOMAIN_RAW, &allocator);
-    }
-    return PyBool_FromLong(extents.installed);
+    extents.installed = 1, extents.page_bytes = (size_t)sysconf(_SC_PAGESIZE);
+    extents.dirty = (Ring){&extents.dirty, &extents.dirty};
+    for (Ring *bin = extents.bins; bin < extents.bins + BINS; bin++)
+        *bin = (Ring){bin, bin};
+    pthread_atfork(lock_extents, unlock_extents, unlock_extents);
+    PyMemAllocatorEx allocator = {NULL, extent_malloc, extent_calloc, extent_realloc, extent_free};
+    PyMem_SetAllocator(PYMEM_DOMAIN_RAW, &allocator);
 }
 
 /* ``release_huge()``: do one step of releasing the freed huge blocks, and return whether more remain. */

@@ -49,6 +49,7 @@ static struct {
     size_t class_count;
     /* Lists of draining slabs, of empty slabs that are resident, and of empty slabs that are not. */
     Slab *draining, *empty, *released;
+    /* ``used_slabs`` excludes those of ``small_objects.h``, which has its own size classes. */
     size_t used_slabs, empty_slabs;
     /* Size of the blocks and values outside the slabs, and number of entries. */
     size_t other_bytes, entries;
@@ -108,21 +109,57 @@ static int add_arena(void)
 }
 
 /* Add an empty slab to a size class. Returns NULL if out of memory. */
-static Slab *new_slab(SizeClass *kind)
+static __attribute__((noinline)) Slab *new_slab(SizeClass *classes, size_t size_class)
 {
+    SizeClass *kind = &classes[size_class];
     if (heap.empty == NULL && heap.released == NULL && !add_arena())
         return NULL;
     Slab *slab = heap.empty != NULL ? heap.empty : heap.released;
-    heap.empty_slabs -= slab == heap.empty, heap.used_slabs++;
+    heap.empty_slabs -= slab == heap.empty;
+    heap.used_slabs += classes == heap.classes;
     unlink_slab(slab);
     *slab = (Slab){
         .blocks = (uint16_t)(SLAB_BYTES / kind->block_bytes),
         .block_bytes = (uint16_t)kind->block_bytes,
-        .size_class = (uint8_t)(kind - heap.classes),
+        .size_class = (uint8_t)size_class,
     };
     kind->slabs++, kind->free_blocks += slab->blocks;
     push_slab(&kind->partial, slab);
     return slab;
+}
+
+/* Returns NULL if out of memory. */
+static inline void *take_block(SizeClass *classes, size_t size_class)
+{
+    SizeClass *kind = &classes[size_class];
+    Slab *slab = kind->partial;
+    if (slab == NULL && (slab = new_slab(classes, size_class)) == NULL)
+        return NULL;
+    void *block = slab->free;
+    if (block != NULL)
+        memcpy(&slab->free, block, sizeof slab->free);
+    else
+        block = slab_memory(slab) + (size_t)slab->used * slab->block_bytes;
+    if (++slab->used == slab->blocks)
+        unlink_slab(slab);
+    kind->free_blocks--;
+    return block;
+}
+
+static inline void return_block(SizeClass *classes, Slab *slab, void *block)
+{
+    SizeClass *kind = &classes[slab->size_class];
+    memcpy(block, &slab->free, sizeof slab->free);
+    slab->free = block;
+    kind->free_blocks++;
+    if (slab->used-- == slab->blocks)
+        push_slab(&kind->partial, slab);
+    else if (slab->used == 0) {
+        unlink_slab(slab);
+        push_slab(&heap.empty, slab);
+        kind->slabs--, kind->free_blocks -= slab->blocks, heap.empty_slabs++;
+        heap.used_slabs -= classes == heap.classes;
+    }
 }
 
 static void *large_malloc(size_t bytes)
@@ -147,19 +184,8 @@ static inline void *small_malloc(size_t bytes)
 #endif
     if (bytes > MAX_SLAB_BLOCK_BYTES)
         return large_malloc(bytes);
-    SizeClass *kind = &heap.classes[heap.class_of[(bytes + 7) / 8]];
-    Slab *slab = kind->partial;
-    if (slab == NULL && (slab = new_slab(kind)) == NULL)
-        return NULL;
-    void *block = slab->free;
-    if (block != NULL)
-        memcpy(&slab->free, block, sizeof slab->free);
-    else
-        block = slab_memory(slab) + (size_t)slab->used * slab->block_bytes;
-    if (++slab->used == slab->blocks)
-        unlink_slab(slab);
-    kind->free_blocks--, live_blocks++;
-    return block;
+    void *block = take_block(heap.classes, heap.class_of[(bytes + 7) / 8]);
+    return track_block(block);
 }
 
 /* Free a block from ``small_malloc``, which must not be NULL. */
@@ -171,17 +197,8 @@ static inline void small_free(void *block)
         raw_free(large_header(block));
         return;
     }
-    SizeClass *kind = &heap.classes[slab->size_class];
-    memcpy(block, &slab->free, sizeof slab->free);
-    slab->free = block;
-    kind->free_blocks++, live_blocks--;
-    if (slab->used-- == slab->blocks)
-        push_slab(&kind->partial, slab);
-    else if (slab->used == 0) {
-        unlink_slab(slab);
-        push_slab(&heap.empty, slab);
-        kind->slabs--, kind->free_blocks -= slab->blocks, heap.used_slabs--, heap.empty_slabs++;
-    }
+    return_block(heap.classes, slab, block);
+    live_blocks--;
 }
 
 /* -- defragmentation */
