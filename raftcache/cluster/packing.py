@@ -115,9 +115,12 @@ class Packer:
             self._chunks.append(_encode(((), self._ops)))
             self._ops, self._flushed_size = [], self.size
 
-    def finish(self) -> tuple[bytes, ...]:
+    def finish(self) -> list[bytes]:
+        """Return the chunks, and keep no reference to them."""
         self._flush()
-        return tuple(self._chunks)
+        chunks = self._chunks
+        self._chunks = []
+        return chunks
 
 
 def _items_of(op: Simple) -> tuple[Any, ...]:
@@ -128,11 +131,13 @@ def _with_items(op: Any, items: tuple[Any, ...]) -> Any:
     return replace(op, items=items) if type(op) is SetMany else replace(op, args=items)
 
 
-def read_operations(chunks: Iterable[bytes], ops: list[Simple]) -> Iterator[None]:
-    """Append the operations in ``chunks`` to ``ops``, and yield after each chunk."""
+def read_operations(chunks: list[bytes], ops: list[Simple]) -> Iterator[None]:
+    """Move the operations from ``chunks`` to ``ops``, and yield after each chunk."""
     items: list[Any] = []
-    for chunk in (*chunks, _encode(((), ()))):
-        more, following = _decode_chunk(chunk)
+    chunks.append(_encode(((), ())))
+    chunks.reverse()
+    while chunks:
+        more, following = _decode_chunk(chunks.pop())
         if more:
             items += more
         elif items:
@@ -154,7 +159,7 @@ def operations_in(chunk: bytes) -> tuple[Simple, ...]:
 def unpack(op: Packed) -> Atomic:
     """Decode the original transaction, letting the event loop run between chunks."""
     ops: list[Simple] = []
-    for _ in read_operations(op.chunks, ops):
+    for _ in read_operations([*op.chunks], ops):
         checkpoint()
     return replace(op.empty, ops=tuple(ops))
 

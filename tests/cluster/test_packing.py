@@ -106,7 +106,7 @@ def test_packed_operations_and_results_round_trip(monkeypatch: pytest.MonkeyPatc
     packer = packing.Packer()
     for op in ops:
         [*packer.add(op)]
-    packed = Packed(b"s", Atomic((), True), packer.finish())
+    packed = Packed(b"s", Atomic((), True), tuple(packer.finish()))
     assert max(map(len, packed.chunks)) < 200
     assert packing.unpack(packed) == Atomic(ops, True)
     parts = [Result(Status.OK, value=bytes(1000 * (number % 6))) for number in range(14)]

@@ -34,7 +34,7 @@ def _unpacked(op: Any) -> Any:
     if type(op) is not Packed:
         return op
     parts: list[Simple] = []
-    for _ in read_operations(op.chunks, parts):
+    for _ in read_operations([*op.chunks], parts):
         pass
     return replace(op.empty, ops=tuple(parts))
 

@@ -191,9 +191,11 @@ static inline size_t absorb_next(Extent *extent)
     return bytes + next->dirty_bytes;
 }
 
-/* Release ``bytes`` of the freed huge blocks. Each huge allocation does so for its size, so they cannot accumulate. */
+/* Release ``bytes`` of the freed huge blocks. Each allocation does so for its size, so they never add to a peak. */
 static void shrink_huge(size_t bytes)
 {
+    if (__atomic_load_n(&extents.huge, __ATOMIC_RELAXED) == NULL)
+        return;
     lock_extents();
     for (void **block, **rest; bytes > 0 && (block = extents.huge) != NULL;) {
         size_t size = malloc_usable_size(block);
@@ -210,8 +212,9 @@ static void *extent_malloc(void *context, size_t bytes)
 {
     if (bytes <= TINY_BYTES)
         return malloc(Py_MAX(bytes, 1));
+    shrink_huge(bytes);
     if (bytes >= HUGE_BYTES)
-        return shrink_huge(bytes), malloc(bytes);
+        return malloc(bytes);
     bytes = extent_bytes_for(bytes);
     lock_extents();
     Extent *extent = find_extent(bytes);

@@ -9,7 +9,7 @@
 
 #pragma once
 
-#include "arenas.h"
+#include "extents.h"
 #include "tunables.h"
 
 #define SLAB_SHIFT 16
@@ -114,6 +114,8 @@ static __attribute__((noinline)) Slab *new_slab(SizeClass *classes, size_t size_
     SizeClass *kind = &classes[size_class];
     if (heap.empty == NULL && heap.released == NULL && !add_arena())
         return NULL;
+    if (heap.empty == NULL)
+        shrink_huge(SLAB_BYTES);
     Slab *slab = heap.empty != NULL ? heap.empty : heap.released;
     heap.empty_slabs -= slab == heap.empty;
     heap.used_slabs += classes == heap.classes;

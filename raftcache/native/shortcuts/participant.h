@@ -25,14 +25,28 @@ static int unpack_parts(CommandBatch *batch)
     return 1;
 }
 
-/* Convert a transaction's buffered write to a Python entry of the class ``entry_type``, or to None for a deletion. */
-static PyObject *change_as_entry(const Change *change, PyTypeObject *entry_type)
+/* Return the field ``name`` of ``op`` if it equals ``content``, and otherwise a copy of ``content``. */
+static PyObject *shared_bytes(PyObject *op, PyObject *name, Span content)
+{
+    PyObject *field = op == NULL ? NULL : PyObject_GetAttr(op, name);
+    if (field != NULL && PyBytes_CheckExact(field)) {
+        Span own = {(const uint8_t *)PyBytes_AS_STRING(field), (size_t)PyBytes_GET_SIZE(field)};
+        if (same_spans(own, content))
+            return field;
+    }
+    Py_XDECREF(field);
+    return PyErr_Occurred() ? NULL : as_bytes(content);
+}
+
+/* Convert a transaction's buffered write to a Python entry of the class ``entry_type``, or to None for a deletion.
+ * ``set`` is the ``Set`` that made it, or NULL. */
+static PyObject *change_as_entry(const Change *change, PyTypeObject *entry_type, PyObject *set, PyObject *value_name)
 {
     const Content *content = &change->content;
     if (change->removed)
         Py_RETURN_NONE;
     PyObject *items[] = {
-        content->object != NULL ? Py_NewRef(content->object) : as_bytes(content->value),
+        content->object != NULL ? Py_NewRef(content->object) : shared_bytes(set, value_name, content->value),
         PyLong_FromUnsignedLongLong(content->version),
         PyLong_FromLongLong(content->deadline),
         PyLong_FromUnsignedLong(content->flags),
@@ -52,15 +66,29 @@ static PyObject *change_as_entry(const Change *change, PyTypeObject *entry_type)
     return entry;
 }
 
-/* Return the changes of a transaction as a tuple, like ``Transaction.new_entries``. */
-static PyObject *new_entries(const Transaction *transaction, PyTypeObject *entry_type)
+/* Return the changes of a transaction as a tuple, like ``Transaction.new_entries``. They share the keys and values of
+ * ``ops``, the tuple that ``batch`` encodes, because a large transaction keeps both until it commits. */
+static PyObject *new_entries(const Transaction *transaction, PyTypeObject *entry_type, const CommandBatch *batch,
+                             PyObject *ops)
 {
+    static PyObject *key_name, *value_name;
+    if (key_name == NULL && (key_name = PyUnicode_InternFromString("key")) == NULL)
+        return NULL;
+    if (value_name == NULL && (value_name = PyUnicode_InternFromString("value")) == NULL)
+        return NULL;
     PyObject *pairs = PyList_New(0);
+    uint32_t part = 0;
     for (uint32_t i = 0; pairs != NULL && i < transaction->changed.count; i++) {
         if (transaction->changes[i].replaced)
             continue;
-        PyObject *key = as_bytes(transaction->changed.keys[i]);
-        PyObject *entry = key == NULL ? NULL : change_as_entry(&transaction->changes[i], entry_type);
+        /* The changes are in the order of the operations, and their keys point into ``batch``. */
+        Span span = transaction->changed.keys[i];
+        while (part + 1 < batch->part_count && operation_of(batch, &batch->parts[part]).key.data != span.data)
+            part++;
+        PyObject *op = PyTuple_GET_ITEM(ops, part);
+        PyObject *set = batch->parts[part].code == SET ? op : NULL;
+        PyObject *key = shared_bytes(op, key_name, span);
+        PyObject *entry = key == NULL ? NULL : change_as_entry(&transaction->changes[i], entry_type, set, value_name);
         if (entry == NULL || !append(pairs, PyTuple_Pack(2, key, entry)))
             Py_CLEAR(pairs);
         Py_XDECREF(key);
@@ -80,7 +108,8 @@ static PyObject *prepare_slice(PyObject *module, PyObject *args)
     int independent;
     unsigned long long max_reply_bytes;
     ApplyContext ctx = {0};
-    if (!PyArg_ParseTuple(args, "OOpKO!", &cache, &ops, &independent, &max_reply_bytes, &PyType_Type, &entry_type))
+    if (!PyArg_ParseTuple(args, "OO!pKO!", &cache, &PyTuple_Type, &ops, &independent, &max_reply_bytes, &PyType_Type,
+                          &entry_type))
         return NULL;
     if (!PyType_IsSubtype(entry_type, &PyTuple_Type))
         return PyErr_Format(PyExc_TypeError, "entry_type must be a subclass of tuple");
@@ -108,7 +137,7 @@ static PyObject *prepare_slice(PyObject *module, PyObject *args)
         vote = Py_NewRef(Py_None);
     else if (reserve(&transaction))
         vote = Py_BuildValue("NNL", parts_as_tuple(ctx.results, &(OpResult){.part_count = op.part_count}),
-                             new_entries(&transaction, entry_type), (long long)transaction.cost);
+                             new_entries(&transaction, entry_type, batch, ops), (long long)transaction.cost);
 end:
     for (uint32_t i = 0; i < transaction.changed.count; i++)
         Py_XDECREF(transaction.changes[i].value_ref);

@@ -238,14 +238,16 @@ def set_(caller: Caller, args: list[bytes]) -> OpsPlan:
     resp3, ttl_ms, at_ms = caller.resp3, 0, 0
     if expiry is not None:
         ttl_ms, at_ms = parse_expiry_option(*expiry, "set", caller.wall())
-
-    def render(results: Sequence[Result]) -> Rendered:
-        result = checked(results[0])
-        if get_old:
-            return value_or_null(result.value, resp3)
-        return NULL[resp3] if result.status is Status.PRECONDITION_FAILED else OK
-
+    render = _RENDER_VALUE[resp3] if get_old else _RENDER_STORED[resp3]
     return OpsPlan((Set(key, value, ttl_ms, 0, condition, keep_ttl, get_old, at_ms),), render)
+
+
+def _render_stored(resp3: bool, results: Sequence[Result]) -> bytes:
+    return NULL[resp3] if checked(results[0]).status is Status.PRECONDITION_FAILED else OK
+
+
+_RENDER_STORED: Final = (partial(_render_stored, False), partial(_render_stored, True))
+"""Shared, because a transaction keeps the renderer of each command."""
 
 
 def _option_value(rest: Iterator[bytes]) -> bytes:
@@ -272,8 +274,12 @@ def _render_ok(results: Sequence[Result]) -> bytes:
     summary="Sets the string value of a key if the key does not exist.",
 )
 def setnx(caller: Caller, args: list[bytes]) -> OpsPlan:
-    write = Set(args[1], check_value(caller, args[2]), condition=Condition(Match.ABSENT))
-    return OpsPlan((write,), lambda r: ONE if checked(r[0]).status is Status.CREATED else ZERO)
+    write = Set(args[1], check_value(caller, args[2]), condition=_CONDITIONS[b"NX"])
+    return OpsPlan((write,), _one_if_created)
+
+
+def _one_if_created(results: Sequence[Result]) -> bytes:
+    return ONE if checked(results[0]).status is Status.CREATED else ZERO
 
 
 @command(

@@ -22,7 +22,7 @@ ENCODING_FACTOR: Final = 3
 """Upper bound on the size of a collection's RESP encoding, as a multiple of its stored size."""
 EVALUATION_BYTES: Final = 64 * 1024
 """Estimated temporary memory that a read allocates in 1 ms of evaluation."""
-PREALLOCATE_BYTES: Final = 16 * 1024 * 1024
+PREALLOCATE_BYTES: Final = 4 * 1024 * 1024
 """Size at which a reply gets room for its whole collection, because growing can copy all data."""
 SMALL_BYTES: Final = 256 * 1024
 """Size up to which the replies of a batch are exempt from ``ReplyBuilder``'s memory limit."""

@@ -66,6 +66,8 @@ from raftcache.server.recaching import flags_of
 
 CHUNK_OPERATIONS: Final = 1024
 """Operations that are processed before yielding to the event loop."""
+CHUNK_BYTES: Final = 2 * 1024 * 1024
+"""Average size of the operations that are submitted together. The log copies them several times."""
 TRANSACTION_PERMISSIONS: Final = (RequiredPermissions("multi"), RequiredPermissions("exec"))
 """An atomic batch is authorized like ``MULTI`` and ``EXEC``."""
 SMALL_TEXT_BYTES: Final = 1024
@@ -214,6 +216,7 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     body = await read_json(request, query, (each.acl_command for each in Operation.__args__))
     operations, atomic = parse(body, limits.max_batch_operations)
     is_large = len(body) > SMALL_BYTES
+    step = min(CHUNK_OPERATIONS, 1 + len(operations) * CHUNK_BYTES // len(body))
     del body  # the client is charged for only one copy of the keys and values
     if atomic and len(operations) > MAX_ATOMIC_OPERATIONS:
         raise ProblemError(
@@ -224,12 +227,12 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     if atomic:
         require(request, *TRANSACTION_PERMISSIONS)
     ops: list[Item] = []
-    async for chunk in _chunks(len(operations), service.tick):
-        ops += convert(operations[chunk], limits, chunk.start)
-        if not user_of(request).unrestricted:
-            _require_permissions(request, operations[chunk], ops[chunk])
     kinds = [*map(type, operations)]
-    del operations
+    async for chunk in _chunks(len(operations), service.tick, step):
+        ops += convert(operations[:step], limits, chunk.start)
+        if not user_of(request).unrestricted:
+            _require_permissions(request, operations[:step], ops[chunk])
+        del operations[:step]
     if is_large:
         await service.tick.pause()
     if session is not None:
@@ -240,7 +243,7 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     if atomic and ops:
         results = await service.batch(context_of(request, query), ops, atomic=True)
     else:
-        async for chunk in _chunks(len(ops), service.tick):
+        async for chunk in _chunks(len(ops), service.tick, step):
             # A chunk reaches all of its groups even after a disconnect. A reset ends this loop.
             chunk_results = await service.batch(context_of(request, query).shielded(), ops[chunk])
             results += chunk_results
@@ -277,12 +280,12 @@ def _require_permissions(
         require_on_keys(request, command, command_keys)
 
 
-async def _chunks(count: int, tick: Tick) -> AsyncIterator[slice]:
+async def _chunks(count: int, tick: Tick, step: int = CHUNK_OPERATIONS) -> AsyncIterator[slice]:
     """Split ``count`` operations into chunks, and let other requests run between them."""
-    for start in range(0, count, CHUNK_OPERATIONS):
+    for start in range(0, count, step):
         if start:
             await tick.pause()
-        yield slice(start, start + CHUNK_OPERATIONS)
+        yield slice(start, start + step)
 
 
 def _render(

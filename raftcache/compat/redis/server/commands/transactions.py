@@ -54,6 +54,7 @@ from raftcache.compat.redis.scripting.outcomes import record_outcomes
 from raftcache.compat.redis.scripting.scripts import plan_keyspace_command
 from raftcache.compat.redis.server import permissions
 from raftcache.compat.redis.server.backend import Backend
+from raftcache.compat.redis.server.commands.admin import slowlog
 from raftcache.compat.redis.server.commands.after_commit import AfterCommit
 from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
 from raftcache.compat.redis.server.plans import (
@@ -379,6 +380,11 @@ async def run_large_command(session: Session, command: CommandSpec, args: list[b
     # The parts of an ``MSET`` in different groups must fail together.
     transaction = _LargeTransaction(session, independent=command.keys_at != PAIRS)
     await transaction.add(command, args)
+    # The connection keeps the list for the slow log, which shows only the first arguments.
+    for start in range(slowlog.MAX_ARGUMENTS, len(args), LARGE_ARGS):
+        end = min(start + LARGE_ARGS, len(args))
+        args[start:end] = [b""] * (end - start)
+        await session.next_tick()
     result = await transaction.execute(())
     if result.status is not Status.OK:
         transaction.results = [failed_part(result)] * transaction.count
@@ -523,19 +529,20 @@ class _LargeTransaction:
         groups = self._groups.union(self._slots.groups_of(keys))
         empty = Atomic((), self._independent, watched, self._session.limits.max_response_bytes)
         key = next(iter(keys), b"") if self._key is None else self._key
-        packed = Packed(key, empty, self._packer.finish())
+        chunks = self._packer.finish()
         has_many_keys = self._keys > MAX_ATOMIC_OPERATIONS or buggify("transaction has many keys")
         # One evaluation is cheaper than one for each slice. Other slices are applied in C.
         in_slices = has_many_keys and (len(groups) > 1 or not self._evaluated)
-        is_small = not has_many_keys and self.count >= CHUNK_KEYS and len(packed.chunks) <= 2
+        is_small = not has_many_keys and self.count >= CHUNK_KEYS and len(chunks) <= 2
         result = None
         if not self._dependent and (
             is_small or (in_slices and self._costly <= MAX_COSTLY_OPERATIONS)
         ):
             queue = self._session.backend.sliced if in_slices else {}
-            result = await self._execute_unpacked(packed, queue)
+            result = await self._execute_unpacked(empty, chunks, queue)
         # The sequencer examines an unpacked transaction without yielding, so it gets ``packed``.
         if result is None or result.status is Status.CROSS_GROUP:
+            packed = Packed(key, empty, tuple(chunks))
             self.results.clear()
             await self._session.restart_timeout()
             if len(groups) > 1 or self._crosses_groups or result is not None:
@@ -552,20 +559,28 @@ class _LargeTransaction:
                 await self._session.next_tick()
         return replace(result, parts=())
 
-    async def _execute_unpacked(self, packed: Packed, queue: dict[object, None]) -> Result:
+    async def _execute_unpacked(
+        self, empty: Atomic, chunks: list[bytes], queue: dict[object, None]
+    ) -> Result:
+        """Execute the operations in ``chunks``, which is emptied unless they must be sequenced."""
         ops: list[Simple] = []
         queue[self] = None
         try:
             if not await self._wait_for_turn(queue):
                 return Result(Status.UNAVAILABLE)
-            await self._paced(packing.read_operations(packed.chunks, ops))
+            await self._paced(packing.read_operations(chunks, ops))
             await self._session.restart_timeout()
-            atomic = replace(packed.empty, ops=tuple(ops))
+            atomic = replace(empty, ops=tuple(ops))
             (result,) = await self._session.submit_across_groups(atomic, fall_back=False)
         finally:
             queue.pop(self, None)
         if result.status in TIMEOUTS:
             queue.clear()  # during an outage, the timeouts must not add up
+        if result.status is Status.CROSS_GROUP:
+            packer = packing.Packer()
+            for op in ops:
+                await self._paced(packer.add(op))
+            chunks += packer.finish()
         self.results += result.parts
         self._tick.release(ops)
         return result
