@@ -191,9 +191,11 @@ static inline size_t absorb_next(Extent *extent)
     return bytes + next->dirty_bytes;
 }
 
-/* Release ``bytes`` of the freed huge blocks. Each huge allocation does so for its size, so they cannot accumulate. */
+/* Release ``bytes`` of the freed huge blocks. Each allocation does so for its size, so they never add to a peak. */
 static void shrink_huge(size_t bytes)
 {
+    if (__atomic_load_n(&extents.huge, __ATOMIC_RELAXED) == NULL)
+        return;
     lock_extents();
     for (void **block, **rest; bytes > 0 && (block = extents.huge) != NULL;) {
         size_t size = malloc_usable_size(block);
@@ -210,8 +212,9 @@ static void *extent_malloc(void *context, size_t bytes)
 {
     if (bytes <= TINY_BYTES)
         return malloc(Py_MAX(bytes, 1));
+    shrink_huge(bytes);
     if (bytes >= HUGE_BYTES)
-        return shrink_huge(bytes), malloc(bytes);
+        return malloc(bytes);
     bytes = extent_bytes_for(bytes);
     lock_extents();
     Extent *extent = find_extent(bytes);
@@ -277,22 +280,15 @@ static void *extent_realloc(void *context, void *block, size_t bytes)
     return moved;
 }
 
-/* ``install_allocator()``: use extents from now on, unless ``tracemalloc`` or Python's debug hooks are active. Call it
- * before creating an event loop, because uvloop's fork handler allocates and must run after this one. */
-static PyObject *install_allocator(PyObject *module, PyObject *unused)
+static void install_extents(void)
 {
-    PyMemAllocatorEx allocator;
-    PyMem_GetAllocator(PYMEM_DOMAIN_RAW, &allocator);
-    if (HAS_EXTENTS && !extents.installed && allocator.ctx == NULL) {
-        extents.installed = 1, extents.page_bytes = (size_t)sysconf(_SC_PAGESIZE);
-        extents.dirty = (Ring){&extents.dirty, &extents.dirty};
-        for (Ring *bin = extents.bins; bin < extents.bins + BINS; bin++)
-            *bin = (Ring){bin, bin};
-        pthread_atfork(lock_extents, unlock_extents, unlock_extents);
-        allocator = (PyMemAllocatorEx){NULL, extent_malloc, extent_calloc, extent_realloc, extent_free};
-        PyMem_SetAllocator(PYMEM_DOMAIN_RAW, &allocator);
-    }
-    return PyBool_FromLong(extents.installed);
+    extents.installed = 1, extents.page_bytes = (size_t)sysconf(_SC_PAGESIZE);
+    extents.dirty = (Ring){&extents.dirty, &extents.dirty};
+    for (Ring *bin = extents.bins; bin < extents.bins + BINS; bin++)
+        *bin = (Ring){bin, bin};
+    pthread_atfork(lock_extents, unlock_extents, unlock_extents);
+    PyMemAllocatorEx allocator = {NULL, extent_malloc, extent_calloc, extent_realloc, extent_free};
+    PyMem_SetAllocator(PYMEM_DOMAIN_RAW, &allocator);
 }
 
 /* ``release_huge()``: do one step of releasing the freed huge blocks, and return whether more remain. */
