@@ -118,8 +118,8 @@ _PROBLEMS: Final = {
     " Retry on another node.",
     "too-many-holders": "The node has reached `max_near_cache_holders` clients with a near cache."
     " Retry on another node.",
-    "client-memory-exceeded": "Client buffers exceed `max_memory_clients`, and this connection used"
-    " the most. Send less at a time or raise the limit.",
+    "client-memory-exceeded": "Client buffers exceed `max_memory_clients`, and this connection had"
+    " stalled or used the most. Send less at a time or raise the limit.",
     "unavailable": "The group has no reachable leader, or the node is overloaded. Retry after"
     " `Retry-After` seconds, or on another node.",
     "storage-full": "The disks of the group are full or failing. Free disk space. Writes resume"
@@ -150,8 +150,9 @@ The first word of an error reply is its code. Errors that Redis also has keep Re
 `UNCERTAIN` is specific to raftcache, so client libraries report it as a generic error.
 """
 RESP_CODES: Final = {
-    "CLUSTERDOWN": "The group has no reachable leader, or this node is partitioned. Retry on any"
-    " node. After `CONFIG SET`, some groups may have applied the change; repeat the command.",
+    "CLUSTERDOWN": "The group has no reachable leader, or this node is partitioned or overloaded."
+    " Retry on any node. After `CONFIG SET`, some groups may have applied the change; repeat the"
+    " command.",
     "UNCERTAIN": "The node could not determine the outcome before the timeout. If you"
     " repeat a command that is not idempotent, it may be applied twice.",
     "TRYAGAIN": "Concurrent replies are too large, or too many authentication"
@@ -187,7 +188,8 @@ The table shows the start of each error in the text protocol. The binary protoco
 conditions as status codes. See also [memcached protocol](memcached.md).
 """
 _MEMCACHED_ERRORS: Final = {
-    Status.UNAVAILABLE: "The group has no reachable leader. Retry on any node.",
+    Status.UNAVAILABLE: "The group has no reachable leader, or the node is overloaded. Retry on any"
+    " node.",
     Status.UNKNOWN: "The node could not determine the outcome. If you repeat `incr`, `decr`,"
     " `append` or `prepend`, it may be applied twice.",
     Status.STORAGE_FULL: "Free disk space. Writes resume automatically.",

@@ -51,7 +51,7 @@ from raftcache.runtime.tick import GATHER
 
 LARGE_BYTES: Final = 256 * 1024
 """Size from which a request is *large*, and may wait for the pool."""
-POOL_DIVISOR: Final = 8
+POOL_DIVISOR: Final = 12
 """Reservations get this fraction of the pool, because a node holds about 5 copies of a write."""
 UNRESERVED_BYTES: Final = 4 * 1024 * 1024
 OPERATION_BYTES: Final = 128

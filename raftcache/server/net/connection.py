@@ -60,7 +60,7 @@ class DisconnectReason(enum.Enum):
 
     TOO_MANY_CLIENTS = enum.auto()
     MEMORY_LIMIT = enum.auto()
-    """Client buffers exceed ``max_memory_clients``, and this connection uses the most."""
+    """Client buffers exceed ``max_memory_clients``, and this connection ranks first."""
     TLS_REQUIRED = enum.auto()
     """The port requires TLS, but the client sent plaintext."""
 

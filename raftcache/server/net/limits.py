@@ -52,8 +52,8 @@ ACCOUNTING_BYTES: Final = 8 * 1024
 """Granularity of memory accounting, which is too slow per request. Smaller amounts count as 0."""
 SMALL_BYTES: Final = 64 * 1024
 """The read-ahead while the budget is tight, and the input that counts as progress."""
-TIGHT_DIVISOR: Final = 8
-WINDOW_DIVISOR: Final = 6
+WINDOW_DIVISOR: Final = 8
+"""Gives both the size of the window and the usage above which the budget is tight."""
 STALL_TICKS: Final = 2
 """``TICK_S`` intervals without progress after which a client in the window has stalled."""
 MAX_WORK_TICKS: Final = 60
@@ -76,8 +76,8 @@ MIN_READ_BYTES_PER_S: Final = 1024 * 1024
 REPORT_INTERVAL_S: Final = 60.0
 """Minimum interval, per listener, between log events about protocol errors."""
 EVICTION_MESSAGE: Final = (
-    "Client evicted: client buffers exceed max_memory_clients and this connection used the most."
-    " Reduce the pipeline size or raise the limit"
+    "Client evicted: client buffers exceed max_memory_clients and this connection had stalled or"
+    " used the most. Reduce the pipeline size or raise the limit"
 )
 
 _log: Final = structlog.get_logger()
@@ -203,7 +203,7 @@ class ClientMemoryBudget:
         while self._connection_bytes > self._limit:
             self._evict(self._ranking[0].client)
         was_tight = self.tight
-        self.tight = self._connection_bytes > self.max_bytes // TIGHT_DIVISOR
+        self.tight = self._connection_bytes > self.max_bytes // WINDOW_DIVISOR
         if self.tight != was_tight or (self.tight and (was_queued or client in self._large)):
             self._move_window()
 
