@@ -193,3 +193,14 @@ def test_small_read_does_not_wait_with_a_large_one_in_its_batch() -> None:
     assert not large.done()
     node.client_memory.has_unread_backlog = lambda: False
     assert len(stage.result(large)[0].value or b"") == 50_000
+
+
+def test_long_replies_of_one_batch_are_built_in_parts() -> None:
+    stage = Stage(size=1, groups=1, durable=False)
+    client = Client(stage, "n1")
+    client.pipeline(*[("RPUSH", "list", *["x" * 100] * 1000)] * 5)
+    stage.node().redis.reply_builder.limit = 100_000
+    read = ("LRANGE", "list", "0", "-1")
+    replies = client.pipeline(read, ("LLEN", "list"), read, read, ("LLEN", "list"))
+    assert [reply[:7] for reply in replies[1::3]] == [b":5000\r\n"] * 2
+    assert replies[0].startswith(b"*5000\r\n") and replies[0] == replies[2] == replies[3]
