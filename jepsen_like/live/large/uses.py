@@ -18,6 +18,7 @@ PREFIX: Final = "use:"
 SETUP_BYTES: Final = 200_000
 CREATE_USER: Final = ("ACL", "SETUSER", "restricted", "on", "nopass", f"~{PREFIX}*", "+@all")
 """The scripts of a restricted user run in Lua workers."""
+_pack: Final[Callable[[Any], bytes]] = hiredis.pack_command
 _LOG_IN: Final = ("AUTH", "restricted", "any")
 _DRAIN: Final = """local ids = redis.call('LRANGE', KEYS[1], 0, -1)
 for _, id in ipairs(ids) do
@@ -84,7 +85,7 @@ class Connection:
                 await self.exchange(bytes(pipeline), count)
                 pipeline.clear()
                 count = 0
-            pipeline += hiredis.pack_command(command)
+            pipeline += _pack(command)
             count += 1
         if count:
             await self.exchange(bytes(pipeline), count)
@@ -94,7 +95,7 @@ class Connection:
 
 
 def encode(commands: Iterable[Command]) -> bytes:
-    return b"".join(map(hiredis.pack_command, commands))
+    return b"".join(map(_pack, commands))
 
 
 def _multi(commands: Iterable[Command]) -> list[Command]:
