@@ -21,7 +21,10 @@ the shared client memory budget (``limits.ClientMemoryBudget``).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
+import socket
+import struct
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -52,6 +55,7 @@ Closing at once would reset the connection and could lose the error (RFC 9112 se
 """
 MESSAGE_OVERHEAD_BYTES: Final = 48
 
+_RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 _log: Final[Any] = structlog.get_logger("raftcache.server")
 
 
@@ -744,8 +748,13 @@ class ClientConnection(Client):
 
     def abort(self) -> None:
         """Close immediately, discarding pending output."""
-        if self.transport is not None:
-            self.transport.abort()
+        if self.transport is None:
+            return
+        if self.unsent and (sock := self.transport.get_extra_info("socket")) is not None:
+            # The kernel would keep a full socket until the client reads, and charge the cgroup.
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+        self.transport.abort()
 
     def close(self) -> None:
         """Stop accepting input, and close after replying to the requests already received."""

@@ -91,3 +91,25 @@ def test_socket_buffers_of_a_stalled_connection_are_limited(keepalive_s: float) 
             assert queued_bytes(sock, termios.TIOCOUTQ) <= UNSENT_BYTES + 128 * 1024
 
     uvloop.run(connect())
+
+
+def test_aborted_connection_leaves_no_output_in_the_kernel() -> None:
+    async def connect() -> None:
+        server = http_server(FakeService())
+        address = "127.0.0.1", await server.start("127.0.0.1", 0)
+        with ExitStack() as stack:
+            stack.callback(server.close)
+            client = stack.enter_context(socket.create_connection(address))
+            for _ in range(200):
+                await asyncio.sleep(0)
+            (connection,) = server.connections
+            assert connection.transport is not None
+            connection.transport.write(bytes(10_000_000))
+            connection.abort()
+            for _ in range(200):
+                await asyncio.sleep(0)
+            with pytest.raises(ConnectionResetError):
+                while client.recv(1_000_000):
+                    pass
+
+    uvloop.run(connect())
