@@ -71,6 +71,41 @@ def releases_memory_in_steps() -> None:
     assert 25 * MB < released_by(core.release_huge) < 40 * MB
 
 
+def releases_small_objects_around_survivors() -> None:
+    start = resident_bytes() or 0
+    objects = [b"%200d" % number for number in range(400_000)]
+    survivors = objects[::4000]  # about one in each arena of pymalloc
+    assert (resident_bytes() or 0) > start + 80 * MB
+    del objects
+    released_by(lambda: core.release_slabs(32))
+    assert (resident_bytes() or 0) < start + 20 * MB
+    assert [*map(int, survivors)] == [*range(0, 400_000, 4000)]
+
+
+def preserves_small_objects_that_are_resized() -> None:
+    random = Random(1)
+    buffers = [(bytearray(), b"")] * 200
+    for _ in range(20_000):
+        number = random.randrange(len(buffers))
+        buffer, content = buffers[number]
+        assert buffer == content
+        buffer = buffer if content else bytearray()
+        kept = random.randrange(700)
+        added = random.randbytes(random.randrange(200))
+        del buffer[kept:]
+        buffer += added
+        buffers[number] = buffer, content[:kept] + added
+
+
+def releases_huge_blocks_before_it_grows() -> None:
+    huge = b"x" * (60 * MB)
+    start = resident_bytes() or 0
+    del huge
+    values = [b"x" * size for size in [3000, 400] * 15_000]
+    assert (resident_bytes() or 0) < start + 10 * MB
+    del values
+
+
 def frees_a_partial_snapshot_in_steps() -> None:
     machine = Machine()
     machine.apply(LogCommand(1, (), tuple(Set(b"%d" % n, b"v", 1000) for n in range(10_000))))
@@ -87,6 +122,9 @@ def frees_a_partial_snapshot_in_steps() -> None:
     [
         preserves_contents_across_threads,
         releases_memory_in_steps,
+        releases_small_objects_around_survivors,
+        preserves_small_objects_that_are_resized,
+        releases_huge_blocks_before_it_grows,
         frees_a_partial_snapshot_in_steps,
     ],
 )

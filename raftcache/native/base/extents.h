@@ -196,6 +196,7 @@ static void shrink_huge(size_t bytes)
 {
     if (__atomic_load_n(&extents.huge, __ATOMIC_RELAXED) == NULL)
         return;
+    bytes += 2 * extents.page_bytes; /* ``realloc`` adds a header, and rounds up to whole pages */
     lock_extents();
     for (void **block, **rest; bytes > 0 && (block = extents.huge) != NULL;) {
         size_t size = malloc_usable_size(block);

@@ -25,7 +25,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, Limits
-from raftcache.server.http.api.batch import CHUNK_OPERATIONS
+from raftcache.server.http.api.batch import CHUNK_BYTES, CHUNK_OPERATIONS
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import SMALL, RecordedMetrics, RunningServer, http_server, listening
 from tests.support.http.wire import RawResponse
@@ -371,6 +371,15 @@ async def test_batch_is_chunked_and_atomic_batch_is_limited(
         atomic = {"atomic": True, "operations": operations[:1] * (MAX_ATOMIC_OPERATIONS + 1)}
         assert (await batch(http, atomic)).problem == "batch-too-large"
         assert len(service.batches) == 3, "the rejected batches must not be submitted"
+
+
+async def test_batch_of_large_values_is_submitted_in_small_chunks(service: FakeService) -> None:
+    async with listening(http_server(service, Limits(), RecordedMetrics())) as port:
+        value = "x" * (CHUNK_BYTES // 2)
+        operations = [{"op": "set", "key": f"k{number}", "value": value} for number in range(5)]
+        outcomes = await results(RunningServer(service, port), operations)
+        assert [each["code"] for each in outcomes] == [201] * 5
+        assert [len(ops) for ops, _ in service.batches] == [2, 2, 1]
 
 
 async def test_batch_returns_long_control_character_values_as_base64(http: RunningServer) -> None:

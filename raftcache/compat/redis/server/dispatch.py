@@ -68,6 +68,11 @@ MAX_QUEUED_SERVER_COMMANDS: Final = 32
 """Maximum number of server commands, such as ``INFO``, in a transaction."""
 MAX_DECODED_COMMANDS: Final = MAX_ATOMIC_OPERATIONS
 """Number of commands in a transaction after which further ones are stored in encoded form."""
+QUEUED_KEY_BYTES: Final = 128
+"""Charged for each key in a transaction, in addition to the queued command.
+
+``EXEC`` needs about 6 times as much, the factor by which the pool expects a request to grow.
+"""
 
 _log: Any = structlog.get_logger("raftcache.compat.redis.server")
 
@@ -221,7 +226,9 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
     if session.dirty:
         return QUEUED  # ``EXEC`` will fail, so there is no need to store the command
     # ``max_script_keys`` limits the keys of a script, and scripts often declare the same ones.
-    session.queued_keys += 1 if command.group == "scripting" else max(1, len(command.keys(args)))
+    keys = 1 if command.group == "scripting" else max(1, len(command.keys(args)))
+    session.queued_keys += keys
+    session.transaction_bytes += QUEUED_KEY_BYTES * keys
     queued: QueuedCommand = command, args
     if len(session.queue) < MAX_DECODED_COMMANDS or len(args) > CHUNK_KEYS:
         session.queued_bytes += session.retain(args)

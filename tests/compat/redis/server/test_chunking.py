@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Any
@@ -24,9 +25,11 @@ from raftcache.compat.redis.server.parser import Parser
 from raftcache.compat.redis.server.plans import CHUNK_KEYS
 from raftcache.compat.redis.server.replies import RedisError
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, Limits
+from raftcache.native import ENABLED
 from tests.support.cluster.stage import Stage
 from tests.support.resp.server import SMALL, Served
 from tests.support.resp.simulated_client import Client, front_end
+from tests.support.resp.wire import command, strings
 
 MANY = 4 * CHUNK_KEYS + 10
 
@@ -260,3 +263,41 @@ async def test_dump_size_is_limited(served: Served, monkeypatch: pytest.MonkeyPa
     assert (await served.call("DUMP", "k")).startswith(b"$")
     await served.call("RPUSH", "k", "v" * 60)
     assert b"max_dump_bytes" in await served.call("DUMP", "k")
+
+
+@pytest.mark.skipif(not ENABLED, reason="pure Python has other overheads")
+@pytest.mark.parametrize("name", ["SET", "MSET"])
+async def test_large_transaction_keeps_two_copies_of_its_values(served: Served, name: str) -> None:
+    size, keys = 1000, [b"k%d" % number for number in range(2 * MAX_ATOMIC_OPERATIONS)]
+    served.server.backend.max_command_bytes = 2 * size * len(keys)
+    if name == "SET":
+        sets = b"".join(command("SET", key, bytes(size), "EX", 600) for key in keys)
+        request = command("MULTI") + sets + command("EXEC")
+    else:
+        request = command("MSET", *[each for key in keys for each in (key, bytes(size))])
+    wire = await served.connect()
+    wire.writer.write(request + command("QUIT"))
+    tracemalloc.start()
+    try:
+        replies = await wire.read_until_closed()
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert b"-" not in replies
+    assert peak < 3 * size * len(keys), "the operations, the log entries and their overhead"
+
+
+async def test_sliced_transaction_falls_back_to_the_sequencer(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts = []
+
+    def atomically(context: Any, op: Any, finish: Any, fall_back: bool = True) -> None:
+        attempts.append(fall_back)
+        served.node.runtime.call_soon(finish, (Result(Status.CROSS_GROUP),))
+
+    monkeypatch.setattr(served.node, "atomically", atomically)
+    keys = [f"k{number}" for number in range(MAX_ATOMIC_OPERATIONS + 1)]
+    assert await served.call("MSET", *[each for key in keys for each in (key, key)]) == b"+OK\r\n"
+    assert attempts == [False]
+    assert strings(await served.call("MGET", *keys)) == [key.encode() for key in keys]

@@ -24,7 +24,6 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any, Final
@@ -202,6 +201,16 @@ class TrackingTable:
             tracker.invalidate_all()
 
 
+def _with_keys(
+    command: CommandSpec, args: list[bytes], track: bool
+) -> list[tuple[CommandSpec, Sequence[bytes], bool]]:
+    """Return the command with its keys instead of its arguments, or nothing if they are invalid."""
+    try:
+        return [(command, command.keys(args), track)]
+    except RedisError:
+        return []
+
+
 class Tracker:
     """The tracking state of one client."""
 
@@ -217,7 +226,7 @@ class Tracker:
         """Whether the ``REDIRECT`` target was found disconnected or with a different user."""
         self.caching = False
         """Whether ``CLIENT CACHING`` applies to the next command or transaction."""
-        self._queued: list[tuple[CommandSpec, list[bytes], bool]] = []
+        self._queued: list[tuple[CommandSpec, Sequence[bytes], bool]] = []
         """The commands of the open transaction, each with ``_tracks_reads`` when it was queued."""
         self._reading: dict[bytes, bool] = {}
         """Whether each key being read (or written, without ``NOLOOP``) has changed since."""
@@ -266,18 +275,16 @@ class Tracker:
             return
         if plan == QUEUED:
             if not self.session.dirty:
-                self._queued.append((command, args, self._tracks_reads))
+                self._queued += _with_keys(command, args, self._tracks_reads)
             return
         if self.session.queue is not None or command.name == "client":
             return
         queued, self._queued = self._queued, []
         if not (isinstance(plan, bytes) and plan.startswith(b"-")):
             # ``CLIENT CACHING NO`` in a transaction has run by now, but earlier reads are cached.
-            commands = queued if command.name == "exec" else [(command, args, False)]
-            for spec, argv, track in commands:
-                with suppress(RedisError):
-                    should_track = track or self._tracks_reads
-                    self._register_keys(spec, spec.keys(argv), position, should_track)
+            commands = queued if command.name == "exec" else _with_keys(command, args, False)
+            for spec, names, track in commands:
+                self._register_keys(spec, names, position, track or self._tracks_reads)
         if self._reading and buggify("all keys invalidated during a command"):
             self._tracking.on_all_keys()
         self.caching = False
