@@ -3,7 +3,7 @@
 The child communicates over a socket on descriptor 0. Each message has a 4-byte length prefix. The
 node sends a request. The child may send queries (``?``), to each of which the node replies, and
 finishes with a result (``!``, or ``.`` if it also exits). If the child exits without a result, or
-is killed, the next request starts a new process.
+is killed, the next request starts a new process. An idle child is killed to free its memory.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import structlog
 from raftcache.runtime.process import child_environment
 
 START_TIMEOUT_S: Final = 10.0
+IDLE_TIMEOUT_S: Final = 30.0
 POLL_TIMEOUT_MS: Final = 1
 """Maximum time for which the event loop blocks on the child's next message."""
 MAX_BLOCKING_S: Final = 0.002
@@ -81,6 +82,7 @@ class ProcessWorker:
         """The handler of the current request, or None if there is no request."""
         self._buffer = memoryview(bytearray(_CHUNK_BYTES))
         """Receive buffer. ``recv`` would allocate and shrink one, which fragments the heap."""
+        self._idle_since = 0.0
         self._reset()
 
     def _reset(self) -> None:
@@ -174,6 +176,7 @@ class ProcessWorker:
     def _check_deadline(self) -> None:
         self._timer = None
         if self._deadline is None:
+            self._check_idle()
             return
         remaining_s = self._deadline - time.monotonic()
         if remaining_s > 0:
@@ -182,6 +185,12 @@ class ProcessWorker:
             timeout_s = self._max_s if self._started else START_TIMEOUT_S
             kind = WorkerTimeoutError if self._started else WorkerError
             self._kill(f"the worker process did not respond within {timeout_s:g} s", kind)
+
+    def _check_idle(self) -> None:
+        if self._ready and time.monotonic() >= self._idle_since + IDLE_TIMEOUT_S:
+            self._kill("the worker was idle")
+        else:
+            self._timer = self._loop.call_later(1.0, self._check_deadline)
 
     def _kill(self, reason: str, kind: type[WorkerError] = WorkerError) -> None:
         """Kill the child process. ``_read`` detects the exit."""
@@ -232,6 +241,7 @@ class ProcessWorker:
 
     def _handle_message(self, message: bytes) -> None:
         expected, self._deadline = self._deadline is not None, None
+        self._idle_since = time.monotonic()
         if not expected:
             self._kill("the worker sent an unexpected message")
         elif not self._started:

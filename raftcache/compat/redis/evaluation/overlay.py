@@ -175,6 +175,8 @@ class Overlay(Transaction):
 
     all_groups = False
     """Whether the overlay covers the keys of all groups."""
+    script_bytes = 0
+    """The Lua memory that the running script has last reported."""
 
     def __init__(
         self,
@@ -299,7 +301,7 @@ class Overlay(Transaction):
         return len(self._stored)
 
     def _temporary_bytes(self) -> int:
-        return self.size + _KEY_BYTES * len(self._stored)
+        return self.size + _KEY_BYTES * len(self._stored) + self.script_bytes
 
     @property
     def script_savepoint(self) -> Savepoint:

@@ -97,6 +97,8 @@ class ScriptExecutor:
             text = str(exc)
         else:
             return commands.result(reply)
+        finally:
+            overlay.script_bytes = 0
         raise LimitError(text if "not applied" in text else f"{text}; the script was not applied")
 
 
@@ -215,7 +217,7 @@ class ScriptCommands:
     def call(self, version: int, args: list[bytes], /) -> bytes:
         """Run a command for the script, and return its reply. See ``ScriptHost.call``."""
         if version <= ACL_CHECK:
-            return self._check_time() if version == POLL else self._acl_check(args)
+            return self._poll(args) if version == POLL else self._acl_check(args)
         overlay, executor = self._overlay, self._executor
         self._calls += 1
         if not self._calls % CALLS_PER_CHECKPOINT:
@@ -362,7 +364,9 @@ class ScriptCommands:
             self._outcome = Outcome()
         return self._outcome
 
-    def _check_time(self) -> bytes:
+    def _poll(self, args: list[bytes]) -> bytes:
+        if args and args[0][:20].isdigit():  # a worker is not trusted
+            self._overlay.script_bytes = int(args[0][:20])
         self._overlay.claim.check()
         return OK
 
@@ -371,7 +375,8 @@ class ScriptCommands:
         overlay = self._overlay
         overlay.claim.check()
         if overlay.written > self._max_written:
-            reason = "wrote more than max_script_memory allows"
+            limit = self._executor.max_memory
+            reason = f"wrote more than {limit} bytes, a limit that follows max_memory_clients"
         elif overlay.keys_used > self._last_key:
             reason = f"used more than {self._executor.max_keys} keys (max_script_keys)"
         elif 2 * self._published > self._executor.max_payload_bytes:

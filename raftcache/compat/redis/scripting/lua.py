@@ -80,6 +80,10 @@ _PYTHON_BYTES: Final = 512 * 1024 * 1024
 """Address space allowed for the Python interpreter itself."""
 _GC_THRESHOLD_BYTES: Final = 4 * 1024 * 1024
 """Lua memory usage above which a worker collects garbage as soon as a script has finished."""
+_TRIM_THRESHOLD_BYTES: Final = 8 * 1024 * 1024
+"""A garbage collection that frees more returns it to the operating system."""
+MEMORY_LIMIT: Final = "its memory limit"
+"""The start of that ``ScriptLimitError``."""
 _MIN_READ_BYTES: Final = 448
 """Size of a worker's first read of a message, which Python's small-object allocator can serve.
 
@@ -92,9 +96,12 @@ POLL, LOG, ACL_CHECK = -1, 0, 1
 CallNode = Callable[[int, list[bytes]], bytes]
 """A script's callback to the node, which takes a ``version`` and a command and returns RESP.
 
-Versions 2 and 3 run the command, ``ACL_CHECK`` checks its permissions, and ``POLL`` checks the time
-limit. An exception aborts the script, unless ``Environment.error_reply`` converts it.
+Versions 2 and 3 run the command, ``ACL_CHECK`` checks its permissions, and ``POLL`` checks the
+limits on time and memory, given the bytes that Lua uses. An exception aborts the script, unless
+``Environment.error_reply`` converts it.
 """
+
+_malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", lambda padding: 0)
 
 QUERY, RESULT, LAST_RESULT = b"?", b"!", b"."
 """The first byte of a worker's message. The worker exits after ``LAST_RESULT``."""
@@ -172,11 +179,12 @@ class Interpreter:
         self._table = lua.table_from
         self._watchdog: Any = None
         self._bridge: Any = None
-        self._max_memory = limits.memory_bytes
+        self.max_memory = limits.memory_bytes
+        """The limit for the next script, which the owner may change."""
         text = lua.execute("thread = coroutine.create(function() end) return tostring(thread)")
         state = lua51.__file__, int(text.removeprefix(b"thread: "), 16)
         if in_process:
-            self._max_memory = min(limits.memory_bytes, IN_PROCESS_MEMORY_BYTES)
+            self.max_memory = min(limits.memory_bytes, IN_PROCESS_MEMORY_BYTES)
             self._watchdog = extension.LuaWatchdog(*state, environment.clock is not None)
             self._bridge = extension.LuaBridge(*state, self._watchdog)
         if extension is not None:
@@ -290,11 +298,10 @@ class Interpreter:
         """
         watchdog = self._watchdog
         if watchdog is None:
-            self._lua.set_max_memory(self._lua.get_memory_used() + self._max_memory)
+            self._lua.set_max_memory(self._lua.get_memory_used() + self.max_memory)
         else:
-            if watchdog.needs_collection:
-                self.collect_garbage()
-            watchdog.arm(self._max_memory)
+            self.collect_garbage()  # a canceled script leaves some
+            watchdog.arm(self.max_memory)
             self._bridge.begin(call_node, self._on_command_error, resp3)
         self._call_node, self._resp3 = call_node, resp3
         self._steps, self._poll_at_steps = 0, _POLL_STEPS
@@ -340,15 +347,24 @@ class Interpreter:
             self._sandbox["reset"]()
 
     def collect_garbage(self) -> None:
-        """Free the memory of finished scripts. A worker does so only above a threshold."""
-        if self._watchdog is None:
-            if self._lua.get_memory_used() > _GC_THRESHOLD_BYTES + 8 * self._cached_bytes:
-                self._lua.gccollect()
+        """Free the memory of finished scripts, if there is much of it."""
+        watchdog = self._watchdog
+        if watchdog is not None and not watchdog.needs_collection:
             return
-        for _ in range(2):  # the cycle in progress may have marked objects that have died since
-            while not self._sandbox["collect_step"]():
-                self._environment.checkpoint()
-        self._watchdog.note_collection()
+        before = self._used_bytes()
+        if watchdog is not None:
+            for _ in range(2):  # the cycle in progress may have marked objects that have died since
+                while not self._sandbox["collect_step"]():
+                    self._environment.checkpoint()
+            watchdog.note_collection()
+        elif before > _GC_THRESHOLD_BYTES + 8 * self._cached_bytes:
+            self._lua.gccollect()
+        if before - self._used_bytes() > _TRIM_THRESHOLD_BYTES:
+            _malloc_trim(0)
+
+    def _used_bytes(self) -> int:
+        used: int = self._lua.get_memory_used() if self._watchdog is None else self._watchdog.used
+        return used
 
     def _compile(self, source: bytes) -> Any:
         """Compile a script, and add the result to the cache."""
@@ -378,14 +394,14 @@ class Interpreter:
         """Count ``size`` bytes toward the script's memory limit until the callback returns."""
         self._reserved += size
         self.check_size(self._reserved, _IN_PROCESS_RESERVED_BYTES)
-        if self._reserved > self._max_memory:
+        if self._reserved > self.max_memory:
             raise MemoryError
 
     def _retain(self, size: int) -> None:
         """Count ``size`` bytes toward the script's memory limit until the script ends."""
         self._needs_reset = True
         self._retained += size
-        if self._retained > self._max_memory:
+        if self._retained > self.max_memory:
             raise MemoryError
 
     def check_size(self, size: int, limit: int) -> None:
@@ -402,7 +418,9 @@ class Interpreter:
         if self._steps + (watchdog.steps if watchdog else 0) > limits.steps:
             raise ScriptLimitError(f"max_script_steps ({limits.steps})")
         if environment.clock is None or self._clock() > self._report_at:
-            self._call_node(POLL, [])  # type: ignore[misc]
+            # The simulator shares workers between runs, so their garbage is not deterministic.
+            used = 0 if environment.clock is None else self._used_bytes() + self._retained
+            self._call_node(POLL, [b"%d" % used])  # type: ignore[misc]
             self._report_at = self._clock() + _REPORT_INTERVAL_S
         self._poll_at_steps = self._steps + _POLL_STEPS
         self._poll_at = self._clock() + _POLL_INTERVAL_S
@@ -412,7 +430,9 @@ class Interpreter:
         if self._watchdog is not None:
             return IsolationRequiredError()
         self.retired = True  # Lua's longjmp may have crossed Python's frames
-        return ScriptLimitError(f"max_script_memory ({self._max_memory} bytes)")
+        return ScriptLimitError(
+            f"{MEMORY_LIMIT} ({self.max_memory} bytes), which follows max_memory_clients"
+        )
 
     def _isolate(self) -> NoReturn:
         raise IsolationRequiredError

@@ -6,6 +6,9 @@ again in a worker. The results are the same in both processes (see the ``lua`` m
 
 Scripts run in fibers, and are suspended every few milliseconds. Each suspended script has its own
 interpreter or worker, so a long script does not delay the scripts of other groups.
+
+A running script reports its Lua memory, which counts toward the pool like that of its commands.
+Only one interpreter and one worker have a high limit, which bounds the growth between two reports.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from raftcache.compat.redis.commands.rendering import LIMIT_ERRORS
 from raftcache.compat.redis.scripting import lua
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.replies import OK, REDIS_VERSION, error
+from raftcache.config.memory import MIN_POOL_BYTES
 from raftcache.native import ENABLED, core
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.effects import Runtime
@@ -34,9 +38,13 @@ from raftcache.runtime.subprocess_worker import Worker, WorkerError, WorkerTimeo
 ACL_CHECK: Final = lua.ACL_CHECK
 POLL: Final = lua.POLL
 MAX_INTERPRETERS: Final = 8
-"""Maximum number of scripts that run concurrently in a node's process. Others use a worker."""
+POOL_PER_INTERPRETER: Final = 24 * 1024 * 1024
+"""These limit the scripts that run concurrently in a node's process. Others use a worker."""
 MAX_WORKERS: Final = 8
-"""Maximum number of worker processes of a node. Further scripts wait in FIFO order."""
+POOL_PER_WORKER: Final = 48 * 1024 * 1024
+"""These limit the worker processes of a node. Further scripts wait in FIFO order."""
+CONCURRENT_MEMORY_BYTES: Final = 8 * 1024 * 1024
+"""Memory for a script in the node's process while another one is suspended there."""
 SPARE_MEMORY_BYTES: Final = 16 * 1024 * 1024
 """Replaces ``max_script_memory`` in the *spare* workers, which are all except the *main* one."""
 NEW_WORKER_DELAY_S: Final = 0.25
@@ -77,6 +85,7 @@ class ScriptHost(Protocol):
 
         If ``version`` is ``ACL_CHECK``, return the integer reply 1 if the user may run the command,
         and 0 otherwise. If it is ``POLL``, check the script's ``Claim``, and return ``OK``.
+        ``args`` is then empty, or has the bytes that Lua uses as a decimal number.
 
         Raises:
             RedisError: The command failed, which the script can catch. Any other exception, and
@@ -128,6 +137,10 @@ class LuaRunner:
         self._in_process = ENABLED and limits.script_isolation == "auto"
         self._idle: list[lua.Interpreter] = []
         self._interpreters = 0
+        pool_bytes = max(limits.max_memory_clients, MIN_POOL_BYTES)
+        self.max_interpreters = min(pool_bytes // POOL_PER_INTERPRETER, MAX_INTERPRETERS)
+        self._alone_bytes = min(limits.max_script_memory, lua.IN_PROCESS_MEMORY_BYTES)
+        self._concurrent_bytes = min(limits.max_script_memory, CONCURRENT_MEMORY_BYTES)
         self._isolated: dict[bytes, tuple[int, int]] = {}
         """For each script that needed a worker: the runs that still use one, and the next backoff.
 
@@ -136,7 +149,9 @@ class LuaRunner:
         """
         main = _new_worker(backend, limits.max_script_memory)
         spare_bytes = min(limits.max_script_memory, SPARE_MEMORY_BYTES)
-        self._workers = _WorkerPool(runtime, main, partial(_new_worker, backend, spare_bytes))
+        new_spare = partial(_new_worker, backend, spare_bytes)
+        max_workers = min(pool_bytes // POOL_PER_WORKER, MAX_WORKERS)
+        self._workers = _WorkerPool(runtime, main, new_spare, max_workers)
 
     def compile(self, script: Script, *, isolated: bool) -> None:
         """Compile a script without running it.
@@ -176,11 +191,18 @@ class LuaRunner:
             else:
                 interpreter = self._idle.pop() if self._idle else self._new_interpreter()
             if interpreter is not None:
+                is_alone = len(self._idle) + 1 == self._interpreters
+                interpreter.max_memory = self._alone_bytes if is_alone else self._concurrent_bytes
                 try:
                     reply = interpreter.run(code, name, keys, args, resp3, host.call)
                 except lua.IsolationRequiredError:
+                    interpreter.collect_garbage()
                     self._note_isolation(name)
+                except Exception:
+                    interpreter.collect_garbage()
+                    raise
                 else:
+                    interpreter.collect_garbage()
                     if self._isolated:
                         self._isolated.pop(name, None)
                     if not buggify("script run again in a worker"):
@@ -197,7 +219,7 @@ class LuaRunner:
 
     def _new_interpreter(self) -> lua.Interpreter | None:
         """Return a new interpreter in the node's process, or None if a worker must be used."""
-        if not self._in_process or self._interpreters == MAX_INTERPRETERS:
+        if not self._in_process or self._interpreters == self.max_interpreters:
             return None
         try:
             new = lua.Interpreter(
@@ -258,7 +280,7 @@ class LuaRunner:
         if kind == lua.TOO_LARGE:
             raise LimitError(LIMIT_ERRORS[Cause.REPLY_TOO_LARGE])
         if kind != lua.REPLY:
-            if worker is not self._workers.main and result.startswith(b"max_script_memory"):
+            if worker is not self._workers.main and result.startswith(lua.MEMORY_LIMIT.encode()):
                 host.restart()
                 return self._run_in_worker(request, host, needs_main=True)
             raise lua.ScriptLimitError(result.decode(errors="replace"))
@@ -350,7 +372,10 @@ class _WorkerPool:
     Short scripts share one worker. Another is started only if long scripts occupy all of them.
     """
 
-    def __init__(self, runtime: Runtime, main: Worker, create: Callable[[], Worker]) -> None:
+    def __init__(
+        self, runtime: Runtime, main: Worker, create: Callable[[], Worker], max_count: int
+    ) -> None:
+        self._max_count = max_count
         self._runtime, self.main, self._create = runtime, main, create
         self._idle, self._count = [main], 1
         self._waiters: dict[_Inbox[Worker], bool] = {}
@@ -394,7 +419,7 @@ class _WorkerPool:
         return self._idle.pop() if self._idle and not needs_main else None
 
     def _set_timer(self) -> None:
-        if self._waiters and not self._timer_set and self._count < MAX_WORKERS:
+        if self._waiters and not self._timer_set and self._count < self._max_count:
             self._timer_set = True
             self._runtime.call_later(NEW_WORKER_DELAY_S, self._grow, self._releases)
 

@@ -129,7 +129,7 @@ async def test_runaway_script_is_aborted_without_effect(served: Served) -> None:
         assert await served.call("EXISTS", "k") == b":0\r\n", endless
 
 
-async def test_script_commands_count_toward_max_script_memory(served: Served) -> None:
+async def test_script_commands_count_toward_its_memory_limit(served: Served) -> None:
     keys = [f"{{t}}{number}" for number in range(150)]
     for script in (
         "for i = 1, #KEYS do redis.call('SETRANGE', KEYS[i], 99999, 'x') end",
@@ -138,7 +138,15 @@ async def test_script_commands_count_toward_max_script_memory(served: Served) ->
     ):
         rejected = await served.call("EVAL", script, len(keys), *keys, "x" * 100_000)
         assert rejected.startswith(b"-ERR the script "), script
-        assert b"max_script_memory" in rejected and b"it was not applied" in rejected
+        assert b"max_memory_clients" in rejected and b"it was not applied" in rejected
+
+
+async def test_lua_memory_counts_toward_the_pool(served: Served) -> None:
+    source = """local t = {} for i = 1, 80 do t[i] = ARGV[1]:sub(i) end
+        while true do redis.call('PING') end"""
+    served.server.backend.redis.allowance.max_bytes = 4_000_000
+    assert b"for all commands on the node" in await served.call("EVAL", source, 0, "x" * 100_000)
+    assert await served.call("EVAL", "return 1", 0) == b":1\r\n"
 
 
 async def test_scripts_leave_no_garbage(served: Served) -> None:

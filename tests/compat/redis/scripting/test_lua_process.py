@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -12,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from raftcache.compat.redis.scripting import runner
 from raftcache.compat.redis.scripting.lua import __file__ as FILE  # noqa: N812
+from raftcache.runtime import subprocess_worker
 from raftcache.runtime.subprocess_worker import ProcessWorker
 from tests.support.lua.driver import Lua
 from tests.support.lua.hostile import BIG, ENDLESS, EXPLOITS
@@ -98,6 +101,54 @@ async def test_worker_assigned_to_a_canceled_script_is_released(lua: Lua) -> Non
     lua.fiber.cancel()
     assert await lua.run("return 2") == b":2\r\n"
     assert worker in pool._idle
+
+
+async def test_idle_worker_exits(lua: Lua, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subprocess_worker, "IDLE_TIMEOUT_S", 0.0)
+    assert await lua.run("return 1") == b":1\r\n"
+    async with asyncio.timeout(20):
+        while lua.workers[0].process is not None:
+            await asyncio.sleep(0.01)
+    assert await lua.run("return 2") == b":2\r\n"
+
+
+async def test_pool_limits_the_number_of_workers(lua: Lua, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "NEW_WORKER_DELAY_S", 0.0)
+    scripts = [(lua.run("return redis.call('BLOCK')"), lua.host) for _ in range(4)]
+    for reply, host in scripts:
+        while not host.blocked:
+            await asyncio.sleep(0.001)
+        host.blocked.pop()(None)
+        assert await reply == b"+OK\r\n"
+    assert len(lua.workers) == 2
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("isolated", [False, True])
+async def test_script_memory_is_released(isolated: bool) -> None:
+    def resident_mb() -> float:
+        process = lua.workers[0].process
+        statm = Path(f"/proc/{process.pid if process else 'self'}/statm").read_text()
+        return int(statm.split()[1]) * resource.getpagesize() / 2**20
+
+    lua = Lua()
+    try:
+        await lua.run("return 1", isolated=isolated)
+        before = resident_mb()
+        source = "local t = {} for i = 1, 1e5 do t[i] = {i, i, i, i, i, i, i, i} end return #t"
+        assert await lua.run(source, isolated=isolated) == b":100000\r\n"
+        assert resident_mb() < before + 8
+    finally:
+        lua.runtime.close()
+
+
+async def test_script_of_200_mb_is_rejected() -> None:
+    lua = Lua()
+    try:
+        reply = await lua.run("local t = {} for i = 1, 200 do t[i] = ('x'):rep(2^20 - i) end")
+    finally:
+        lua.runtime.close()
+    assert b"(67108864 bytes)" in reply and b"max_memory_clients" in reply
 
 
 async def test_long_script_does_not_block_other_scripts(lua: Lua) -> None:

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from raftcache.compat.redis.scripting.runner import MAX_INTERPRETERS
 from raftcache.compat.redis.server.replies import bulk
 from raftcache.native import ENABLED
 from raftcache.runtime.tick import Tick
@@ -154,7 +153,7 @@ async def test_script_isolation_sends_every_script_to_a_worker() -> None:
 @in_process
 async def test_suspended_scripts_have_separate_interpreters(lua: Lua) -> None:
     source = "redis.call('BLOCK') return ARGV[1] + 0"
-    running = [(lua.run(source, b"%d" % n), lua.host) for n in range(MAX_INTERPRETERS)]
+    running = [(lua.run(source, b"%d" % n), lua.host) for n in range(lua.runner.max_interpreters)]
     assert lua.workers[0].process is None
     assert await lua.run("return 1") == b":1\r\n"
     assert lua.workers[0].process is not None
@@ -165,7 +164,7 @@ async def test_suspended_scripts_have_separate_interpreters(lua: Lua) -> None:
 
 @in_process
 async def test_canceled_script_cannot_continue(lua: Lua) -> None:
-    for _ in range(MAX_INTERPRETERS + 1):
+    for _ in range(lua.runner.max_interpreters + 1):
         lua.run("while true do pcall(table.sort, {1, 2}, function() while true do end end) end")
         await asyncio.sleep(0)
         assert lua.fiber.suspended
