@@ -790,6 +790,8 @@ def _replica_options(settings: Settings, hosted: int, *, native: bool) -> Replic
         max_frame=settings.max_frame,
         work=settings.work,
         max_idle_log_bytes=reserve_bytes(settings.capacity_bytes) // (4 * hosted),
+        max_near_bytes=settings.max_near_cache_memory // hosted,
+        max_receipt_bytes=settings.max_memory_clients // (6 * hosted),
     )
 
 

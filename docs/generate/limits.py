@@ -66,7 +66,8 @@ _TUNING: Final = {
     "max_watch_buffer": "Unsent events of a watch stream",
     "watch_retention": "Time for which changes are recorded after a group's last watcher has left",
     "max_near_cache_holders": "Clients with a near cache, per node and per group",
-    "max_near_cache_memory": "Memory per group for tracking the keys in near caches",
+    "max_near_cache_memory": "Memory per node for tracking the keys in near caches, which is 1/12"
+    " of `max_memory_clients`",
     "max_backups": "Concurrent backups per node",
     "backup_timeout": "Idle time after which a node abandons a backup",
     "max_user_pattern_bytes": "Total length of one user's `PSUBSCRIBE` patterns per node",
@@ -104,7 +105,8 @@ _CONSTANTS: Final = {
         " [outcome unknown](../concepts/consistency.md#the-result-of-a-write-can-be-discarded).",
         "cache.engine.reply_limit:EAGER_ELEMENTS": "Elements that a single-group transaction with"
         " a write can read, for its reply to be in the write receipt",
-        "cluster.replica.receipts:MAX_RETAINED_BYTES": "Write receipts per replica",
+        "cluster.replica.receipts:MAX_RETAINED_BYTES": "Write receipts per replica. The replicas"
+        " of a node share 1/6 of `max_memory_clients`, in addition to their latest receipts.",
         "cluster.replica.receipts:RETENTION_S": "Age of a write receipt, in seconds",
         "cache.engine.vote_receipts:MAX_RESULT_BYTES": "Replies in one vote receipt, which the"
         " transactions of an epoch share. The largest ones are omitted first.",

@@ -305,6 +305,8 @@ class Configure(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     """In group 0, the capacity configured on a majority, or 0. A change resets ``memory_limit``."""
     lease_reads: bool = False
     """Whether replicas may use read leases. All keys are then evicted like near keys."""
+    session_unit_bytes: int = 0
+    """The unit of the idempotency tables (``cache.engine.sessions``), or 0 to derive it."""
 
 
 class ConfigOverride(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=30):

@@ -19,6 +19,7 @@ from raftcache.cluster.messages import ClientAddresses
 from raftcache.cluster.placement import place_groups, shared_leaders
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import Member, split_address
+from raftcache.config.memory import session_unit_bytes
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import (
     BootstrapConfig,
@@ -221,6 +222,16 @@ class Topology:
         listed = self.listed
         shares = (self.memory_bytes(x) // listed[x].shares for x in nodes if x in listed)
         return max(1, min(shares, default=self.me.memory_bytes // self.max_hosted))
+
+    def session_unit_bytes(self, nodes: Iterable[str]) -> int:
+        """Like ``share_bytes``, for ``Configure.session_unit_bytes``."""
+        listed = self.listed
+        units = (
+            session_unit_bytes(self.memory_bytes(x)) // listed[x].shares
+            for x in nodes
+            if x in listed
+        )
+        return min(units, default=session_unit_bytes(self.me.memory_bytes) // self.max_hosted)
 
     # -- leaders
 

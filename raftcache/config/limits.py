@@ -107,8 +107,9 @@ class Limits(Tuning):
         frame = self.max_payload_bytes + FRAME_OVERHEAD_BYTES
         self._derive("max_frame", max(self.max_frame, frame))
         self._derive("max_work_bytes", max(self.max_memory_clients, MIN_POOL_BYTES))
-        self._derive("max_script_memory", min(self.max_work_bytes, MAX_SCRIPT_BYTES))
+        self._derive("max_script_memory", min(self.max_work_bytes * 2 // 3, MAX_SCRIPT_BYTES))
         self._derive("max_watch_history", self.max_memory_clients // 12)
+        self._derive("max_near_cache_memory", self.max_memory_clients // 12)
         self._derive("max_timeout", max(self.max_timeout, self.default_timeout))
 
     @property

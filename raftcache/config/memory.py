@@ -27,6 +27,7 @@ TINY_CAPACITY_BYTES: Final = 16 * MB
 MIN_RESERVE_BYTES: Final = 16 * MB
 """Enough for a few of the largest regular log entries."""
 MIN_HISTORY_BYTES: Final = 64 * MB
+CAPACITY_PER_SESSION_UNIT: Final = 1536
 TOLERANCE: Final = 0.02
 """Relative difference between limits that count as equal, such as those of two kinds of host."""
 
@@ -57,6 +58,17 @@ def resident_bound(capacity: int, pool: int) -> int:
 def reserve_bytes(capacity: int) -> int:
     """Return the memory for Raft logs and for the old values that snapshots and backups retain."""
     return max(capacity // 16, MIN_RESERVE_BYTES)
+
+
+def session_unit_bytes(capacity: int) -> int:
+    """Return the unit in which a node's idempotency records are sized (``cache.engine.sessions``).
+
+    It is 1 MB in 512 MB. Above that it grows slowly, since the capacity takes most of the memory.
+    """
+    base = capacity_bytes(MIN_BOUND_BYTES)
+    if capacity <= base:
+        return capacity * MB // base
+    return MB + (capacity - base) // CAPACITY_PER_SESSION_UNIT
 
 
 def history_bytes(capacity: int) -> int:

@@ -33,6 +33,7 @@ class Tuning(BaseModel):
     max_work_bytes: Size = Field(default=MIN_POOL_BYTES, ge=1, le=2**40)
     max_script_memory: Size = Field(default=MIN_POOL_BYTES, ge=1, le=2**30)
     max_watch_history: Size = Field(default=MIN_POOL_BYTES // 12, ge=0)
+    max_near_cache_memory: Size = Field(default=MIN_POOL_BYTES // 12, ge=1024)
 
     # Replication
     max_in_flight: Integer = Field(default=3, ge=1, le=1000)
@@ -64,7 +65,6 @@ class Tuning(BaseModel):
     max_watch_buffer: Size = Field(default=1024**2, ge=1024)
     watch_retention: Duration = Field(default=60.0, ge=0)
     max_near_cache_holders: Integer = Field(default=2_000, ge=0)
-    max_near_cache_memory: Size = Field(default=32 * 1024**2, ge=1024)
     max_backups: Integer = Field(default=4, ge=1)
     backup_timeout: Duration = Field(default=15.0, gt=0)
 

@@ -668,7 +668,8 @@ def _near_cache_metrics(near: NearCacheCounters) -> Iterable[Metric]:
     )
     yield _Gauge(
         "raftcache_near_cache_session_bytes",
-        "Estimated memory of near cache sessions. The limit per group is max_near_cache_memory.",
+        "Estimated memory of near cache sessions. A node divides max_near_cache_memory among its"
+        " groups.",
         value=size,
     )
     yield _Counter(

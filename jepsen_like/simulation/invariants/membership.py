@@ -25,6 +25,7 @@ from collections.abc import Iterator, Sequence
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.waivers import waive
+from raftcache.cache.engine.sessions import PLAIN_UNITS
 from raftcache.cache.keyspace import ring
 from raftcache.cluster.topology import Topology
 from raftcache.config import Settings
@@ -362,7 +363,8 @@ class MembershipChecker:
 def _may_keep_share(node: SimNode, group: int, share: int) -> bool:
     """Return whether the plain sessions that a split has left justify more than ``share``."""
     machine = node.replica_manager.replicas[group].machine
-    crowded = machine.sessions.plain.records.used >= share // 16 - 4  # the limit is rounded down
+    unit = machine.settings.session_unit_bytes * share // max(1, machine.settings.share_bytes)
+    crowded = machine.sessions.plain.records.used >= unit * PLAIN_UNITS // 2 - 32  # after rounding
     has_split = node.topology.member_list.founders.version > 0
     return has_split and crowded and share < machine.settings.share_bytes <= 2 * share
 

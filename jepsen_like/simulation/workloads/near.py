@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 SETTINGS: Final = {
     "near_cache_prefixes": ((NEAR_PREFIX,),),
     "near_cache_lease": (0.1, 0.2, 0.2),
-    "max_near_cache_memory": (3_600, 2**20, 2**20, 2**20),
+    "max_near_cache_memory": (7_200, 2**20, 2**20, 2**20),
 }
 """Possible values of the node settings for a run with this workload."""
 CLOCK_RATES: Final = (0.975, 0.975, 1.02)

@@ -55,8 +55,8 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.result_views import DateRejection
 
-SESSION_ENTRY_BYTES: Final = 112
-"""Memory overhead of a stored session. Unlike a key, it has a TTL and is in no ordered index."""
+SESSION_ENTRY_BYTES: Final = 76
+"""Memory overhead of a stored session. Unlike a key, it is in no ordered index or TTL heap."""
 CLIENT_PREFIX: Final = b"\0c"
 RESTORE_PREFIX: Final = b"\0r"
 """The prefixes of dated sessions. No user name or idempotency key contains a NUL byte."""
@@ -69,9 +69,13 @@ SPARE_OFFSET_US: Final = 2**52
 """About 140 years."""
 MAX_DATE_MS: Final = 2**52
 """Bounds the time with which dates are compared, so that they fit in 64 bits."""
-UNITS_PER_SHARE: Final = 64
-"""The tables are sized in *units* of ``Configure.share_bytes / UNITS_PER_SHARE``."""
+PLAIN_UNITS: Final = 20
+CLIENT_UNITS: Final = 4
+"""Sizes of the tables in ``Configure.session_unit_bytes``. Each has 1 more for large results."""
+UNITS_PER_SHARE: Final = 192
+"""Determines the unit if none is configured."""
 MIN_UNIT_BYTES: Final = 16 * 1024
+MAX_UNIT_BYTES: Final = INT64_MAX // UNITS_PER_SHARE
 MAX_INLINE_BYTES: Final = 1024
 """Maximum size of a result that is part of its record."""
 MAX_INLINE_BYTES_IF_FULL: Final = 64
@@ -159,10 +163,11 @@ class SessionTable:
         self.records.entry_bytes = self.results.entry_bytes = SESSION_ENTRY_BYTES
         self.ahead_us, self.is_dated = ahead_us, ahead_us > 0
 
-    def configure(self, ttl_ms: int, max_count: int, units: int, unit_bytes: int) -> None:
-        """Allow ``units`` for the records, and one more for large results."""
+    def configure(self, ttl_ms: int, max_count: int, max_bytes: int, unit_bytes: int) -> None:
+        """Allow ``max_bytes`` for the records, and one unit for large results."""
         self.ttl_ms, self.max_count = ttl_ms, max_count
-        self.max_bytes, self.max_results_bytes = units * unit_bytes, unit_bytes
+        self.max_bytes = max_bytes
+        self.max_results_bytes = max(unit_bytes, MIN_UNIT_BYTES)
         spans = self.horizons.spans
         self.native = self.records, spans, ttl_ms, max_count, self.max_bytes, self.ahead_us
 
@@ -282,11 +287,13 @@ class Sessions:
     def configure(self, settings: Configure) -> None:
         """Adopt new limits. Later log entries drop what exceeds them, except plain records."""
         share_bytes = settings.share_bytes or settings.budget_bytes or INT64_MAX
-        unit_bytes = max(share_bytes // UNITS_PER_SHARE, MIN_UNIT_BYTES)
+        unit_bytes = settings.session_unit_bytes or share_bytes // UNITS_PER_SHARE
+        plain_bytes = max(PLAIN_UNITS * unit_bytes, 8 * MIN_UNIT_BYTES)
+        client_bytes = CLIENT_UNITS * max(unit_bytes, MIN_UNIT_BYTES)
         max_count = settings.max_idempotency_keys
-        self.plain.configure(settings.idempotency_key_ttl_ms, max_count, 8, unit_bytes)
-        self.clients.configure(CLIENT_TTL_MS, max_count, 4, unit_bytes)
-        self.restores.configure(RESTORE_TTL_MS, INT64_MAX, 1, MIN_UNIT_BYTES)
+        self.plain.configure(settings.idempotency_key_ttl_ms, max_count, plain_bytes, unit_bytes)
+        self.clients.configure(CLIENT_TTL_MS, max_count, client_bytes, unit_bytes)
+        self.restores.configure(RESTORE_TTL_MS, INT64_MAX, MIN_UNIT_BYTES, MIN_UNIT_BYTES)
         self.native = self.plain.native, self.clients.native
         """The tables and limits that the C extension uses (``core.apply_commands``)."""
 

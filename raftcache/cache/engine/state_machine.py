@@ -40,7 +40,7 @@ from raftcache.cache.engine.reply_limit import (
     charge_entry,
     entry_has_capacity,
 )
-from raftcache.cache.engine.sessions import Sessions, fingerprint, is_repeatable
+from raftcache.cache.engine.sessions import MAX_UNIT_BYTES, Sessions, fingerprint, is_repeatable
 from raftcache.cache.engine.transaction import Transaction, limit_result, run_atomic
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES
@@ -957,6 +957,7 @@ def valid_settings(op: Configure) -> bool:
         op.policy in RULES
         and 0 <= op.budget_bytes <= INT64_MAX
         and 0 <= op.share_bytes <= INT64_MAX
+        and 0 <= op.session_unit_bytes <= MAX_UNIT_BYTES
         and 0 <= op.memory_limit <= INT64_MAX
         and 0 <= op.idempotency_key_ttl_ms <= MAX_TTL_MS
         and 0 <= op.max_idempotency_keys <= MAX_FLAGS

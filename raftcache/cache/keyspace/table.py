@@ -192,8 +192,8 @@ class Frozen:
         return columns
 
 
-BUDGET_PER_GHOST: Final = 1536
-"""Bytes of the memory budget per ghost, which uses about 6% of this, outside the budget."""
+BUDGET_PER_GHOST: Final = 4096
+"""Bytes of the memory budget per ghost, which uses about 2% of this, outside the budget."""
 MIN_GHOSTS: Final = 1024
 MAX_DROPPED_GHOSTS: Final = 4
 """Limits the work of one eviction after the budget or the number of entries has fallen."""

@@ -33,7 +33,7 @@ from raftcache.runtime.effects import Runtime
 
 _DERIVED: Final = (
     *("budget_bytes", "budget_revision", "share_bytes", "allocation", "memory_limit"),
-    *("cluster_id", "cluster_version", "revision", "members"),
+    *("cluster_id", "cluster_version", "revision", "members", "session_unit_bytes"),
 )
 SHARED_FIELDS: Final = tuple(
     name

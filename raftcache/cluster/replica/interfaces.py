@@ -52,6 +52,10 @@ class ReplicaOptions(NamedTuple):
     """Limits on the evaluation of one command, transaction or script."""
     max_idle_log_bytes: int = 8 * 1024 * 1024
     """Above this size, an idle leader appends empty entries, as a log keeps its last two."""
+    max_near_bytes: int = 4 * 1024 * 1024
+    """The group's part of ``max_near_cache_memory``."""
+    max_receipt_bytes: int = 8 * 1024 * 1024
+    """The replica's part of the node's memory for write receipts."""
 
 
 class TimeBounds(NamedTuple):

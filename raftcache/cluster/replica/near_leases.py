@@ -127,10 +127,12 @@ class NearLeases:
         holders: NearHolders,
         resubmit: Callable[[Batch], None],
         max_drift: float,
+        max_bytes: int,
     ) -> None:
         self._replica, self._holders, self._resubmit = replica, holders, resubmit
         self._runtime, self._counters = holders.runtime, holders.counters
         self._max_drift = max_drift
+        self._max_bytes = max_bytes
         self._term = -1
         """The term in which this replica is the leader, or -1 if it is not the leader."""
         self._elected_at = 0.0
@@ -240,7 +242,7 @@ class NearLeases:
             return None
         if session is not None and key in session.keys:
             return session
-        if self.bytes >= limits.max_near_cache_memory or (
+        if self.bytes >= self._max_bytes or (
             session is None and len(self.sessions) >= limits.max_near_cache_holders
         ):
             mark("near cache copy not granted because of a limit")
@@ -529,17 +531,14 @@ class NearLeases:
     def _sweep(self, now: float) -> None:
         """Drop unneeded expired sessions, and retire the largest if memory is still short."""
         limits, lease_s = self._holders.limits, self._lease_s
-        full = (
-            self.bytes >= limits.max_near_cache_memory
-            or len(self.sessions) >= limits.max_near_cache_holders
-        )
+        full = self.bytes >= self._max_bytes or len(self.sessions) >= limits.max_near_cache_holders
         idle_s = lease_s * (1 if full else IDLE_LEASES)
         for session in [each for each in self.sessions.values() if now >= each.until]:
             revoked_at = next((at for _, at, _ in session.revocations.values()), now)
             unresponsive = now - revoked_at >= ACK_LEASES * lease_s
             if unresponsive or session.retired or now - session.until >= idle_s:
                 self._drop(session)
-        if self.bytes >= limits.max_near_cache_memory:
+        if self.bytes >= self._max_bytes:
             mark("lease of the largest near cache no longer renewed")
             max(self.sessions.values(), key=lambda each: each.bytes).retired = True
 

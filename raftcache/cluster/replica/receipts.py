@@ -53,8 +53,10 @@ class _Record(msgspec.Struct, gc=False):
 class WriteReceipts:
     """The results that one replica retains for other nodes."""
 
-    def __init__(self, raft: RaftGroup, now: Callable[[], float]) -> None:
+    def __init__(self, raft: RaftGroup, now: Callable[[], float], share_bytes: int) -> None:
         self._raft, self._now = raft, now
+        self._share_bytes = share_bytes
+        """A lower limit for a small node. The latest receipt may exceed it."""
         self._records: dict[int, deque[_Record]] = {}
         """The records of each sender, in log order."""
         self.bytes = 0
@@ -72,7 +74,7 @@ class WriteReceipts:
         size = RECORD_BYTES + len(encoded) + len(receipt.replies) + 8 * len(receipt.indexes)
         records.append(_Record(receipt, encoded, size, log_index, self._now()))
         self.bytes += size
-        while self.bytes > MAX_RETAINED_BYTES:
+        while self.bytes > min(self._share_bytes + size, MAX_RETAINED_BYTES):
             self._discard(min(self._records, key=lambda x: self._records[x][0].log_index))
 
     def expire(self) -> None:

@@ -135,7 +135,11 @@ class Replica:
         )
         self.locks = LockTable(runtime, lambda: self.machine, self._on_unlocked)
         self.leases = NearLeases(
-            self, host.holders, self._on_unlocked, options.raft.max_clock_drift
+            self,
+            host.holders,
+            self._on_unlocked,
+            options.raft.max_clock_drift,
+            options.max_near_bytes,
         )
         self.backpressure = Backpressure(self, runtime.now, self.proposer.on_room)
         self.evictor = NearEvictor(
@@ -144,7 +148,7 @@ class Replica:
         self.evaluator = Evaluator()  # ``ReplicaManager.add`` replaces it
         expected = host.topology.configurations[group]
         self.raft = RaftGroup(group, expected, options.raft, log, self, host.peers)
-        self.receipts = WriteReceipts(self.raft, runtime.now)
+        self.receipts = WriteReceipts(self.raft, runtime.now, options.max_receipt_bytes)
         self.raft.gate = self.split  # not an argument, because the gate uses ``self.raft``
 
     @property

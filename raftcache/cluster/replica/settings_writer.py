@@ -71,12 +71,13 @@ class SettingsWriter:
         settings, members = replica.machine.settings, self._topology.member_list
         # Keep the share if an earlier leader had a newer list, or if there is no list yet.
         share_bytes = settings.share_bytes
+        unit_bytes = settings.session_unit_bytes
         if not share_bytes or members.revision >= max(1, settings.revision):
-            share_bytes = self._topology.share_bytes(
-                (*replica.raft.voters, *(replica.target_voters or ()))
-            )
+            nodes = (*replica.raft.voters, *(replica.target_voters or ()))
+            share_bytes = equal_bytes = self._topology.share_bytes(nodes)
             if members.founders.version:
-                share_bytes = self._share_after_split(share_bytes)
+                share_bytes = self._share_after_split(equal_bytes)
+            unit_bytes = self._topology.session_unit_bytes(nodes) * share_bytes // equal_bytes
         budgets = self._host.budgets
         budget_bytes, budget_revision = settings.budget_bytes, settings.budget_revision
         grant = budgets.grant(replica.id)
@@ -88,6 +89,7 @@ class SettingsWriter:
             budget_bytes=budget_bytes or share_bytes,
             budget_revision=budget_revision,
             share_bytes=share_bytes,
+            session_unit_bytes=unit_bytes,
             cluster_version=max(settings.cluster_version, members.cluster_version),
             revision=max(settings.revision, members.revision),
         )

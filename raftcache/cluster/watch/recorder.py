@@ -69,7 +69,10 @@ SOURCE_TIMEOUT_S: Final = 1.0
 PAGE_BYTES: Final = 256 * 1024
 """Approximate size of a page. It has at least one record, however large."""
 BACKLOG_BYTES: Final = 16 * 1024 * 1024
-"""Memory for the changes that other nodes' feeds copy, divided equally among all groups."""
+"""Memory for the changes that other nodes' feeds copy, divided equally among all groups.
+
+It is at most 1/12 of ``max_memory_clients``.
+"""
 
 
 class HistoryListener(Protocol):
@@ -157,6 +160,7 @@ class Recorder:
         self._now, self._tick = host.runtime.now, host.runtime.tick
         self._peers, self._topology, self._replicas = host.peers, host.topology, host.replicas
         self._max_bytes, self._retention_s = settings.max_watch_history, settings.watch_retention
+        self._backlog_bytes = min(BACKLOG_BYTES, settings.max_memory_clients // 12)
         self._listener = listener
         self._source_timeout_s = SOURCE_TIMEOUT_S + host.peers.slack_s
         self._recordings: dict[int, _Recording] = {}
@@ -337,7 +341,7 @@ class Recorder:
     def _trim(self, recording: _Recording) -> None:
         if recording.history is not None:
             share = self._share_bytes if self._keeps_history(recording) else 0
-            backlog = BACKLOG_BYTES // self._topology.groups if recording.remote_feeds else 0
+            backlog = self._backlog_bytes // self._topology.groups if recording.remote_feeds else 0
             recording.history.trim(max(share, backlog))
 
     def _restart(

@@ -36,6 +36,7 @@ from raftcache.cache.ops import (
     Status,
     encode_command,
 )
+from raftcache.config.memory import MB, capacity_bytes, session_unit_bytes
 from tests.support.cache.overlay import evaluate
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
@@ -233,7 +234,7 @@ def test_date_must_lie_between_group_creation_and_now() -> None:
 
 @pytest.mark.parametrize("prefix", [b"", CLIENT_PREFIX])
 def test_large_results_displace_only_each_other(prefix: bytes) -> None:
-    machine = configured(budget=32 * 1024**2)
+    machine = configured(budget=96 * 1024**2)
     small, large = pop(machine, prefix + b"a", 1000), pop(machine, prefix + b"b", 100_000)
     oversized = pop(machine, prefix + b"c", 4_500_000)
     assert apply_op(machine, oversized).status is Status.RESULT_DISCARDED
@@ -262,3 +263,18 @@ def test_default_group_retains_documented_number_of_sessions() -> None:
     ops = tuple(Idempotent(b"%036d" % number, 0, Set(b"k", b"v")) for number in range(25_000))
     machine.apply_payload(encode_command(LogCommand(0, (), ops, min_version=2**50)))
     assert 22_000 < machine.sessions.count < 24_000
+
+
+@pytest.mark.parametrize(("max_memory_mb", "rate", "max_mb"), [(512, 1100, 26), (1024, 1400, 34)])
+def test_plain_keys_reach_documented_rate(max_memory_mb: int, rate: int, max_mb: int) -> None:
+    groups = 32
+    unit_bytes = session_unit_bytes(capacity_bytes(max_memory_mb * MB)) // groups
+    machine = Machine()
+    apply_op(machine, Configure(0, "cache-lru", 120_000, 10**7, session_unit_bytes=unit_bytes))
+    names = [b"%036d" % number for number in range(120 * rate // groups)]
+    writes = tuple(Idempotent(name, 0, Set(b"k", b"v")) for name in names)
+    machine.apply(LogCommand(0, (), writes, min_version=2**50))
+    sessions = machine.sessions
+    assert sessions.count == len(names)
+    limits = [x.max_bytes + x.max_results_bytes for x in (sessions.plain, sessions.clients)]
+    assert groups * sum(limits) <= max_mb * MB

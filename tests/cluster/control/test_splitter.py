@@ -11,6 +11,7 @@ from raftcache.cache.ops import Get, Idempotent, Set, Status
 from raftcache.cluster.control.planner import hosted
 from raftcache.cluster.control.splitter import automatic_target
 from raftcache.cluster.request_context import RequestContext
+from raftcache.config.memory import session_unit_bytes
 from raftcache.raft.group import RaftGroup
 from raftcache.raft.member_list import MemberList, SplitStage
 from raftcache.storage.group_log import GroupLog
@@ -252,6 +253,8 @@ def test_split_leaves_room_for_idempotency_keys() -> None:
     stage.until(
         lambda: {x.machine.settings.share_bytes for x in replicas.values()} == {share // 2}, 10.0
     )
+    units = {x.machine.settings.session_unit_bytes for x in replicas.values()}
+    assert units == {session_unit_bytes(share) // 2}
 
 
 @pytest.mark.parametrize("list_stored", [False, True])

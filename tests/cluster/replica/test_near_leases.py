@@ -355,7 +355,7 @@ def test_new_leader_delays_only_writes_to_cacheable_keys() -> None:
 
 def test_sessions_stay_within_limits_and_vanish(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(near_leases, "IDLE_LEASES", 4)
-    stage = start(max_near_cache_memory=4000, max_near_cache_holders=2)
+    stage = start(max_near_cache_memory=2 * 4000, max_near_cache_holders=2)
     small, large, key = next(_holders), next(_holders), new_key(stage)
     first = acquire(stage, key, small)
     assert acquire(stage, key, large) and acquire(stage, key) is None

@@ -267,6 +267,7 @@ wild_operations = st.one_of(
         wild_integers,
         no_evict_prefixes=no_evict_prefixes,
         share_bytes=wild_integers,
+        session_unit_bytes=wild_integers,
         configured_policy=st.one_of(policies, st.text(max_size=5)),
     ),
     st.builds(ConfigOverride, wild_integers, st.one_of(policies, st.text(max_size=5))),

@@ -984,6 +984,7 @@ class ReferenceModel(SessionModel):
             op.policy not in RULES
             or not 0 <= op.budget_bytes <= INT64_MAX
             or not 0 <= op.share_bytes <= INT64_MAX
+            or not 0 <= op.session_unit_bytes <= INT64_MAX // 192
             or not 0 <= op.idempotency_key_ttl_ms <= MAX_TTL_MS
             or not 0 <= op.max_idempotency_keys < 2**32
             or len(op.cluster_id) > 64

@@ -40,13 +40,16 @@ def kind_of(name: bytes) -> bytes:
 
 def limits_of(kind: bytes, settings: Configure) -> SessionLimits:
     share_bytes = settings.share_bytes or settings.budget_bytes or INT64_MAX
-    unit, count = max(share_bytes // 64, real.MIN_UNIT_BYTES), settings.max_idempotency_keys
+    unit = settings.session_unit_bytes or share_bytes // 192
+    plain_bytes = max(20 * unit, 8 * real.MIN_UNIT_BYTES)
+    unit = max(unit, real.MIN_UNIT_BYTES)
+    count = settings.max_idempotency_keys
     if kind == real.RESTORE_PREFIX:
         unit = real.MIN_UNIT_BYTES
         return SessionLimits(real.RESTORE_TTL_MS, INT64_MAX, unit, unit, real.RESTORE_AHEAD_US)
     if kind == real.CLIENT_PREFIX:
         return SessionLimits(real.CLIENT_TTL_MS, count, 4 * unit, unit, real.CLIENT_AHEAD_US)
-    return SessionLimits(settings.idempotency_key_ttl_ms, count, 8 * unit, unit, 0)
+    return SessionLimits(settings.idempotency_key_ttl_ms, count, plain_bytes, unit, 0)
 
 
 def of_kind(table: dict[bytes, ReferenceSession], kind: bytes) -> dict[bytes, ReferenceSession]:
