@@ -28,6 +28,8 @@ from raftcache.server.net.output_buffer import Rendered
 if TYPE_CHECKING:
     from raftcache.server.http.server import HttpServer
 
+MAX_IDLE_HANDLERS: Final = 256
+"""An idle handler doubles the memory of its connection."""
 _DISCONNECT_PROBLEMS: Final = {
     DisconnectReason.TOO_MANY_CLIENTS: (
         ProblemType.TOO_MANY_CLIENTS,
@@ -124,6 +126,25 @@ class HttpConnection(ClientConnection):
         size = self.backlog + self._charged_bytes
         return size + (0 if dropped or handler is None else handler.size)
 
+    @property
+    def request_bytes(self) -> int:
+        handler = self._handler
+        if handler is None or not self.busy or handler.wait is not None or handler.upgraded:
+            return 0
+        return handler.size + handler.expected_bytes + self._charged_bytes
+
+    @property
+    def awaits_reply(self) -> bool:
+        return self.busy and self._handler is not None and self._handler.complete
+
+    def on_pause_end(self, extension_s: float, paused_s: float) -> None:
+        """The timeout of an HTTP request has started with its headers."""
+        handler = self._handler
+        if self.busy and handler is not None and not handler.complete:
+            handler.extension_s += extension_s
+            handler.context.extend(handler.context.deadline + extension_s)
+            handler.context.waited_for_pool = True
+
     def charge(self, size: int) -> None:
         """Charge ``size`` bytes until the request ends, which may evict the client.
 
@@ -191,7 +212,7 @@ class HttpConnection(ClientConnection):
             self._reject(incomplete_request())
 
     def _take_handler(self) -> SingleRequestHandler:
-        handler, self._idle_handler = self._idle_handler, None
+        handler = self._pop_idle_handler()
         if handler is None or handler.detached:
             return SingleRequestHandler(self)
         handler.reset()
@@ -200,13 +221,22 @@ class HttpConnection(ClientConnection):
     def _release_handler(self, handler: SingleRequestHandler) -> None:
         """Keep ``handler`` for reuse, or close it. Its request must have ended."""
         self._handler = None
-        if handler.reusable and not self._close_after_request:
+        has_space = self.server.idle_handlers < MAX_IDLE_HANDLERS
+        if has_space and handler.reusable and not self._close_after_request:
             self._idle_handler = handler
+            self.server.idle_handlers += 1
         else:
             handler.close()
 
+    def _pop_idle_handler(self) -> SingleRequestHandler | None:
+        handler = self._idle_handler
+        if handler is not None:
+            self._idle_handler = None
+            self.server.idle_handlers -= 1
+        return handler
+
     def _release_idle_handler(self) -> None:
-        handler, self._idle_handler = self._idle_handler, None
+        handler = self._pop_idle_handler()
         if handler is not None:
             handler.abort()
 
@@ -334,6 +364,8 @@ class HttpConnection(ClientConnection):
         if send_continue and self.transport is not None:
             self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         self.continue_parsing()
+        if self.memory_bytes:
+            self._memory.update(self, self.memory_bytes)  # ``request_bytes`` has changed
 
     def _reject(self, problem: ProblemError) -> None:
         """Stop parsing, and report ``problem`` unless the response has already been sent."""

@@ -27,6 +27,12 @@ async def test_config_set_is_all_or_nothing(served: Served) -> None:
     assert await wire.reply() == b"-ERR max number of clients reached\r\n"
 
 
+async def test_config_set_rejects_more_clients_than_the_memory_holds(served: Served) -> None:
+    served.server.context.max_client_slots = 30
+    assert b"memory for 30 clients" in await served.call("CONFIG", "SET", "maxclients", 31)
+    assert await served.call("CONFIG", "SET", "maxclients", 30) == b"+OK\r\n"
+
+
 async def test_config_set_timeout_disconnects_idle_client(served: Served) -> None:
     idle = await served.connect()
     await idle.call("PING")
@@ -49,6 +55,18 @@ async def test_maxmemory_clients_must_fit_largest_request(served: Served) -> Non
     """Otherwise, a client that sends such a request would be evicted."""
     rejected = await served.call("CONFIG", "SET", "maxmemory-clients", "10mb")
     assert b"argument must be between 67108864 and" in rejected
+
+
+async def test_maxmemory_clients_cannot_take_the_memory_of_the_data(served: Served) -> None:
+    rejected = await served.call("CONFIG", "SET", "maxmemory-clients", "1gb")
+    assert b"raise max_memory_clients in the raftcache configuration" in rejected
+
+
+async def test_maxmemory_clients_applies_to_the_whole_pool(served: Served) -> None:
+    assert await served.call("CONFIG", "SET", "maxmemory-clients", "64mb") == b"+OK\r\n"
+    assert served.server.context.clients.memory.max_bytes == 2**26
+    assert served.node.client_memory.limit == served.redis.allowance.max_bytes == 2**26
+    assert served.redis.reply_builder.limit == 2**24
 
 
 async def test_key_miss_notifications_are_rejected(served: Served) -> None:
