@@ -280,7 +280,7 @@ def test_lease_is_derived_from_election_timeout(timeout_s: float, lease_s: float
 
 @pytest.mark.parametrize("limit", ["max_value_bytes", "max_batch_bytes", "max_response_bytes"])
 def test_max_frame_fits_largest_size_limit(limit: str) -> None:
-    flags: dict[str, Any] = {limit: "1gb", "max_memory_clients": "3gb"}
+    flags: dict[str, Any] = {limit: "1gb", "max_memory": "4gb"}
     assert load_settings(**flags).max_frame >= 1025 * 1024**2
 
 

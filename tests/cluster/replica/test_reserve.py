@@ -22,14 +22,14 @@ from tests.support.cluster.stage import Stage
 
 MB = 1024**2
 RESERVE = 4 * MB
-"""With a ``max_memory`` of 16 MB, the capacity is 12 MB."""
+"""With a ``max_memory`` of 24 MB, the capacity is 12 MB."""
 VALUE = bytes(50_000)
 
 
 @pytest.fixture(autouse=True)
 def small_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "MIN_RESERVE_BYTES", RESERVE)
-    # The ratio of this rate to the reserve is the same as with a ``max_memory`` of 256 MB.
+    # The ratio of this rate to the reserve is the same as with a reserve of 64 MB.
     monkeypatch.setattr(reserve, "MIN_PROGRESS_BYTES_PER_S", RESERVE // 64)
     monkeypatch.setattr(memory, "MIN_HISTORY_BYTES", 0)
     monkeypatch.setattr(log_trimming, "MAX_REQUIRED_BYTES", RESERVE // 8)
@@ -37,7 +37,7 @@ def small_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_stage(groups: int = 1, *, durable: bool = False) -> Stage:
-    settings = {"max_memory": 16 * MB, "leader_placement": "follow"}
+    settings = {"max_memory": 24 * MB, "leader_placement": "follow"}
     stage = Stage(durable=durable, groups=groups, native=ENABLED, real_retention=True, **settings)
     for group in range(groups):
         stage.lead(group, "n1")
