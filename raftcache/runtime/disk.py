@@ -124,9 +124,15 @@ class OperatingSystem:
         return os.listdir(path)
 
     def read(self, path: str, offset: int = 0, size: int = -1, /) -> bytes:
-        with open(path, "rb") as file:
-            file.seek(offset)
-            return file.read(size)
+        if size < 0:
+            with open(path, "rb") as file:
+                return file.read()[offset:]
+        # A file object would make twice as many calls, and a thread waits for the GIL after each.
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            return os.pread(descriptor, size, offset)
+        finally:
+            os.close(descriptor)
 
     def map(self, path: str, size: int, /) -> memoryview:
         descriptor = self.open(path, os.O_RDWR | os.O_CREAT)

@@ -23,8 +23,6 @@ RESIDENT_BYTES = 8 * 1024 * 1024
 PAGE_BYTES = 512 * 1024
 PAGE_RECORDS: Final = 512
 """Limits on a page, which is decoded in about 1 ms. A single record may be larger."""
-MAX_GAP_BYTES: Final = 64 * 1024
-"""A page ends before a longer run of other groups' records."""
 _FIELDS: Final = 4
 _RECORD_MEMORY: Final = 32
 
@@ -126,9 +124,7 @@ class RecordIndex:
         records = [first]
         for later in range(position + 1, min(position + max_records, len(self._first_indexes))):
             location = self._location(later)
-            if location.segment != first.segment or location.offset - last.end > MAX_GAP_BYTES:
-                break
-            if location.end - first.offset > PAGE_BYTES:
+            if location.segment != first.segment or location.end - first.offset > PAGE_BYTES:
                 break
             records.append(location)
             last = location
