@@ -145,6 +145,7 @@ class Node:
         """Called if this node's release or layout keeps it from joining its cluster."""
         self._credentials = NodeCredentials(runtime, settings, self._on_credentials)
         self.data = self._open_data()
+        self._history_capacity = settings.capacity_bytes
         self.bootstrap_config = (
             directory_identity(settings).layout if self.data is None else self.data.bootstrap_config
         )
@@ -363,6 +364,13 @@ class Node:
         data.wal.max_history_bytes = history_bytes(settings.capacity_bytes)
         return data
 
+    def _limit_history(self) -> None:
+        """Let the WAL grow with a capacity that ``CONFIG SET maxmemory`` has raised."""
+        capacity = max(self.settings.capacity_bytes, self.budgets.allocation.memory_limit)
+        if self.data is not None and capacity != self._history_capacity:
+            self._history_capacity = capacity
+            self.data.wal.max_history_bytes = history_bytes(capacity)
+
     def _make_peers(self) -> Peers:
         options = _peer_options(self.settings, self.bootstrap_config, self._credentials.tls)
         if self.data is None:
@@ -480,6 +488,7 @@ class Node:
         if topology.control_due:
             self._control_at = next_multiple(now, CONTROL_INTERVAL_S)
             self.replica_manager.enforce_recovery_terms()
+            self._limit_history()
             self.dispatcher.emit(NodeEvent.CONTROL)
         elif not (manager.heartbeat_due or self.router.outstanding) and manager.idle:
             return

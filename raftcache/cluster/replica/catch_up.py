@@ -16,6 +16,10 @@ from raftcache.runtime.buggify import buggify
 
 WRITE_SHARE: Final = 3 / 4
 """Bytes that may be written for each byte that a lagging follower receives."""
+MAX_LAG: Final = 1 / 48
+"""A follower lags if it lacks more of a group's log than this fraction of the node's capacity."""
+BURST: Final = 1 / 8
+"""Size of the token bucket, as a fraction of the node's capacity."""
 
 
 class _Counters(NamedTuple):
@@ -29,17 +33,16 @@ class _Counters(NamedTuple):
 
 
 class CatchUp:
-    """The token bucket of a node, which holds up to ``burst_bytes``.
+    """The token bucket of a node.
 
-    A follower lags if it lacks more than ``max_lag_bytes`` of a group's log. Below
-    ``min_rate`` bytes per second, the lagging followers count as stalled and delay no writes.
+    Below ``min_rate`` bytes per second, the lagging followers count as stalled and delay no writes.
     """
 
-    def __init__(self, max_lag_bytes: float, burst_bytes: float, min_rate: float) -> None:
-        self._max_lag_bytes = max_lag_bytes
-        self._burst_bytes = burst_bytes
+    def __init__(self, capacity: int, min_rate: float) -> None:
+        self._max_lag_bytes = MAX_LAG * capacity
+        self._burst_bytes = BURST * capacity
         self._min_rate = min_rate
-        self._tokens = burst_bytes
+        self._tokens = self._burst_bytes
         self._lagging: dict[int, _Counters] = {}
         self._rate = 0.0
         """Progress of the lagging followers, in bytes per second."""

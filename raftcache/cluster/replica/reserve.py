@@ -55,7 +55,7 @@ A full reserve still delays writes for a local snapshot, and for deleted data to
 MAX_DELAY_S: Final = 0.4
 """Maximum time for which writes are delayed continuously, unless the memory reserve is full."""
 RELEASE_S: Final = 0.001
-"""Time for which a slow follower's group then proposes. A longer one would admit too much."""
+"""Time for which a leader then proposes. A longer one would admit too much."""
 BACKOFF_S: Final = 10.0
 """Time without throttling after it has failed to keep usage within the reserve."""
 WARNING_INTERVAL_S: Final = 60.0
@@ -95,7 +95,7 @@ class MemoryReserve:
         """Each group's ``required_index`` at the last check."""
         self._rate = 0.0
         """Progress of snapshots, backups and lagging replicas, in bytes per second."""
-        self._catch_up = CatchUp(LARGE_LOG * self.limit, LOW * self.limit, MIN_PROGRESS_BYTES_PER_S)
+        self._catch_up = CatchUp(self._capacity, MIN_PROGRESS_BYTES_PER_S)
         self._on_disk = settings.data_dir is not None
         self._checked_at = self._released_at = self._resume_at = self._warn_at = runtime.now()
 
@@ -169,7 +169,7 @@ class MemoryReserve:
         for replica in replicas:
             log_trimming.page_out_all(replica.raft)
         resident = sum([log.memory - log.paged_memory for log in logs])
-        return max(target, int((1 - HIGH) * self.limit) + min(resident, self.limit))
+        return max(target, int((1 - HIGH) * self.limit) + resident)
 
     @staticmethod
     def _trim(replicas: list[Replica], target: int, trim: log_trimming.Trim) -> None:
@@ -232,8 +232,9 @@ class MemoryReserve:
         )
         delay = used > self._allowed and progressing and now >= self._resume_at
         if not (delay or outpaced) or now - self._released_at > MAX_DELAY_S:
-            if outpaced:
-                self._runtime.call_later(RELEASE_S, self._resume_throttling, outpaced)
+            if delay or outpaced:
+                throttled_groups = [x.id for x in replicas if x.raft.throttled]
+                self._runtime.call_later(RELEASE_S, self._resume_throttling, throttled_groups)
             delay = False
             outpaced = []
             self._released_at = now
@@ -274,8 +275,6 @@ class MemoryReserve:
                 replica.proposer.throttle(True)
 
     def _warn_slow_snapshot(self, group: int, now: float) -> None:
-        # A leadership transfer does not help. If another replica is throttled too, the new leader
-        # cannot commit its first entry, and the group also stops serving reads.
         if now >= self._warn_at:
             self._warn_at = now + WARNING_INTERVAL_S
             _log.warning("writes delayed: snapshot to disk is too slow", group=group)

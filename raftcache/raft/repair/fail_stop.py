@@ -5,7 +5,7 @@ vote are intact, so it still acknowledges entries and votes, and no acknowledged
 its repair. It can also win an election, because it may have the longest log. It then rejects
 proposals and transfers leadership as soon as a follower has caught up. A running leader repairs a
 stopped follower with a snapshot, and keeps sending it entries, because a quorum may need it.
-During the repair, the follower drops them if its memory reserve is full.
+The follower drops them beyond a limit (see ``cluster.replica.reserve``).
 
 A replica stops for one of five causes (``messages.StopCause``):
 

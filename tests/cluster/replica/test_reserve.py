@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftcache.cache.ops import Clear, Result, Set, Status
+from raftcache.cache.ops import Clear, ConfigOverride, Result, Set, Status
 from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 from raftcache.cluster.replica import reserve
 from raftcache.cluster.request_context import RequestContext
@@ -399,6 +399,25 @@ def test_slow_follower_catches_up_from_disk_under_faster_writes(missed: int) -> 
     else:
         pytest.fail("the follower has not caught up")
     assert leader.snapshots.sent == (missed == 600)
+
+
+def test_history_survives_entries_that_exceed_the_reserve() -> None:
+    stage = make_stage(groups=2, durable=True)
+    stage.cluster.crash("n3", power=False)
+    log = raft_of(stage).log
+    missing_index = log.last_index + 1
+    for group in (0, 1) * 3:
+        stage.set(stage.key_of(group), bytes(RESERVE // 2))
+        stage.wait(0.1)
+    assert log.first_index < missing_index
+
+
+def test_history_grows_with_maxmemory() -> None:
+    stage = make_stage(durable=True)
+    stage.submit(ConfigOverride(100 * MB), 0)
+    data = stage.node("n2").data
+    assert data is not None
+    stage.until(lambda: data.wal.max_history_bytes == 200 * MB)
 
 
 @pytest.mark.slow
