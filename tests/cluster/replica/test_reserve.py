@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftcache.cache.ops import Clear, Result, Set, Status
+from raftcache.cache.ops import Clear, ConfigOverride, Result, Set, Status
 from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 from raftcache.cluster.replica import reserve
 from raftcache.cluster.request_context import RequestContext
@@ -22,14 +22,14 @@ from tests.support.cluster.stage import Stage
 
 MB = 1024**2
 RESERVE = 4 * MB
-"""With a ``max_memory`` of 16 MB, the capacity is 12 MB."""
+"""With a ``max_memory`` of 24 MB, the capacity is 12 MB."""
 VALUE = bytes(50_000)
 
 
 @pytest.fixture(autouse=True)
 def small_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "MIN_RESERVE_BYTES", RESERVE)
-    # The ratio of this rate to the reserve is the same as with a ``max_memory`` of 256 MB.
+    # The ratio of this rate to the reserve is the same as with a reserve of 64 MB.
     monkeypatch.setattr(reserve, "MIN_PROGRESS_BYTES_PER_S", RESERVE // 64)
     monkeypatch.setattr(memory, "MIN_HISTORY_BYTES", 0)
     monkeypatch.setattr(log_trimming, "MAX_REQUIRED_BYTES", RESERVE // 8)
@@ -37,7 +37,7 @@ def small_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_stage(groups: int = 1, *, durable: bool = False) -> Stage:
-    settings = {"max_memory": 16 * MB, "leader_placement": "follow"}
+    settings = {"max_memory": 24 * MB, "leader_placement": "follow"}
     stage = Stage(durable=durable, groups=groups, native=ENABLED, real_retention=True, **settings)
     for group in range(groups):
         stage.lead(group, "n1")
@@ -399,6 +399,25 @@ def test_slow_follower_catches_up_from_disk_under_faster_writes(missed: int) -> 
     else:
         pytest.fail("the follower has not caught up")
     assert leader.snapshots.sent == (missed == 600)
+
+
+def test_history_survives_entries_that_exceed_the_reserve() -> None:
+    stage = make_stage(groups=2, durable=True)
+    stage.cluster.crash("n3", power=False)
+    log = raft_of(stage).log
+    missing_index = log.last_index + 1
+    for group in (0, 1) * 3:
+        stage.set(stage.key_of(group), bytes(RESERVE // 2))
+        stage.wait(0.1)
+    assert log.first_index < missing_index
+
+
+def test_history_grows_with_maxmemory() -> None:
+    stage = make_stage(durable=True)
+    stage.submit(ConfigOverride(100 * MB), 0)
+    data = stage.node("n2").data
+    assert data is not None
+    stage.until(lambda: data.wal.max_history_bytes == 200 * MB)
 
 
 @pytest.mark.slow
