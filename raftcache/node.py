@@ -242,6 +242,7 @@ class Node:
         self.usage = UsageReporter(runtime, peers, topology, manager.replicas)
         self.watches = Watches(self, settings)
         self.client_memory.sources.append(self._shared_client_bytes)
+        self.client_memory.prepared_bytes = self._prepared_bytes
 
     def _create_administration(self) -> None:
         runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
@@ -348,6 +349,9 @@ class Node:
 
     def _shared_client_bytes(self) -> int:
         return self.watches.queued_bytes + self.holders.queued_bytes
+
+    def _prepared_bytes(self) -> int:
+        return sum(each.machine.participant.resident_bytes for each in self.replicas.values())
 
     def _client_activity(self) -> int:
         """Return a number that changes with local requests, applied writes and served reads."""

@@ -49,6 +49,8 @@ MAX_PREPARED: Final = 4096
 """Maximum number of prepared transactions in a group."""
 MAX_PREPARED_BYTES: Final = 64 * 1024 * 1024
 """Memory for all prepared transactions, unless the memory budget is larger."""
+LOCK_BYTES: Final = 400
+"""Memory of the Python objects for each key of a prepared transaction, beyond its ``cost``."""
 MAX_AHEAD_MS: Final = 120_000
 """The group votes no on a transaction whose voting deadline is further in the future."""
 _UNRECORDED: Final = (Status.INVALID, Status.OUT_OF_MEMORY, Status.LIMIT_EXCEEDED)
@@ -110,6 +112,11 @@ class Participant:
         self.locks: dict[Lockable, bytes] = {}
         """Maps each locked key or idempotency session to the transaction that holds the lock."""
         self.vote_receipts = VoteReceipts()
+
+    @property
+    def resident_bytes(self) -> int:
+        """Estimated memory of the prepared transactions."""
+        return self.bytes + LOCK_BYTES * len(self.locks)
 
     # native="may_be_locked"
     def blocks(self, op: Any) -> bool:

@@ -73,6 +73,8 @@ class ClientMemory:
         """When a large write last timed out after it had been submitted."""
         self.work_bytes: Callable[[], int] = lambda: 0
         """Callback that returns the temporary memory of evaluations and unfinished replies."""
+        self.prepared_bytes: Callable[[], int] = lambda: 0
+        """Callback that returns the memory of the prepared transactions in all replicas."""
         self.sources: list[Callable[[], int]] = []
         """Callbacks that each return the size in bytes of some shared state."""
         self.recent_state_bytes = 0

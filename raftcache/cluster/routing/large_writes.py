@@ -299,8 +299,11 @@ class LargeWrites:
                 self._peers.send(node, payload(Reserved(ids)))
 
     def _yields(self) -> bool:
-        """Return whether the next reservation waits for large replies and evaluations."""
+        """Return whether the next reservation waits for transactions, replies or evaluations."""
         memory = self._memory
+        # A transaction has its result, and so releases its reservation, before it is applied.
+        if memory.prepared_bytes() > memory.limit // 4:
+            return True
         now = self._runtime.now()
         if memory.copied_bytes + memory.work_bytes() > memory.limit // 2:
             self._yield_until = self._yield_until or now + MAX_YIELD_S

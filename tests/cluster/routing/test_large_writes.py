@@ -14,6 +14,8 @@ from raftcache.cache.ops import POOL_FULL, REVOKED, Get, Result, Set, Status
 from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing import large_writes
 from raftcache.cluster.routing.large_writes import EXPIRY_S, POOL_DIVISOR
+from raftcache.cluster.txn import sequencer
+from raftcache.cluster.txn.coordinator import Transactions
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 
@@ -84,6 +86,27 @@ def test_waiting_writes_start_in_order_with_their_whole_timeout(stage: Stage) ->
     release()
     versions = [stage.result(future).version for future in futures]
     assert 0 < versions[0] < versions[1] < versions[2] < versions[3]
+
+
+def test_large_write_waits_until_a_committed_transaction_is_applied(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lose_decision(*args: Any, **options: Any) -> None:
+        pass
+
+    node = stage.node()
+    ops = [Set(stage.key_of(number % 2, number), b"v") for number in range(400)]
+    with monkeypatch.context() as patch:
+        patch.setattr(Transactions, "decide", lose_decision)
+        patch.setattr(sequencer, "suits_sequencer", lambda op: False)
+        results = stage.result(node.batch(context(stage, "n1"), ops, atomic=True))
+        assert all(each.status in WRITTEN for each in results)
+        future = write(stage, "n2", stage.key_of(2))
+        stage.wait(3.0)
+        assert not future.done()
+    for name in NODES:
+        stage.node(name).transactions.coordinated.clear()
+    assert stage.result(future).status is Status.CREATED
 
 
 def test_small_requests_pass_a_write_that_exceeds_the_queue(stage: Stage) -> None:
