@@ -145,6 +145,7 @@ class Node:
         """Called if this node's release or layout keeps it from joining its cluster."""
         self._credentials = NodeCredentials(runtime, settings, self._on_credentials)
         self.data = self._open_data()
+        self._history_capacity = settings.capacity_bytes
         self.bootstrap_config = (
             directory_identity(settings).layout if self.data is None else self.data.bootstrap_config
         )
@@ -241,6 +242,7 @@ class Node:
         self.usage = UsageReporter(runtime, peers, topology, manager.replicas)
         self.watches = Watches(self, settings)
         self.client_memory.sources.append(self._shared_client_bytes)
+        self.client_memory.prepared_bytes = self._prepared_bytes
 
     def _create_administration(self) -> None:
         runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
@@ -348,6 +350,9 @@ class Node:
     def _shared_client_bytes(self) -> int:
         return self.watches.queued_bytes + self.holders.queued_bytes
 
+    def _prepared_bytes(self) -> int:
+        return sum(each.machine.participant.resident_bytes for each in self.replicas.values())
+
     def _client_activity(self) -> int:
         """Return a number that changes with local requests, applied writes and served reads."""
         tables = [replica.machine.cache.table for replica in self.replicas.values()]
@@ -363,6 +368,13 @@ class Node:
         data = DataDirectory(self.runtime, path, directory_identity(settings))
         data.wal.max_history_bytes = history_bytes(settings.capacity_bytes)
         return data
+
+    def _limit_history(self) -> None:
+        """Let the WAL grow with a capacity that ``CONFIG SET maxmemory`` has raised."""
+        capacity = max(self.settings.capacity_bytes, self.budgets.allocation.memory_limit)
+        if self.data is not None and capacity != self._history_capacity:
+            self._history_capacity = capacity
+            self.data.wal.max_history_bytes = history_bytes(capacity)
 
     def _make_peers(self) -> Peers:
         options = _peer_options(self.settings, self.bootstrap_config, self._credentials.tls)
@@ -481,6 +493,7 @@ class Node:
         if topology.control_due:
             self._control_at = next_multiple(now, CONTROL_INTERVAL_S)
             self.replica_manager.enforce_recovery_terms()
+            self._limit_history()
             self.dispatcher.emit(NodeEvent.CONTROL)
         elif not (manager.heartbeat_due or self.router.outstanding) and manager.idle:
             return
@@ -802,6 +815,8 @@ def _replica_options(settings: Settings, hosted: int, *, native: bool) -> Replic
         max_frame=settings.max_frame,
         work=settings.work,
         max_idle_log_bytes=reserve_bytes(settings.capacity_bytes) // (4 * hosted),
+        max_near_bytes=settings.max_near_cache_memory // hosted,
+        max_receipt_bytes=settings.max_memory_clients // (6 * hosted),
     )
 
 

@@ -19,7 +19,7 @@ from raftcache.cluster.messages import ClientAddresses
 from raftcache.cluster.placement import place_groups, shared_leaders
 from raftcache.cluster.slots import SlotMap
 from raftcache.config import Member, split_address
-from raftcache.config.memory import POOL_PER_REQUEST
+from raftcache.config.memory import POOL_PER_REQUEST, session_unit_bytes
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.member_list import (
     BootstrapConfig,
@@ -222,6 +222,16 @@ class Topology:
         listed = self.listed
         shares = (self.memory_bytes(x) // listed[x].shares for x in nodes if x in listed)
         return max(1, min(shares, default=self.me.memory_bytes // self.max_hosted))
+
+    def session_unit_bytes(self, nodes: Iterable[str]) -> int:
+        """Like ``share_bytes``, for ``Configure.session_unit_bytes``."""
+        listed = self.listed
+        units = (
+            session_unit_bytes(self.memory_bytes(x)) // listed[x].shares
+            for x in nodes
+            if x in listed
+        )
+        return min(units, default=session_unit_bytes(self.me.memory_bytes) // self.max_hosted)
 
     def max_write_bytes(self, nodes: Iterable[str]) -> int:
         """Return the largest write for which this node and all of ``nodes`` have memory."""
