@@ -431,6 +431,7 @@ class FastPath:
     max_idempotency_key_bytes: int
     max_batch_bytes: int
     read_capacity: int
+    on_waiting: Callable[[], object] | None
     max_timeout_ms: float
     readonly_staleness_s: float
     lease_until: float
@@ -463,6 +464,7 @@ class FastPath:
     @property
     def led_groups(self) -> bytearray: ...
     def set_slots(self, group_of_slot: bytes | None, groups: int, /) -> None: ...
+    def end_wait(self) -> None: ...
     def end_tick(self) -> None: ...
     def finish(
         self, callers: Callers, results: Iterable[Result], may_retry: bool, late: bool, /

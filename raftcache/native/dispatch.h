@@ -338,12 +338,54 @@ static int schedule_resume(FastPath *fastpath, Client *client)
     return PyList_Append(fastpath->resumed, (PyObject *)client) == 0 && schedule_flush(fastpath);
 }
 
+/* Return whether only the reads in flight would shorten a pipeline. Waiting for them costs less CPU time. */
+static inline int is_crowded(const FastPath *fastpath)
+{
+    return pipeline_reads(fastpath) < MAX_OPERATIONS
+        && fastpath->read_capacity >= (PIPELINE_DIVISOR + 1) * MAX_OPERATIONS;
+}
+
+/* Returns false on a Python error. */
+static int wait_for_reads(FastPath *fastpath, Client *client)
+{
+    if (fastpath->waiting == NULL) {
+        PyObject *result = PyObject_CallNoArgs(fastpath->on_waiting);
+        Py_XDECREF(result);
+        if (result == NULL || (fastpath->waiting = PyList_New(0)) == NULL)
+            return 0;
+    }
+    return PyList_Append(fastpath->waiting, (PyObject *)client) == 0;
+}
+
+/* Resume the waiting clients in the next ``fastpath_end_tick``, ahead of the others. Returns false on a Python error. */
+static int resume_waiting(FastPath *fastpath)
+{
+    PyObject *waiting = fastpath->waiting;
+    if (waiting == NULL)
+        return 1;
+    if (fastpath->resumed != NULL && PyList_SetSlice(waiting, PY_SSIZE_T_MAX, PY_SSIZE_T_MAX, fastpath->resumed) < 0)
+        return 0;
+    fastpath->waiting = NULL;
+    Py_XSETREF(fastpath->resumed, waiting);
+    return schedule_flush(fastpath);
+}
+
+/* ``end_wait()``: resume the waiting clients. If the reads are stuck, as without a leader, none waits again. */
+static PyObject *fastpath_end_wait(FastPath *fastpath, PyObject *unused)
+{
+    fastpath->reads_stuck = is_crowded(fastpath) && !fastpath->reads_progressed;
+    fastpath->reads_progressed = 0;
+    return resume_waiting(fastpath) ? Py_NewRef(Py_None) : NULL;
+}
+
 /* Process the input of a client with nothing in flight. Large input waits if this tick is full. */
 static PyObject *process_unparsed(Client *client)
 {
     FastPath *fastpath = (FastPath *)client->fastpath;
-    if (fastpath->tick_operations > knobs.max_tick_operations
-        && (size_t)PyBytes_GET_SIZE(client->unparsed) > knobs.small_pipeline_bytes)
+    int is_long = (size_t)PyBytes_GET_SIZE(client->unparsed) > knobs.small_pipeline_bytes;
+    if (is_long && is_crowded(fastpath) && !fastpath->reads_stuck)
+        return account_unparsed(client) && wait_for_reads(fastpath, client) ? Py_NewRef(Py_None) : NULL;
+    if (is_long && fastpath->tick_operations > knobs.max_tick_operations)
         return account_unparsed(client) && schedule_resume(fastpath, client) ? Py_NewRef(Py_None) : NULL;
     PyObject *input = client->unparsed;
     client->unparsed = NULL;
@@ -559,6 +601,12 @@ static PyObject *fastpath_finish(FastPath *fastpath, PyObject *args)
             abort_client((PyObject *)client);
     }
     Py_DECREF(results);
+    if (!is_crowded(fastpath)) {
+        fastpath->reads_progressed = 1;
+        fastpath->reads_stuck = 0;
+        if (!resume_waiting(fastpath))
+            return NULL;
+    }
     PyObject *counts = PyList_New(0);
     for (size_t kind = 0; counts != NULL && kind < MAX_COUNTERS; kind++)
         if (counters[kind] && !append(counts, Py_BuildValue("nI", (Py_ssize_t)kind, counters[kind])))
@@ -715,6 +763,7 @@ static int fastpath_traverse(FastPath *fastpath, visitproc visit, void *arg)
     for (int i = 0; i < FASTPATH_OBJECTS; i++)
         Py_VISIT(fastpath->objects[i]);
     Py_VISIT(fastpath->resumed);
+    Py_VISIT(fastpath->waiting);
     for (uint32_t batch_index = 0; fastpath->open_batches != NULL && batch_index < BATCH_KINDS * fastpath->groups;
          batch_index++)
         Py_VISIT(fastpath->open_batches[batch_index].callers);
@@ -726,6 +775,7 @@ static int fastpath_clear(FastPath *fastpath)
     for (int i = 0; i < FASTPATH_OBJECTS; i++)
         Py_CLEAR(fastpath->objects[i]);
     Py_CLEAR(fastpath->resumed);
+    Py_CLEAR(fastpath->waiting);
     Py_CLEAR(fastpath->versions);
     return 0;
 }
@@ -746,6 +796,7 @@ static void fastpath_dealloc(FastPath *fastpath)
 static PyMethodDef fastpath_methods[] = {
     {"set_slots", (PyCFunction)fastpath_set_slots, METH_VARARGS, NULL},
     {"end_tick", (PyCFunction)fastpath_end_tick, METH_NOARGS, NULL},
+    {"end_wait", (PyCFunction)fastpath_end_wait, METH_NOARGS, NULL},
     {"finish", (PyCFunction)fastpath_finish, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
@@ -759,6 +810,7 @@ static PyMemberDef fastpath_members[] = {
     {"max_timeout_ms", T_DOUBLE, offsetof(FastPath, max_timeout_ms), 0, NULL},
     {"readonly_staleness_s", T_DOUBLE, offsetof(FastPath, readonly_staleness_s), 0, NULL},
     {"lease_until", T_DOUBLE, offsetof(FastPath, lease_until), 0, NULL},
+    {"on_waiting", T_OBJECT, offsetof(FastPath, on_waiting), 0, NULL},
     {"hosts", T_OBJECT, offsetof(FastPath, hosts), 0, NULL},
     {"date", T_OBJECT, offsetof(FastPath, date), 0, NULL},
     {"errors", T_OBJECT, offsetof(FastPath, errors), 0, NULL},

@@ -71,11 +71,17 @@ typedef struct {
             PyObject *errors;
             /* Bytearray with a flag for each group that this node leads. */
             PyObject *led_groups;
+            /* ``on_waiting()``: must call ``end_wait`` soon, in case no read completes. */
+            PyObject *on_waiting;
         };
-        PyObject *objects[15];
+        PyObject *objects[16];
     };
     /* Clients whose buffered input is parsed in the next tick. They waited for replies or yielded to other clients. */
     PyObject *resumed;
+    /* Clients whose long pipelines wait until reads in flight have completed, or NULL. */
+    PyObject *waiting;
+    /* Whether reads have completed since ``end_wait``, and whether long pipelines have stopped waiting for them. */
+    char reads_progressed, reads_stuck;
     /* Result of ``known_versions``, cached for this tick, or NULL. */
     PyObject *versions;
     /* Number of operations accepted in this tick. */

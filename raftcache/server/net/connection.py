@@ -27,6 +27,7 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import structlog
@@ -101,7 +102,7 @@ class ClientConnection(Client):
         self.reserved = False
         """Whether the client holds a reserved slot (see ``ConnectionLimiter``)."""
         self._has_departed: Callable[[], bool] | None = None
-        """Checked at each read until the connection is first idle (see ``accept_queue``)."""
+        """Checked at each read until the connection is next idle, after a long wait."""
         self.has_sent_request = False
         self.busy = False
         """Whether requests are in flight."""
@@ -635,7 +636,15 @@ class ClientConnection(Client):
             has_outage = self._memory.write_failed_at > since
             extension_s = 0.0 if has_outage else self.server.context.limits.max_extension_s
             self.on_pause_end(min(now - since, extension_s), now - since)
+            if now - since > self.server.context.limits.default_timeout:
+                self._watch_for_departure()
         self._pause_or_resume()
+
+    def _watch_for_departure(self) -> None:
+        """Drop the request if its client has given up, or it could overwrite a later write."""
+        sock = self.transport and self.transport.get_extra_info("socket")
+        if sock is not None:
+            self._has_departed = partial(self.server.context.service.runtime.is_half_closed, sock)
 
     def on_pause_end(self, extension_s: float, paused_s: float) -> None:
         if paused_s > extension_s:

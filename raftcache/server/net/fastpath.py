@@ -46,6 +46,8 @@ RETRY_WITHIN_S: Final = 0.05
 """The fast path retries a cross-group read that fails within this time, with a full timeout. Python
 retries later failures (see ``native/compat/snapshot_read.h``).
 """
+READ_WAIT_S: Final = 0.05
+"""Long pipelines wait while many reads are in flight, for at most twice this time if none ends."""
 
 Deferred = tuple[bytes, LazyReply, bytes]
 """A ``LazyReply`` with the bytes that precede and follow it."""
@@ -169,9 +171,20 @@ class FastPath:
         memory = context.clients.memory
         self.native.read_capacity = memory.read_capacity
         memory.on_read_capacity.append(partial(setattr, self.native, "read_capacity"))
+        self.native.on_waiting = self._on_waiting
+        self._wait_scheduled = False
         service.topology.listen(self._on_leader_change)
         service.topology.on_slots.append(lambda _: service.runtime.call_soon(self._update_slots))
         self._update_slots()
+
+    def _on_waiting(self) -> None:
+        if not self._wait_scheduled:
+            self._wait_scheduled = True
+            self._service.runtime.call_later(READ_WAIT_S, self._end_wait)
+
+    def _end_wait(self) -> None:
+        self._wait_scheduled = False
+        self.native.end_wait()
 
     def _update_slots(self) -> None:
         slots = self._service.topology.slots

@@ -15,7 +15,8 @@ and always from the first. A client leaves the queue when its request or transac
 it stalls. Small requests never wait.
 
 The size of a reply is unknown until it exists. Pipelines are therefore shortened as the reads in
-flight and the unread replies approach 50% of the budget (see ``pipeline_reads``).
+flight and the unread replies approach 50% of the budget (see ``pipeline_reads``). If only the reads
+in flight are the cause, the fast path lets a long pipeline wait for them instead.
 
 State that clients share, such as queued watch events, also counts toward the budget (see
 ``cluster.routing.client_memory``). Disconnecting a client would not release that state, so at most

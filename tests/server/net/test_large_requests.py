@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, Final
+from unittest.mock import patch
 
 import pytest
 
 from jepsen_like.simulation import cluster
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, RESP_PORT
 from raftcache.server.net.limits import SMALL_BYTES, STALL_TICKS, TICK_S
+from tests.support.cluster.stage import Stage
+from tests.support.resp.simulated_client import Client, front_end
 from tests.support.resp.wire import command
 from tests.support.server.connections import MEMCACHED_PORT, PLAIN
 from tests.support.server.node import NodeConnection, ServedNode
@@ -155,3 +158,17 @@ def test_pipelines_of_slow_readers_are_shortened(
     counts = [client.data.count(reply) for client in clients]
     assert min(counts) > 0
     assert sum(counts) * 4000 < POOL
+
+
+def test_long_pipeline_does_not_wait_for_reads_that_are_stuck() -> None:
+    stage = Stage(groups=2, durable=False, native=True)
+    stuck = Client(stage, "n1", front_end(stage, "n1", native=True))
+    clients = [stuck.another() for _ in range(16)]
+    reader = stage.node().replicas[0].reader
+    with patch.object(reader, "submit"):
+        for client in clients:
+            client.send(*[("GET", stage.key_of(0))] * 1000)
+        stage.wait(0.01)
+        assert 12_000 < stage.node().router.operations < 14_000
+        assert stuck.pipeline(*[("GET", stage.key_of(1))] * 1000) == [b"$-1\r\n"] * 1000
+        assert not any(client.unread for client in clients)

@@ -65,9 +65,15 @@ class RedisFastPath(FastPath):
         "rejected": "_check_connection_slot",  # only beyond max_clients
         # Only for input above ``MAX_REDIS_INPUT_BYTES``, and commands that run in chunks:
         "max_command_bytes": "_enqueue _Planner.__init__ _LargeTransaction.add describe_size_limit",
+        "max_batch_bytes": "Limits.max_payload_bytes",
+        "max_key_bytes": "Limits.max_payload_bytes",
         "max_memory_clients": "Limits.max_command_bytes",
-        "max_response_bytes": "_LargeTransaction.execute _run_in_chunks",
+        "max_response_bytes": "_LargeTransaction.execute _run_in_chunks Limits.max_payload_bytes",
+        "max_value_bytes": "Limits.max_payload_bytes",
+        "memory": "Session.charge_reply",
         "sliced": "_LargeTransaction.execute",
+        "_shared": "Backend.shared",
+        "traces": "SlowLog.__init__",
     }
 
     def __init__(self, backend: Backend) -> None:

@@ -55,6 +55,9 @@ class HttpFastPath(FastPath):
     }
     IRRELEVANT: ClassVar = {
         "draining": "long_lived HttpConnection.keeps_alive",  # disables the fast path
+        # Only for a request that Python handles, or that waits for the pool:
+        "idle_handlers": "HttpConnection._pop_idle_handler HttpConnection._release_handler",
+        "max_command_time": "Limits.max_extension_s",
         "keepalive_timeout": "SingleRequestHandler.__init__",  # aiohttp's own timer
         "max_wait": "get read_blocking",  # only with ?recache or ?wait
         "recaches": "get _write",  # only with ?recache or ?recache_token

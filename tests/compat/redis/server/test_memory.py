@@ -108,6 +108,29 @@ async def test_concurrent_large_writes_are_throttled_not_evicted(
     assert memory.evicted == 0
 
 
+@pytest.mark.parametrize("departs", [False, True])
+async def test_write_after_a_long_wait_is_applied_only_if_its_client_waits(
+    served: Served, departs: bool
+) -> None:
+    known = {*served.server.connections}
+    wire = await served.connect()
+    await wire.call("PING")
+    (connection,) = {*served.server.connections} - known
+    connection.throttle_reading(True)
+    wire.writer.write(command("SET", "late", "x"))
+    if departs:
+        wire.writer.write_eof()
+    await served.call("PING")
+    connection.now = lambda: served.node.now() + 2 * served.server.context.limits.default_timeout
+    connection.fastpath_eligible = False  # as for any large request
+    connection.throttle_reading(False)
+    if departs:
+        await wire.read_until_closed()
+    else:
+        assert await wire.reply() == b"+OK\r\n"
+    assert await served.call("EXISTS", "late") == b":%d\r\n" % (not departs)
+
+
 async def test_unread_replies_count_as_client_memory(served: Served, memory: PeakMemory) -> None:
     await served.call("SET", "{k}", VALUE)
     hogs = [await served.connect() for _ in range(20)]
