@@ -642,7 +642,7 @@ class ClientConnection(Client):
 
     def _watch_for_departure(self) -> None:
         """Drop the request if its client has given up, or it could overwrite a later write."""
-        sock = self.transport and self.transport.get_extra_info("socket")
+        sock = None if self.transport is None else self.transport.get_extra_info("socket")
         if sock is not None:
             self._has_departed = partial(self.server.context.service.runtime.is_half_closed, sock)
 

@@ -137,7 +137,7 @@ class ClientMemoryBudget:
         """For each client, the ``TICK_S`` intervals since it stopped reading its replies."""
         self._slow: dict[ClientConnection, tuple[float, int]] = {}
         """For each client with a full write buffer, when it filled and its size at that time."""
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: object = None
 
     def attach(self, shared: ClientMemory) -> None:
         """Include the memory that belongs to no single connection in this budget."""
@@ -332,7 +332,8 @@ class ClientMemoryBudget:
 
     def _schedule_tick(self) -> None:
         if self._timer is None and (self._large or self._unread):
-            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+            client = next(iter(self._large or self._unread))
+            self._timer = client.server.context.service.runtime.call_later(TICK_S, self._tick)
 
     def _tick(self) -> None:
         self._timer = None

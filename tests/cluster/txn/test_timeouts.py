@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -38,7 +39,9 @@ def copy_slowly(stage: Stage, monkeypatch: pytest.MonkeyPatch, extensible: bool)
     monkeypatch.setattr(
         ReplyBuilder,
         "write",
-        lambda self, *args: stage.node("n2").runtime.call_later(SLOW_S, build, self, *args),
+        lambda *args, **options: stage.node("n2").runtime.call_later(
+            SLOW_S, partial(build, *args, **options)
+        ),
     )
     op = call("sunionstore", stage.key_of(0), stage.key_of(1))
     node.sequence(RequestContext(node.now() + TIMEOUT_S, extensible), (op,), results.extend)
