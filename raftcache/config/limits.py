@@ -21,6 +21,8 @@ MAX_TRANSACTION_KEYS: Final = 128 * 1024
 FRAME_OVERHEAD_BYTES: Final = 1024 * 1024
 """Bytes of the ``max_frame`` limit that are reserved for a request's encoding overhead."""
 
+MIN_COMMAND_BYTES: Final = 512 * 1024
+"""The fast path accepts a command of this size (``MAX_REDIS_INPUT_BYTES``) without a check."""
 MAX_VALUE_BYTES: Final = 8 * 1024**2
 MAX_WORK_BYTES: Final = 256 * 1024 * 1024
 MAX_SCRIPT_BYTES: Final = 2**30
@@ -118,7 +120,7 @@ class Limits(Tuning):
         return self.command_bytes_in(self.max_memory_clients)
 
     def command_bytes_in(self, pool: int) -> int:
-        return max(pool // POOL_PER_REQUEST, self.max_payload_bytes)
+        return max(pool // POOL_PER_REQUEST, self.max_payload_bytes, MIN_COMMAND_BYTES)
 
     @property
     def work(self) -> WorkLimits:

@@ -127,7 +127,7 @@ class ClientMemoryBudget:
         self._stalled: dict[ClientConnection, int] = {}
         """Each stalled client's ``received_bytes``. It rejoins the queue once it makes progress."""
         self._window_factor = 1
-        """Doubles while the clients in the window stall, so that many cannot block the queue."""
+        """Doubles when clients stall, until a request ends, so that many cannot block the queue."""
         self._replies: dict[ClientConnection, int] = {}
         """The size of each client's unwritten replies, including values shared with the cache."""
         self._reply_bytes = 0
@@ -275,7 +275,6 @@ class ClientMemoryBudget:
             if client.received_bytes - request.received >= SMALL_BYTES:
                 request.received = client.received_bytes
                 request.idle_ticks = 0
-                self._window_factor = 1
             elif not request.paused:
                 request.idle_ticks += 1
                 if request.idle_ticks >= (MAX_WORK_TICKS if client.awaits_reply else STALL_TICKS):

@@ -94,9 +94,10 @@ class Scene:
 def test_exceeded_limit_is_named_and_applies_nothing(
     monkeypatch: pytest.MonkeyPatch, name: str, setting: dict[str, Any]
 ) -> None:
-    scene = Scene(monkeypatch, max_value_bytes=1024, **setting)
+    scene = Scene(monkeypatch, max_value_bytes=1024, **{"max_work_bytes": 256 * MB} | setting)
     commands = SLOW.get(name, parse("SORT_RO @list"))
-    assert next(iter(setting)).encode() in scene.reply(scene.start(commands), commands)
+    limit = next(iter(setting)).replace("max_work_bytes", "max_memory_clients")
+    assert limit.encode() in scene.reply(scene.start(commands), commands)
     assert scene.client.pipeline(*parse("EXISTS @partial %partial")) == [b":0\r\n"]
     assert not scene.allowance.held
 

@@ -246,7 +246,8 @@ def test_keys_of_indivisible_command_are_limited() -> None:
 @pytest.mark.parametrize("native", [False, True])
 def test_command_size_is_limited_on_both_paths(native: bool) -> None:
     stage, value = Stage(durable=False, size=1, groups=1), "v" * 50_000
-    limits = Limits(max_memory_clients=1024**2)
+    sizes: Any = dict.fromkeys(("max_value_bytes", "max_batch_bytes", "max_response_bytes"), 2**16)
+    limits = Limits(max_memory_clients=1024**2, **sizes)
     client = Client(stage, "n1", front_end(stage, "n1", native, limits))
     for commands in (
         [("MULTI",), *[("SET", "k", value)] * 11, ("EXEC",)],
