@@ -106,6 +106,14 @@ def releases_huge_blocks_before_it_grows() -> None:
     del values
 
 
+def releases_extents_as_the_slabs_grow() -> None:
+    values = [b"x" * size for size in [3000] * 20_000]
+    start = resident_bytes() or 0
+    values.clear()
+    values += [b"x" * size for size in [400] * 100_000]
+    assert (resident_bytes() or 0) < start + 10 * MB
+
+
 def frees_a_partial_snapshot_in_steps() -> None:
     machine = Machine()
     machine.apply(LogCommand(1, (), tuple(Set(b"%d" % n, b"v", 1000) for n in range(10_000))))
@@ -125,6 +133,7 @@ def frees_a_partial_snapshot_in_steps() -> None:
         releases_small_objects_around_survivors,
         preserves_small_objects_that_are_resized,
         releases_huge_blocks_before_it_grows,
+        releases_extents_as_the_slabs_grow,
         frees_a_partial_snapshot_in_steps,
     ],
 )

@@ -466,7 +466,8 @@ class Machine:
             self.postponed += 1
             return POSTPONED
         if self._staged and (whole := staging.assemble(op, self._staged)) is not None:
-            op, self._staged = whole, []
+            op = whole
+            staging.discard(self._staged)  # before the new values add a third copy
         if self._edited or type(op) not in LIGHT:
             self._charge_edit(op)
         return self._execute_and_evict(op, needed)

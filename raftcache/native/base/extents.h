@@ -28,6 +28,8 @@
 #define HUGE_BYTES ((size_t)8 << 20)
 /* Memory that one step releases, in less than 1 ms. */
 #define RELEASE_STEP_BYTES ((size_t)1 << 20)
+/* Free pages that stay resident while the slabs grow. Must match ``MIN_WASTE_BYTES`` in ``cli/defragmentation.py``. */
+#define MIN_SPARE_BYTES ((size_t)8 << 20)
 /* Each power of two is divided into ``1 << BIN_SHIFT`` bins. */
 #define BIN_SHIFT 5
 #define BINS (ARENA_SHIFT << BIN_SHIFT)
@@ -299,12 +301,11 @@ static PyObject *release_huge(PyObject *module, PyObject *unused)
     return PyBool_FromLong(extents.huge != NULL);
 }
 
-/* ``release_extents(spare)``: do one step of releasing free pages. Returns whether more than ``spare`` bytes remain. */
-static PyObject *release_extents(PyObject *module, PyObject *argument)
+/* Release up to ``left`` bytes of free pages, unless only ``spare`` bytes are resident. */
+static void release_free_pages(size_t left, size_t spare)
 {
-    size_t spare = PyLong_AsSize_t(argument);
     lock_extents();
-    for (size_t left = RELEASE_STEP_BYTES; left > 0 && extents.releasable_bytes > spare;) {
+    while (left > 0 && extents.releasable_bytes > spare) {
         Extent *extent = extent_at(extents.dirty.next, -(ptrdiff_t)offsetof(Extent, in_dirty));
         size_t releasable = releasable_in(extent), bytes = Py_MIN(releasable, left);
         uintptr_t start = first_free_page(extent) + releasable - bytes;
@@ -315,5 +316,19 @@ static PyObject *release_extents(PyObject *module, PyObject *argument)
             ring_remove(&extent->in_dirty);
     }
     unlock_extents();
+}
+
+/* Release as much freed memory as a slab is about to add, which could not reuse it. ``bytes`` is in whole pages. */
+static void exchange_for_slab(size_t bytes)
+{
+    shrink_huge(bytes);
+    release_free_pages(bytes, MIN_SPARE_BYTES);
+}
+
+/* ``release_extents(spare)``: do one step of releasing free pages. Returns whether more than ``spare`` bytes remain. */
+static PyObject *release_extents(PyObject *module, PyObject *argument)
+{
+    size_t spare = PyLong_AsSize_t(argument);
+    release_free_pages(RELEASE_STEP_BYTES, spare);
     return PyErr_Occurred() ? NULL : PyBool_FromLong(extents.releasable_bytes > spare);
 }

@@ -115,7 +115,7 @@ static __attribute__((noinline)) Slab *new_slab(SizeClass *classes, size_t size_
     if (heap.empty == NULL && heap.released == NULL && !add_arena())
         return NULL;
     if (heap.empty == NULL)
-        shrink_huge(SLAB_BYTES);
+        exchange_for_slab(SLAB_BYTES);
     Slab *slab = heap.empty != NULL ? heap.empty : heap.released;
     heap.empty_slabs -= slab == heap.empty;
     heap.used_slabs += classes == heap.classes;

@@ -47,6 +47,8 @@ CONCURRENT_MEMORY_BYTES: Final = 8 * 1024 * 1024
 """Memory for a script in the node's process while another one is suspended there."""
 SPARE_MEMORY_BYTES: Final = 16 * 1024 * 1024
 """Replaces ``max_script_memory`` in the *spare* workers, which are all except the *main* one."""
+REQUEST_COPIES: Final = 4
+"""Copies of a script's arguments in the node and in a worker, which must fit into the pool."""
 NEW_WORKER_DELAY_S: Final = 0.25
 """Delay before another Lua worker is started if no worker becomes idle."""
 MAX_ISOLATED_SCRIPTS: Final = 256
@@ -248,6 +250,7 @@ class LuaRunner:
     def _run_in_worker(self, request: bytes, host: ScriptHost, needs_main: bool = False) -> bytes:
         """Run an encoded request (see ``lua.Program``), and return the script's reply."""
         runtime, poll = self._backend.service.runtime, partial(host.call, POLL, [])
+        host.call(POLL, [b"%d" % (REQUEST_COPIES * len(request))])
         checkpoint()  # ``Worker.poll`` blocks
         worker, inbox = self._workers.acquire(poll, needs_main), _Inbox[bytes](runtime, poll)
         try:

@@ -68,6 +68,14 @@ MAX_QUEUED_SERVER_COMMANDS: Final = 32
 """Maximum number of server commands, such as ``INFO``, in a transaction."""
 MAX_DECODED_COMMANDS: Final = MAX_ATOMIC_OPERATIONS
 """Number of commands in a transaction after which further ones are stored in encoded form."""
+EXEC_COPIES: Final = 3
+EXEC_KEY_BYTES: Final = 500
+EVALUATED_KEY_BYTES: Final = 700
+EVALUATED_ARGUMENT_BYTES: Final = 88
+"""The measured memory of ``EXEC``: copies of the arguments, and overheads by kind of command."""
+EXEC_FACTOR: Final = 5
+MIN_EXEC_BYTES: Final = 160 * 1024 * 1024
+"""These limit that memory to what the largest single command needs."""
 QUEUED_KEY_BYTES: Final = 128
 """Charged for each key in a transaction, in addition to the queued command.
 
@@ -229,14 +237,20 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
     keys = 1 if command.group == "scripting" else max(1, len(command.keys(args)))
     session.queued_keys += keys
     session.transaction_bytes += QUEUED_KEY_BYTES * keys
+    if command.kind is None and command.group != "scripting":
+        session.exec_overhead += EXEC_KEY_BYTES * keys
+    else:
+        session.exec_overhead += EVALUATED_KEY_BYTES * keys + EVALUATED_ARGUMENT_BYTES * len(args)
     queued: QueuedCommand = command, args
-    if len(session.queue) < MAX_DECODED_COMMANDS or len(args) > CHUNK_KEYS:
+    is_small = session.transaction_bytes <= transactions.LARGE_BYTES
+    if (is_small and len(session.queue) < MAX_DECODED_COMMANDS) or len(args) > CHUNK_KEYS:
         session.queued_bytes += session.retain(args)
     else:
         queued = encode(args)
         session.transaction_bytes += len(queued) + ARGUMENT_BYTES
         session.queued_bytes += sum(map(len, args))
     session.queued_server_commands += not command.is_cheap
+    max_exec_bytes = max(EXEC_FACTOR * session.backend.max_command_bytes, MIN_EXEC_BYTES)
     limit = None
     if session.queued_keys > MAX_TRANSACTION_KEYS:
         limit = f"{MAX_TRANSACTION_KEYS} keys"
@@ -244,6 +258,8 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
         limit = f"{MAX_QUEUED_SERVER_COMMANDS} server commands"
     elif session.queued_bytes > session.backend.max_command_bytes:
         limit = describe_size_limit(session.backend)
+    elif EXEC_COPIES * session.queued_bytes + session.exec_overhead > max_exec_bytes:
+        limit = f"{max_exec_bytes} bytes of memory for EXEC, which follows max_memory_clients"
     if limit is not None:
         session.dirty, session.queue = True, []
         session.unwatch_all()

@@ -64,6 +64,7 @@ class Session:
         "database",
         "dirty",
         "effective_user",
+        "exec_overhead",
         "has_applied_script",
         "in_transaction",
         "last_command",
@@ -137,6 +138,8 @@ class Session:
         """The commands queued since ``MULTI``, or None outside a transaction."""
         self.queued_bytes = self.queued_keys = self.queued_server_commands = 0
         """Running totals that ``dispatch`` checks against the transaction limits."""
+        self.exec_overhead = 0
+        """Estimated memory that ``EXEC`` will need beyond the copies of the arguments."""
         self.queued_database = 0
         """The database that will be selected after the queued commands have run."""
         self.queued_user: User | None = None
@@ -275,6 +278,7 @@ class Session:
         """Clear the transaction state after ``EXEC`` or ``DISCARD``."""
         self.queue, self.dirty = None, False
         self.queued_bytes = self.queued_keys = self.queued_server_commands = 0
+        self.exec_overhead = 0
         self.unwatch_all()
 
     @property

@@ -149,6 +149,13 @@ async def test_lua_memory_counts_toward_the_pool(served: Served) -> None:
     assert await served.call("EVAL", "return 1", 0) == b":1\r\n"
 
 
+async def test_arguments_for_a_worker_count_toward_the_pool(served: Served) -> None:
+    served.server.backend.redis.allowance.max_bytes = 4_000_000
+    source = "loadstring('') return #ARGV"
+    assert await served.call("EVAL", source, 0, *["x" * 100_000] * 5) == b":5\r\n"
+    assert b"max_memory_clients" in await served.call("EVAL", source, 0, *["x" * 100_000] * 11)
+
+
 async def test_scripts_leave_no_garbage(served: Served) -> None:
     """Tables with reference cycles are freed only by a garbage collection."""
     tracemalloc.start()

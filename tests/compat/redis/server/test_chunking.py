@@ -301,3 +301,17 @@ async def test_sliced_transaction_falls_back_to_the_sequencer(
     assert await served.call("MSET", *[each for key in keys for each in (key, key)]) == b"+OK\r\n"
     assert attempts == [False]
     assert strings(await served.call("MGET", *keys)) == [key.encode() for key in keys]
+
+
+async def test_transaction_of_tiny_arguments_is_limited_by_its_memory(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatch, "MIN_EXEC_BYTES", 0)
+    served.server.backend.max_command_bytes = 100_000
+    wire = await served.connect()
+    push = ("RPUSH", "list", *["ab"] * 500)
+    replies = await wire.pipeline(("MULTI",), *[push] * 20, ("EXEC",))
+    assert b"500000 bytes of memory for EXEC" in b"".join(replies)
+    assert replies[-1].startswith(b"-EXECABORT")
+    replies = await wire.pipeline(("MULTI",), *[push] * 5, ("EXEC",))
+    assert replies[-1].endswith(b":2500\r\n")
