@@ -15,7 +15,8 @@ and always from the first. A client leaves the queue when its request or transac
 it stalls. Small requests never wait.
 
 The size of a reply is unknown until it exists. Pipelines are therefore shortened as the reads in
-flight and the unread replies approach 50% of the budget (see ``pipeline_reads``).
+flight and the unread replies approach 50% of the budget (see ``pipeline_reads``). If only the reads
+in flight are the cause, the fast path lets a long pipeline wait for them instead.
 
 State that clients share, such as queued watch events, also counts toward the budget (see
 ``cluster.routing.client_memory``). Disconnecting a client would not release that state, so at most
@@ -136,7 +137,7 @@ class ClientMemoryBudget:
         """For each client, the ``TICK_S`` intervals since it stopped reading its replies."""
         self._slow: dict[ClientConnection, tuple[float, int]] = {}
         """For each client with a full write buffer, when it filled and its size at that time."""
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: object = None
 
     def attach(self, shared: ClientMemory) -> None:
         """Include the memory that belongs to no single connection in this budget."""
@@ -331,7 +332,8 @@ class ClientMemoryBudget:
 
     def _schedule_tick(self) -> None:
         if self._timer is None and (self._large or self._unread):
-            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+            client = next(iter(self._large or self._unread))
+            self._timer = client.server.context.service.runtime.call_later(TICK_S, self._tick)
 
     def _tick(self) -> None:
         self._timer = None
