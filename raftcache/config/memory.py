@@ -15,6 +15,8 @@ MIN_BOUND_BYTES: Final = 512 * MB
 """The lowest ``max_memory`` that is a bound. Below it, the fixed part and the pool do not fit."""
 FIXED_BYTES: Final = 202 * MB
 """The interpreter, connections, Lua workers, the kernel's memory and one command-line process."""
+SMALL_FIXED_BYTES: Final = 160 * MB
+"""What a node needs beside its capacity if it has few connections and no large requests."""
 MIN_POOL_BYTES: Final = 96 * MB
 MAX_POOL_BYTES: Final = 384 * MB
 POOL_PER_REQUEST: Final = 3
@@ -47,6 +49,11 @@ def capacity_bytes(max_memory: int, pool: int = 0) -> int:
         return max(max_memory * 3 // 8, min(max_memory // 2, TINY_CAPACITY_BYTES))
     remainder = max_memory - FIXED_BYTES - max(pool, default_pool_bytes(max_memory))
     return remainder * CAPACITY_PERCENT // 100 // MB * MB
+
+
+def spare_container_bytes(limit: int) -> int:
+    """Return what a container leaves for entries. Below 256 MB, that is less than 3/8 of it."""
+    return max(limit - SMALL_FIXED_BYTES, TINY_CAPACITY_BYTES)
 
 
 def resident_bound(capacity: int, pool: int) -> int:

@@ -21,6 +21,7 @@ from raftcache.config.memory import (
     capacity_bytes,
     default_pool_bytes,
     resident_bound,
+    spare_container_bytes,
 )
 from raftcache.config.schema import SettingsSchema
 from raftcache.config.tuning import DEFAULT_ELECTION_TIMEOUT_S, MAX_LEASE_S
@@ -75,14 +76,20 @@ class Settings(SettingsSchema):
     @property
     def capacity_bytes(self) -> int:
         """The part of ``max_memory`` for cache entries."""
-        return capacity_bytes(self.max_memory, self.max_memory_clients)
+        return self._capacity_of(self.max_memory)
 
     @property
     def max_capacity_bytes(self) -> int:
         """The highest capacity that fits in ``cgroup_limit``, or 0 without that limit."""
         if not self.cgroup_limit:
             return 0
-        return max(capacity_bytes(self.cgroup_limit, self.max_memory_clients), self.capacity_bytes)
+        return max(self._capacity_of(self.cgroup_limit), self.capacity_bytes)
+
+    def _capacity_of(self, max_memory: int) -> int:
+        capacity = capacity_bytes(max_memory, self.max_memory_clients)
+        if not self.cgroup_limit:
+            return capacity
+        return min(capacity, spare_container_bytes(self.cgroup_limit))
 
     @property
     def excessive_max_memory(self) -> int | None:

@@ -51,6 +51,9 @@ def test_capacity_never_falls_and_fits_its_bound() -> None:
         ({"max_memory": "1gb", "max_memory_clients": "64mb"}, 653, 64),
         ({"max_memory": "1gb", "max_batch_bytes": "64mb"}, 567, 192),
         ({"max_memory": "4gb", "cgroup_limit": "1gb"}, 653, 96),
+        ({"cgroup_limit": "256mb"}, 96, 96),
+        ({"cgroup_limit": "192mb"}, 32, 96),
+        ({"cgroup_limit": "128mb"}, 16, 96),
     ],
 )
 def test_division_of_max_memory(values: dict[str, str], capacity_mb: int, pool_mb: int) -> None:

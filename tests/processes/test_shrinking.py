@@ -38,15 +38,15 @@ def test_node_exits_with_a_remedy_that_lets_it_shrink(
 
         restart(cluster, monkeypatch, "200mb")
         wait_until(lambda: cluster.nodes[0].exit_reason, "the node has exited")
-        assert "first run CONFIG SET maxmemory 75mb" in cluster.nodes[0].log.read_text()
+        assert "first run CONFIG SET maxmemory 40mb" in cluster.nodes[0].log.read_text()
 
         restart(cluster, monkeypatch, "512mb")
         cluster.wait_until_ready()
         with redis.Redis.from_url(url, socket_timeout=60) as client:
-            client.config_set("maxmemory", "75mb")
+            client.config_set("maxmemory", "40mb")
 
         restart(cluster, monkeypatch, "200mb")
         cluster.wait_until_ready()
         with redis.Redis.from_url(url, socket_timeout=60) as client:
-            assert 700 < client.dbsize() < 800
+            assert 370 < client.dbsize() < 430
             assert client.exists("key:2499")
