@@ -26,7 +26,7 @@ _FIRST_SETTINGS: Final = {
     "node": "A unique ID for each node",
     "members": "The IDs and addresses of the initial nodes, usually three",
     "data_dir": "A directory on a local disk",
-    "max_memory": "Each node's memory, if it has no container limit. See [Sizing](../operate/sizing.md).",
+    "max_memory": "The memory of a node without a container. See [Sizing](../operate/sizing.md).",
     "policy": "What to evict when the memory is full",
     "groups": "The minimum number of shards",
     "secret": "A random string with which the nodes authenticate each other",
