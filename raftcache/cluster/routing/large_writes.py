@@ -63,6 +63,8 @@ EXPIRY_S: Final = 5.0
 """Time after which the reservations of a silent node are dropped."""
 MAX_YIELD_S: Final = 2.0
 """Time for which a reservation waits for large replies and evaluations to release the pool."""
+MAX_PREPARED_S: Final = 10.0
+"""Time after which large prepared transactions count as stuck, and delay no more writes."""
 
 Submit = Callable[[FinishCallback], None]
 _Reservation = tuple[str, int]
@@ -113,6 +115,7 @@ class LargeWrites:
         self._heard_at: dict[str, float] = {}
         """When each node with reservations last listed them."""
         self._yield_until = 0.0
+        self._prepared_until = 0.0
 
     # -- the writes of this node's clients
 
@@ -301,10 +304,14 @@ class LargeWrites:
     def _yields(self) -> bool:
         """Return whether the next reservation waits for transactions, replies or evaluations."""
         memory = self._memory
-        # A transaction has its result, and so releases its reservation, before it is applied.
-        if memory.prepared_bytes() > memory.limit // 4:
-            return True
         now = self._runtime.now()
+        # A transaction has its result, and so releases its reservation, before it is applied.
+        if memory.prepared_bytes() <= memory.limit // 4:
+            self._prepared_until = 0.0
+        else:
+            self._prepared_until = self._prepared_until or now + MAX_PREPARED_S
+            if now < self._prepared_until:
+                return True
         if memory.copied_bytes + memory.work_bytes() > memory.limit // 2:
             self._yield_until = self._yield_until or now + MAX_YIELD_S
             if now < self._yield_until:

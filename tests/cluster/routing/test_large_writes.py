@@ -88,6 +88,16 @@ def test_waiting_writes_start_in_order_with_their_whole_timeout(stage: Stage) ->
     assert 0 < versions[0] < versions[1] < versions[2] < versions[3]
 
 
+def test_stuck_transaction_delays_large_writes_only_once(stage: Stage) -> None:
+    memory = stage.node("n2").client_memory
+    memory.prepared_bytes = lambda: memory.limit
+    future = write(stage, "n1", stage.key_of(0))
+    stage.wait(large_writes.MAX_PREPARED_S - 1)
+    assert not future.done()
+    assert stage.result(future).status is Status.CREATED
+    assert stage.result(write(stage, "n1", stage.key_of(1))).status is Status.CREATED
+
+
 def test_large_write_waits_until_a_committed_transaction_is_applied(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
