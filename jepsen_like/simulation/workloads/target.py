@@ -29,8 +29,10 @@ from raftcache.client.options import DEFAULT_MAX_CONNECTIONS, Options
 from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.replica.evaluator import BUSY_S
+from raftcache.cluster.routing.large_writes import LargeWrites
 from raftcache.cluster.slots import SlotMap
 from raftcache.runtime.callbacks import set_result_if_pending
+from raftcache.server.net.connection import ClientConnection
 
 CRASH_GRACE_S: Final = 0.5
 """Seconds after a node restarts during which a client timeout is not reported as a hang.
@@ -74,6 +76,9 @@ class SimTarget(ClientHost):
         self._healthy_since = dict.fromkeys(cluster.disks, 0.0)
         self._extended_at: dict[object, float] = {}
         self._scanned_at: dict[object, float] = {}
+        self._pool_waits: dict[tuple[object, float], float] = {}
+        """The end of each wait for memory, by process and start."""
+        self._paused_at: dict[ClientConnection, float] = {}
         self._loss_grace_until = 0.0
         """Simulated time until which packet loss may delay replies, even of a crashed process."""
         self._processes: dict[str, Process | None] = {}
@@ -173,6 +178,7 @@ class SimTarget(ClientHost):
             # Each command of a pipeline has its own timeout.
             overdue_s = error.seconds - HANG_S * error.requests
             extended = overdue_s < max(suspended_s, default=0) or self._was_extended(node, since)
+            extended |= overdue_s < self._pool_wait_s(node, min(since, sent_at))
             if description.lower().startswith("keys "):  # each step restarts its timeout
                 extended |= self._scanned_at.get(self._cluster.process(node), -inf) >= since
             failed = not self.is_healthy(node, min(since, sent_at))
@@ -187,8 +193,24 @@ class SimTarget(ClientHost):
 
     @contextlib.contextmanager
     def observing(self) -> Iterator[None]:
-        """Record when each node extends a timeout or completes a step of a full scan."""
+        """Record when each node extends a timeout, waits for memory or advances a full scan."""
         extend, advance = Batch.extend, FullScan.advance
+        failure_of = LargeWrites._failure_of
+        throttle = ClientConnection.throttle_reading
+
+        def traced_failure_of(writes: LargeWrites, write: Any) -> Result | None:
+            now = self._scheduler.now
+            start = round(now - (writes._runtime.now() - write.arrived), 3)
+            self._pool_waits[self._scheduler.current, start] = now
+            return failure_of(writes, write)
+
+        def traced_throttle(client: ClientConnection, paused: bool) -> None:
+            now = self._scheduler.now
+            start = self._paused_at.pop(client, now)
+            if paused:
+                self._paused_at[client] = start
+            self._pool_waits[self._scheduler.current, start] = inf if paused else now
+            throttle(client, paused)
 
         def traced_extend(batch: Batch, deadline: float) -> None:
             self._extended_at[self._scheduler.current] = self._scheduler.now
@@ -201,8 +223,21 @@ class SimTarget(ClientHost):
         with (
             patch.object(Batch, "extend", traced_extend),
             patch.object(FullScan, "advance", traced_advance),
+            patch.object(LargeWrites, "_failure_of", traced_failure_of),
+            patch.object(ClientConnection, "throttle_reading", traced_throttle),
         ):
             yield
+
+    def _pool_wait_s(self, node: str, since: float) -> float:
+        """Return for how long after ``since`` some request of ``node`` has waited for memory."""
+        process = self._cluster.process(node)
+        waits = sorted((start, end) for (x, start), end in self._pool_waits.items() if x is process)
+        total_s = 0.0
+        for start, end in waits:
+            end = min(end, self._scheduler.now)
+            total_s += max(0.0, end - max(start, since))
+            since = max(since, end)
+        return total_s
 
     def _was_extended(self, node: str, since: float) -> bool:
         """Return whether ``node`` has extended a timeout, and a large command justifies that."""
