@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
 
-from raftcache.config.memory import MIN_POOL_BYTES, POOL_PER_REQUEST
+from raftcache.config.memory import FEATURE_DIVISOR, MIN_POOL_BYTES, POOL_PER_REQUEST
 from raftcache.config.tuning import MAX_WORK_STEPS, Tuning
 from raftcache.config.types import Duration, Size, setting
 
@@ -110,8 +110,8 @@ class Limits(Tuning):
         self._derive("max_frame", max(self.max_frame, frame))
         self._derive("max_work_bytes", max(self.max_memory_clients, MIN_POOL_BYTES))
         self._derive("max_script_memory", min(self.max_work_bytes * 2 // 3, MAX_SCRIPT_BYTES))
-        self._derive("max_watch_history", self.max_memory_clients // 12)
-        self._derive("max_near_cache_memory", self.max_memory_clients // 12)
+        self._derive("max_watch_history", self.max_memory_clients // FEATURE_DIVISOR)
+        self._derive("max_near_cache_memory", self.max_memory_clients // FEATURE_DIVISOR)
         self._derive("max_timeout", max(self.max_timeout, self.default_timeout))
 
     @property

@@ -21,6 +21,8 @@ MIN_POOL_BYTES: Final = 96 * MB
 MAX_POOL_BYTES: Final = 384 * MB
 POOL_PER_REQUEST: Final = 3
 """Size of the pool relative to the largest request or reply, which is copied on its way."""
+FEATURE_DIVISOR: Final = 12
+"""Watch history, the feed backlog and near caches may each use this fraction of the pool."""
 CAPACITY_PERCENT: Final = 90
 MIN_CAPACITY_BYTES: Final = 32 * MB
 """The capacity that an enlarged pool must leave."""

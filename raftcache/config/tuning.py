@@ -12,7 +12,7 @@ from typing import ClassVar, Final
 from pydantic import BaseModel, Field
 from pydantic_settings import SettingsConfigDict
 
-from raftcache.config.memory import MIN_POOL_BYTES
+from raftcache.config.memory import FEATURE_DIVISOR, MIN_POOL_BYTES
 from raftcache.config.types import Boolean, Duration, Integer, Size
 
 DEFAULT_ELECTION_TIMEOUT_S: Final = 0.3
@@ -31,9 +31,9 @@ class Tuning(BaseModel):
     max_frame: Size = Field(default=64 * 1024**2, le=2**30)
     max_timeout: Duration = Field(default=60.0, gt=0)
     max_work_bytes: Size = Field(default=MIN_POOL_BYTES, ge=1, le=2**40)
-    max_script_memory: Size = Field(default=MIN_POOL_BYTES, ge=1, le=2**30)
-    max_watch_history: Size = Field(default=MIN_POOL_BYTES // 12, ge=0)
-    max_near_cache_memory: Size = Field(default=MIN_POOL_BYTES // 12, ge=1024)
+    max_script_memory: Size = Field(default=MIN_POOL_BYTES * 2 // 3, ge=1, le=2**30)
+    max_watch_history: Size = Field(default=MIN_POOL_BYTES // FEATURE_DIVISOR, ge=0)
+    max_near_cache_memory: Size = Field(default=MIN_POOL_BYTES // FEATURE_DIVISOR, ge=1024)
 
     # Replication
     max_in_flight: Integer = Field(default=3, ge=1, le=1000)

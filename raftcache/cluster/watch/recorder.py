@@ -53,6 +53,7 @@ from raftcache.cluster.watch.history import (
     encode,
 )
 from raftcache.config import Settings
+from raftcache.config.memory import FEATURE_DIVISOR
 from raftcache.raft.log.log_entries import CONFIGURATION, NO_OP
 from raftcache.raft.repair.recovery import SKIPPED_TERMS
 from raftcache.runtime.buggify import buggify, mark
@@ -160,7 +161,7 @@ class Recorder:
         self._now, self._tick = host.runtime.now, host.runtime.tick
         self._peers, self._topology, self._replicas = host.peers, host.topology, host.replicas
         self._max_bytes, self._retention_s = settings.max_watch_history, settings.watch_retention
-        self._backlog_bytes = min(BACKLOG_BYTES, settings.max_memory_clients // 12)
+        self._backlog_bytes = min(BACKLOG_BYTES, settings.max_memory_clients // FEATURE_DIVISOR)
         self._listener = listener
         self._source_timeout_s = SOURCE_TIMEOUT_S + host.peers.slack_s
         self._recordings: dict[int, _Recording] = {}

@@ -38,11 +38,11 @@ from raftcache.runtime.subprocess_worker import Worker, WorkerError, WorkerTimeo
 ACL_CHECK: Final = lua.ACL_CHECK
 POLL: Final = lua.POLL
 MAX_INTERPRETERS: Final = 8
+"""Maximum number of scripts that run concurrently in a node's process. Others use a worker."""
 POOL_PER_INTERPRETER: Final = 24 * 1024 * 1024
-"""These limit the scripts that run concurrently in a node's process. Others use a worker."""
 MAX_WORKERS: Final = 8
+"""Maximum number of worker processes of a node. Further scripts wait in FIFO order."""
 POOL_PER_WORKER: Final = 48 * 1024 * 1024
-"""These limit the worker processes of a node. Further scripts wait in FIFO order."""
 CONCURRENT_MEMORY_BYTES: Final = 8 * 1024 * 1024
 """Memory for a script in the node's process while another one is suspended there."""
 SPARE_MEMORY_BYTES: Final = 16 * 1024 * 1024

@@ -75,7 +75,7 @@ EVALUATED_ARGUMENT_BYTES: Final = 88
 """The measured memory of ``EXEC``: copies of the arguments, and overheads by kind of command."""
 EXEC_FACTOR: Final = 5
 MIN_EXEC_BYTES: Final = 160 * 1024 * 1024
-"""These limit that memory to what the largest single command needs."""
+"""That memory may reach this size, or ``EXEC_FACTOR`` times the largest command."""
 QUEUED_KEY_BYTES: Final = 128
 """Charged for each key in a transaction, in addition to the queued command.
 
