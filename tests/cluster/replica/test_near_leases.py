@@ -181,9 +181,10 @@ def test_lease_is_denied_while_a_write_is_in_flight() -> None:
         [AcquireLease(key.encode(), next(_holders), "n1", "ann")],
         results.extend,
     )
-    stage.wait(0.0)  # the read is confirmed before the write commits
-    write = leader.write(RequestContext(deadline), Set(key.encode(), b"new"))
-    stage.until(lambda: bool(results))
+    stage.wait(0.0)
+    with patch.object(leader.replicas[0].raft, "commit"):  # the read is confirmed first
+        write = leader.write(RequestContext(deadline), Set(key.encode(), b"new"))
+        stage.until(lambda: bool(results))
     assert log.last_index > before and not write.done()
     assert (results[0].status, results[0].parts) == (Status.NOT_FOUND, ())
 

@@ -12,6 +12,7 @@ import pytest
 from raftcache.cache.ops import Get, Incr, Result, Set, Status, Write
 from raftcache.cluster.replica.proposer import MAX_ENTRY_BYTES
 from raftcache.cluster.request_context import RequestContext
+from raftcache.cluster.routing import large_writes
 from raftcache.raft.replication.batching import LARGE_OPERATIONS, MAX_PIPELINED, PIPELINE_INTERVAL_S
 from tests.support.cluster.stage import Stage
 from tests.support.logs import discard_logs  # noqa: F401
@@ -124,7 +125,10 @@ def test_cpu_quota_causes_no_pipelining() -> None:
 
 
 @pytest.mark.parametrize(("size", "limit"), [(1, MAX_PIPELINED), (MAX_ENTRY_BYTES // 8, 7)])
-def test_entries_in_flight_are_limited(size: int, limit: int) -> None:
+def test_entries_in_flight_are_limited(
+    monkeypatch: pytest.MonkeyPatch, size: int, limit: int
+) -> None:
+    monkeypatch.setattr(large_writes, "LARGE_BYTES", MAX_ENTRY_BYTES)  # no replica would reply
     load = Load(0.03)
     load.stage.isolate(load.leader)
     for _ in range(limit + 3):

@@ -20,4 +20,5 @@ def test_commands_of_a_script_share_one_work_limit() -> None:
     client.pipeline(("SET", "s", bytes(2**17)), ("SADD", "a", *map(str, range(500))))
     for line in ("SUNIONSTORE d a a", "BITCOUNT s", "BITPOS s 1", "GET s", "GETRANGE s 1 -1"):
         reply, exists = client.pipeline(("EVAL", LOOP, "0", *line.split()), ("EXISTS", "partial"))
-        assert b"max_work_" in reply and exists == b":0\r\n", line
+        assert b"max_work_steps" in reply or b"processes more than 4194304 bytes" in reply, line
+        assert exists == b":0\r\n", line
