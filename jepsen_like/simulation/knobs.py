@@ -120,6 +120,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
         "MIN_DEPARTURES": 1,
         "LARGE_BYTES": 20,
         "WINDOW_DIVISOR": 2**30,
+        "MEDIUM_WINDOW_DIVISOR": 2**30,
         "READ_BYTES": 2**30,
         "MIN_PIPELINE_READS": 2,
     },

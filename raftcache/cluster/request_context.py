@@ -74,6 +74,8 @@ class RequestContext(msgspec.Struct, eq=False):
     """The request's span on this node (W3C Trace Context), if it is sampled."""
     waited_for_pool: bool = False
     """Whether a wait for the pool has used up a part of the timeout."""
+    resubmits: bool = False
+    """Whether the front end resubmits ``PIPELINE_FULL`` operations, instead of failing them."""
 
     @property
     def expired_result(self) -> Result:

@@ -103,6 +103,7 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
             outcome = DEFERRED;
         if (outcome == DEFERRED || (size_t)(pipeline->end - pipeline->begin) > knobs.max_pipeline_bytes) {
             pipeline->command_count = commands, pipeline->operation_count = operations;
+            pipeline->missing = input.missing;
             return DEFERRED;
         }
     }
@@ -216,10 +217,17 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
     return 1;
 }
 
-/* Count the unparsed input toward the client's memory. Returns false on a Python error. */
+/* Return the size of the unparsed input and of the pipeline in flight. */
+static inline Py_ssize_t fastpath_bytes(const Client *client)
+{
+    return (client->unparsed == NULL ? 0 : PyBytes_GET_SIZE(client->unparsed))
+        + (client->pipeline_data == NULL ? 0 : PyBytes_GET_SIZE(client->pipeline_data));
+}
+
+/* Count the input toward the client's memory. Returns false on a Python error. */
 static int account_unparsed(Client *client)
 {
-    int is_large = client->unparsed != NULL && PyBytes_GET_SIZE(client->unparsed) >= NOTICE_BYTES;
+    int is_large = Py_MAX(fastpath_bytes(client), client->unparsed_target) >= NOTICE_BYTES;
     if (!is_large && !client->unparsed_accounted)
         return 1;
     client->unparsed_accounted = (char)is_large;
@@ -261,6 +269,7 @@ static int process_input(Client *client, PyObject *data)
     pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.snapshot_read = pipeline.confined = 0,
     pipeline.session.key.length = 0;
     pipeline.reads = 0;
+    pipeline.missing = 0;
     pipeline.sequenced = pipeline.awaits_value = 0, pipeline.timeout_ms = 0;
     pipeline.staleness_s = client->read_only ? fastpath->readonly_staleness_s : LINEARIZABLE;
     PyObject *scope = Py_XNewRef(client->session_scope); /* ``pipeline.session`` may point into it */
@@ -273,6 +282,7 @@ static int process_input(Client *client, PyObject *data)
         ok = 0; /* without operations, nothing would trigger the replies */
     if (ok && pipeline.timeout_ms && (parsed_bytes == 0 || client->timeout_started))
         ok = deduct_wait(client, &pipeline);
+    client->unparsed_target = ok > 0 && pipeline.missing ? rest + (Py_ssize_t)pipeline.missing : 0;
     if (ok > 0 && rest > 0)
         client->unparsed = parsed_bytes ? PyBytes_FromStringAndSize((const char *)pipeline.end, rest) : Py_NewRef(data);
     if (ok > 0 && parsed_bytes > 0) {
@@ -314,12 +324,16 @@ static PyObject *pass_to_python(Client *client, PyObject *data)
 {
     PyObject *input = client->unparsed, *result = NULL;
     client->unparsed = NULL;
+    client->unparsed_target = 0;
     if (input == NULL)
         input = Py_NewRef(data);
     else if (data != NULL)
         PyBytes_Concat(&input, data);
-    if (input != NULL && account_unparsed(client) && (!client->timeout_started || record_arrival(client)))
+    if (input != NULL && (!client->timeout_started || record_arrival(client)))
         result = PyObject_CallMethod((PyObject *)client, "receive", "O", input);
+    /* Not earlier, or the client would lose its place in its ``RequestQueue``. */
+    if (result != NULL && !account_unparsed(client))
+        Py_CLEAR(result);
     Py_XDECREF(input);
     return result;
 }
@@ -436,6 +450,33 @@ static PyObject *client_data_received(Client *client, PyObject *data)
     return account_unparsed(client) ? Py_NewRef(Py_None) : NULL;
 }
 
+static PyObject *client_get_buffer(Client *client, PyObject *size_hint)
+{
+    const FastPath *fastpath = (FastPath *)client->fastpath;
+    if (fastpath != NULL && Py_TYPE(fastpath) == &FastPathType && !fastpath->crowded && client->receive_buffer != NULL)
+        return Py_NewRef(client->receive_buffer);
+    return PyObject_CallMethod((PyObject *)client, "limited_buffer", NULL);
+}
+
+static PyObject *client_buffer_updated(Client *client, PyObject *size_object)
+{
+    Py_ssize_t size = PyLong_AsSsize_t(size_object);
+    if (size <= 0)
+        return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
+    PyObject *buffer = client->receive_buffer;
+    if (buffer == NULL || !PyMemoryView_Check(buffer) || size > PyMemoryView_GET_BUFFER(buffer)->len)
+        return PyErr_Format(PyExc_ValueError, "the input exceeds receive_buffer");
+    PyObject *data = PyBytes_FromStringAndSize(PyMemoryView_GET_BUFFER(buffer)->buf, size);
+    PyObject *result = data == NULL ? NULL : client_data_received(client, data);
+    Py_XDECREF(data);
+    return result;
+}
+
+static PyObject *client_fastpath_bytes(Client *client, void *unused)
+{
+    return PyLong_FromSsize_t(fastpath_bytes(client));
+}
+
 /* Report the current error and abort the client's connection, so that other clients are unaffected. */
 static void abort_client(PyObject *client)
 {
@@ -526,6 +567,16 @@ static int continue_client(FastPath *fastpath, Client *client, int late)
     return result != NULL;
 }
 
+/* Stop counting a finished pipeline toward the client's memory. Returns false on a Python error. */
+static int account_pipeline_end(Client *client)
+{
+    if (!client->unparsed_accounted)
+        return 1;
+    PyObject *result = PyObject_CallMethod((PyObject *)client, "on_pipeline_end", NULL);
+    Py_XDECREF(result);
+    return result != NULL && account_unparsed(client);
+}
+
 /* Append a preformatted error reply. Returns its status, 0 if there is none, or -1 if out of memory. */
 static int put_error(const FastPath *fastpath, const Command *command, const ResultRef *refs, Output *out)
 {
@@ -572,7 +623,8 @@ static int send_replies(FastPath *fastpath, Client *client, int may_retry, int l
     else
         client->attempts = 0;
     end_pipeline(client);
-    ok = ok && (completed == 0 || write_output(fastpath, client, &output)) && continue_client(fastpath, client, late);
+    ok = ok && (completed == 0 || write_output(fastpath, client, &output)) && account_pipeline_end(client)
+        && continue_client(fastpath, client, late);
     free_output(&output);
     return ok;
 }
@@ -650,7 +702,14 @@ static PyTypeObject CallersType = {
     .tp_as_sequence = &callers_as_sequence,
 };
 
+static PyGetSetDef client_getset[] = {
+    {"fastpath_bytes", (getter)client_fastpath_bytes, NULL, NULL, NULL},
+    {NULL, NULL, NULL, NULL, NULL},
+};
+
 static PyMethodDef client_methods[] = {
+    {"get_buffer", (PyCFunction)client_get_buffer, METH_O, NULL},
+    {"buffer_updated", (PyCFunction)client_buffer_updated, METH_O, NULL},
     {"data_received", (PyCFunction)client_data_received, METH_O, NULL},
     {"release_input", (PyCFunction)client_release_input, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
@@ -661,6 +720,8 @@ static PyMemberDef client_members[] = {
     {"write", T_OBJECT, offsetof(Client, write), 0, NULL},
     {"writelines", T_OBJECT, offsetof(Client, writelines), 0, NULL},
     {"unparsed", T_OBJECT, offsetof(Client, unparsed), READONLY, NULL},
+    {"unparsed_target", T_PYSSIZET, offsetof(Client, unparsed_target), READONLY, NULL},
+    {"receive_buffer", T_OBJECT, offsetof(Client, receive_buffer), 0, NULL},
     {"fastpath_eligible", T_BOOL, offsetof(Client, fastpath_eligible), 0, NULL},
     {"readable", T_OBJECT, offsetof(Client, readable), 0, NULL},
     {"writable", T_OBJECT, offsetof(Client, writable), 0, NULL},
@@ -692,6 +753,7 @@ static PyTypeObject ClientType = {
     .tp_clear = (inquiry)client_clear,
     .tp_methods = client_methods,
     .tp_members = client_members,
+    .tp_getset = client_getset,
 };
 
 static PyObject *fastpath_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
@@ -807,6 +869,7 @@ static PyMemberDef fastpath_members[] = {
     {"max_idempotency_key_bytes", T_PYSSIZET, offsetof(FastPath, max_idempotency_key_bytes), 0, NULL},
     {"max_batch_bytes", T_PYSSIZET, offsetof(FastPath, max_batch_bytes), 0, NULL},
     {"read_capacity", T_PYSSIZET, offsetof(FastPath, read_capacity), 0, NULL},
+    {"crowded", T_BOOL, offsetof(FastPath, crowded), 0, NULL},
     {"max_timeout_ms", T_DOUBLE, offsetof(FastPath, max_timeout_ms), 0, NULL},
     {"readonly_staleness_s", T_DOUBLE, offsetof(FastPath, readonly_staleness_s), 0, NULL},
     {"lease_until", T_DOUBLE, offsetof(FastPath, lease_until), 0, NULL},

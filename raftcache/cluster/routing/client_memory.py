@@ -102,6 +102,11 @@ class ClientMemory:
             listener()
 
     @property
+    def reply_limit(self) -> int:
+        """The size up to which the replies of a request, or all unread ones, may grow."""
+        return self.limit * 3 // 4
+
+    @property
     def state_bytes(self) -> int:
         return sum(source() for source in self.sources)
 

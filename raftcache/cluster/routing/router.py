@@ -579,7 +579,8 @@ class Router:
         if batch.extensible_until:
             batch.deadline = max(batch.deadline, self._runtime.now() + self.limits.default_timeout)
             batch.extensible_until = batch.deadline + self.limits.max_extension_s
-        max_held_bytes = min(
+        # A front end that resubmits loses nothing by writing its replies early.
+        early_bytes = min(
             MAX_BATCH_REPLY_FACTOR * self.limits.max_response_bytes,
             self.limits.command_bytes_in(self.memory.limit),
         )
@@ -588,6 +589,7 @@ class Router:
             # Values shared with the cache count too: after an overwrite, only the result holds
             # them.
             request.held_bytes += total_value_bytes(results[span])
+            max_held_bytes = early_bytes if request.context.resubmits else self.memory.reply_limit
             if request.held_bytes <= max_held_bytes:
                 continue
             for index in range(len(ops))[span]:

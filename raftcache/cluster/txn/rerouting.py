@@ -56,6 +56,7 @@ class ReroutedPipeline:
         self._sequencer, self._request, self._indexes = sequencer, request, indexes
         (caller,) = request.callers_at(indexes[:1])
         self._context = RequestContext(batch.deadline, request.context.extensible, caller=caller)
+        self._context.resubmits = request.context.resubmits
         """Shielded from a disconnect, because the pipeline now has several steps."""
         self._read_kind = BatchKind.READ if batch.kind in MUTATING_KINDS else batch.kind
         self._max_staleness_s = batch.max_staleness_s

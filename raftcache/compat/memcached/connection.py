@@ -238,6 +238,10 @@ class MemcachedConnection(ClientConnection):
         parsed_bytes = self.input_bytes - len(self._parser)
         return parsed_bytes + max(self._parser.request_bytes, self.unread_backlog)
 
+    @property
+    def announced_bytes(self) -> int:
+        return max(0, self._parser.request_bytes - len(self._parser))
+
     def discard_input(self) -> None:
         self._parser, self._next, self._deferred = MemcachedParser(0, 0), None, None
 

@@ -137,6 +137,8 @@ static inline int pack_bin(Buffer *buffer, Span span)
 
 typedef struct {
     const uint8_t *pos, *end;
+    /* The bytes that an incomplete value of a client lacks (see ``incomplete_value``). */
+    size_t missing;
 } Input;
 
 /* The inverse of ``pack_header``. Returns false if the input is truncated or has another type. */

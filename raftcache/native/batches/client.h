@@ -107,7 +107,11 @@ typedef struct {
     uint32_t pending_reads;
     /* Unparsed input, or NULL. All input is stored here first, and remains while earlier commands are in flight. */
     PyObject *unparsed;
-    /* Whether ``unparsed`` currently counts toward the client's memory. */
+    /* The length at which ``unparsed`` will contain its incomplete value, or 0. */
+    Py_ssize_t unparsed_target;
+    /* The memoryview into which the socket is read. */
+    PyObject *receive_buffer;
+    /* Whether ``unparsed`` or ``pipeline_data`` currently counts toward the client's memory. */
     char unparsed_accounted;
     /* HTTP: whether ``unparsed`` is an incomplete request whose own timeout began at ``unparsed_since``. */
     char timeout_started;
@@ -188,6 +192,7 @@ static void client_dealloc(Client *client)
     raw_free(client->commands);
     raw_free(client->result_refs);
     Py_XDECREF(client->unparsed);
+    Py_XDECREF(client->receive_buffer);
     Py_XDECREF(client->denied);
     Py_XDECREF(client->readable);
     Py_XDECREF(client->writable);
@@ -232,6 +237,8 @@ typedef struct {
     uint32_t command_count, operation_count;
     /* Number of operations of the complete commands that may return a value. */
     uint32_t reads;
+    /* ``Input.missing`` of the incomplete command that follows. */
+    size_t missing;
     /* 1-based index of the open ``Atomic`` that receives operations, or 0 outside a transaction. */
     uint32_t transaction;
     /* Whether the pipeline is read-only and includes a cross-group read (``compat/snapshot_read.h``). */
@@ -265,8 +272,9 @@ typedef struct {
 enum { FALLBACK, DEFERRED, PARSED };
 
 /* Return the outcome for an incomplete value. Only Python can make a large one wait (``large_writes.LARGE_BYTES``). */
-static inline int incomplete_value(size_t length)
+static inline int incomplete_value(Input *input, size_t length)
 {
+    input->missing = length - (size_t)(input->end - input->pos);
     return length < 256 * 1024 ? DEFERRED : FALLBACK;
 }
 

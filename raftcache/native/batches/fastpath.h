@@ -88,6 +88,8 @@ typedef struct {
     uint32_t tick_operations;
     /* ``ClientMemoryBudget.read_capacity``, and the sum of ``Client.pending_reads``. */
     Py_ssize_t read_capacity, pending_reads;
+    /* ``ClientMemoryBudget.crowded``. */
+    char crowded;
     uint32_t groups;
     /* HTTP: whether requests with a sampled trace go to Python, which creates their spans. */
     char traces;

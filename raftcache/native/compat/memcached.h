@@ -116,7 +116,7 @@ static int parse_write(const FastPath *fastpath, Input *input, Input *line, Oper
         return PARSED;
     op->value = (Span){input->pos, (size_t)size};
     if (input->end - input->pos < size + 2)
-        return incomplete_value((size_t)size);
+        return incomplete_value(input, (size_t)size + 2);
     input->pos += size + 2;
     return input->pos[-2] == '\r' && input->pos[-1] == '\n' ? PARSED : FALLBACK;
 }

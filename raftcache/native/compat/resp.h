@@ -165,7 +165,7 @@ static inline int parse_bulk(Input *input, size_t max_length, Span *span)
     if (outcome != PARSED)
         return outcome;
     if ((size_t)(input->end - input->pos) < length + 2)
-        return incomplete_value(length);
+        return incomplete_value(input, length + 2);
     if (input->pos[length] != '\r' || input->pos[length + 1] != '\n')
         return FALLBACK;
     *span = (Span){input->pos, length};

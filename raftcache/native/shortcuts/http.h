@@ -419,7 +419,7 @@ static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline
     pipeline->timeout_ms = timeout_ms, pipeline->staleness_s = staleness_s;
     if (max_length > 0) {
         if (input->end - input->pos < length)
-            return incomplete_value((size_t)length); /* many clients send the body in a separate write */
+            return incomplete_value(input, (size_t)length); /* many clients send the body in a separate write */
         op.value = (Span){input->pos, (size_t)length};
         input->pos += length;
     }

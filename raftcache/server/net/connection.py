@@ -71,7 +71,7 @@ class DisconnectReason(enum.Enum):
 
 
 class ClientConnection(Client):
-    """An ``asyncio.Protocol`` for one client. ``data_received`` comes from ``Client``."""
+    """An ``asyncio.BufferedProtocol`` for one client. ``Client`` receives its input."""
 
     fastpath_commands: tuple[str, ...] = ()
     """The ACL command name of each fast-path command of this protocol."""
@@ -82,6 +82,7 @@ class ClientConnection(Client):
         context = server.context
         self.now, self._tick = context.service.now, context.service.tick
         self._memory = context.clients.memory
+        self.receive_buffer = self._memory.receive_buffer
         self.transport: asyncio.Transport | None = None
         """The transport, or None before the client connects and after it disconnects."""
         self._writer = ReplyWriter(server.traffic)
@@ -175,13 +176,18 @@ class ClientConnection(Client):
         raise NotImplementedError
 
     @property
+    def announced_bytes(self) -> int:
+        """Size of the input that the current request has announced, but that is yet to come."""
+        raise NotImplementedError
+
+    @property
     def in_transaction(self) -> bool:
         return False
 
     @property
     def awaits_reply(self) -> bool:
         """Whether the current request is complete, and the node is working on it."""
-        return self.busy
+        return self.busy or self.pending_operations > 0
 
     def discard_input(self) -> None:
         """Discard buffered input, except for requests that are already in flight."""
@@ -348,6 +354,32 @@ class ClientConnection(Client):
 
     # -- reading
 
+    @property
+    def missing_bytes(self) -> int:
+        """Like ``announced_bytes``, but also on the fast path."""
+        if self.unparsed is None:
+            return self.announced_bytes
+        return max(0, self.unparsed_target - len(self.unparsed))
+
+    @property
+    def pipeline_bytes(self) -> int:
+        """Size of the input that is buffered, announced, or in flight on the fast path."""
+        return self.backlog + self.fastpath_bytes + self.missing_bytes
+
+    @property
+    def progress(self) -> int:
+        """Grows with the input of the current request."""
+        return self.received_bytes + self.fastpath_bytes
+
+    @property
+    def _share_bytes(self) -> int:
+        return self._memory.share_bytes(self.server.context.clients.count)
+
+    def limited_buffer(self) -> memoryview:
+        if not self._memory.crowded:
+            return self.receive_buffer
+        return self.receive_buffer[: max(self._share_bytes, self._memory.admitted_bytes(self))]
+
     def receive(self, data: bytes) -> None:
         """Buffer and process input that the fast path did not handle."""
         self.last_active_at = self.now()
@@ -365,13 +397,16 @@ class ClientConnection(Client):
             self.resume_processing()
         self._pause_or_resume()
         self._uncounted += len(data)
-        if self._uncounted >= ACCOUNTING_BYTES or self.memory_bytes:
+        if self._uncounted >= ACCOUNTING_BYTES or self.memory_bytes or self._memory.crowded:
             self.account_memory()
 
     def account_unparsed(self) -> None:
         self.last_active_at = self.now()
         self._pause_or_resume()
         self.account_memory()
+
+    def on_pipeline_end(self) -> None:
+        self._memory.on_request_end(self)
 
     def record_arrival(self, since: float) -> None:
         self.arrival.record(since)
@@ -386,6 +421,8 @@ class ClientConnection(Client):
         backlog = self.backlog + len(self.unparsed or b"")
         blocked = self.busy or self.pending_operations or self._resume_scheduled
         limit = SMALL_BYTES if self._memory.tight else MAX_BACKLOG_BYTES
+        if self._memory.crowded:
+            limit = min(limit, self._share_bytes - 1)
         return bool(blocked) and self._writer.writable and backlog > limit
 
     @property
@@ -616,10 +653,11 @@ class ClientConnection(Client):
             self._reply_bytes = reply_bytes
             self._memory.update_replies(self, reply_bytes)
         if self.transport is not None:
-            size = self.input_bytes + len(self.unparsed or b"") + self._message_bytes
+            size = self.input_bytes + self.fastpath_bytes + self._message_bytes
             size += self._writer.memory_bytes(self.transport, self._unread)
-        size = size if size >= ACCOUNTING_BYTES else 0
-        if size != self.memory_bytes:
+        if 0 < size < ACCOUNTING_BYTES and size + self.missing_bytes < ACCOUNTING_BYTES:
+            size = 0
+        if size or self.memory_bytes:
             self._memory.update(self, size)
 
     def throttle_reading(self, paused: bool) -> None:
@@ -644,10 +682,12 @@ class ClientConnection(Client):
         """Drop the request if its client has given up, or it could overwrite a later write."""
         sock = None if self.transport is None else self.transport.get_extra_info("socket")
         if sock is not None:
+            self.fastpath_eligible = False
             self._has_departed = partial(self.server.context.service.runtime.is_half_closed, sock)
 
     def on_pause_end(self, extension_s: float, paused_s: float) -> None:
         if paused_s > extension_s:
+            self.fastpath_eligible = False  # only Python counts the pause toward the timeout
             self.arrival.record_pause(paused_s - extension_s)
 
     def account_unread(self) -> None:

@@ -97,6 +97,17 @@ class PythonClient:
     """Number of fast-path operations in flight."""
     unparsed: bytes | None = None
     """Input buffered by the fast path: a partial command, or commands that must wait."""
+    unparsed_target = 0
+    """The length at which ``unparsed`` will contain its incomplete value, or 0."""
+    fastpath_bytes = 0
+    """Size of ``unparsed`` and of the pipeline in flight."""
+    receive_buffer: memoryview
+
+    def get_buffer(self, size_hint: int) -> memoryview:
+        return self.limited_buffer()
+
+    def buffer_updated(self, size: int) -> None:
+        self.data_received(bytes(self.receive_buffer[:size]))
 
     def data_received(self, data: bytes) -> None:
         self.receive(data)
@@ -108,12 +119,20 @@ class PythonClient:
         """Handle input that the fast path declined."""
         raise NotImplementedError
 
+    def limited_buffer(self) -> memoryview:
+        """Return the start of ``receive_buffer`` that the next read may fill."""
+        raise NotImplementedError
+
+    def on_pipeline_end(self) -> None:
+        """Handle the end of a fast-path pipeline that counts toward the client's memory."""
+        raise NotImplementedError
+
     def check_lease(self) -> None:
         """Check the ACL lease. After ``lease_until``, this precedes all fast-path input."""
         raise NotImplementedError
 
     def account_unparsed(self) -> None:
-        """Update flow control and memory accounting after ``unparsed`` has changed."""
+        """Update flow control and memory accounting after ``fastpath_bytes`` has changed."""
         raise NotImplementedError
 
     def record_arrival(self, since: float) -> None:
@@ -148,6 +167,8 @@ class FastPath:
     """
     IRRELEVANT: ClassVar[dict[str, str]] = {}
     """Like ``HANDLED``, for uses that affect only requests that fall back to Python."""
+    RESUBMITS: ClassVar[bool] = False
+    """See ``RequestContext.resubmits``."""
 
     def __init__(self, context: ServerContext, max_key_bytes: int | None = None) -> None:
         """``max_key_bytes`` is the protocol's own limit, if it has one."""
@@ -171,6 +192,8 @@ class FastPath:
         memory = context.clients.memory
         self.native.read_capacity = memory.read_capacity
         memory.on_read_capacity.append(partial(setattr, self.native, "read_capacity"))
+        self.native.crowded = memory.crowded
+        memory.on_crowded.append(partial(setattr, self.native, "crowded"))
         self.native.on_waiting = self._on_waiting
         self._wait_scheduled = False
         service.topology.listen(self._on_leader_change)
@@ -203,7 +226,10 @@ class FastPath:
         now = self._now()
         timeout_s = callers.timeout_ms / 1000 or self._timeout_s
         context = RequestContext(
-            now + timeout_s, extensible=not callers.timeout_ms, timeout_s=timeout_s
+            now + timeout_s,
+            extensible=not callers.timeout_ms,
+            timeout_s=timeout_s,
+            resubmits=self.RESUBMITS,
         )
         finish = partial(self._finish, context, callers, now)
         self._service.submit_batch(

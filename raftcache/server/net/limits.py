@@ -6,13 +6,17 @@ snapshots and peer connections need descriptors too (see ``runtime.process``).
 The memory budget (``max_memory_clients``) covers everything from the first byte read to the last
 byte passed to the kernel: partial requests, queued transactions, watched keys, in-flight requests
 and unread replies. At 100%, a client is disconnected, as with Redis's ``maxmemory-clients``: one
-that has stalled in a large request, or else the one that uses the most.
+that has stalled in a request, or else the one that uses the most.
 
 Most of the budget is for the copies that writes need on their way (see ``routing.large_writes``),
-so it is *tight* long before. Clients with a large request then wait in a queue, while their input
-stays in the sockets. The node reads only from those at the head whose requests fit into a *window*,
-and always from the first. A client leaves the queue when its request or transaction ends, or when
-it stalls. Small requests never wait.
+so it is *tight* long before. Clients with a large request then wait in a ``RequestQueue``. Those
+with a *medium* request or pipeline, from ``ACCOUNTING_BYTES``, have a queue of their own, so that
+they never wait behind large ones. A client leaves its queue when its request or transaction ends,
+or when it stalls. Smaller requests never wait.
+
+The size of a request is unknown until its start has been read, and one read from each of thousands
+of sockets would exceed the budget. While the node is *crowded*, it therefore reads only a *share*
+from each, or the rest of a request in a window.
 
 The size of a reply is unknown until it exists. Pipelines are therefore shortened as the reads in
 flight and the unread replies approach 50% of the budget (see ``pipeline_reads``). If only the reads
@@ -31,7 +35,6 @@ import math
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
@@ -39,6 +42,7 @@ import structlog
 from raftcache.cluster.routing.client_memory import STALL_S, ClientMemory
 from raftcache.cluster.routing.large_writes import LARGE_BYTES
 from raftcache.server.acl.failures import network_of
+from raftcache.server.net.request_queue import PROGRESS_BYTES, RequestQueue
 
 if TYPE_CHECKING:
     from raftcache.server.net.connection import ClientConnection
@@ -52,13 +56,15 @@ SHED_DIVISOR: Final = 32
 ACCOUNTING_BYTES: Final = 8 * 1024
 """Granularity of memory accounting, which is too slow per request. Smaller amounts count as 0."""
 SMALL_BYTES: Final = 64 * 1024
-"""The read-ahead while the budget is tight, and the input that counts as progress."""
+"""The read-ahead while the budget is tight."""
 WINDOW_DIVISOR: Final = 8
-"""Gives both the size of the window and the usage above which the budget is tight."""
-STALL_TICKS: Final = 2
-"""``TICK_S`` intervals without progress after which a client in the window has stalled."""
-MAX_WORK_TICKS: Final = 60
-"""Replaces ``STALL_TICKS`` while the node works on the client's request."""
+"""Gives the window of large requests, the usage that is tight, and the sum of all shares."""
+MEDIUM_WINDOW_DIVISOR: Final = 16
+CROWDED_DIVISOR: Final = 4
+"""The node is crowded above this fraction of the budget, and while medium requests wait."""
+MIN_SHARE_BYTES: Final = 2048
+RECEIVE_BYTES: Final = 256_000
+"""The largest read from a socket."""
 READ_BYTES: Final = 4096
 """The largest value that a reply copies from the cache."""
 MIN_PIPELINE_READS: Final = 16
@@ -92,19 +98,10 @@ class _Rank(NamedTuple):
 
     authenticated: bool
     active: bool
-    """False if the client has stalled in a large request."""
+    """False if the client has stalled in a medium or large request."""
     negated_bytes: int
     arrival: int
     client: ClientConnection
-
-
-@dataclass(slots=True)
-class _LargeRequest:
-    size: int = 0
-    received: int = 0
-    """The client's ``received_bytes`` at its last progress."""
-    idle_ticks: int = 0
-    paused: bool = False
 
 
 class ClientMemoryBudget:
@@ -117,17 +114,20 @@ class ClientMemoryBudget:
         self.evicted = 0
         """Number of clients disconnected to enforce the limit on client memory."""
         self.tight = False
+        self.crowded = False
+        self.on_crowded: list[Callable[[bool], object]] = []
+        """Listeners for changes of ``crowded``."""
+        self.receive_buffer = memoryview(bytearray(RECEIVE_BYTES))
+        """Shared by all sockets, whose input is copied from it at once."""
         self._holders: dict[ClientConnection, _Rank] = {}
         """Clients whose reported memory use is not 0."""
         self._ranking: list[_Rank] = []
         """The values of ``_holders``, sorted."""
         self._arrivals = itertools.count()
-        self._large: dict[ClientConnection, _LargeRequest] = {}
-        """The queue of large requests."""
+        self._medium = RequestQueue()
+        self._large = RequestQueue()
         self._stalled: dict[ClientConnection, int] = {}
-        """Each stalled client's ``received_bytes``. It rejoins the queue once it makes progress."""
-        self._window_factor = 1
-        """Doubles when clients stall, until a request ends, so that many cannot block the queue."""
+        """Each stalled client's ``progress``. It rejoins its queue once it makes more."""
         self._replies: dict[ClientConnection, int] = {}
         """The size of each client's unwritten replies, including values shared with the cache."""
         self._reply_bytes = 0
@@ -144,7 +144,7 @@ class ClientMemoryBudget:
         self._shared = shared
         shared.has_slow_clients = lambda: bool(self._slow)
         shared.evict_slow_clients = self._evict_slow
-        shared.has_unread_backlog = lambda: self._reply_bytes > self.max_bytes * 3 // 4
+        shared.has_unread_backlog = lambda: self._reply_bytes > shared.reply_limit
 
     def resize(self, max_bytes: int) -> None:
         """Change the size of the whole pool."""
@@ -198,15 +198,18 @@ class ClientMemoryBudget:
         delta = size - client.memory_bytes
         client.memory_bytes = size
         self._connection_bytes += delta
-        was_queued = client in self._large
         self._update_queue(client)
         self.update_rank(client)
         while self._connection_bytes > self._limit:
             self._evict(self._ranking[0].client)
-        was_tight = self.tight
         self.tight = self._connection_bytes > self.max_bytes // WINDOW_DIVISOR
-        if self.tight != was_tight or (self.tight and (was_queued or client in self._large)):
-            self._move_window()
+        self._large.set_window(self.max_bytes // WINDOW_DIVISOR if self.tight else math.inf)
+        is_filling = self._connection_bytes > self.max_bytes // CROWDED_DIVISOR
+        crowded = is_filling or bool(self._medium.paused)
+        if crowded != self.crowded:
+            self.crowded = crowded
+            for listener in self.on_crowded:
+                listener(crowded)
 
     def has_space(self, client: ClientConnection, size: int) -> bool:
         """Return whether ``client`` can use ``size`` more bytes without being disconnected."""
@@ -230,65 +233,55 @@ class ClientMemoryBudget:
         else:
             self._holders.pop(client, None)
 
-    # -- large requests
+    # -- medium and large requests
+
+    def share_bytes(self, connections: int) -> int:
+        """Return the input that each connection may read ahead while the node is crowded."""
+        return max(MIN_SHARE_BYTES, self.max_bytes // WINDOW_DIVISOR // max(1, connections))
+
+    def admitted_bytes(self, client: ClientConnection) -> int:
+        """Return the input for which ``client`` has space in a window."""
+        if client in self._large.reading:
+            return RECEIVE_BYTES
+        is_admitted = client in self._medium.reading and not client.awaits_reply
+        return client.missing_bytes if is_admitted else 0
 
     def _update_queue(self, client: ClientConnection) -> None:
-        size = client.request_bytes if client.memory_bytes else 0
-        if size < LARGE_BYTES:
+        request_bytes = client.request_bytes if client.memory_bytes else 0
+        is_large = request_bytes >= LARGE_BYTES
+        size = request_bytes
+        if client.memory_bytes and not is_large:
+            size = max(request_bytes, client.pipeline_bytes)
+        if not is_large and size < ACCOUNTING_BYTES:
             self._stalled.pop(client, None)
-            request = self._large.pop(client, None)
-            if request is not None and request.paused:
-                client.throttle_reading(False)
+            self._medium.remove(client)
+            self._large.remove(client)
             return
         if client in self._stalled:
-            if client.received_bytes - self._stalled[client] < SMALL_BYTES:
+            if client.progress - self._stalled[client] < PROGRESS_BYTES:
                 return
             del self._stalled[client]
-        if client not in self._large:
-            self._large[client] = _LargeRequest(received=client.received_bytes)
-            self._schedule_tick()
-        self._large[client].size = size
+        if is_large:
+            self._medium.remove(client)
+            self._large.put(client, size)
+        else:
+            self._large.remove(client)
+            self._medium.set_window(self.max_bytes // MEDIUM_WINDOW_DIVISOR)
+            self._medium.put(client, size)
+        self._schedule_tick()
 
     def on_request_end(self, client: ClientConnection) -> None:
-        """Move a client to the end of the queue, in case its next request is large too."""
-        if client in self._large:
-            request = self._large[client] = self._large.pop(client)
-            request.idle_ticks = 0
-            self._window_factor = 1
-            self._move_window()
-
-    def _move_window(self) -> None:
-        """Pause the clients beyond the window, and resume the others."""
-        free_bytes = self._window_factor * self.max_bytes // WINDOW_DIVISOR
-        for position, (client, request) in enumerate(self._large.items()):
-            free_bytes -= request.size
-            paused = self.tight and position > 0 and free_bytes < 0
-            if paused != request.paused:
-                request.paused = paused
-                request.idle_ticks = 0
-                client.throttle_reading(paused)
+        self._stalled.pop(client, None)
+        self._medium.on_request_end(client)
+        self._large.on_request_end(client)
 
     def _remove_stalled(self) -> None:
-        """Remove stalled clients from the queue, and disconnect those beyond half the budget."""
-        stalled = []
-        for client, request in self._large.items():
-            if client.received_bytes - request.received >= SMALL_BYTES:
-                request.received = client.received_bytes
-                request.idle_ticks = 0
-            elif not request.paused:
-                request.idle_ticks += 1
-                if request.idle_ticks >= (MAX_WORK_TICKS if client.awaits_reply else STALL_TICKS):
-                    stalled.append(client)
-        for client in stalled:
-            del self._large[client]
-            self._stalled[client] = client.received_bytes
+        """Remove stalled clients from the queues, and disconnect those beyond half the budget."""
+        for client in (*self._medium.remove_stalled(), *self._large.remove_stalled()):
+            self._stalled[client] = client.progress
             self.update_rank(client)
-        if not self._large:
-            self._window_factor = 1
+        if not (self._medium.reading or self._large.reading):
             return
-        if stalled:
-            self._window_factor *= 2
-        self._move_window()
         holders = sorted(self._stalled, key=lambda client: client.memory_bytes)
         total = sum(client.memory_bytes for client in holders)
         while total > self.max_bytes // 2:
@@ -330,8 +323,9 @@ class ClientMemoryBudget:
             self._schedule_tick()
 
     def _schedule_tick(self) -> None:
-        if self._timer is None and (self._large or self._unread):
-            client = next(iter(self._large or self._unread))
+        clients = self._medium.reading or self._large.reading or self._unread
+        if self._timer is None and clients:
+            client = next(iter(clients))
             self._timer = client.server.context.service.runtime.call_later(TICK_S, self._tick)
 
     def _tick(self) -> None:

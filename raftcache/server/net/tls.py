@@ -190,7 +190,7 @@ class TlsManager:
                 runtime.call_later(min(runtime.now() - started, MAX_PAUSE_S), self._run_steps)
 
 
-class TlsTransport(asyncio.Transport, asyncio.Protocol):
+class TlsTransport(asyncio.Transport, asyncio.BufferedProtocol):
     """TLS layer that acts as the socket's protocol and as the transport of ``connection``.
 
     ``connection`` is registered first, so a stalled handshake counts as an unestablished client.
@@ -355,6 +355,13 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         )
 
     # -- reading
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._connection.get_buffer(sizehint)
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if nbytes:
+            self.data_received(bytes(self._connection.receive_buffer[:nbytes]))
 
     def data_received(self, data: bytes) -> None:
         if not self._open:

@@ -109,8 +109,7 @@ def test_other_requests_do_not_wait_for_an_expensive_pipeline(stage: Stage) -> N
 
 def test_buffered_pipeline_replies_are_bounded(stage: Stage) -> None:
     key, leader = stage.key_of(0), stage.leader(0)
-    router = stage.node(leader).router
-    router.limits = router.limits.model_copy(update={"max_response_bytes": 100})
+    stage.node(leader).client_memory.resize(540)
     run(stage, leader, [call("rpush", key, *[bytes(100)] * 9)])
     *pops, other = run(stage, leader, [*[call("lpop", key)] * 9, Get(stage.key_of(0, 1))])
     assert [result.status for result in pops] == [Status.OK] * 4 + [Status.LIMIT_EXCEEDED] * 5

@@ -10,7 +10,8 @@ import pytest
 
 from jepsen_like.simulation import cluster
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, RESP_PORT
-from raftcache.server.net.limits import SMALL_BYTES, STALL_TICKS, TICK_S
+from raftcache.server.net.limits import SMALL_BYTES, TICK_S
+from raftcache.server.net.request_queue import STALL_TICKS
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 from tests.support.resp.wire import command

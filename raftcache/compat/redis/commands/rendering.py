@@ -119,8 +119,8 @@ ERRORS: Final = {
 }
 LIMIT_ERRORS: Final[dict[int, str]] = {
     Cause.VALUE_TOO_LONG: TOO_LONG,
-    Cause.PIPELINE_FULL: "ERR the earlier replies to the pipeline are too large"
-    " (max_response_bytes); this command was not applied. Send fewer commands at a time",
+    Cause.PIPELINE_FULL: "ERR the earlier replies to the pipeline exceed 3/4 of"
+    " max_memory_clients; this command was not applied. Send fewer commands at a time",
     Cause.REPLY_TOO_LARGE: "ERR the total size of the replies exceeds max_response_bytes; nothing"
     " was changed",
     Cause.ENTRY_REPLIES_TOO_LARGE: "TRYAGAIN Replies of concurrent writes exceed"

@@ -43,8 +43,8 @@ class ReplyBuilder:
         self,
         tick: Tick,
         limit: int,
-        now: Callable[[], float] = float,
-        is_backlogged: Callable[[], bool] = bool,
+        now: Callable[[], float],
+        is_backlogged: Callable[[], bool],
     ) -> None:
         self._tick = tick
         self._now = now

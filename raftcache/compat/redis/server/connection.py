@@ -444,6 +444,14 @@ class Connection(ClientConnection):
         return size + session.argv_bytes + session.transaction_bytes + session.working_bytes
 
     @property
+    def announced_bytes(self) -> int:
+        return self._parser.announced_bytes
+
+    @property
+    def awaits_reply(self) -> bool:
+        return super().awaits_reply and self.session.blocked is None
+
+    @property
     def in_transaction(self) -> bool:
         return self.session.queue is not None
 
@@ -560,6 +568,7 @@ class Connection(ClientConnection):
         backend, session = self._backend, self.session
         self.busy, self._started_at = True, self.now()
         self._context = self.begin_request(self.arrival.begin(self._started_at), session.timeout_s)
+        self._context.resubmits = self._resubmits
         self._expired = self._started_at >= self._context.deadline
         self._replies, self._counts, self._maybe_applied = [], {}, False
         if self._first_plan is None:
@@ -841,9 +850,15 @@ class Connection(ClientConnection):
 
     # -- from results to replies
 
+    @property
+    def _resubmits(self) -> bool:
+        """Key tracking and an ``InternalClient``'s reply limit would miss resubmitted commands."""
+        return self.session.tracker is None and self.allowance is None
+
     def resubmit(self, replies: list[PendingReply]) -> None:
         """Resubmit the ``PIPELINE_FULL`` operations, now that the earlier replies are written."""
         backend, context = self._backend, self.begin_request(self.now(), self.session.timeout_s)
+        context.resubmits = True
         ops = [op for reply in replies for op in reply.returned]
 
         def finish(results: Sequence[Result]) -> None:
@@ -884,10 +899,7 @@ class Connection(ClientConnection):
             send = partial(self._reply_with_invalidations, self._replies, results)
         replies: list[bytes | PendingReply] = []
         offset = 0
-        # Operations are not resubmitted with ``CLIENT TRACKING`` or for an ``InternalClient``,
-        # because key tracking and the reply size limit would miss them.
-        resubmits = self._context.pipeline_full and self.session.tracker is None
-        resubmits = resubmits and self.allowance is None
+        resubmits = self._context.pipeline_full and self._resubmits
         for reply in self._replies:
             if isinstance(reply, bytes):
                 replies.append(backend.record_error(reply) if reply[:1] == b"-" else reply)

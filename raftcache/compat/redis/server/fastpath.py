@@ -51,6 +51,7 @@ def _defer_if_needed(pending: PendingReply) -> Deferred | None:
 class RedisFastPath(FastPath):
     """The fast path shared by all Redis clients of a node."""
 
+    RESUBMITS = True
     HANDLED: ClassVar = {
         "default_timeout": "Backend.deadline Session.__init__",
         "max_key_bytes": "CommandSpec.check_lengths",

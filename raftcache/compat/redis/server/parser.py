@@ -81,9 +81,13 @@ class Parser:
         return len(self._data) + len(self._pending) + self._partial_bytes()
 
     @property
+    def announced_bytes(self) -> int:
+        return 0 if self._too_long else self._remaining
+
+    @property
     def request_bytes(self) -> int:
         """Memory of the partially received command once its current argument is complete."""
-        return self._partial_bytes() + (0 if self._too_long else self._remaining)
+        return self._partial_bytes() + self.announced_bytes
 
     @property
     def mid_request(self) -> bool:

@@ -134,8 +134,14 @@ class HttpConnection(ClientConnection):
         return handler.size + handler.expected_bytes + self._charged_bytes
 
     @property
+    def announced_bytes(self) -> int:
+        return self._handler.expected_bytes if self._handler is not None and self.busy else 0
+
+    @property
     def awaits_reply(self) -> bool:
-        return self.busy and self._handler is not None and self._handler.complete
+        if not self.busy:
+            return self.pending_operations > 0
+        return self._handler is not None and self._handler.complete
 
     def on_pause_end(self, extension_s: float, paused_s: float) -> None:
         """The timeout of an HTTP request has started with its headers."""

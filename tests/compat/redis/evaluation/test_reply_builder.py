@@ -13,7 +13,7 @@ CHUNK = bytes(SMALL_BYTES // 4)
 
 def test_reply_builder_bounds_memory_and_prioritizes_small_replies() -> None:
     tick, results, size = BusyTick(), list[Result](), 50 * len(CHUNK)
-    builder = ReplyBuilder(tick, limit=size)
+    builder = ReplyBuilder(tick, size, now=lambda: 0.0, is_backlogged=lambda: False)
     for count in (*[50] * 10, 2):
         builder.write([repeat(CHUNK, count)], size, results.extend)
     peak = 0
@@ -27,7 +27,7 @@ def test_reply_builder_bounds_memory_and_prioritizes_small_replies() -> None:
 
 def test_reply_builder_omits_replies_beyond_its_limit_only_on_request() -> None:
     tick, size = BusyTick(), 10 * len(CHUNK)
-    builder = ReplyBuilder(tick, limit=size)
+    builder = ReplyBuilder(tick, size, now=lambda: 0.0, is_backlogged=lambda: False)
     for may_omit, expected in ((True, 2), (False, 3)):
         results = list[Result]()
         replies = [repeat(CHUNK, 10) for _ in range(3)]
