@@ -41,6 +41,8 @@ MIN_CONNECTION_BYTES: Final = 50 * MB
 """The share of connections in ``FIXED_BYTES``."""
 UNSENT_BYTES: Final = 32 * 1024
 """Output that may wait in a client's socket. The kernel can exceed it by one packet of 64 KB."""
+FULL_BUFFERS: Final = 96
+MIN_RECEIVE_BYTES: Final = 8 * 1024
 TOLERANCE: Final = 0.02
 """Relative difference between limits that count as equal, such as those of two kinds of host."""
 
@@ -84,12 +86,15 @@ def resident_bound(capacity: int, pool: int, connections: int = 0) -> int:
     return fixed + max(pool, MIN_POOL_BYTES) + capacity * 100 // CAPACITY_PERCENT
 
 
-def receive_buffer_bytes(pool: int) -> int:
-    """Return the size of a client socket's receive buffer: 128 KB, and more with a larger pool.
+def receive_buffer_bytes(pool: int, connections: int = 0) -> int:
+    """Return the receive buffer of a socket that is accepted beside ``connections`` others.
 
-    It limits the input that waits in the kernel, but also the input per round trip.
+    It limits the input that waits in the kernel, but also the input per round trip. The first
+    ``FULL_BUFFERS`` get 128 KB, and more with a larger pool.
     """
-    return max(pool, MIN_POOL_BYTES) // 768
+    full_bytes = max(pool, MIN_POOL_BYTES) // 768
+    share_bytes = full_bytes * FULL_BUFFERS // max(connections, FULL_BUFFERS)
+    return max(share_bytes, MIN_RECEIVE_BYTES)
 
 
 def spare_container_bytes(limit: int) -> int:

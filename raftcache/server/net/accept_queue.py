@@ -31,6 +31,7 @@ from typing import Any, Final
 
 import structlog
 
+from raftcache.config.memory import receive_buffer_bytes
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.server.net.connection import ClientConnection
@@ -123,7 +124,14 @@ class AcceptQueue:
             self._unread[sock] = self._runtime.unread_bytes(sock)
             self._unread_bytes += self._unread[sock]
             self._clients.waiting += 1
+        self._limit_receive_buffers()
         self._defer_turns()
+
+    def _limit_receive_buffers(self) -> None:
+        """Size the buffers of future sockets. Shrinking an accepted one would drop packets."""
+        clients = self._clients
+        size = receive_buffer_bytes(clients.memory.max_bytes, clients.count + clients.waiting)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size // 2)  # Linux doubles it
 
     def _defer_turns(self) -> None:
         while self._turns < min(len(self._waiting), self._max_turns):

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import structlog
 
 from raftcache.cluster.request_context import RequestContext
+from raftcache.config.memory import receive_buffer_bytes
 from raftcache.server.acl import Login, User
 from raftcache.server.acl.passwords import digest_of
 from raftcache.server.acl.user import Selector
@@ -140,6 +141,7 @@ class ClientConnection(Client):
         self._throttled_at: float | None = None
         """Monotonic time at which ``ClientMemoryBudget`` paused reading, or None."""
         self._paused = False
+        self._is_wide = False
 
     # -- protocol interface
 
@@ -677,6 +679,18 @@ class ClientConnection(Client):
             if now - since > self.server.context.limits.default_timeout:
                 self._watch_for_departure()
         self._pause_or_resume()
+
+    def widen_socket(self) -> None:
+        """Give the socket a full receive buffer, which it lacks if many clients were connected."""
+        if self._is_wide or self.transport is None:
+            return
+        self._is_wide = True
+        sock = self.transport.get_extra_info("socket")
+        if sock is not None and hasattr(socket, "TCP_WINDOW_CLAMP"):
+            size = receive_buffer_bytes(self.server.context.limits.max_memory_clients)
+            with contextlib.suppress(OSError):  # a Unix socket has no window
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP, size)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size // 2)
 
     def _watch_for_departure(self) -> None:
         """Drop the request if its client has given up, or it could overwrite a later write."""

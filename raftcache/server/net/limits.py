@@ -264,6 +264,8 @@ class ClientMemoryBudget:
         if is_large:
             self._medium.remove(client)
             self._large.put(client, size)
+            if client in self._large.reading:
+                client.widen_socket()
         else:
             self._large.remove(client)
             self._medium.set_window(self.max_bytes // MEDIUM_WINDOW_DIVISOR)

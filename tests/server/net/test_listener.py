@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 import pytest
 import uvloop
 
-from raftcache.config.memory import UNSENT_BYTES
+from raftcache.config.memory import FULL_BUFFERS, UNSENT_BYTES
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import http_server
 
@@ -89,6 +89,30 @@ def test_socket_buffers_of_a_stalled_connection_are_limited(keepalive_s: float) 
             fill(sock)
             assert queued_bytes(sock, termios.FIONREAD) <= 128 * 1024
             assert queued_bytes(sock, termios.TIOCOUTQ) <= UNSENT_BYTES + 128 * 1024
+
+    uvloop.run(connect())
+
+
+def test_connection_beside_many_gets_a_full_buffer_only_for_a_large_request() -> None:
+    async def connect() -> None:
+        server = http_server(FakeService())
+        address = "127.0.0.1", await server.start("127.0.0.1", 0)
+        with ExitStack() as stack:
+            stack.callback(server.close)
+            for count in range(2 * FULL_BUFFERS + 1):
+                client = stack.enter_context(socket.create_connection(address))
+                while len(server.connections) <= count:  # noqa: ASYNC110
+                    await asyncio.sleep(0)
+            *_, connection = server.connections
+            assert connection.transport is not None
+            sock = connection.transport.get_extra_info("socket")
+            assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 64 * 1024
+            head = b"PUT /v1/keys/k HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000\r\n\r\n"
+            for part in (head, bytes(20_000)):
+                client.send(part)
+                for _ in range(200):
+                    await asyncio.sleep(0)
+            assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 128 * 1024
 
     uvloop.run(connect())
 
