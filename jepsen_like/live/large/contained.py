@@ -11,7 +11,7 @@ import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from itertools import count, islice
+from itertools import count, cycle, islice, repeat
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +20,7 @@ from jepsen_like.live.large.cluster import GROUPS, LargeCluster
 from jepsen_like.live.large.run import MB, POLL_S, LargeRun, Scenario
 from jepsen_like.live.large.uses import (
     CREATE_USER,
+    PREFIX,
     USES,
     Command,
     Connection,
@@ -33,11 +34,13 @@ from raftcache.testing.launcher import ServerProcess
 from raftcache.testing.local_cluster import PYTHON, serve_command
 
 USE_STEPS: Final = ("single", "parallel", "copy")
-CGROUP_STEPS: Final = ("backup", "restart", "wipe", "connect", *USE_STEPS)
+CGROUP_STEPS: Final = ("backup", "restart", "wipe", "connect", "burst", *USE_STEPS)
 MIN_MARGIN: Final = 0.03
 SAMPLE_S: Final = 0.02
 HEALTH_CHECK_S: Final = 5.0
 TLS_CONNECTIONS: Final = 1000
+BURSTS: Final = ((200_000, 1), (20_000, 3))
+"""The value size and the number of writes in each pipeline."""
 _LINGERING_CLI: Final = """import signal
 from raftcache.cli import main
 try:
@@ -134,6 +137,7 @@ class ContainedRun(LargeRun):
     def _steps(self) -> dict[str, Callable[[], Awaitable[None]]]:
         steps = super()._steps()
         steps["connect"] = self._connect
+        steps["burst"] = self._burst
         for step in USE_STEPS:
             for name in self._scenario.uses:
                 steps[f"{step} {name}"] = partial(self._use, step, name)
@@ -169,6 +173,20 @@ class ContainedRun(LargeRun):
         await self._run([("SET", f"{PROTECTED}page", os.urandom(20_000))])
         for node in self.system.nodes:
             await self._succeed(connect(node) for _ in range(TLS_CONNECTIONS))
+
+    async def _burst(self) -> None:
+        """Write and then read medium values on all TLS connections at once."""
+        if not self._connections:
+            await self._connect()
+        connections = [x for each in self._connections.values() for x in each]
+        key = f"{PREFIX}burst:"
+        for size, depth in BURSTS:
+            value = os.urandom(size)
+            writes = [encode([("SET", f"{key}{n}", value)] * depth) for n in range(64)]
+            await self._succeed(map(Connection.exchange, connections, cycle(writes), repeat(depth)))
+            read = encode([("GET", f"{key}0")])
+            await self._succeed(_expect(each.exchange(read), value) for each in connections)
+        await self._run(("DEL", f"{key}{n}") for n in range(64))
 
     async def _use(self, step: str, name: str) -> None:
         system = self.system
@@ -270,6 +288,11 @@ class ContainedRun(LargeRun):
         payload = self._stored_keys * self._values.mean_payload
         shares = f"{payload / limit:.1%}", f"{1 - peak.total / limit:.1%}"
         return _ROW.format(self.phase, f"{seconds:.1f}", *shares, *(f"{x / MB:.0f}" for x in peak))
+
+
+async def _expect(reply: Awaitable[object], value: bytes) -> None:
+    if await reply != value:
+        raise UseError("a read returned another value")
 
 
 async def _has_exited(output: Path) -> bool:

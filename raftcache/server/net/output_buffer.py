@@ -19,7 +19,7 @@ CHUNK_BYTES: Final = 256 * 1024
 """Replies are joined and written in chunks of about this size."""
 TICK_BYTES: Final = 2 * 1024 * 1024
 """Approximate limit on the bytes written to one client per tick."""
-ZERO_COPY_BYTES: Final = 64 * 1024
+ZERO_COPY_BYTES: Final = 16 * 1024
 """Cache values larger than this are written without copying."""
 
 Rendered = bytes | tuple[bytes, ...] | list[bytes]

@@ -10,6 +10,7 @@ import pytest
 
 from jepsen_like.simulation import cluster
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, RESP_PORT
+from raftcache.runtime.callbacks import for_each
 from raftcache.server.net.limits import SMALL_BYTES, TICK_S
 from raftcache.server.net.request_queue import STALL_TICKS
 from tests.support.cluster.stage import Stage
@@ -47,6 +48,15 @@ class Sender(NodeConnection):
         if self.unsent and not self.paused:
             chunk, self.unsent = self.unsent[:SMALL_BYTES], self.unsent[SMALL_BYTES:]
             self.send(chunk)
+
+    def read_socket(self) -> None:
+        """Pass on as much as the node reads, as the event loop does. Call this in the node."""
+        while self.unsent and not (self.paused or self.closed):
+            buffer = self._connection.get_buffer(-1)
+            size = min(len(buffer), len(self.unsent))
+            buffer[:size] = self.unsent[:size]
+            self.unsent = self.unsent[size:]
+            self._connection.buffer_updated(size)
 
 
 @pytest.fixture
@@ -96,6 +106,73 @@ def test_wait_behind_a_slow_sender_extends_the_timeout(server: ServedNode, port:
     finish(server, [slow, *others])
     assert all(client.data.startswith(SUCCESS[port]) for client in others)
     assert all(x.data.startswith(SUCCESS[each]) for x, each in zip(small, WRITE, strict=True))
+
+
+def connect(server: ServedNode, port: int, count: int, native: bool = True) -> list[Sender]:
+    clients = [Sender(server, port, "10.0.0.1") for _ in range(count)]
+    for client in clients:
+        client.send(PLAIN[port])
+        client.data = b""
+        if not native:
+            client._connection.fastpath = None
+    return clients
+
+
+def read_sockets(server: ServedNode, clients: list[Sender]) -> None:
+    """Read from all clients in one tick."""
+    server.run_in_node(for_each, clients, Sender.read_socket)
+
+
+@pytest.mark.parametrize("port", WRITE)
+@pytest.mark.parametrize("native", [True, False], ids=["C", "Python"])
+@pytest.mark.parametrize(("size", "depth"), [(200_000, 1), (20_000, 8)])
+def test_burst_of_medium_writes_beyond_the_pool_succeeds(
+    server: ServedNode, port: int, native: bool, size: int, depth: int
+) -> None:
+    clients = connect(server, port, 60, native)
+    for client in clients:
+        client.unsent = WRITE[port](bytes(size)) * depth
+    total = sum(len(client.unsent) for client in clients)
+    for _ in range(600):
+        read_sockets(server, clients)
+        unread = sum(len(client.unsent) for client in clients)
+        written = sum(client.data.count(SUCCESS[port]) for client in clients)
+        assert total - unread - written * size < POOL // 2
+        if written == len(clients) * depth:
+            break
+    assert all(client.data.count(SUCCESS[port]) == depth for client in clients)
+
+
+@pytest.mark.parametrize("port", WRITE)
+def test_small_write_passes_medium_ones_which_pass_stalled_ones(
+    server: ServedNode, port: int
+) -> None:
+    stalled = connect(server, RESP_PORT, 4)
+    medium, small = connect(server, port, 2)
+    for client in stalled:
+        client.unsent = WRITE[RESP_PORT](bytes(200_000))[:100]
+    medium.unsent = WRITE[port](bytes(200_000))
+    small.unsent = WRITE[port](bytes(6000))
+    read_sockets(server, [*stalled, medium, small])
+    server.wait(0.1)
+    assert small.data.startswith(SUCCESS[port])
+    assert medium.paused and not medium.data
+    for _ in range(3):
+        server.wait(STALL_S)
+        read_sockets(server, [medium])
+    assert medium.data.startswith(SUCCESS[port])
+
+
+def test_pipeline_that_cannot_resume_may_use_most_of_the_pool(server: ServedNode) -> None:
+    for _ in range(30):
+        server.connect(RESP_PORT, command("RPUSH", "l", *[bytes(100)] * 100))
+    client = server.connect(RESP_PORT, command("HELLO", "3"), command("CLIENT", "TRACKING", "ON"))
+    for count, fits in ((9, True), (30, False)):
+        client.data = b""
+        client.send(command("LRANGE", "l", "0", "-1") * count)
+        server.wait(1)
+        assert (client.data.count(b"*3000\r\n") == count) == fits
+        assert (b"max_memory_clients" in client.data) != fits
 
 
 def test_own_http_timeout_during_the_wait_names_the_limit(server: ServedNode) -> None:

@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 import pytest
 import uvloop
 
-from raftcache.config.memory import FULL_BUFFERS, UNSENT_BYTES
+from raftcache.config.memory import FULL_BUFFERS, MIN_POOL_BYTES, UNSENT_BYTES
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import http_server
 
@@ -96,18 +96,19 @@ def test_socket_buffers_of_a_stalled_connection_are_limited(keepalive_s: float) 
 def test_connection_beside_many_gets_a_full_buffer_only_for_a_large_request() -> None:
     async def connect() -> None:
         server = http_server(FakeService())
+        server.context.clients.memory.resize(MIN_POOL_BYTES)
         address = "127.0.0.1", await server.start("127.0.0.1", 0)
         with ExitStack() as stack:
             stack.callback(server.close)
             for count in range(2 * FULL_BUFFERS + 1):
                 client = stack.enter_context(socket.create_connection(address))
-                while len(server.connections) <= count:  # noqa: ASYNC110
+                while len(server.connections) <= count:
                     await asyncio.sleep(0)
             *_, connection = server.connections
             assert connection.transport is not None
             sock = connection.transport.get_extra_info("socket")
             assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 64 * 1024
-            head = b"PUT /v1/keys/k HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000\r\n\r\n"
+            head = b"PUT /v1/keys/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 300000\r\n\r\n"
             for part in (head, bytes(20_000)):
                 client.send(part)
                 for _ in range(200):

@@ -12,13 +12,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from raftcache.cluster.request_context import is_near_deadline
+from raftcache.cluster.routing.large_writes import LARGE_BYTES
 from raftcache.runtime.buggify import buggify
 from raftcache.server.http.problems import ProblemError, ProblemType
 from raftcache.server.http.request import session_scope
 from raftcache.server.http.responses import encode_response
 from raftcache.server.http.transport import fastpath
 from raftcache.server.http.transport.framing import incomplete_request
-from raftcache.server.http.transport.protocol import SingleRequestHandler
+from raftcache.server.http.transport.protocol import SMALL_REQUEST_BYTES, SingleRequestHandler
 from raftcache.server.net.connection import MAX_BACKLOG_BYTES, ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
 from raftcache.server.net.fastpath import HTTP
@@ -39,6 +40,7 @@ _DISCONNECT_PROBLEMS: Final = {
     DisconnectReason.MEMORY_LIMIT: (ProblemType.CLIENT_MEMORY_EXCEEDED, f"{EVICTION_MESSAGE}."),
     DisconnectReason.TLS_REQUIRED: (ProblemType.BAD_REQUEST, f"{NEEDS_TLS}: use https://."),
 }
+_CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d{1,9})\r\n")
 _REQUEST_START: Final = re.compile(rb"[^\r\n]")
 _SHORT_TARGET_BYTES: Final = 512
 _DECODING_S_PER_BYTE: Final = 1e-7
@@ -135,7 +137,12 @@ class HttpConnection(ClientConnection):
 
     @property
     def announced_bytes(self) -> int:
-        return self._handler.expected_bytes if self._handler is not None and self.busy else 0
+        """A large body counts only once its endpoint reads it (see ``request_bytes``)."""
+        if self._handler is None:
+            size = _peek_request_bytes(self._input)
+        else:
+            size = self._handler.remaining_bytes if self.busy else 0
+        return max(0, size - self.backlog) if size < LARGE_BYTES else 0
 
     @property
     def awaits_reply(self) -> bool:
@@ -169,9 +176,17 @@ class HttpConnection(ClientConnection):
 
     def begin(self) -> None:
         if not self._close_after_request:
-            self._parse()
+            if not self._waits_without_handler():
+                self._parse()
         elif not self.input_stopped:
             self.linger()
+
+    def _waits_without_handler(self) -> bool:
+        """Queue a medium request before it is parsed, because a handler needs about 15 KB."""
+        if not (self._memory.crowded and self._handler is None and self.announced_bytes):
+            return False
+        self.account_memory()
+        return self.throttled
 
     def _parse(self) -> None:
         """Parse buffered input up to the end of the current request."""
@@ -420,3 +435,13 @@ class HttpConnection(ClientConnection):
             self._reject(disconnect_problem(DisconnectReason.MEMORY_LIMIT))
         else:
             super().evict()
+
+
+def _peek_request_bytes(data: bytearray) -> int:
+    """Estimate the size of a request whose body has begun. Return 0 if it has its own timeout."""
+    head, separator, body = data[:SMALL_REQUEST_BYTES].partition(b"\r\n\r\n")
+    head = head.lower() + separator
+    length = _CONTENT_LENGTH.search(head)
+    if length is None or not body or b"timeout" in head:
+        return 0
+    return len(head) + int(length[1])

@@ -218,9 +218,14 @@ class SingleRequestHandler(web.RequestHandler):
         return self.head is not None and self.body.is_eof()
 
     @property
+    def remaining_bytes(self) -> int:
+        """Size of the body that has yet to be fed, if it is known."""
+        return self._remaining or 0
+
+    @property
     def expected_bytes(self) -> int:
         """Size of the body that is still to come, if it is known and the endpoint reads it."""
-        return (self._remaining or 0) if self.accepts_input else 0
+        return self.remaining_bytes if self.accepts_input else 0
 
     @property
     def expectation(self) -> str | None:
