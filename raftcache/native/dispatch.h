@@ -230,7 +230,8 @@ static int account_unparsed(Client *client)
     int is_large = Py_MAX(fastpath_bytes(client), client->unparsed_target) >= NOTICE_BYTES;
     if (!is_large && !client->unparsed_accounted)
         return 1;
-    client->unparsed_accounted = (char)is_large;
+    /* Python may pause reading behind a pipeline, and must then be told of its end. */
+    client->unparsed_accounted = is_large || client->pipeline_data != NULL;
     PyObject *result = PyObject_CallMethod((PyObject *)client, "account_unparsed", NULL);
     Py_XDECREF(result);
     return result != NULL;

@@ -163,6 +163,22 @@ def test_small_write_passes_medium_ones_which_pass_stalled_ones(
     assert medium.data.startswith(SUCCESS[port])
 
 
+def test_read_ahead_resumes_after_a_short_pipeline_in_a_crowded_node(server: ServedNode) -> None:
+    *stalled, client = connect(server, RESP_PORT, 300)
+    for each in stalled[:4]:
+        each.unsent = WRITE[RESP_PORT](bytes(200_000))[:100]
+    first = WRITE[RESP_PORT](bytes(7000))
+    last = WRITE[RESP_PORT](bytes(5000))
+    read_sockets(server, stalled)
+    parts = [first, WRITE[RESP_PORT](b"v") + last[:-1]]
+    server.run_in_node(for_each, parts, client._connection.data_received)
+    client.unsent = last[-1:]
+    for _ in range(4):
+        server.wait(STALL_S)
+        read_sockets(server, [client])
+    assert client.data == b"+OK\r\n" * 3
+
+
 def test_pipeline_that_cannot_resume_may_use_most_of_the_pool(server: ServedNode) -> None:
     for _ in range(30):
         server.connect(RESP_PORT, command("RPUSH", "l", *[bytes(100)] * 100))

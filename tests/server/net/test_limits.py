@@ -11,6 +11,7 @@ from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.net.connection import STALL_TIMEOUT_S
 from raftcache.server.net.limits import RESERVED_SLOTS, RESERVED_TICKS, TICK_S
+from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 from tests.support.resp.wire import command
 from tests.support.server.node import (
     HIGH_WATER_BYTES,
@@ -285,7 +286,7 @@ COPIED = {
     HTTP_PORT: b"POST /v1/batch HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
     b'Content-Length: 24\r\n\r\n[{"op":"get","key":"k"}]',
     RESP_PORT: command("GETRANGE", "k", "1", "-1") * 9,
-    MEMCACHED_PORT: PLAIN[MEMCACHED_PORT] * 9,
+    MEMCACHED_PORT: PLAIN[MEMCACHED_PORT] * 15,
 }
 """Requests whose replies are private copies: a JSON document, part of a value, and joined short
 values.
@@ -296,7 +297,8 @@ values.
 def test_copied_replies_count_toward_budget_immediately(port: int) -> None:
     """Otherwise thousands of clients that do not read could hold gigabytes within 1 second."""
     server = ServedNode(**TIGHT)
-    server.connect(RESP_PORT, command("SET", "k", LONG))
+    value = LONG[:ZERO_COPY_BYTES] if port == MEMCACHED_PORT else LONG
+    server.connect(RESP_PORT, command("SET", "k", value))
     hogs = []
     for _ in range(30):
         hogs.append(server.connect(port))

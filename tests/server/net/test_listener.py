@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 import pytest
 import uvloop
 
+from raftcache.config.limits import Limits
 from raftcache.config.memory import FULL_BUFFERS, MIN_POOL_BYTES, UNSENT_BYTES
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import http_server
@@ -95,7 +96,7 @@ def test_socket_buffers_of_a_stalled_connection_are_limited(keepalive_s: float) 
 
 def test_connection_beside_many_gets_a_full_buffer_only_for_a_large_request() -> None:
     async def connect() -> None:
-        server = http_server(FakeService())
+        server = http_server(FakeService(), limits=Limits())
         server.context.clients.memory.resize(MIN_POOL_BYTES)
         address = "127.0.0.1", await server.start("127.0.0.1", 0)
         with ExitStack() as stack:
