@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import operator
 import os
 import shutil
 import threading
@@ -29,12 +28,14 @@ from jepsen_like.live.large.uses import (
 )
 from jepsen_like.live.lasting_command import PROTECTED
 from jepsen_like.live.systems.raftcache_processes import format_address
+from raftcache.config.memory import capacity_bytes
 from raftcache.testing.launcher import ServerProcess
 from raftcache.testing.local_cluster import PYTHON, serve_command
 
 USE_STEPS: Final = ("single", "parallel", "copy")
 CGROUP_STEPS: Final = ("backup", "restart", "wipe", "connect", *USE_STEPS)
 MIN_MARGIN: Final = 0.03
+MIN_FILL: Final = 0.98
 SAMPLE_S: Final = 0.02
 HEALTH_CHECK_S: Final = 5.0
 TLS_CONNECTIONS: Final = 1000
@@ -207,9 +208,9 @@ class ContainedRun(LargeRun):
             self._fail("step incomplete", "the copy ended before the requests began")
 
     async def _refill(self) -> None:
-        """Write new keys until every group evicts again."""
-        before = await self._per_group("evictions")
-        while not all(map(operator.gt, await self._per_group("evictions"), before)):
+        """Evictions do not show that the cache is full, because budgets move between groups."""
+        full_bytes = MIN_FILL * capacity_bytes(self._scenario.size)
+        while sum(await self._per_group("bytes")) < full_bytes:
             keys = islice(self._new_keys, 8 * self._values.pipeline_keys)
             await self._bulk.write(keys, self._values)
 
