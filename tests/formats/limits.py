@@ -138,6 +138,7 @@ def _metadata() -> Iterator[Log]:
     valid = log.machine.settings
     for name, limit in (
         *product(("budget_bytes", "share_bytes"), (ops.INT64_MAX,)),
+        ("session_unit_bytes", sessions.MAX_UNIT_BYTES),
         *(("idempotency_key_ttl_ms", ops.MAX_TTL_MS), ("max_idempotency_keys", 2**32 - 1)),
     ):
         log.write(*(replace(valid, **{name: x}) for x in _around(0, limit)), valid)
@@ -350,6 +351,10 @@ def _sessions() -> Iterator[Log]:
         for share_bytes in MB // 2, 5 * MB:
             log.configure(share_bytes=share_bytes)
             names = enumerate(_keys(1300, prefix + b"%d" % share_bytes))
+            log.write(*(Idempotent(name, log.now_us + n, write) for n, name in names), after_ms=9)
+        for unit_bytes in 2 * sessions.MIN_UNIT_BYTES, sessions.MIN_UNIT_BYTES // 2, 1:
+            log.configure(session_unit_bytes=unit_bytes)
+            names = enumerate(_keys(1300, prefix + b"%d" % unit_bytes))
             log.write(*(Idempotent(name, log.now_us + n, write) for n, name in names), after_ms=9)
         log.snapshot()
         log.configure(max_idempotency_keys=3)
