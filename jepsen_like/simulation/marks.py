@@ -25,6 +25,7 @@ ALWAYS_ENABLED: Final = {
     "key in a pipeline presumed locked": 0.3,
     "command put on trial": 0.3,
     "trial expires early": 0.1,
+    "evaluation yields its memory": 0.02,
     "wait queues dropped": 0.05,
     "all keys invalidated during a command": 0.03,
     "too many changes to report": 0.005,

@@ -27,7 +27,7 @@ class KeyLockedError(Exception):
 
 
 class TrialExpiredError(KeyLockedError):
-    """An operation is too slow for a trial (see ``allowance``). Its ``key`` is empty."""
+    """An operation is too slow for a trial, or yields (see ``allowance``). ``key`` is empty."""
 
 
 class CrossGroupError(Exception):

@@ -2,6 +2,9 @@
 
 Both depend on the node and its load, so they never apply to log entries. An evaluation checks them
 about every millisecond, and before it copies a large value (see ``meter``).
+
+One evaluation may use all of the memory. Once several use half of it, all but the largest *yield*:
+they are rolled back and scheduled again, like those that exceed a trial.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ TRIAL_S: Final = 0.1
 SMALL_BYTES: Final = 1024 * 1024
 """Temporary memory that an evaluation gets regardless of the others."""
 OVERDRAFT_DIVISOR: Final = 8
-"""The allowance may be exceeded by this fraction until the largest evaluation has been aborted."""
+"""A read cannot yield, so it may exceed the allowance by this fraction until others have."""
 
 
 class Allowance:
@@ -37,12 +40,21 @@ class Claim:
     """The use of an ``Allowance`` by consecutive operations. The owner must call ``release``."""
 
     __slots__ = (
-        "_allowance", "_alone_s", "_before", "_is_alone", "_measure", "_started", "exceeded",
-        "max_bytes", "on_trial", "spent_s",
+        "_allowance", "_alone_s", "_before", "_is_alone", "_may_yield", "_measure", "_started",
+        "exceeded", "has_yielded", "max_bytes", "on_trial", "spent_s",
     )  # fmt: skip
 
-    def __init__(self, allowance: Allowance, is_alone: Callable[[], bool] | None = None) -> None:
-        self._allowance, self._is_alone = allowance, is_alone
+    def __init__(
+        self,
+        allowance: Allowance,
+        is_alone: Callable[[], bool] | None = None,
+        *,
+        may_yield: bool = False,
+    ) -> None:
+        self._allowance = allowance
+        self._is_alone = is_alone
+        self._may_yield = may_yield
+        self.has_yielded = False
         self._alone_s = 0.0
         """Time for which the operation delayed no other. Up to ``max_s`` of it does not count."""
         self._measure: Callable[[], int] | None = None
@@ -81,17 +93,31 @@ class Claim:
             raise self._exceed(f"max_command_time ({allowance.max_s:g} s)")
         if self.on_trial and (elapsed_s > TRIAL_S or buggify("trial expires early")):
             raise TrialExpiredError(b"")
+        if self._may_yield and buggify("evaluation yields its memory"):
+            raise self._yield()
         size = self._measure() - self._before
-        if size <= SMALL_BYTES:
-            return
+        if size > SMALL_BYTES:
+            self._hold(size)
+
+    def _hold(self, size: int) -> None:
         if size > self.max_bytes:
             raise self._exceed(f"max_memory_clients ({self.max_bytes} bytes on the smallest node)")
-        held, limit = allowance.held, allowance.max_bytes
+        held = self._allowance.held
+        limit = self._allowance.max_bytes
         held[self] = size
-        excess = sum(held.values()) - limit
-        if excess > 0 and (size == max(held.values()) or excess > limit // OVERDRAFT_DIVISOR):
+        total = sum(held.values())
+        if self._may_yield and size <= limit:
+            is_largest = size == max(held.values())
+            if total > (limit if is_largest else limit // 2):
+                raise self._yield()
+        elif size > limit or total > limit + limit // OVERDRAFT_DIVISOR:
             del held[self]
             raise self._exceed(f"max_memory_clients ({limit} bytes for all commands on the node)")
+
+    def _yield(self) -> TrialExpiredError:
+        self._allowance.held.pop(self, None)
+        self.has_yielded = True
+        return TrialExpiredError(b"")
 
     def _exceed(self, limit: str) -> LimitError:
         self.exceeded = True

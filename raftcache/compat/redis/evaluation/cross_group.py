@@ -158,7 +158,7 @@ class _Evaluation:
         forwarded: ForwardedRuns,
     ) -> None:
         self._renew, self._forwarded = renew, forwarded
-        self.claim = Claim(owner.allowance)
+        self.claim = Claim(owner.allowance, may_yield=True)
         topology = owner.transactions.topology
         self.claim.max_bytes = topology.max_effects_bytes(topology.members) or self.claim.max_bytes
         self.claim.on_trial = len(ops) > 1

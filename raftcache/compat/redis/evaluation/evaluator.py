@@ -389,7 +389,9 @@ class CommandEvaluator(Evaluator):
             submission.due, is_older = True, submission.batch.is_older_than(arc)
             self._end_if_due(submission, now, ProposalOutcome.SPLIT if is_older else _NOT_APPLIED)
         prepares = bool(self.prepares) and (self._prepares_next or not self._runnable)
-        claim = Claim(self._host.allowance, lambda: not prepares and self._has_one_client())
+        claim = Claim(
+            self._host.allowance, lambda: not prepares and self._has_one_client(), may_yield=True
+        )
         topology = self._leader.topology
         claim.max_bytes = topology.max_effects_bytes(self._leader.raft.voters) or claim.max_bytes
         evaluation = self._evaluation = _Evaluation(now, claim, arc)
@@ -422,6 +424,8 @@ class CommandEvaluator(Evaluator):
             # Trials must not prolong the rest, or they would starve the slow queue.
             if elapsed_s > TRIAL_S and (evaluation.staged or not evaluation.claim.on_trial):
                 self._rest_until = max(self._rest_until, now + REST_FRACTION * elapsed_s)
+            if evaluation.claim.has_yielded:
+                self._rest_until = max(self._rest_until, now + TRIAL_S)
         self._leader.metrics.evaluation_seconds.observe(elapsed_s)
         self._schedule()
 

@@ -11,7 +11,7 @@ from greenlet import getcurrent
 
 from jepsen_like.simulation.cluster import HTTP_PORT
 from raftcache.cache.engine.fiber import Fiber
-from raftcache.cache.errors import LimitError
+from raftcache.cache.errors import LimitError, TrialExpiredError
 from raftcache.cache.types.allowance import Allowance, Claim
 from raftcache.cache.types.meter import PAUSE_WORK, charge
 from raftcache.compat.redis.evaluation import execute
@@ -219,22 +219,42 @@ def test_groups_and_sequencer_share_one_allowance(monkeypatch: pytest.MonkeyPatc
     assert 15 * MB < peak <= 18 * MB
 
 
-def test_allowance_rejects_the_largest_and_never_a_small_claim() -> None:
+@pytest.mark.parametrize("name", SLOW)
+def test_commands_that_fit_alone_wait_for_each_other(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    scene = Scene(monkeypatch, max_value_bytes=1024, max_work_bytes=16 * MB)
+    scene.sort_s = 0.04 * (12 * MB // PAUSE_WORK)
+    other = B if f"{A}list" in str(SLOW[name]) else A
+    requests = [parse(f"SORT {other}other STORE {other}1"), SLOW[name]]
+    clients = [scene.start(commands) for commands in requests]
+    for client, commands in zip(clients, requests, strict=True):
+        assert not client.replies(len(commands), limit_s=30)[-1].startswith(b"-")
+
+
+def test_smaller_claims_yield_and_only_a_read_is_rejected() -> None:
     allowance = Allowance(max_bytes=100 * MB)
 
-    def claim(size: int) -> Claim:
-        new, sizes = Claim(allowance), iter([0])
+    def claim(size: int, *, may_yield: bool = True) -> Claim:
+        new = Claim(allowance, may_yield=may_yield)
+        sizes = iter([0])
         new.begin(lambda: next(sizes, size))
         new.check()
         return new
 
-    largest, medium = claim(100 * MB), claim(12 * MB)
+    smaller = claim(10 * MB)
+    largest = claim(90 * MB)
+    with pytest.raises(TrialExpiredError):
+        smaller.check()
+    largest.check()
     claim(MB)
+    claim(22 * MB, may_yield=False)
     with pytest.raises(LimitError, match="max_memory_clients"):
-        claim(2 * MB)
-    with pytest.raises(LimitError, match="max_memory_clients"):
+        claim(2 * MB, may_yield=False)
+    with pytest.raises(TrialExpiredError):
         largest.check()
-    medium.check()
+    with pytest.raises(LimitError, match="max_memory_clients"):
+        claim(101 * MB)
 
 
 @pytest.mark.parametrize("replication", [1, 3])
