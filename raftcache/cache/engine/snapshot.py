@@ -304,9 +304,11 @@ def _encode_frames(frames: Iterator[tuple[int, Any]]) -> Iterator[bytes]:
         start = _frame_head.pack(kind, len(payload))
         checksum = _checksum.pack(crc32(payload, crc32(start)))
         count, checksums = count + 1, crc32(checksum, checksums)
-        data = b"".join((start, checksum, payload))
-        for offset in range(0, len(data), CHUNK_BYTES):
-            yield data[offset : offset + CHUNK_BYTES]
+        first_bytes = CHUNK_BYTES - _FRAME_HEAD_BYTES
+        yield start + checksum + payload[:first_bytes]
+        for offset in range(first_bytes, len(payload), CHUNK_BYTES):
+            yield payload[offset : offset + CHUNK_BYTES]
+        del payload, content  # a large value would stay in memory beside the next one
 
 
 class SnapshotReader:

@@ -93,8 +93,13 @@ def get(caller: Caller, args: list[bytes]) -> OpsPlan:
 
 def _concat_arrays(replies: Sequence[bytes]) -> bytes:
     """Concatenate the array replies of a large ``MGET`` that was run in chunks of keys."""
-    headers, bodies = zip(*(reply.split(b"\r\n", 1) for reply in replies), strict=True)
-    return b"*%d\r\n%b" % (sum(int(header[1:]) for header in headers), b"".join(bodies))
+    count = 0
+    bodies = []
+    for reply in replies:
+        end = reply.index(b"\r\n")
+        count += int(reply[1:end])
+        bodies.append(memoryview(reply)[end + 2 :])
+    return b"".join([b"*%d\r\n" % count, *bodies])
 
 
 @command(
