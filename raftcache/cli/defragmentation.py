@@ -16,7 +16,7 @@ from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.config.memory import FIXED_BYTES, reserve_bytes
 from raftcache.native import core
 from raftcache.node import Node
-from raftcache.runtime.process import resident_bytes
+from raftcache.runtime.process import resident_bytes, trim_heap
 
 MIN_WASTE_BYTES: Final = 8 * 1024 * 1024
 WASTE_DIVISOR: Final = 64
@@ -28,6 +28,7 @@ RETRY_S: Final = 0.5
 RELEASED_SLABS: Final = 32
 """Maximum number of empty 64 KB slabs that one step returns to the operating system."""
 RESIDENT_CHECK_INTERVAL_S: Final = 0.1
+TRIM_INTERVAL_S: Final = 1.0
 
 
 def _release_slabs() -> bool:
@@ -43,7 +44,7 @@ class Defragmenter:
         self._capacity = node.settings.capacity_bytes
         self._pending: list[AnyTable] = []
         """The key tables that the current defragmentation pass has yet to finish."""
-        self._retry_at = self._check_at = self._runtime.now()
+        self._retry_at = self._check_at = self._trim_at = self._runtime.now()
         self._max_resident = self._capacity + FIXED_BYTES // 2
         self._reserve = self._spare = reserve_bytes(self._capacity)
         """Below ``_max_resident``, this much of the free extents stays resident for reuse."""
@@ -69,6 +70,9 @@ class Defragmenter:
             self._spare = self._threshold if is_short else self._reserve
             if self._release_extents():
                 background.run(self._release_extents)
+            if is_short and now >= self._trim_at:
+                self._trim_at = now + TRIM_INTERVAL_S
+                trim_heap()
 
     def _defragment(self, waste: int) -> bool:
         """Continue a pass that began with ``waste`` unused bytes."""

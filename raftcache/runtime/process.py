@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import resource
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ OTHER_OPEN_FILES: Final = 1_000
 """Number of file descriptors reserved for listeners, peers, logs and snapshots."""
 _LIBRARY_PATHS: Final = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
 """Environment variables that a child process may need to find its shared libraries."""
+_malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", lambda padding: 0)
 
 
 def child_environment(*names: str) -> dict[str, str]:
@@ -28,6 +30,11 @@ def resident_bytes() -> int | None:
     except OSError:
         return None
     return pages * resource.getpagesize()
+
+
+def trim_heap() -> None:
+    """Return the free pages of glibc's heap, which holds the memory of Lua and OpenSSL."""
+    _malloc_trim(0)
 
 
 def system_bytes() -> int | None:

@@ -58,6 +58,8 @@ static struct {
     /* The free extents that have pages to release, oldest first, and the size of these pages. */
     Ring dirty;
     size_t releasable_bytes;
+    /* The ``spare`` of the latest ``release_extents``. */
+    size_t spare_bytes;
     /* List of the freed huge blocks, linked through their first word. */
     void **huge;
     /* Bitmap of the bins that are not empty. */
@@ -193,7 +195,7 @@ static inline size_t absorb_next(Extent *extent)
     return bytes + next->dirty_bytes;
 }
 
-/* Release ``bytes`` of the freed huge blocks. Each allocation does so for its size, so they never add to a peak. */
+/* Release ``bytes`` of the freed huge blocks. */
 static void shrink_huge(size_t bytes)
 {
     if (__atomic_load_n(&extents.huge, __ATOMIC_RELAXED) == NULL)
@@ -211,29 +213,64 @@ static void shrink_huge(size_t bytes)
     unlock_extents();
 }
 
+/* Release up to ``left`` bytes of free pages, unless only ``spare`` bytes are resident. */
+static void release_free_pages(size_t left, size_t spare)
+{
+    lock_extents();
+    while (left > 0 && extents.releasable_bytes > spare) {
+        Extent *extent = extent_at(extents.dirty.next, -(ptrdiff_t)offsetof(Extent, in_dirty));
+        size_t releasable = releasable_in(extent), bytes = Py_MIN(releasable, left);
+        uintptr_t start = first_free_page(extent) + releasable - bytes;
+        madvise((void *)start, bytes, MADV_DONTNEED);
+        extent->dirty_bytes = start - (uintptr_t)extent;
+        extents.releasable_bytes -= bytes, left -= bytes;
+        if (bytes == releasable)
+            ring_remove(&extent->in_dirty);
+    }
+    unlock_extents();
+}
+
+static void exchange_empty_slabs(size_t bytes);
+
+/* Release as much freed memory of each kind as an allocation adds, so that freed memory never adds to a peak. */
+static void exchange_for_block(size_t bytes)
+{
+    shrink_huge(bytes);
+    release_free_pages((bytes + extents.page_bytes - 1) & -extents.page_bytes, extents.spare_bytes);
+    exchange_empty_slabs(bytes);
+}
+
 static void *extent_malloc(void *context, size_t bytes)
 {
     if (bytes <= TINY_BYTES)
         return malloc(Py_MAX(bytes, 1));
-    shrink_huge(bytes);
-    if (bytes >= HUGE_BYTES)
+    if (bytes >= HUGE_BYTES) {
+        exchange_for_block(bytes);
         return malloc(bytes);
+    }
     bytes = extent_bytes_for(bytes);
+    size_t added_bytes = 0;
     lock_extents();
     Extent *extent = find_extent(bytes);
     if (extent != NULL) {
+        added_bytes = bytes - Py_MIN(bytes, extent->dirty_bytes);
         remove_free_extent(extent);
         split_extent(extent, bytes, extent->bytes, extent->dirty_bytes);
     }
     unlock_extents();
+    if (added_bytes > 0)
+        exchange_for_block(added_bytes);
     return extent != NULL ? (char *)extent + EXTENT_HEADER_BYTES : malloc(bytes);
 }
 
 /* Python has checked the product for overflow. */
 static void *extent_calloc(void *context, size_t count, size_t bytes)
 {
-    if ((bytes *= count) >= HUGE_BYTES)
-        return shrink_huge(bytes), calloc(1, bytes);
+    bytes *= count;
+    if (bytes >= HUGE_BYTES) {
+        exchange_for_block(bytes);
+        return calloc(1, bytes);
+    }
     void *block = extent_malloc(context, bytes);
     return block == NULL ? NULL : memset(block, 0, bytes);
 }
@@ -275,8 +312,10 @@ static void *extent_realloc(void *context, void *block, size_t bytes)
     if (is_extent && bytes < HUGE_BYTES && resize_extent(extent_of(block), extent_bytes_for(bytes)))
         return block;
     size_t kept = Py_MIN(bytes, is_extent ? extent_of(block)->bytes - EXTENT_HEADER_BYTES : malloc_usable_size(block));
-    if (!is_extent && bytes >= HUGE_BYTES)
-        return shrink_huge(bytes - kept), realloc(block, bytes);
+    if (!is_extent && bytes >= HUGE_BYTES) {
+        exchange_for_block(bytes - kept);
+        return realloc(block, bytes);
+    }
     void *moved = extent_malloc(context, bytes);
     if (moved != NULL && block != NULL)
         memcpy(moved, block, kept), extent_free(context, block);
@@ -286,6 +325,7 @@ static void *extent_realloc(void *context, void *block, size_t bytes)
 static void install_extents(void)
 {
     extents.installed = 1, extents.page_bytes = (size_t)sysconf(_SC_PAGESIZE);
+    extents.spare_bytes = SIZE_MAX;
     extents.dirty = (Ring){&extents.dirty, &extents.dirty};
     for (Ring *bin = extents.bins; bin < extents.bins + BINS; bin++)
         *bin = (Ring){bin, bin};
@@ -301,23 +341,6 @@ static PyObject *release_huge(PyObject *module, PyObject *unused)
     return PyBool_FromLong(extents.huge != NULL);
 }
 
-/* Release up to ``left`` bytes of free pages, unless only ``spare`` bytes are resident. */
-static void release_free_pages(size_t left, size_t spare)
-{
-    lock_extents();
-    while (left > 0 && extents.releasable_bytes > spare) {
-        Extent *extent = extent_at(extents.dirty.next, -(ptrdiff_t)offsetof(Extent, in_dirty));
-        size_t releasable = releasable_in(extent), bytes = Py_MIN(releasable, left);
-        uintptr_t start = first_free_page(extent) + releasable - bytes;
-        madvise((void *)start, bytes, MADV_DONTNEED);
-        extent->dirty_bytes = start - (uintptr_t)extent;
-        extents.releasable_bytes -= bytes, left -= bytes;
-        if (bytes == releasable)
-            ring_remove(&extent->in_dirty);
-    }
-    unlock_extents();
-}
-
 /* Release as much freed memory as a slab is about to add, which could not reuse it. ``bytes`` is in whole pages. */
 static void exchange_for_slab(size_t bytes)
 {
@@ -328,7 +351,7 @@ static void exchange_for_slab(size_t bytes)
 /* ``release_extents(spare)``: do one step of releasing free pages. Returns whether more than ``spare`` bytes remain. */
 static PyObject *release_extents(PyObject *module, PyObject *argument)
 {
-    size_t spare = PyLong_AsSize_t(argument);
+    size_t spare = extents.spare_bytes = PyLong_AsSize_t(argument);
     release_free_pages(RELEASE_STEP_BYTES, spare);
     return PyErr_Occurred() ? NULL : PyBool_FromLong(extents.releasable_bytes > spare);
 }

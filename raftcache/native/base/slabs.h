@@ -248,16 +248,27 @@ static PyObject *drain_slabs(PyObject *module, PyObject *enabled)
     Py_RETURN_NONE;
 }
 
-/* ``release_slabs(limit)``: give up to ``limit`` empty slabs to the operating system. Returns whether more remain. */
-static PyObject *release_slabs(PyObject *module, PyObject *argument)
+static void release_empty_slabs(Py_ssize_t limit)
 {
-    Py_ssize_t limit = PyLong_AsSsize_t(argument);
     for (; limit > 0 && heap.empty_slabs > SPARE_SLABS; limit--, heap.empty_slabs--) {
         Slab *slab = heap.empty;
         unlink_slab(slab);
         push_slab(&heap.released, slab);
         madvise(slab_memory(slab), SLAB_BYTES, MADV_DONTNEED);
     }
+}
+
+/* Release at least ``bytes`` of the empty slabs. Does nothing if the caller lacks the GIL. */
+static void exchange_empty_slabs(size_t bytes)
+{
+    if (PyGILState_Check())
+        release_empty_slabs((Py_ssize_t)(bytes / SLAB_BYTES + 1));
+}
+
+/* ``release_slabs(limit)``: give up to ``limit`` empty slabs to the operating system. Returns whether more remain. */
+static PyObject *release_slabs(PyObject *module, PyObject *argument)
+{
+    release_empty_slabs(PyLong_AsSsize_t(argument));
     return PyErr_Occurred() ? NULL : PyBool_FromLong(heap.empty_slabs > SPARE_SLABS);
 }
 
