@@ -16,6 +16,7 @@ from pathlib import Path
 import redis
 
 from raftcache.cli.demo import NEAR_CACHE_PREFIX
+from raftcache.config.memory import MIN_BOUND_BYTES, capacity_bytes
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, NodeProcess, cluster_status
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools.loadgen.load import parse_address
@@ -30,8 +31,7 @@ DEFAULTS = ClusterSpec(port=0, settings={"groups": None, "max_memory": "512mb"})
 NEAR_CACHE = dataclasses.replace(
     DEFAULTS, settings={**DEFAULTS.settings, "near_cache_prefixes": NEAR_CACHE_PREFIX}
 )
-VALKEY_CAPACITY = "192mb"
-"""The part of raftcache's default ``max_memory`` that holds keys and values."""
+VALKEY_CAPACITY = capacity_bytes(MIN_BOUND_BYTES)
 
 
 @dataclasses.dataclass(frozen=True)

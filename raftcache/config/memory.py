@@ -13,8 +13,11 @@ from typing import Final
 MB: Final = 1024**2
 MIN_BOUND_BYTES: Final = 512 * MB
 """The lowest ``max_memory`` that is a bound. Below it, the fixed part and the pool do not fit."""
-FIXED_BYTES: Final = 202 * MB
-"""The interpreter, connections, Lua workers, the kernel's memory and one command-line process."""
+FIXED_BYTES: Final = 233 * MB
+"""The interpreter, connections, Lua workers, the kernel's memory and one command-line process.
+
+It includes 30 MB by which large requests at several nodes at once can exceed the pool.
+"""
 SMALL_FIXED_BYTES: Final = 160 * MB
 """What a node needs beside its capacity if it has few connections and no large requests."""
 MIN_POOL_BYTES: Final = 96 * MB
@@ -74,7 +77,8 @@ def default_max_clients(max_memory: int, client_bytes: int) -> int:
 def capacity_bytes(max_memory: int, pool: int = 0, connections: int = 0) -> int:
     """Return the memory for cache entries. Parts below their defaults add none."""
     if max_memory < MIN_BOUND_BYTES:
-        return max(max_memory * 3 // 8, min(max_memory // 2, TINY_CAPACITY_BYTES))
+        share = min(max_memory * 3 // 8, capacity_bytes(MIN_BOUND_BYTES))
+        return max(share, min(max_memory // 2, TINY_CAPACITY_BYTES))
     remainder = max_memory - FIXED_BYTES - max(pool, default_pool_bytes(max_memory))
     remainder -= max(connections, default_connection_bytes(max_memory)) - MIN_CONNECTION_BYTES
     return remainder * CAPACITY_PERCENT // 100 // MB * MB

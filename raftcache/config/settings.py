@@ -48,6 +48,8 @@ PROTOCOLS: Final = ("http", "resp", "memcached")
 _LOOPBACK: Final = re.compile(r"127\.\d+\.\d+\.\d+|::1|localhost")
 REQUEST_SLACKS: Final = 10
 """A request can span an election, or dozens of round trips if it contends for several groups."""
+CAPACITY_PER_GRACE_BYTES: Final = 192 * MB
+"""The capacity for which the default ``recovery_grace`` is meant."""
 
 
 class Settings(SettingsSchema):
@@ -76,7 +78,7 @@ class Settings(SettingsSchema):
         self._derive("max_clients", clients)
         handshakes = max(clients, self.max_clients) // 2
         self._derive("max_tls_handshakes", min(handshakes, self.max_tls_handshakes))
-        scale = max(1, self.capacity_bytes // capacity_bytes(MIN_BOUND_BYTES))
+        scale = max(1, self.capacity_bytes // CAPACITY_PER_GRACE_BYTES)
         self._derive("recovery_grace", scale * self.recovery_grace)
         super().model_post_init(context)
         self._derive("lease_duration", min(MAX_LEASE_S, self.election_timeout / 2))
