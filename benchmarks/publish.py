@@ -28,7 +28,7 @@ from measuring.stats import BenchmarkError
 
 ROOT = Path(__file__).resolve().parents[1]
 OUTPUTS = (page.PAGE, page.RESULTS, page.IMAGES, page.README)
-SECTION_TIMEOUT_S = 600.0
+SECTION_TIMEOUT_S = 1200.0
 STOP_TIMEOUT_S = 20.0
 IDLE_SAMPLES = 10
 """Number of seconds to wait for the machine to become idle."""
@@ -48,7 +48,7 @@ def changes(*command: str) -> str:
 def load_results(path: Path, quick: bool) -> dict[str, Any]:
     """Return the saved results if they are for a machine of this kind, or else empty ones."""
     host = machine.describe()
-    del host["cpu"], host["timestamp"], host["load_average_before"]
+    del host["cpu"], host["kernel"], host["timestamp"], host["load_average_before"]
     if path.exists():
         saved = json.loads(path.read_text())
         if (saved["machine"], saved["quick"]) == (host, quick):
@@ -115,6 +115,7 @@ def measure_section(name: str, quick: bool) -> dict[str, Any]:
     return {
         "started": host["timestamp"],
         "cpu": host["cpu"],
+        "kernel": host["kernel"],
         "seconds": cpu.seconds,
         "dirty": dirty,
         "other_cpu": cpu.background_share,

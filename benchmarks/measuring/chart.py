@@ -17,6 +17,7 @@ TEXT_COLOR = "#1f2933"
 MUTED_COLOR = "#616e7c"
 COLORS = {
     "etcd": "#e0a34a",
+    "memcached": "#5f9e7f",
     "valkey alone": "#52606d",
     "valkey": "#a7b0ba",
     "raftcache, lease": "#7fa6ec",

@@ -32,7 +32,7 @@ README_BEGIN = "<!-- begin: written by `make bench` -->\n"
 README_END = "<!-- end: written by `make bench` -->\n"
 SECTIONS = (
     *("throughput", "latency", "delay", "full-cache", "commands", "large-values"),
-    *("queues", "near-cache", "failover", "overload", "memory", "scale-out"),
+    *("queues", "near-cache", "failover", "overload", "payload", "memory", "scale-out"),
 )
 MAX_BUSY_SHARE = 0.05
 """Maximum fraction of the CPU capacity that other processes may use during a benchmark section.
@@ -201,6 +201,15 @@ _TEXTS = {
         total of clients, its batches are also smaller. Three
         nodes share [one leader](../operate/sizing.md#cpu). Capacity is measured with
         {bytes:,}-byte values."""),
+    "payload": ("Payload per container", """*Payload* is the size of the keys and values. Each
+        server has a cgroup of {gigabytes} GB, and is filled until it evicts. Keys have 20 bytes
+        and a
+        TTL, and *mixed* values average 1.8 KB. Under steady writes, raftcache and Valkey then write
+        a snapshot and send a full copy to a replica. **memcached has neither a disk nor
+        replicas.** raftcache has no memory settings. Each peer has the highest setting, in steps of
+        {step_percent}% of the cgroup, with which no process was killed. That leaves the peers no
+        room for large requests or many connections, whereas raftcache
+        [reserves it](../operate/sizing.md#memory)."""),
     "memory": ("Bytes per key", """One replica stores {megabytes} MB of each kind of value, once.
         Keys have 16 bytes. A number without a unit counts the elements, which have 10 bytes.
         *Resident* is the growth of the process, *charged* is what counts toward the capacity, and
@@ -304,6 +313,19 @@ class Page:
                     "The clients differ, as the libraries of these systems do:",
                     _bullets(*_OVERLOAD_CLIENTS),
                 ]
+            case "payload":
+                title = "Keys and values, in % of the container's memory"
+                shares = _panels(runs, "payload_percent", {})
+                self.charts[section] = lambda path: chart.draw_bars(path, title, shares, 3)
+                peers = {
+                    workload: {name: each[name] for name in (labels.VALKEY, labels.MEMCACHED)}
+                    for workload, each in runs.items()
+                }
+                return [
+                    f"![Bar chart: {title}](../images/benchmarks/{section}.svg)",
+                    metric_table(runs, "payload_percent", "Payload in %"),
+                    metric_table(peers, "setting_percent", "`maxmemory` or `-m` in %"),
+                ]
             case "scale-out":
                 loads, held = _split(runs, labels.KEYS_HELD)
                 rates = metric_table(loads, "ops_per_s", "Throughput")
@@ -317,7 +339,7 @@ class Page:
         origins: dict[str, list[str]] = {}
         for name, section in sections.items():
             origin = f"Commit `{section['commit'][:8]}`, measured on {section['started'][:10]}"
-            origin += f" ({section['cpu']})"
+            origin += f" ({section['cpu']}, Linux {section['kernel']})"
             origins.setdefault(origin, []).append(f"`{name}`")
         other, steal = (max(x[key] for x in sections.values()) for key in ("other_cpu", "steal"))
         return [
@@ -325,8 +347,7 @@ class Page:
             _bullets(
                 *(f"{origin} with `make bench`: {', '.join(x)}" for origin, x in origins.items()),
                 "Hardware: {cores} cores, {memory_gib} GiB".format(**results["machine"]),
-                "Software: Linux {kernel}, Python {python}, ".format(**results["machine"])
-                + software,
+                f"Software: Python {results['machine']['python']}, {software}",
                 f"Highest load in a section: other processes {other:.1%}, steal time {steal:.1%}",
                 f"Raw results of every round, with more metrics: `{RESULTS}`",
             ),

@@ -1,4 +1,4 @@
-"""The newest packaged etcd and Valkey.
+"""The newest packaged etcd, Valkey and memcached.
 
 On Debian, they are unpacked from the unstable distribution with all their libraries, which needs no
 root and does not change the system. Elsewhere, they must be on ``PATH``.
@@ -19,7 +19,12 @@ from .stats import BenchmarkError
 CACHE = Path.home() / ".cache/raftcache-benchmarks"
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 SOURCE = f"deb [signed-by={KEYRING} target=Packages] http://deb.debian.org/debian unstable main\n"
-PACKAGES = {"etcd": "etcd-server", "valkey-server": "valkey-server", "valkey-cli": "valkey-tools"}
+PACKAGES = {
+    "etcd": "etcd-server",
+    "valkey-server": "valkey-server",
+    "valkey-cli": "valkey-tools",
+    "memcached": "memcached",
+}
 
 
 def program(name: str) -> str:
@@ -43,7 +48,7 @@ def run(*command: str | Path) -> str:
 
 
 def _download() -> None:
-    print(f"Downloading etcd and Valkey into {CACHE} ...", file=sys.stderr, flush=True)
+    print(f"Downloading the peers into {CACHE} ...", file=sys.stderr, flush=True)
     CACHE.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
         Path(scratch, "sources.list").write_text(SOURCE)

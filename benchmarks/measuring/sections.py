@@ -1,7 +1,7 @@
 """The measurements of ``publish.py``: one function per section, which calls a benchmark script.
 
 Each function takes ``quick``, which selects one short round. It returns the runs and the parameters
-that the page states. Together, the full runs must take less than 20 minutes on 2 cores.
+that the page states. Together, the full runs must take less than 30 minutes on 2 cores.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import failover
 import job_queues
 import memory
 import overload
+import payload
 import pytest
 import python_client
 import scale_out
@@ -77,6 +78,13 @@ def measure_memory(quick: bool) -> Measured:
     return memory.measure(SHAPES, megabytes), {"megabytes": megabytes}
 
 
+def measure_payload(quick: bool) -> Measured:
+    gigabytes = 1
+    data_sets = ["mixed"] if quick else [*payload.WORKLOADS]
+    parameters = {"gigabytes": gigabytes, "step_percent": payload.STEP_PERCENT}
+    return payload.measure(gigabytes * 2**30, data_sets), parameters
+
+
 def measure_scale_out(quick: bool) -> Measured:
     flags = "--rounds 1 --max-memory 16mb" if quick else ""
     args = scale_out.build_parser().parse_args(["--seconds=1", *flags.split()])
@@ -91,6 +99,7 @@ SECTIONS: dict[str, Callable[[bool], Measured]] = {
     "failover": measure_failover,
     "overload": measure_overload,
     "memory": measure_memory,
+    "payload": measure_payload,
     "scale-out": measure_scale_out,
 }
 
@@ -99,6 +108,8 @@ def prepare(names: list[str]) -> dict[str, str]:
     """Install what the named sections need, and return the versions of that software."""
     versions = {"etcd": version_of(program("etcd")), "Valkey": version_of(program("valkey-server"))}
     versions |= {"redis-py": version("redis"), "hiredis": version("hiredis")}
+    if "payload" in names:
+        versions["memcached"] = version_of(program("memcached"))
     if "queues" in names:
         try:
             python, (node, directory) = packages.python(), packages.node()

@@ -30,6 +30,7 @@ def results_with_failover(**changes: Any) -> dict[str, Any]:
         "commit": "0" * 40,
         "started": "2030-01-02T03:04:05+00:00",
         "cpu": "test",
+        "kernel": "6",
         "seconds": 1.0,
         "c_extension": True,
         "dirty": False,
@@ -38,7 +39,7 @@ def results_with_failover(**changes: Any) -> dict[str, Any]:
         "parameters": {"rounds": 3},
         "runs": {"Crash (SIGKILL)": {labels.RAFTCACHE: trials}},
     }
-    host = {"cores": 2, "memory_gib": 1, "kernel": "6", "python": "3"}
+    host = {"cores": 2, "memory_gib": 1, "python": "3"}
     sections = {"failover": section | changes}
     return {
         "quick": False,

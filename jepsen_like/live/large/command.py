@@ -23,8 +23,12 @@ from raftcache.common.units import format_bytes, format_size, parse_size
 from raftcache.config.memory import MIN_BOUND_BYTES
 from raftcache.runtime.process import allow_open_files
 
-RATES: Final = {"mixed": 3 * MB, "small": MB // 4}
-"""The default write rates. Below 1 GB, they shrink with the log, because start-up times do not."""
+RATES: Final = {"mixed": 3 * MB, "medium": MB, "small": MB // 4}
+
+
+def steady_rate(values: str, size: int) -> int:
+    """The default rate. Below 1 GB, it shrinks with the log, because start-up times do not."""
+    return RATES[values] * min(size, GB) // GB
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -35,12 +39,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="run each node in a cgroup of --size instead, and send large requests (needs root)",
     )
-    add("--values", nargs="+", choices=RATES, help="data sets (default: both; mixed in cgroups)")
+    add("--values", nargs="+", choices=RATES, help="(default: mixed, small; mixed in cgroups)")
     add(
         "--rate",
         type=parse_size,
-        help="keys and values written per second (default: 3mb if mixed, 256kb if small, and"
-        " proportionally less below a size of 1gb)",
+        help="keys and values written per second (default: 3mb if mixed, 1mb if medium, 256kb if"
+        " small, and proportionally less below a size of 1gb)",
     )
     add("--keys", type=int, help="number of keys (default: as many as fit)")
     add(
@@ -60,7 +64,7 @@ def command(arguments: argparse.Namespace) -> int:
     """Return 0 if all runs are valid, 1 on a violation, and otherwise 2."""
     if problem := _problem(arguments):
         return report_error("large", problem)
-    default_values = ["mixed"] if arguments.cgroup else RATES
+    default_values = ["mixed"] if arguments.cgroup else ["mixed", "small"]
     statuses = [_test(values, arguments) for values in arguments.values or default_values]
     return min(filter(None, statuses), default=0)
 
@@ -95,7 +99,7 @@ def _problem(arguments: argparse.Namespace) -> str | None:
 
 def _test(values: str, arguments: argparse.Namespace) -> int:
     size, started = arguments.size, time.time()
-    rate = arguments.rate or RATES[values] * min(size, GB) // GB
+    rate = arguments.rate or steady_rate(values, size)
     directory = Path(tempfile.mkdtemp(prefix="raftcache-large-", dir=arguments.directory.resolve()))
     steps = _steps(arguments)
     scenario = Scenario(size, values, rate, arguments.keys, arguments.missed, steps, arguments.uses)

@@ -126,6 +126,11 @@ class ContainedRun(LargeRun):
         self._failed_before = 0
         self._highest = (0, "")
 
+    @property
+    def payload_bytes(self) -> float:
+        """The size of the keys and values after the latest step."""
+        return self._stored_keys * self._values.mean_payload
+
     async def _inject(self) -> None:
         try:
             await super()._inject()
@@ -286,8 +291,7 @@ class ContainedRun(LargeRun):
         self.system.peak = Usage()
         self._highest = max(self._highest, (peak.total, self.phase))
         limit = self._scenario.size
-        payload = self._stored_keys * self._values.mean_payload
-        shares = f"{payload / limit:.1%}", f"{1 - peak.total / limit:.1%}"
+        shares = f"{self.payload_bytes / limit:.1%}", f"{1 - peak.total / limit:.1%}"
         return _ROW.format(self.phase, f"{seconds:.1f}", *shares, *(f"{x / MB:.0f}" for x in peak))
 
 

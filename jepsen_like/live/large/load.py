@@ -25,32 +25,41 @@ CONNECTIONS: Final = 4
 PIPELINE_KEYS, PIPELINE_BYTES = 1000, 400_000
 INTERVAL_S: Final = 0.05
 """Time between two pipelines of the steady load, and before a retry."""
-_SET: Final = b"*5\r\n$3\r\nSET\r\n$20\r\nitem:%015x\r\n%b"
-_VALUE_AND_TTL: Final = b"$%d\r\n%b\r\n$2\r\nEX\r\n$5\r\n86400\r\n"
+FIXED_SIZES: Final = {"small": 50, "medium": 273}
 _SCATTER: Final = 0x9E3779B97F4A7C15
 """Keys that arrive in order would flatter the ordered indexes."""
 
 
 def value_sizes(values: str) -> list[int]:
-    """Return 50 bytes for ``small``, and otherwise log-normal sizes with a mean of 1.8 KB."""
+    """Return one of ``FIXED_SIZES``, or else log-normal sizes with a mean of 1.8 KB."""
     rng = random.Random(1)
     mixed = (1 + int(rng.lognormvariate(math.log(600), 1.5)) for _ in range(16_381))
-    return [50 if values == "small" else min(size, MAX_VALUE_BYTES) for size in mixed]
+    return [FIXED_SIZES.get(values, min(size, MAX_VALUE_BYTES)) for size in mixed]
 
 
 class Values:
     """Incompressible, encoded values, which the numbered keys use in rotation."""
+
+    acknowledgment = b"+OK"
+    request = b"*5\r\n$3\r\nSET\r\n$20\r\nitem:%015x\r\n%b"
 
     def __init__(self, sizes: Sequence[int]) -> None:
         rng = random.Random(0)
         self.sizes = sizes
         self.mean_payload = KEY_BYTES + fmean(sizes)
         self.pipeline_keys = min(PIPELINE_KEYS, int(PIPELINE_BYTES / self.mean_payload))
-        self._encoded = [_VALUE_AND_TTL % (size, rng.randbytes(size)) for size in sizes]
+        self._encoded = [self.encode(rng.randbytes(size)) for size in sizes]
+
+    @staticmethod
+    def encode(value: bytes) -> bytes:
+        """Return the part of ``request`` after the key, with a TTL."""
+        return b"$%d\r\n%b\r\n$2\r\nEX\r\n$5\r\n86400\r\n" % (len(value), value)
 
     def pipeline(self, keys: Sequence[int]) -> bytes:
-        encoded, count = self._encoded, len(self._encoded)
-        return b"".join([_SET % (key * _SCATTER % 2**60, encoded[key % count]) for key in keys])
+        request = self.request
+        encoded = self._encoded
+        count = len(encoded)
+        return b"".join([request % (key * _SCATTER % 2**60, encoded[key % count]) for key in keys])
 
 
 class _LineParser:
@@ -132,6 +141,7 @@ class Load:
         except (Rejected, OutcomeUnknown) as error:
             self.errors[type(error).__name__] += len(keys)
             return keys
-        failed = [(key, reply) for key, reply in zip(keys, replies, strict=True) if reply != b"+OK"]
+        pairs = zip(keys, replies, strict=True)
+        failed = [(key, reply) for key, reply in pairs if reply != values.acknowledgment]
         self.errors.update(reply[1:].decode() for _, reply in failed)
         return [key for key, _ in failed]
