@@ -86,6 +86,8 @@ class ClientMemory:
         self.evict_slow_clients: Callable[[], None] = lambda: None
         self.has_unsent_replies: Callable[[], bool] = lambda: False
         """Callback that returns whether replies to other nodes are waiting to be sent."""
+        self.is_encoding = False
+        """Whether a large response has its turn to be encoded, after which it frees its values."""
         self._copies: dict[int, tuple[bytes, float]] = {}
         """Each copy and the time at which it was first counted, by ``id(value)``."""
         self._copied_bytes = 0
@@ -215,7 +217,7 @@ class ClientMemory:
     @property
     def _draining(self) -> bool:
         """Whether replies are still being sent, so that waiting is likely to free memory."""
-        return self.has_slow_clients() or self.has_unsent_replies()
+        return self.is_encoding or self.has_slow_clients() or self.has_unsent_replies()
 
     def on_timer(self) -> None:
         """Resume the batches that wait for memory."""
@@ -229,7 +231,7 @@ class ClientMemory:
             self._favored = None
         while self._available_bytes() > 0 and self._waiting:
             self._resume(self._waiting.popitem(last=False)[1])
-        if not self._waiting:
+        if not self._waiting or self.is_encoding:
             return
         if now - self._progress_at >= STALL_S:
             self.evict_slow_clients()

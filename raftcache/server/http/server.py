@@ -41,7 +41,8 @@ class HttpServer(Server[HttpConnection]):
         self.service, self.limits = context.service, context.limits
         self.counters = counters
         self.encode_lock = FifoLock()
-        """Bounds the memory of responses being encoded, which no client is charged for."""
+        self.large_encode_lock = FifoLock()
+        """Both bound the memory of the responses being encoded (see ``encoding``)."""
         self.deletions = 0
         """Number of prefix deletions in progress."""
         self.idle_handlers = 0

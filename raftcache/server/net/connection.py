@@ -126,6 +126,8 @@ class ClientConnection(Client):
         self._message_bytes = 0
         self.memory_bytes = 0
         """The memory use last reported to ``ClientMemoryBudget``."""
+        self.unencoded_bytes = 0
+        """The size of the values of a complete reply that waits to be encoded."""
         self._reply_bytes = 0
         """The size of the unwritten replies that was last reported."""
         self._uncounted = 0
@@ -651,6 +653,8 @@ class ClientConnection(Client):
         self._uncounted = size = 0
         writer = self._writer
         reply_bytes = writer.queued_bytes + (0 if writer.writable else self.unsent)
+        if self.transport is not None:
+            reply_bytes += self.unencoded_bytes
         if reply_bytes != self._reply_bytes:
             self._reply_bytes = reply_bytes
             self._memory.update_replies(self, reply_bytes)

@@ -41,6 +41,7 @@ import structlog
 
 from raftcache.cluster.routing.client_memory import STALL_S, ClientMemory
 from raftcache.cluster.routing.large_writes import LARGE_BYTES
+from raftcache.config.memory import MIN_POOL_BYTES
 from raftcache.server.acl.failures import network_of
 from raftcache.server.net.request_queue import PROGRESS_BYTES, RequestQueue
 
@@ -107,7 +108,7 @@ class _Rank(NamedTuple):
 class ClientMemoryBudget:
     """Enforces ``max_memory_clients`` by pausing or disconnecting clients."""
 
-    def __init__(self, max_bytes: int = 128 * 1024 * 1024) -> None:
+    def __init__(self, max_bytes: int = MIN_POOL_BYTES) -> None:
         self.max_bytes = max_bytes
         self._connection_bytes = 0
         self._shared: ClientMemory | None = None
@@ -175,20 +176,23 @@ class ClientMemoryBudget:
         """Disconnect the largest stalled clients until slow ones use under half the budget."""
         for client in [*self._slow]:
             client.account_unread()
+        self._evict_stalled_readers()
+
+    def _evict_stalled_readers(self) -> None:
         total = sum(client.memory_bytes for client in self._slow)
         stalled = sorted(
             filter(self._is_stalled, self._slow), key=lambda client: client.memory_bytes
         )
         while stalled and total >= self.max_bytes // 2:
             total -= stalled[-1].memory_bytes
-            self._evict(stalled.pop())
+            self.evict(stalled.pop())
 
     def _is_stalled(self, client: ClientConnection) -> bool:
         since, unsent = self._slow[client]
         elapsed_s = client.now() - since
         return elapsed_s >= STALL_S and unsent - client.unsent < MIN_READ_BYTES_PER_S * elapsed_s
 
-    def _evict(self, client: ClientConnection) -> None:
+    def evict(self, client: ClientConnection) -> None:
         self.evicted += 1
         client.evict()
         self.update(client, 0)
@@ -201,7 +205,7 @@ class ClientMemoryBudget:
         self._update_queue(client)
         self.update_rank(client)
         while self._connection_bytes > self._limit:
-            self._evict(self._ranking[0].client)
+            self.evict(self._ranking[0].client)
         self.tight = self._connection_bytes > self.max_bytes // WINDOW_DIVISOR
         self._large.set_window(self.max_bytes // WINDOW_DIVISOR if self.tight else math.inf)
         is_filling = self._connection_bytes > self.max_bytes // CROWDED_DIVISOR
@@ -288,7 +292,7 @@ class ClientMemoryBudget:
         total = sum(client.memory_bytes for client in holders)
         while total > self.max_bytes // 2:
             total -= holders[-1].memory_bytes
-            self._evict(holders.pop())
+            self.evict(holders.pop())
 
     # -- replies
 
@@ -300,6 +304,15 @@ class ClientMemoryBudget:
     def pipeline_reads(self, in_flight: int) -> int:
         """Return how many reads a pipeline may start while ``in_flight`` others have no reply."""
         return max(MIN_PIPELINE_READS, (self.read_capacity - in_flight) // PIPELINE_DIVISOR)
+
+    def has_space_for_output(self, size: int) -> bool:
+        """Return whether ``size`` bytes fit beside the output that clients are still reading.
+
+        Stalled clients delay nothing. They are disconnected if they hold half of the budget.
+        """
+        self._evict_stalled_readers()
+        unsent = sum(client.unsent for client in self._slow if not self._is_stalled(client))
+        return unsent <= max(self.max_bytes // 2 - size, self.max_bytes // WINDOW_DIVISOR)
 
     def update_replies(self, client: ClientConnection, size: int) -> None:
         """Record the size of the replies that ``client`` has yet to receive."""

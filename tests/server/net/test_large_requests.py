@@ -191,6 +191,37 @@ def test_pipeline_that_cannot_resume_may_use_most_of_the_pool(server: ServedNode
         assert (b"max_memory_clients" in client.data) != fits
 
 
+def post(path: bytes, body: bytes) -> bytes:
+    head = b"POST %b HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n" % path
+    return head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+
+
+JSON_READS: Final = {
+    "batch": post(b"/v1/batch", b'[{"op": "get", "key": "k"}]'),
+    "commands": post(b"/v1/commands", b'["GET", "k"]'),
+    "listing": b"GET /v1/keys?values=true HTTP/1.1\r\nHost: a\r\n\r\n",
+}
+
+
+@pytest.mark.parametrize("endpoint", JSON_READS)
+def test_large_json_responses_wait_until_earlier_ones_are_read(
+    server: ServedNode, endpoint: str
+) -> None:
+    server.connect(RESP_PORT, WRITE[RESP_PORT](VALUE[:900_000]))
+    small, *clients = [server.connect(HTTP_PORT) for _ in range(11)]
+    for client in clients:
+        client.reads = False
+        client.send(JSON_READS[endpoint])
+    small.send(post(b"/v1/commands", b'["EXISTS", "k"]'))
+    assert small.data.endswith(b'{"result":1}')
+    for _ in range(100):
+        server.wait(0.05)
+        assert sum(client.get_write_buffer_size() for client in clients) <= POOL * 3 // 4
+        for client in clients:
+            client.catch_up()
+    assert all(len(client.data) > len(VALUE) and not client.closed for client in clients)
+
+
 def test_own_http_timeout_during_the_wait_names_the_limit(server: ServedNode) -> None:
     for _ in range(9):
         start(server, RESP_PORT, WRITE[RESP_PORT](VALUE))

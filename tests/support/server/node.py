@@ -141,6 +141,13 @@ class NodeConnection(Transport):
                 self._loop.call_soon(self._connection.pause_writing)
             self._unread += len(data)
 
+    def catch_up(self) -> None:
+        """Read what the node has written so far."""
+        was_full = self._unread > HIGH_WATER_BYTES
+        self._unread = 0
+        if was_full and not self.closed:
+            self._server.run_in_node(self._connection.resume_writing)
+
     def get_write_buffer_size(self) -> int:
         return self._unread
 

@@ -8,6 +8,7 @@ converted to JSON. The formats follow the Upstash REST API
 from __future__ import annotations
 
 from collections.abc import Iterator
+from io import BytesIO
 from typing import Annotated, Any, Final, cast
 
 import msgspec
@@ -26,6 +27,7 @@ from raftcache.server.http.api.batch import (
     grows_in_json,
 )
 from raftcache.server.http.api.operations import Base64
+from raftcache.server.http.encoding import encoding_turn
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
@@ -183,26 +185,25 @@ async def commands(request: web.Request, query: TimeoutQuery) -> web.Response:
     )
     connection_of(request).on_disconnect = client.half_close
     extension_s = handler.extension_s if query.timeout is None else 0.0
-    replies = await client.execute(data, handler.received_at + extension_s, timeout_s)
+    await client.execute(data, handler.received_at + extension_s, timeout_s)
     connection_of(request).on_disconnect = None
-    connection_of(request).charge(len(replies))
-    reader = ReplyConverter(replies)
-    if atomic:
-        await _open_transaction(reader, count, tick)
-    elif not is_list:
-        reader.raise_if_error(is_script=client.session.has_applied_script)
-    async with server.encode_lock:
-        chunks = [b'{"results":[' if is_list else b""]
+    async with encoding_turn(request):
+        reader = ReplyConverter(client.take_replies())
+        if atomic:
+            await _open_transaction(reader, count, tick)
+        elif not is_list:
+            reader.raise_if_error(is_script=client.session.has_applied_script)
+        body = BytesIO()
+        body.write(b'{"results":[' if is_list else b"")
         for index in range(count):
-            chunks.append(b"," * (index > 0))
+            body.write(b"," * (index > 0))
             for chunk in reader.convert_next():
-                chunks.append(chunk)
+                body.write(chunk)
                 if tick.exhausted:
                     await tick.pause()
+        body.write(b"]}" if is_list else b"")
         handler.reports_timeout = reader.found_timeout
-        return web.Response(
-            headers=JSON_HEADERS, body=b"".join([*chunks, b"]}" if is_list else b""])
-        )
+        return web.Response(headers=JSON_HEADERS, body=body.getvalue())
 
 
 def _parse(body: bytes) -> _RawRequest | Raw:

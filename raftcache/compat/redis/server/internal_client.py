@@ -6,12 +6,14 @@ It uses the regular RESP connection, so commands behave identically over HTTP an
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import Any, Final
 
 from raftcache.compat.redis.commands.spec import TABLE
 from raftcache.compat.redis.server.connection import ReplyAllowance
 from raftcache.compat.redis.server.server import RespServer
-from raftcache.server.net.connection import ClientConnection
+from raftcache.server.http.transport.connection import HttpConnection
+from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 
 _EXCLUDED_GROUPS: Final = frozenset(("connection", "server", "cluster", "transactions", "pubsub"))
 _QUIT: Final = b"*1\r\n$4\r\nQUIT\r\n"
@@ -26,13 +28,12 @@ def is_supported(name: bytes) -> bool:
 class InternalClient(asyncio.Transport):
     """A RESP3 connection without a socket, with the user and address of the HTTP ``client``."""
 
-    def __init__(self, server: RespServer, client: ClientConnection) -> None:
+    def __init__(self, server: RespServer, client: HttpConnection) -> None:
         address = client.transport and client.transport.get_extra_info("peername")
         super().__init__({"peername": address, "front_end": client.front_end})
         self._allowance = ReplyAllowance(server.context.limits.max_response_bytes + 1024 * 1024)
         self._client = client
         self._replies: list[bytes] = []
-        self._memory = server.context.service.client_memory
         self._closed = asyncio.get_running_loop().create_future()
         self._connection = connection = server.connection()
         connection.allowance = self._allowance
@@ -42,8 +43,8 @@ class InternalClient(asyncio.Transport):
         self.session = connection.session
         self.session.resp3 = True
 
-    async def execute(self, requests: list[bytes], received_at: float, timeout_s: float) -> bytes:
-        """Run ``requests`` and ``QUIT``. The replies are incomplete after an early disconnect."""
+    async def execute(self, requests: list[bytes], received_at: float, timeout_s: float) -> None:
+        """Run ``requests`` and ``QUIT``."""
         self.session.timeout_s, server = timeout_s, self._connection.server
         try:
             self._connection.arrival.record(received_at)
@@ -56,7 +57,11 @@ class InternalClient(asyncio.Transport):
             await asyncio.shield(self._closed)
         finally:
             self.close()
-        replies, self._replies = self._replies, []
+
+    def take_replies(self) -> bytes:
+        """Return a copy of the replies, which are incomplete after an early disconnect."""
+        replies = self._replies
+        self._replies = []
         return b"".join(replies)
 
     def half_close(self) -> None:
@@ -67,9 +72,16 @@ class InternalClient(asyncio.Transport):
     # -- asyncio.Transport
 
     def write(self, data: Any) -> None:
-        self._allowance.remaining -= len(data)
-        self._replies.append(bytes(data))
-        self._memory.track(self._replies[-1:])
+        self.writelines([data])
+
+    def writelines(self, list_of_data: Iterable[Any]) -> None:
+        """Charge for the copies. A large chunk beside others is a value, and is not copied."""
+        chunks = [*map(bytes, list_of_data)]
+        size = sum(map(len, chunks))
+        values = [chunk for chunk in chunks[1:] if len(chunk) > ZERO_COPY_BYTES]
+        self._allowance.remaining -= size
+        self._replies += chunks
+        self._client.retain(size, shared_bytes=sum(map(len, values)))
 
     def close(self) -> None:
         if not self._closed.done():

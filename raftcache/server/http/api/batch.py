@@ -7,6 +7,7 @@ input and once on output.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Sequence
+from io import BytesIO
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -37,6 +38,7 @@ from raftcache.server.http.api.operations import (
     make_idempotent,
     parse,
 )
+from raftcache.server.http.encoding import encoding_turn, retain_results
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
@@ -242,10 +244,12 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
         raise disconnect_problem(DisconnectReason.TOO_MANY_CLIENTS)
     if atomic and ops:
         results = await service.batch(context_of(request, query), ops, atomic=True)
+        retain_results(request, results)
     else:
         async for chunk in _chunks(len(ops), service.tick, step):
             # A chunk reaches all of its groups even after a disconnect. A reset ends this loop.
             chunk_results = await service.batch(context_of(request, query).shielded(), ops[chunk])
+            retain_results(request, chunk_results)
             results += chunk_results
             if session is not None and any(each.status in _RETRYABLE for each in chunk_results):
                 # The client will retry the whole batch; stop here to preserve the order.
@@ -255,15 +259,18 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     # An atomic batch that writes has already checked the response size before committing.
     committed = atomic and any(issubclass(each, Write) for each in kinds)
     returned = results if committed else trim_results(results, limits.max_response_bytes)
-    async with server.encode_lock:  # a response is charged to the client only once it is written
-        encoded = [b'{"results":[']
+    async with encoding_turn(request):
+        encoded = BytesIO()
+        encoded.write(b'{"results":[')
+        separator = b""
         async for chunk in _chunks(len(returned), service.tick):
             for each in _render(kinds[chunk], returned[chunk], query.encoding == "base64"):
-                encoded += _encode(each), b","
+                encoded.writelines((separator, _encode(each)))
+                separator = b","
                 if service.tick.exhausted:
                     await service.tick.pause()
-        encoded[-1] = b"]}" if returned else b'{"results":[]}'
-        return web.Response(headers=JSON_HEADERS, body=b"".join(encoded))
+        encoded.write(b"]}")
+        return web.Response(headers=JSON_HEADERS, body=encoded.getvalue())
 
 
 def _renews_lock(op: Item) -> bool:

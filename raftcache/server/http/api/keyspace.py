@@ -32,6 +32,7 @@ from raftcache.cluster.service import results_from_arcs
 from raftcache.server.acl import WRITE, RequiredPermissions
 from raftcache.server.http.api.batch import BatchQuery, text_or_binary
 from raftcache.server.http.api.operations import Base64
+from raftcache.server.http.encoding import encoding_turn, retain_results
 from raftcache.server.http.endpoint import CACHE_CONTROL, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.problems import (
     OPERATION_PROBLEMS,
@@ -229,8 +230,8 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
             keys += await reader.read(taken) if query.has_entries else taken
         more = bool(found or reader.is_full or (keys and merged.prefixes and merged.is_slow))
     cursor = urlsafe_b64encode(keys[-1] + b"\0").decode().rstrip("=") if more else None
-    # A response is charged to the client only once it is written.
-    async with server_of(request).encode_lock:
+    retain_results(request, reader.results)
+    async with encoding_turn(request):
         if service.tick.exhausted:
             await service.tick.pause()
         listing = _page(keys, cursor)

@@ -77,6 +77,8 @@ class HttpConnection(ClientConnection):
         """The client's address, saved when the connection is lost."""
         self._close_after_request = self._has_responded = False
         self._charged_bytes = 0
+        self.retained_bytes = 0
+        """The size of the values that the current response will contain."""
 
     # -- authentication
 
@@ -167,6 +169,14 @@ class HttpConnection(ClientConnection):
             self._charged_bytes += size
             if self._charged_bytes >= ACCOUNTING_BYTES or self.memory_bytes:
                 self.account_memory()
+
+    def retain(self, size: int, shared_bytes: int) -> None:
+        """Add to ``retained_bytes``, and charge for all but ``shared_bytes``.
+
+        Those are values that the cache shares, or copies that ``ClientMemory`` has admitted.
+        """
+        self.retained_bytes += size
+        self.charge(size - shared_bytes)
 
     def discard_input(self) -> None:
         handler, self._handler, self._input = self._handler, None, bytearray()
@@ -321,7 +331,8 @@ class HttpConnection(ClientConnection):
         """Queue the unsent ``output`` of the current response, and start the next request."""
         handler = self._handler
         assert handler is not None
-        self._charged_bytes, self._has_responded = 0, True
+        self._charged_bytes = self.retained_bytes = self.unencoded_bytes = 0
+        self._has_responded = True
         # A stream may have begun before the node started to drain.
         self._close_after_request |= not keep_alive or self.server.draining
         if status not in _TIMEOUT_STATUSES and not self._timed_out(handler):
