@@ -47,7 +47,7 @@ class ResidentMemory:
         capacity = self._node.budgets.capacity(settings.node)
         needed = resident_bound(capacity, settings.max_memory_clients, settings.connection_bytes)
         bound = max(settings.max_memory, needed)
-        return resident_bytes() or 0, bound
+        return resident_bytes() or 0, min(bound, settings.cgroup_limit or bound)
 
 
 async def _wait_for_dns(settings: Settings, runtime: Runtime, stop: asyncio.Event) -> None:

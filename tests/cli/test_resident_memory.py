@@ -22,3 +22,8 @@ def test_resident_bound_follows_maxmemory() -> None:
 def test_resident_bound_exceeds_a_small_max_memory() -> None:
     node = Stage(durable=False, groups=1, max_memory=240 * MB).node("n1")
     assert process.ResidentMemory(node.settings, node).measure()[1] == 429 * MB
+
+
+def test_resident_bound_stays_within_a_small_container() -> None:
+    node = Stage(durable=False, groups=1, max_memory=240 * MB, cgroup_limit=256 * MB).node("n1")
+    assert process.ResidentMemory(node.settings, node).measure()[1] == 256 * MB

@@ -39,7 +39,7 @@ class ContainerGuard:
         self._capacity = settings.max_capacity_bytes
         # A healthy node can exceed its capacity by the reserve, while it replaces a replica.
         excess = reserve_bytes(self._capacity) + settings.max_memory_clients // 2
-        self._max_data_bytes = self._capacity + excess
+        self._max_data_bytes = self._capacity + min(excess, self._limit // 8)
         self._restorers: WeakSet[SnapshotRestorer] = WeakSet()
 
     def new_restorer(self, table_type: type[AnyTable]) -> SnapshotRestorer:
