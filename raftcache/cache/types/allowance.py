@@ -76,6 +76,10 @@ class Claim:
 
     def release(self) -> None:
         self._measure = None
+        self.on_rollback()
+
+    def on_rollback(self) -> None:
+        """Count no memory until the next check."""
         self._allowance.held.pop(self, None)
 
     def check(self) -> None:
@@ -115,7 +119,7 @@ class Claim:
             raise self._exceed(f"max_memory_clients ({limit} bytes for all commands on the node)")
 
     def _yield(self) -> TrialExpiredError:
-        self._allowance.held.pop(self, None)
+        self.on_rollback()
         self.has_yielded = True
         return TrialExpiredError(b"")
 

@@ -98,7 +98,8 @@ class CrossGroupEvaluator:
             finish: Receives the results of at least one operation. Their key versions are 0. The
                 remaining operations were not applied. If the first of several operations writes a
                 near-cacheable key, its result is ``LOCKED`` and it must be evaluated alone. If it
-                is slow, its result is ``POSTPONED``, and if a group is busy, ``DECLINED``.
+                is slow, or any first operation yields its memory, its result is ``POSTPONED``.
+                If a group is busy, it is ``DECLINED``.
             on_end: Called after ``finish``, once the groups have released their locks or have
                 failed to confirm that.
             forwarded: Must be attached to every ``Prepare`` that has effects.

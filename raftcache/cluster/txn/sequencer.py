@@ -491,7 +491,7 @@ class Sequencer:
             if results[0] == DECLINED:
                 renew(0.0)
                 results = ()
-            elif results[0] == POSTPONED:  # it is slow, and so may be those of the other pipelines
+            elif results[0] == POSTPONED:  # it is slow or has yielded, and so may the others
                 for pipeline in commit.pipelines:
                     pipeline.members[0].may_wait = True
                 results = ()

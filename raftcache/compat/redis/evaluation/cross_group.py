@@ -41,7 +41,7 @@ from raftcache.cache.ops import (
     Result,
     Status,
 )
-from raftcache.cache.types.allowance import Claim
+from raftcache.cache.types.allowance import TRIAL_S, Claim
 from raftcache.cluster import packing
 from raftcache.cluster.batches import DECLINED, FinishCallback, size_of
 from raftcache.cluster.replica.replica import Replica
@@ -191,6 +191,8 @@ class _Evaluation:
                 self._read_locked(reader)
             results = self._attempt(reader)
             if results is not None:
+                if self.claim.has_yielded and results[0] is POSTPONED:
+                    self._wait_for_memory()
                 return results
             mark("cross-group command retried after a conflict")
             self._unlock()
@@ -199,6 +201,12 @@ class _Evaluation:
                 sleep(self._runtime, coordinator.LOCK_RETRY_DELAY_S)
             locking = True
         return [_UNAVAILABLE]
+
+    def _wait_for_memory(self) -> None:
+        """Delay the next attempt, which would take CPU time from the larger evaluation."""
+        self._unlock()
+        self._extend(0.0)
+        sleep(self._runtime, TRIAL_S)
 
     def _unpack(self, op: Packed) -> Atomic:
         """Decode a large transaction, and add its keys to ``_keys``."""

@@ -727,8 +727,8 @@ class CommandEvaluator(Evaluator):
     def _evaluate_prepare(self, overlay: Overlay, op: Prepare) -> Prepare:
         """Return the evaluated ``Prepare`` to log.
 
-        A failure is logged too, as a no vote, because the group may already have voted. A slow
-        transaction is left to the sequencer, where it has one deadline and blocks no group.
+        A failure is logged too, as a no vote, because the group may already have voted. One that is
+        slow or yields is left to the sequencer, where it has one deadline and blocks no group.
         """
         now_ms = overlay.cache.time_ms
         try:

@@ -192,6 +192,7 @@ class ScriptCommands:
     def restart(self) -> None:
         """Roll back the effects of all of the script's commands before the script runs again."""
         self._overlay.roll_back(self._savepoint)
+        self._overlay.claim.on_rollback()
         self._reset()
 
     def result(self, reply: bytes) -> Result:

@@ -187,7 +187,7 @@ async def test_slow_scripts_do_not_starve_writes(served: Served) -> None:
         finished.append("quick")
 
     await asyncio.gather(*map(endless, range(10)), write_keys())
-    assert finished.index("quick") < 6
+    assert finished.index("quick") <= 3 * 2  # the running script, and one that is promoted
 
 
 async def test_internal_error_in_script_does_not_affect_next(
