@@ -16,7 +16,7 @@ MIN_BOUND_BYTES: Final = 512 * MB
 FIXED_BYTES: Final = 233 * MB
 """The interpreter, connections, Lua workers, the kernel's memory and one command-line process.
 
-It includes 30 MB by which large requests at several nodes at once can exceed the pool.
+It includes about 30 MB by which large requests at several nodes at once can exceed the pool.
 """
 SMALL_FIXED_BYTES: Final = 160 * MB
 """What a node needs beside its capacity if it has few connections and no large requests."""

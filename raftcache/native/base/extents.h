@@ -232,7 +232,7 @@ static void release_free_pages(size_t left, size_t spare)
 
 static void exchange_empty_slabs(size_t bytes);
 
-/* Release as much freed memory of each kind as an allocation adds, so that freed memory never adds to a peak. */
+/* Release as much freed memory of each kind as an allocation adds, so that it hardly adds to a peak. */
 static void exchange_for_block(size_t bytes)
 {
     shrink_huge(bytes);
