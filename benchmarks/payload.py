@@ -4,8 +4,8 @@
 
 Each server has its own cgroup, and is filled until it evicts. Under the steady writes of the
 harness's large test, raftcache and Valkey then write a snapshot and send a full copy to a replica.
-raftcache has no memory settings. A peer gets the highest setting with which no process is killed.
-Requires Linux and root.
+raftcache has no memory settings. A peer gets the highest setting with which it is neither killed
+nor stalled. Requires Linux and root.
 """
 
 from __future__ import annotations
@@ -44,12 +44,10 @@ from raftcache.testing.ports import HOST, free_ports
 
 WORKLOADS = {"small": "50-byte values", "medium": "273-byte values", "mixed": "Mixed values"}
 STEP_PERCENT = 2
-"""A peer's setting is lowered by this share of the limit after each kill."""
-TRIAL_TIMEOUT_S = 300.0
-
-
-class KilledError(Exception):
-    """The kernel has killed a process of the peer."""
+"""The resolution of a peer's setting, as a share of the limit."""
+STALL_S = 5.0
+"""Just below its limit, a server can spend all its time reading its own code from disk."""
+TRIAL_TIMEOUT_S = 90.0
 
 
 class MemcachedValues(Values):
@@ -103,9 +101,9 @@ class Peer(ExitStack):
         wait_for(name, lambda: socket.create_connection((HOST, port)).close() is None)
         return port
 
-    def check(self) -> None:
-        if any(cgroup.kills for cgroup in self.cgroups):
-            raise KilledError
+    @property
+    def was_killed(self) -> bool:
+        return any(cgroup.kills for cgroup in self.cgroups)
 
 
 class Valkey(Peer):
@@ -120,7 +118,7 @@ class Valkey(Peer):
             --repl-diskless-sync-delay 0"""
         port = self.spawn("valkey-server", options)
         self.port = self.port or port
-        return self.enter_context(redis.Redis(HOST, port, retry=None))
+        return self.enter_context(redis.Redis(HOST, port, socket_timeout=STALL_S, retry=None))
 
     def evictions(self) -> int:
         return self._primary.info()["evicted_keys"]
@@ -148,7 +146,7 @@ class Memcached(Peer):
         self.port = self.spawn("memcached", f"{options} --memory-limit {self.setting // MB}")
 
     def _statistic(self, name: str) -> int:
-        with socket.create_connection((HOST, self.port)) as connection:
+        with socket.create_connection((HOST, self.port), STALL_S) as connection:
             connection.sendall(b"stats\r\nquit\r\n")
             words = connection.makefile().read().split()
         if name not in words:
@@ -168,9 +166,8 @@ async def _until(condition: Callable[[], bool]) -> None:
         await asyncio.sleep(POLL_S)
 
 
-async def _exercise(peer: Peer, values: Values, rate: int) -> float:
+async def _exercise(peer: Peer, load: Load, values: Values, rate: int) -> float:
     """Return the payload in bytes."""
-    load = Load("peer", lambda *_: (HOST, peer.port))
     keys = itertools.count()
     while not peer.evictions():
         await load.write(itertools.islice(keys, 32 * values.pipeline_keys), values)
@@ -184,24 +181,39 @@ async def _exercise(peer: Peer, values: Values, rate: int) -> float:
 
 
 async def _trial(peer: Peer, values: Values, rate: int) -> float:
-    """Return the payload in bytes, or raise ``KilledError``."""
-    work = asyncio.create_task(_exercise(peer, values, rate))
-    async with asyncio.timeout(TRIAL_TIMEOUT_S):
-        while not work.done():
-            await asyncio.wait([work], timeout=POLL_S)
-            peer.check()
-    return work.result()
+    """Return the payload in bytes, or 0 if the peer does not survive."""
+    load = Load("peer", lambda *_: (HOST, peer.port))
+    work = asyncio.create_task(_exercise(peer, load, values, rate))
+    with contextlib.suppress(OSError, redis.ConnectionError, redis.TimeoutError):
+        async with asyncio.timeout(TRIAL_TIMEOUT_S):
+            while not (work.done() or peer.was_killed or load.outage_s > STALL_S):
+                await asyncio.wait([work], timeout=POLL_S)
+        if work.done():
+            payload_bytes = work.result()
+            return 0.0 if peer.was_killed else payload_bytes
+    return 0.0
 
 
 def measure_peer(peer_type: type[Peer], size: int, data_set: str) -> RunResult:
+    """Bisect the setting. The highest one is tried first, because it suits memcached."""
     values = peer_type.values_type(value_sizes(data_set))
-    for percent in range(100 - STEP_PERCENT, 0, -STEP_PERCENT):
-        print(f"    {peer_type.__name__} at {percent}%", file=sys.stderr, flush=True)
-        with peer_type(size, size * percent // 100) as peer, contextlib.suppress(KilledError):
+    candidates = range(50, 100, STEP_PERCENT)
+    index = len(candidates) - 1
+    best = None
+    while candidates:
+        percent = candidates[index]
+        with peer_type(size, size * percent // 100) as peer:
             peer.start()
             payload_bytes = uvloop.run(_trial(peer, values, steady_rate(data_set, size)))
-            return {"payload_percent": 100 * payload_bytes / size, "setting_percent": percent}
-    raise BenchmarkError("killed with every setting")
+        verdict = "survived" if payload_bytes else "failed"
+        print(f"    {peer_type.__name__} at {percent}%: {verdict}", file=sys.stderr, flush=True)
+        if payload_bytes:
+            best = {"payload_percent": 100 * payload_bytes / size, "setting_percent": percent}
+        candidates = candidates[index + 1 :] if payload_bytes else candidates[:index]
+        index = len(candidates) // 2
+    if best is None:
+        raise BenchmarkError("no setting survived")
+    return best
 
 
 def measure_raftcache(size: int, data_set: str) -> RunResult:

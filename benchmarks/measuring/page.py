@@ -207,9 +207,9 @@ _TEXTS = {
         TTL, and *mixed* values average 1.8 KB. Under steady writes, raftcache and Valkey then write
         a snapshot and send a full copy to a replica. **memcached has neither a disk nor
         replicas.** raftcache has no memory settings. Each peer has the highest setting, in steps of
-        {step_percent}% of the cgroup, with which no process was killed. That leaves the peers no
-        room for large requests or many connections, whereas raftcache
-        [reserves it](../operate/sizing.md#memory)."""),
+        {step_percent}% of the cgroup, with which it was neither killed nor stalled.
+        That leaves the peers no room for large requests or many connections, whereas
+        raftcache [reserves it](../operate/sizing.md#memory)."""),
     "memory": ("Bytes per key", """One replica stores {megabytes} MB of each kind of value, once.
         Keys have 16 bytes. A number without a unit counts the elements, which have 10 bytes.
         *Resident* is the growth of the process, *charged* is what counts toward the capacity, and
