@@ -652,9 +652,10 @@ class ClientConnection(Client):
         """Report the connection's memory use to ``ClientMemoryBudget``."""
         self._uncounted = size = 0
         writer = self._writer
-        reply_bytes = writer.queued_bytes + (0 if writer.writable else self.unsent)
+        reply_bytes = 0
         if self.transport is not None:
-            reply_bytes += self.unencoded_bytes
+            reply_bytes = self.unencoded_bytes + writer.queued_bytes
+            reply_bytes += 0 if writer.writable else self.unsent
         if reply_bytes != self._reply_bytes:
             self._reply_bytes = reply_bytes
             self._memory.update_replies(self, reply_bytes)
