@@ -20,7 +20,8 @@ LAYERS = ["base", "storage", "batches", "shortcuts", "compat", "dispatch.h", "mo
 def declared_names(source: str) -> Iterator[str]:
     """Yield the names at file scope, whose declarations clang-format starts in the first column."""
     for declaration in re.findall(r"^(?:[a-zA-Z]|\} )[^(={;]*.", source, re.MULTILINE):
-        yield from re.findall(r"(\w+)(?:[,;(\[]| =)", declaration)
+        names = re.findall(r"(\w+)(?:[,;(\[]| =)", declaration)
+        yield from (name for name in names if name != "__attribute__")
 
 
 def compiler_errors(files: list[Path]) -> str:

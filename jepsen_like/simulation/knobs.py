@@ -76,7 +76,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "compat.redis.pubsub.channels": {"WINDOW_BYTES": 1},
     "cluster.routing.client_memory": {"LARGE_BATCH_BYTES": 200, "MIN_WAITING_BYTES": 100},
     "cluster.routing.large_writes": {
-        "LARGE_BYTES": 20,
+        "LARGE_BYTES": 200,  # they take turns, so small writes would overload the cluster
         "POOL_DIVISOR": 2**30,
         "UNRESERVED_BYTES": 0,
     },

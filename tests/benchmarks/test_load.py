@@ -10,6 +10,8 @@ import pytest
 from benchmarks.measuring.load import NUMBER, generate, read, write
 from benchmarks.measuring.stats import BenchmarkError
 from benchmarks.measuring.systems import DEFAULTS, start_etcd
+from raftcache.common.units import parse_size
+from raftcache.config.memory import MIN_BOUND_BYTES
 from raftcache.testing.local_cluster import LocalCluster
 from raftcache.tools.loadgen.load import parse_address
 from tests.support.programs import program, require_openssl_headers
@@ -30,7 +32,9 @@ def check_generator(protocol: str, port: int) -> None:
 @pytest.mark.integration
 def test_generator_counts_misses_on_a_cluster_without_overrides() -> None:
     with LocalCluster(DEFAULTS) as cluster:
-        assert tomllib.loads(cluster.shared_config.read_text()).keys() == {"members", "secret"}
+        config = tomllib.loads(cluster.shared_config.read_text())
+        assert parse_size(config.pop("max_memory")) == MIN_BOUND_BYTES  # the default
+        assert config.keys() == {"members", "secret"}
         cluster.wait_until_ready()
         check_generator("http", parse_address(cluster.urls[0])[1])
         check_generator("resp", parse_address(cluster.resp[0])[1])

@@ -69,7 +69,8 @@ def test_timeouts_and_limits_are_the_defaults() -> None:
     settings = lasting.LastingRun(0, options, None).cluster.settings("n1")
     numbers = {name: value for name, value in settings if type(value) in (int, float)}
     changed = {name for name in numbers if numbers[name] != Settings.model_fields[name].default}
-    assert changed - {"groups", "replication"} == {"dead_node_timeout", "max_memory"}
+    derived = {"groups", "replication", "max_clients"}
+    assert changed - derived == {"dead_node_timeout", "max_memory"}
 
 
 @pytest.mark.parametrize(

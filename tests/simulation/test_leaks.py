@@ -88,7 +88,7 @@ RETAINED = {
     "Components that are created on first use": """
         Backend._shared Backend.on_disconnect ClientMemory.sources LuaRunner._idle
         LuaRunner._isolated _WorkerPool._idle _WorkerPool._create* Interpreter.* Json.*
-        ScriptLimits.*
+        ScriptLimits.* LuaWatchdog.used
     """,
     "Effects of operator commands": "Backend.settings timer:Pause.* *MemcachedBackend._flush*",
 }

@@ -35,7 +35,7 @@ def disconnect(stage: Stage, name: str) -> None:
 
 @pytest.mark.slow
 def test_log_for_an_absent_replica_grows_with_max_memory() -> None:
-    stage = make_stage(max_memory=512 * MB)
+    stage = make_stage(max_memory=4096 * MB)
     disconnect(stage, "n3")
     write(stage, 90)
     stage.node().replicas[0].raft.transfers.begin("n2")
