@@ -13,7 +13,7 @@ from typing import Final
 MB: Final = 1024**2
 MIN_BOUND_BYTES: Final = 512 * MB
 """The lowest ``max_memory`` that is a bound. Below it, the fixed part and the pool do not fit."""
-FIXED_BYTES: Final = 233 * MB
+FIXED_BYTES: Final = 229 * MB
 """The interpreter, connections, Lua workers, the kernel's memory and one command-line process.
 
 It includes about 30 MB by which large requests at several nodes at once can exceed the pool.
@@ -26,7 +26,8 @@ POOL_PER_REQUEST: Final = 3
 """Size of the pool relative to the largest request or reply, which is copied on its way."""
 FEATURE_DIVISOR: Final = 12
 """Watch history, the feed backlog and near caches may each use this fraction of the pool."""
-CAPACITY_PERCENT: Final = 90
+CAPACITY_PERCENT: Final = 88
+"""The rest is the reserve, fragmentation, idempotency records and a margin of 3%."""
 MIN_CAPACITY_BYTES: Final = 32 * MB
 """The capacity that an enlarged pool must leave."""
 TINY_CAPACITY_BYTES: Final = 16 * MB
