@@ -45,7 +45,7 @@ MIN_CONNECTION_BYTES: Final = 50 * MB
 """The share of connections in ``FIXED_BYTES``."""
 UNSENT_BYTES: Final = 32 * 1024
 """Output that may wait in a client's socket. The kernel can exceed it by one packet of 64 KB."""
-FULL_BUFFERS: Final = 96
+FULL_BUFFERS: Final = 48
 MIN_RECEIVE_BYTES: Final = 8 * 1024
 TOLERANCE: Final = 0.02
 """Relative difference between limits that count as equal, such as those of two kinds of host."""

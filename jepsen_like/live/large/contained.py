@@ -256,6 +256,12 @@ class ContainedRun(LargeRun):
 
     async def _succeed(self, requests: Iterable[Awaitable[object]]) -> None:
         """Await ``requests`` concurrently, and report the failures."""
+
+        async def is_connected() -> bool:
+            return self._bulk.is_connected
+
+        # Thousands of requests block this process for longer than its connect timeout.
+        await self._until("the steady writes to connect", is_connected, POLL_S / 10)
         errors: Counter[str] = Counter()
         for result in await asyncio.gather(*requests, return_exceptions=True):
             if isinstance(result, UseError | OSError):

@@ -77,6 +77,7 @@ class Load:
 
     def __init__(self, node: str, address: Callable[[str, str], tuple[str, int]]) -> None:
         self.node, self._address = node, address
+        self._connections: set[RequestConnection] = set()
         self.reset()
 
     def reset(self) -> None:
@@ -85,6 +86,12 @@ class Load:
         self.written_bytes = self._outage_s = 0.0
         self.errors: Counter[str] = Counter()
         self._due = self._completed_at = time.monotonic()
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether all connections have moved to ``node``."""
+        address = self._address(self.node, "resp")
+        return all(each.connected and each.address == address for each in self._connections)
 
     @property
     def outage_s(self) -> float:
@@ -117,6 +124,7 @@ class Load:
 
     async def _send(self, schedule: Iterator[tuple[float, list[int]]], values: Values) -> None:
         connection = RequestConnection(self._address(self.node, "resp"), _LineParser)
+        self._connections.add(connection)
         try:
             for due, keys in schedule:
                 await asyncio.sleep(due - time.monotonic())
@@ -127,6 +135,7 @@ class Load:
                 self.written_bytes += len(keys) * values.mean_payload
                 self._outage_s, self._completed_at = self.outage_s, time.monotonic()
         finally:
+            self._connections.remove(connection)
             connection.abort()
 
     async def _attempt(
