@@ -27,7 +27,7 @@ from jepsen_like.live.large.uses import (
     UseError,
     encode,
 )
-from jepsen_like.live.lasting_command import PROTECTED
+from jepsen_like.live.lasting_command import PROTECTED, TIMEOUT_S
 from jepsen_like.live.systems.raftcache_processes import format_address
 from raftcache.config.memory import capacity_bytes
 from raftcache.testing.launcher import ServerProcess
@@ -42,6 +42,8 @@ HEALTH_CHECK_S: Final = 5.0
 TLS_CONNECTIONS: Final = 1000
 BURSTS: Final = ((200_000, 1), (20_000, 3))
 """The value size and the number of writes in each pipeline."""
+BURST_TIMEOUT_S: Final = 30.0
+"""The steady pipelines are medium requests too, and take their turn behind 600 MB of writes."""
 _LINGERING_CLI: Final = """import signal
 from raftcache.cli import main
 try:
@@ -186,6 +188,7 @@ class ContainedRun(LargeRun):
             await self._connect()
         connections = [x for each in self._connections.values() for x in each]
         key = f"{PREFIX}burst:"
+        self._bulk.timeout_s = BURST_TIMEOUT_S
         for size, depth in BURSTS:
             value = os.urandom(size)
             writes = [encode([("SET", f"{key}{n}", value)] * depth) for n in range(64)]
@@ -193,6 +196,7 @@ class ContainedRun(LargeRun):
             read = encode([("GET", f"{key}0")])
             await self._succeed(_expect(each.exchange(read), value) for each in connections)
         await self._run(("DEL", f"{key}{n}") for n in range(64))
+        self._bulk.timeout_s = TIMEOUT_S
 
     async def _use(self, step: str, name: str) -> None:
         system = self.system

@@ -77,6 +77,7 @@ class Load:
 
     def __init__(self, node: str, address: Callable[[str, str], tuple[str, int]]) -> None:
         self.node, self._address = node, address
+        self.timeout_s = TIMEOUT_S
         self._connections: set[RequestConnection] = set()
         self.reset()
 
@@ -146,7 +147,7 @@ class Load:
             connection.abort()
             connection.address = address
         try:
-            replies = await connection.exchange(values.pipeline(keys), TIMEOUT_S, len(keys))
+            replies = await connection.exchange(values.pipeline(keys), self.timeout_s, len(keys))
         except (Rejected, OutcomeUnknown) as error:
             self.errors[type(error).__name__] += len(keys)
             return keys
