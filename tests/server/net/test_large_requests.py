@@ -294,6 +294,6 @@ def test_long_pipeline_does_not_wait_for_reads_that_are_stuck() -> None:
         for client in clients:
             client.send(*[("GET", stage.key_of(0))] * 1000)
         stage.wait(0.01)
-        assert 12_000 < stage.node().router.operations < 14_000
+        assert 8_000 < stage.node().router.operations < 10_000
         assert stuck.pipeline(*[("GET", stage.key_of(1))] * 1000) == [b"$-1\r\n"] * 1000
         assert not any(client.unread for client in clients)
