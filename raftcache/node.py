@@ -63,6 +63,7 @@ from raftcache.cluster.messages import (
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.metadata.users import UserStore
 from raftcache.cluster.overview import OverviewCollector
+from raftcache.cluster.problems import Problems
 from raftcache.cluster.replica.container import ContainerGuard
 from raftcache.cluster.replica.interfaces import ReplicaOptions
 from raftcache.cluster.replica.manager import ReplicaManager
@@ -99,7 +100,7 @@ from raftcache.raft.transport.peers import MAX_FRAME_BYTES, PeerOptions, Peers
 from raftcache.runtime import cluster_version
 from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.runtime.cluster_version import ReleaseError
-from raftcache.runtime.counters import GroupMetrics
+from raftcache.runtime.counters import SECONDS, DiskCounters, GroupMetrics, Histogram
 from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.runtime.mutual_tls import Tls
 from raftcache.server.metrics import Metrics
@@ -260,16 +261,22 @@ class Node:
         )
         self.warnings = Warnings(peers, topology, self._credentials)
         self.reporter = StatusReporter(self)
+        disk = None
+        if self.data is not None:
+            disk = DiskCounters(self.data.wal.sync_seconds, self.data.available_bytes)
+        syncs = disk.sync_seconds if disk else Histogram(SECONDS)
+        self.problems = Problems(self, self.reporter, syncs)
         self.metrics = Metrics(
             self.status,
             self.group_metrics,
             watch=self.watches.counters,
             near_cache=self.holders.counters,
             sequencer=self.sequencer.counters,
+            disk=disk,
         )
         self.memory_pressure = MemoryPressure(runtime.now, self.replicas, self.group_metrics)
         self.overviews = OverviewCollector(
-            self, self.reporter, self.memory_pressure, self.metrics.traffic_summary
+            self, self.reporter, self.memory_pressure, self.problems, self.metrics.traffic_summary
         )
         self.graceful_stop = GracefulStop(
             settings,
@@ -327,6 +334,7 @@ class Node:
             self.watches,
             self.watches.recorder,
             self.overviews,
+            self.problems,
             self.warnings,
             self.usage,
             self.balancer,
@@ -737,7 +745,7 @@ class Node:
         return leaderless and self.not_ready_reason() is not None  # it may serve remote groups
 
     def status(self) -> ClusterStatus:
-        return self.reporter.status()
+        return self.problems.status()
 
     def not_ready_reason(self) -> str | None:
         return self.reporter.not_ready_reason()

@@ -7,6 +7,7 @@
 - ``ready``: the health check for containers.
 - ``keys``: get, set, del, incr, ttl, expire, keys and flush.
 - ``status``, ``remove_node``, ``force_recovery``, ``skip_entry``: cluster administration.
+  ``health``: the verdict of ``status``.
 - ``top``: keys, memory and traffic by prefix.
 - ``backup``: backup, restore and verify-backup.
 - ``migrate``: import from and export to Redis-compatible servers.

@@ -9,8 +9,9 @@ from urllib.parse import urlencode
 
 import typer
 
+from raftcache.cli.health import ClusterView
 from raftcache.cli.remove_node import RETRY_TIMEOUT_S, RejectedError, Removal, describe_eviction
-from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views, replica_of
+from raftcache.cli.status import POLL_INTERVAL_S, fetch_member_views, replica_of
 from raftcache.common.terminal import echo
 from raftcache.tools import http_client
 from raftcache.tools.formatting import format_list, pluralize

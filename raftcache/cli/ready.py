@@ -139,7 +139,7 @@ def add_to(app: typer.Typer) -> None:
         ),
         config: str | None = typer.Option(None, metavar="FILE", help="Node configuration file."),
         replicated: bool = typer.Option(
-            False, "--replicated", help="Also require that no group is under-replicated."
+            False, "--replicated", help="Also require that it is safe to stop a node."
         ),
     ) -> None:
         check(alive, config, replicated)

@@ -14,8 +14,9 @@ from urllib.parse import quote
 
 import typer
 
+from raftcache.cli.health import ClusterView
 from raftcache.cli.options import UrlsOption
-from raftcache.cli.status import POLL_INTERVAL_S, ClusterView
+from raftcache.cli.status import POLL_INTERVAL_S
 from raftcache.common.terminal import echo, printable
 from raftcache.common.units import format_bytes
 from raftcache.tools import formatting, http_client

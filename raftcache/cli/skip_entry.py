@@ -8,8 +8,9 @@ from urllib.parse import urlencode
 
 import typer
 
+from raftcache.cli.health import ClusterView
 from raftcache.cli.options import UrlsOption
-from raftcache.cli.status import POLL_INTERVAL_S, ClusterView, fetch_member_views
+from raftcache.cli.status import POLL_INTERVAL_S, fetch_member_views
 from raftcache.common.terminal import echo
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_UNAVAILABLE, CommandError

@@ -2,28 +2,36 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from raftcache.cli.health import (
+    ClusterView,
+    Problem,
+    Views,
+    awaits_rollback,
+    is_healthy,
+    is_safe_to_stop,
+    problems_of,
+)
 from raftcache.cli.options import UrlsOption
 from raftcache.common.terminal import echo, printable
 from raftcache.common.units import format_bytes
 from raftcache.tools import formatting, http_client
 from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE
-from raftcache.tools.formatting import format_list, pluralize
+from raftcache.tools.formatting import pluralize
 
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
-ClusterView = Mapping[str, Any]
-"""A node's response to ``GET /v1/cluster``."""
 POLL_INTERVAL_S = 0.2
 SETTLE_TIME_S = 0.4
 """How long the cluster must stay healthy before it is reported as healthy.
@@ -32,9 +40,7 @@ Right after a node joins, the cluster appears balanced because rebalancing has n
 """
 RECHECK_S = 1.0
 """How long to recheck an unhealthy cluster: a leadership transfer briefly leaves no leader."""
-MAX_CLOCK_SKEW_S = 1.0
-OVERLOAD = "starved of CPU"
-"""The cause of degradation that load alone can produce, and that must not block a procedure."""
+_STYLES = {"critical": "red", "warning": "yellow"}
 
 
 def status(
@@ -54,12 +60,12 @@ def status(
 ) -> None:
     """Show members, groups, leaders, replication lag, memory usage and rebalancing progress.
 
-    The command fetches the membership list from one node, then queries each member. The cluster is
-    healthy if every member is ready, every group has a leader and is fully replicated, no group is
-    nearly full of keys that cannot be evicted or has rejected a write for lack of memory in the
-    last minute, no disk is unresponsive, no link is broken, and rebalancing is not blocked. With
-    --wait, rebalancing and any splits that are due must also have finished. A member that is
-    starved of CPU and warnings about credentials are reported, but do not affect the exit status.
+    The command fetches the membership list from one node, then queries each member, and lists the
+    problems that they report. The cluster is healthy if every member responds, and no problem makes
+    it unhealthy. Warnings such as a slow disk or an expiring certificate do not. With --wait,
+    rebalancing and any splits that are due must also have finished.
+
+    If the cluster is healthy, and groups have at least 3 replicas, you can stop any one node.
 
     After a member has changed its release, --wait also waits until its replicas have been compared
     with the others. If releases have computed different states, the cluster is unhealthy, and the
@@ -73,11 +79,10 @@ def status(
         try:
             queried_url, queried = http_client.fetch_cluster_status(urls)
             nodes, errors = fetch_member_views(queried, queried_url)
-            excused = excused_members(queried, queried_url, errors)
-            judged = {name: view for name, view in nodes.items() if name not in excused}
-            ok = is_healthy(queried, judged) and not (wait_s and is_changing(nodes))
+            problems = problems_of(queried, nodes, errors)
+            ok = is_healthy(problems) and not (wait_s and is_changing(nodes))
             code = 0 if ok else EXIT_FAILURE
-            settled = ok or awaits_rollback(judged)
+            settled = ok or awaits_rollback(nodes, problems)
         except http_client.UnavailableError as error:
             code, failure, settled = EXIT_UNAVAILABLE, str(error), False
         now = time.monotonic()
@@ -89,67 +94,21 @@ def status(
     if code == EXIT_UNAVAILABLE:
         raise http_client.UnavailableError(failure)
     if as_json:
-        memory = memory_of(queried, nodes)
         report = {
-            "cluster": queried["cluster"],
-            "memory": memory,
-            "warnings": warnings_of(queried, nodes),
+            "cluster": queried.get("cluster"),
+            "problems": problems,
+            "memory": None,
             "nodes": nodes,
         }
+        with contextlib.suppress(KeyError):
+            report["memory"] = memory_of(queried, nodes)
         echo(json.dumps(report, indent=2))
     else:
-        print_status(queried, nodes, errors)
+        print_status(queried, nodes, problems)
     raise typer.Exit(code)
 
 
-def is_healthy(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> bool:
-    """Return whether the cluster is healthy, as ``status`` defines it, and has no conflict."""
-    has_leaders = all(group["leader"] is not None for group in queried["placement"])
-    faults = {member["degraded"] for member in queried["members"]} - {None, OVERLOAD}
-    if queried["under_replicated"] or faults:
-        return False
-    all_views = (queried, *nodes.values())
-    if diverged_groups(nodes) or memory_of(queried, nodes)["alarm"]:
-        return False
-    problems = "rebalance_blocked_reason", "conflict", "lost_group_reason", "differing_releases"
-    return has_leaders and all(
-        x is not None and x["ready"] and not any(map(x.get, problems)) for x in all_views
-    )
-
-
-def excused_members(queried: ClusterView, url: str, errors: Mapping[str, Exception]) -> set[str]:
-    """Return the ready members that cannot be queried because of credentials with a warning."""
-    warnings = queried.get("warnings", ())
-    warned = {x["node"] for x in warnings if x["kind"] in ("reload", "authentication")}
-    explained = {
-        name
-        for name, error in errors.items()
-        if isinstance(error, http_client.TlsHandshakeError | PermissionError)
-        and warned & {name, queried["node"]}
-    }
-    if not explained:
-        return set()
-    response = http_client.request([url], "GET", "/v1/cluster/overview", timeout_s=3)
-    members = response.json["nodes"] if response.status == 200 else ()
-    return explained & {x["id"] for x in members if x["connected"] and not x["not_ready_reason"]}
-
-
-def awaits_rollback(nodes: Mapping[str, ClusterView | None]) -> bool:
-    """Return whether releases differ, and it is safe to restart a node."""
-    return all(
-        x is not None and x.get("differing_releases") and x["ready"] and not x["under_replicated"]
-        for x in nodes.values()
-    )
-
-
-def reported(nodes: Mapping[str, ClusterView | None], field: str) -> list[str]:
-    """Return the union of a list in the members' views. An older node may omit it."""
-    return sorted(
-        {each for view in nodes.values() if view is not None for each in view.get(field, ())}
-    )
-
-
-def memory_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> ClusterView:
+def memory_of(queried: ClusterView, nodes: Views) -> ClusterView:
     """Return the worst memory report, because reports of rejected writes take seconds to spread."""
     reports = [view["memory"] for view in (queried, *nodes.values()) if view is not None]
     # A node that has not learned of a split lacks the new group.
@@ -160,19 +119,13 @@ def memory_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> 
     return {name: worst[name] for name in ("alarm", "fullest_group", "groups")}
 
 
-def diverged_groups(nodes: Mapping[str, ClusterView | None]) -> list[int]:
-    """Return the groups in which any replica reports a ``state_conflict``."""
-    groups = (group for view in nodes.values() if view is not None for group in view["groups"])
-    return sorted({group["id"] for group in groups if group.get("state_conflict")})
-
-
-def is_changing(nodes: Mapping[str, ClusterView | None]) -> bool:
+def is_changing(nodes: Views) -> bool:
     """Return whether a move, split, removal or trial is unfinished, or membership lists differ."""
     return any(
-        view["move"]
+        view.get("move")
         or view.get("on_trial")
-        or (view["split"] and view["split"]["due"])
-        or [x["id"] for x in view["members"] if not x["leaving"]] != [*nodes]
+        or (view.get("split") and view["split"].get("due", True))
+        or [x["id"] for x in view.get("members", ()) if not x.get("leaving")] != [*nodes]
         for view in nodes.values()
         if view is not None
     )
@@ -212,117 +165,44 @@ def fetch_member_views(
     return found, errors
 
 
-def unreachable_peers(view: ClusterView) -> list[str]:
-    """Return the members that a node is not connected to, each with the reason."""
-    return [
-        f"{member['id']}: {member.get('reason') or 'not connected'}"
-        for member in view["members"]
-        if not member["connected"]
-    ]
+def print_status(queried: ClusterView, nodes: Views, problems: Sequence[Problem]) -> None:
+    """Print the status report."""
+    console = new_console(markup=True)
+    wide = console.width >= 140
+    console.print(f"Cluster [bold]{queried['cluster']}[/bold], as reported by {queried['node']}\n")
+    with _tolerating_other_releases(console):
+        console.print(members_table(queried, nodes, wide=wide))
+    with _tolerating_other_releases(console):
+        console.print(groups_table(queried, nodes, wide=wide))
+    with _tolerating_other_releases(console):
+        for note in (*memory_notes(memory_of(queried, nodes), nodes), *progress_notes(queried)):
+            console.print(note, markup=False, soft_wrap=True)
+    if problems:
+        _print_problems(console, problems)
 
 
-def print_status(
-    queried: ClusterView, nodes: Mapping[str, ClusterView | None], errors: Mapping[str, object]
-) -> None:
-    """Print the status report. ``errors`` holds the error for each unreachable member."""
+@contextlib.contextmanager
+def _tolerating_other_releases(console: Console) -> Iterator[None]:
+    try:
+        yield
+    except KeyError as error:
+        console.print(f"Some figures are omitted: a member's release does not report {error}.\n")
+
+
+def _print_problems(console: Console, problems: Sequence[Problem]) -> None:
     from rich.markup import escape  # Rich would parse ``[fd00::1]`` as a style
 
-    console = new_console(markup=True)
-    wide, memory = console.width >= 140, memory_of(queried, nodes)
-    console.print(f"Cluster [bold]{queried['cluster']}[/bold], as reported by {queried['node']}\n")
-    console.print(members_table(queried, nodes, wide=wide))
-    for problem in (*_member_problems(queried, nodes), *_data_problems(memory, nodes)):
-        console.print(f"{problem}\n")
-    for name, error in errors.items():
-        console.print(f"[red]{name} is unreachable[/red]: {escape(str(error))}\n")
-    console.print(groups_table(queried, nodes, wide=wide))
-    for note in (*memory_notes(memory, nodes), *placement_notes(queried)):
-        console.print(note, markup=False, soft_wrap=True)
-    if warnings := warnings_of(queried, nodes):
-        console.print("\n[bold]Warnings[/bold]")
-    for each in warnings:
-        console.print(f"[yellow]{each['node']}[/yellow]: {escape(each['message'])}", soft_wrap=True)
+    console.print("\n[bold]Problems[/bold]")
+    for problem in problems:
+        style = _STYLES.get(problem["severity"], "default")
+        label = escape(f"{problem['severity']} {problem['code']}")
+        text = escape(f"{problem['message']}. {problem['remedy']}.")
+        console.print(f"[{style}]{label}[/{style}]: {text}", soft_wrap=True)
+    if not is_safe_to_stop(problems):
+        console.print("[bold]Do not stop another node.[/bold]")
 
 
-def _member_problems(
-    queried: ClusterView, nodes: Mapping[str, ClusterView | None]
-) -> Iterator[str]:
-    from rich.markup import escape
-
-    for name, view in {queried["node"]: queried, **nodes}.items():
-        if view is not None and view.get("not_ready_reason"):
-            reason = escape(view["not_ready_reason"])
-            yield f"[yellow]{name} is not ready[/yellow]: {reason}"
-        elif view is not None and view.get("conflict"):
-            yield f"[red]{name} reports a conflict[/red]: {escape(view['conflict'])}"
-        elif view is not None and (lost := view.get("lost_group_reason")):
-            yield f"[red]{name} serves only some groups[/red]: {escape(lost)}"
-        elif view is not None and (missing := unreachable_peers(view)):
-            reason = escape("; ".join(missing))
-            yield f"[yellow]{name} cannot reach[/yellow] {reason}"
-    for member in queried["members"]:
-        if cause := member["degraded"]:
-            yield f"[red]{member['id']} is degraded[/red]: {escape(cause)}"
-    for name, view in nodes.items():
-        ahead_s = view["clock_error_s"] if view is not None else 0.0
-        if abs(ahead_s) > MAX_CLOCK_SKEW_S:
-            direction = "ahead of" if ahead_s > 0 else "behind"
-            yield (
-                f"[yellow]{name} has clock skew[/yellow]: {abs(ahead_s):,.1f} s {direction}"
-                " cluster time"
-            )
-        if (
-            view is not None
-            and 0 < view["memory"]["resident_bound_bytes"] < view["memory"]["resident_bytes"]
-        ):
-            yield (
-                f"[yellow]{name} exceeds its memory limit[/yellow]: {_format_resident(view)}."
-                " Check for very large commands and scripts."
-            )
-        if view is not None and (pending := view["pending_settings"]):
-            yield (
-                f"[yellow]{name} has settings that are not in effect[/yellow]:"
-                f" {format_list(pending)}. A majority of the members must have the same value."
-            )
-
-
-def _data_problems(memory: ClusterView, nodes: Mapping[str, ClusterView | None]) -> Iterator[str]:
-    from rich.markup import escape
-
-    if releases := reported(nodes, "differing_releases"):
-        yield (
-            f"[red]Releases {escape(format_list(releases))} computed different states[/red]:"
-            " clients may read wrong data. Stop the upgrade, and roll back the upgraded nodes."
-        )
-    else:
-        for name in reported(nodes, "on_trial"):
-            yield (
-                f"[yellow]{name} is on trial[/yellow]: its replicas have not been compared since it"
-                " changed its release. Wait before you upgrade another node."
-            )
-    for group in diverged_groups(nodes):
-        yield (
-            f"[red]Group {group} has diverged[/red]: the state digests of its replicas differ and"
-            " none has a majority"
-        )
-    if memory["alarm"]:
-        rejected = memory["groups"][memory["fullest_group"]]["recent_rejected_writes"]
-        problem = "Writes were rejected recently" if rejected else "Low memory"
-        yield f"[red]{problem}[/red]: {escape(memory['alarm'])}"
-
-
-def warnings_of(queried: ClusterView, nodes: Mapping[str, ClusterView | None]) -> list[ClusterView]:
-    """Return all warnings. Those of a node that rejects this command come from ``queried``."""
-    views = {**nodes, queried["node"]: queried}.items()
-    return [
-        x
-        for name, view in views
-        for x in (view or queried).get("warnings", ())
-        if x["node"] == name
-    ]
-
-
-def memory_notes(memory: ClusterView, nodes: Mapping[str, ClusterView | None]) -> list[str]:
+def memory_notes(memory: ClusterView, nodes: Views) -> list[str]:
     """Return a summary of the fullest node, evictions and rejected writes."""
     views = [view for view in nodes.values() if view is not None]
     if not ((groups := memory["groups"]) and views):
@@ -355,32 +235,9 @@ def _used_bytes(view: ClusterView) -> int:
     return sum(group["bytes"] for group in _hosted(view))
 
 
-def placement_notes(queried: ClusterView) -> list[str]:
-    """Return messages about replica placement problems and rebalancing progress."""
+def progress_notes(queried: ClusterView) -> list[str]:
+    """Return messages about the progress of splits and rebalancing."""
     found = []
-    if same_zone := [each["group"] for each in queried["placement"] if each["shares_zone"]]:
-        subject = (
-            f"Groups {format_list(same_zone)} have"
-            if same_zone[1:]
-            else f"Group {same_zone[0]} has"
-        )
-        found.append(f"{subject} two replicas in the same zone.")
-    nodes = sum(not x["leaving"] for x in queried["members"])
-    if under_replicated := queried["under_replicated"]:
-        found.append(
-            f"Under-replicated: {'groups' if under_replicated[1:] else 'group'}"
-            f" {format_list(under_replicated)}."
-        )
-    if missing := [x["id"] for x in queried["members"] if not (x["connected"] or x["leaving"])]:
-        add = "add a replacement and " if nodes - len(missing) < queried["replication"] else ""
-        removal = f", or {add}run `raftcache remove-node {' '.join(missing)}`"
-        can_remove = all(group["leader"] for group in queried["placement"])
-        found.append(f"Restart or reconnect {format_list(missing)}{removal * can_remove}.")
-    if nodes < queried["replication"]:
-        found.append(
-            f"The cluster has {pluralize(nodes, 'member')}, but the replication factor is"
-            f" {queried['replication']}. Add nodes to restore full replication."
-        )
     if split := queried["split"]:
         state = split["waiting_reason"] or f"{split['progress']:.0%} of the keys divided"
         found.append(
@@ -389,8 +246,6 @@ def placement_notes(queried: ClusterView) -> list[str]:
         )
     if queried["move"]:
         found.append(formatting.describe_move(queried["move"]))
-    if queried["rebalance_blocked_reason"]:
-        found.append(f"Rebalancing is blocked: {queried['rebalance_blocked_reason']}.")
     return found
 
 
@@ -427,9 +282,7 @@ def new_table(title: str, left: Sequence[str], right: Sequence[str]) -> Table:
     return table
 
 
-def members_table(
-    queried: ClusterView, nodes: Mapping[str, ClusterView | None], *, wide: bool = True
-) -> Table:
+def members_table(queried: ClusterView, nodes: Views, *, wide: bool = True) -> Table:
     """Build the table of members. Only a ``wide`` table has the capacity and the limit."""
     from rich.markup import escape
 
@@ -447,7 +300,7 @@ def members_table(
         if len(led_groups) > 3:
             leads += f" and {len(led_groups) - 3} more"
         state = "[red]degraded[/red]" if member["degraded"] else _format_state(view)
-        state += ", slow" if member["slow"] else ""
+        state += ", slow" if member.get("slow") else ""
         state += ", leaving" if member["leaving"] else ""
         details = [escape(member[each] or "-") for each in detail_columns]
         if view is None:
@@ -473,11 +326,6 @@ def members_table(
     return table
 
 
-def _format_resident(view: ClusterView) -> str:
-    size, bound = view["memory"]["resident_bytes"], view["memory"]["resident_bound_bytes"]
-    return f"{format_bytes(size)} of {format_bytes(bound)}"
-
-
 def _format_if_known(size: int) -> str:
     return format_bytes(size) if size else "-"
 
@@ -490,9 +338,7 @@ def _format_state(view: ClusterView | None) -> str:
     return "[green]ready[/green]" if view["ready"] else "[yellow]not ready[/yellow]"
 
 
-def groups_table(
-    queried: ClusterView, nodes: Mapping[str, ClusterView | None], *, wide: bool
-) -> Table:
+def groups_table(queried: ClusterView, nodes: Views, *, wide: bool) -> Table:
     """Build the table of groups, with each leader's statistics if they are available."""
     log_columns = ("commit", "slots") if wide else ()
     removal_columns = (

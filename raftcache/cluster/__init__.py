@@ -5,7 +5,7 @@ Layers, each of which may import only those listed after it:
 - ``prefix_deletion``: deletes all keys that start with a prefix.
 - ``service``: ``Service``, the interface for the front ends. ``raftcache.node`` implements it.
 - ``overview``, ``status``, ``memory_pressure``: statistics, readiness and ``GET /v1/cluster``.
-  ``warnings``: problems with credentials.
+  ``problems``: the list behind every health check. ``warnings``: problems with credentials.
 - ``backup``: point-in-time snapshots of all groups. ``watch``: resumable streams of key changes.
   ``usage``: keys and traffic by prefix.
 - ``txn``, ``metadata``: features that span groups or nodes.

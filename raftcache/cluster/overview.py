@@ -15,6 +15,7 @@ from raftcache import __version__
 from raftcache.cluster.dispatch import NodeEvent, handles, next_multiple
 from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import NodeStatistics, broadcast
+from raftcache.cluster.problems import Problems
 from raftcache.cluster.status import StatusReporter, StatusSources
 from raftcache.cluster.status_schema import (
     GroupOverview,
@@ -23,7 +24,7 @@ from raftcache.cluster.status_schema import (
     NodeOverview,
     Overview,
 )
-from raftcache.runtime.counters import SECONDS, quantile
+from raftcache.runtime.counters import SECONDS, TrafficSummary, quantile
 
 STEP_S: Final = 2.0
 STEPS: Final = 150
@@ -46,27 +47,26 @@ def _increase(old: NodeStatistics, new: NodeStatistics) -> tuple[int, int, int]:
 
 
 class OverviewCollector:
-    """Collector of the statistics of all nodes.
-
-    ``clients`` returns the latency histogram since startup and the number of connected clients.
-    """
+    """Collector of the statistics of all nodes."""
 
     def __init__(
         self,
         node: StatusSources,
         status: StatusReporter,
         memory: MemoryPressure,
-        clients: Callable[[], tuple[Sequence[int], int]],
+        problems: Problems,
+        traffic: Callable[[], TrafficSummary],
     ) -> None:
         self._now = node.runtime.now
         self._peers = node.peers
         self._topology = node.topology
         self._replicas, self._reports = node.replicas, node.reports
         self._status, self._memory = status, memory
-        self._clients = clients
+        self._problems = problems
+        self._traffic = traffic
         self._next_report_at = next_multiple(self._now(), STEP_S)
-        self._reported_counts: Sequence[int] = ()
-        """Cumulative request count of each latency bucket at the time of the previous report."""
+        self._reported = TrafficSummary([0] * (len(SECONDS) + 1), 0, 0)
+        """The traffic at the time of the previous report."""
         self._loads: dict[str, NodeStatistics] = {}
         """The latest statistics of this node and of each connected peer."""
         self._increases: dict[str, tuple[int, int, int]] = {}
@@ -87,22 +87,24 @@ class OverviewCollector:
         rate, quantiles = sum(latencies) / STEP_S, (quantile_ms(latencies, x) for x in (0.5, 0.99))
         hits, misses, evictions = map(sum, zip(*self._increases.values(), strict=True))
         hit_ratio = round(hits / (hits + misses), 4) if hits or misses else None
-        self._history.append((rate, *quantiles, hit_ratio, evictions / STEP_S))
+        failures = sum(load.failures for load in self._loads.values())
+        self._history.append((rate, *quantiles, hit_ratio, evictions / STEP_S, failures / STEP_S))
 
     def _measure(self) -> NodeStatistics:
-        counts, clients = self._clients()
-        before = self._reported_counts or [0] * len(counts)
-        self._reported_counts = counts
+        before = self._reported
+        self._reported = traffic = self._traffic()
         machines = [replica.machine for replica in self._replicas.values()]
         return NodeStatistics(
             # A count decreases if the counters were reset.
-            [max(0, count - old) for count, old in zip(counts, before, strict=True)],
-            clients,
+            [max(0, count - old) for count, old in zip(traffic.counts, before.counts, strict=True)],
+            traffic.clients,
             sum(machine.stats.bytes for machine in machines),
             sum(machine.stats.hits for machine in machines),
             sum(machine.stats.misses for machine in machines),
             self._status.not_ready_reason(),
             self._memory.measure(),
+            max(0, traffic.failures - before.failures),
+            self._problems.measure(),
         )
 
     @handles(NodeStatistics)
@@ -111,6 +113,7 @@ class OverviewCollector:
         self._loads[node] = load
         if node != self._topology.node:
             self._memory.on_statistics(node, load.memory)
+            self._problems.on_statistics(node, load)
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
@@ -120,8 +123,8 @@ class OverviewCollector:
 
     def overview(self) -> Overview:
         """Return the response body of ``GET /v1/cluster/overview``."""
-        topology, status = self._topology, self._status.status()
-        series = zip(*self._history, strict=True) if self._history else ((),) * 5
+        topology, status = self._topology, self._problems.status()
+        series = zip(*self._history, strict=True) if self._history else ((),) * 6
         return Overview(
             cluster=self._peers.options.cluster,
             node=topology.node,
@@ -134,6 +137,7 @@ class OverviewCollector:
             rebalance_blocked_reason=status.rebalance_blocked_reason,
             memory=status.memory,
             warnings=status.warnings,
+            problems=status.problems,
         )
 
     def _node_overview(self, member: MemberStatus) -> NodeOverview:

@@ -27,6 +27,7 @@ from raftcache.cluster.control.leader_balancer import LeaderBalancer
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.metadata.users import UserStore
 from raftcache.cluster.overview import OverviewCollector
+from raftcache.cluster.problems import Problems
 from raftcache.cluster.replica.manager import ReplicaManager
 from raftcache.cluster.replica.near_holders import NearHolders
 from raftcache.cluster.request_context import RequestContext
@@ -75,6 +76,7 @@ class Service(Protocol):
     forced_recovery: ForcedRecovery
     forwarder: Forwarder
     overviews: OverviewCollector
+    problems: Problems
     removals: RemovalClient
     replica_manager: ReplicaManager
     reporter: StatusReporter

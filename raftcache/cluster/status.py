@@ -239,12 +239,9 @@ class StatusReporter:
         is_new = self._was_ready and group not in self._last_serving
         return None if raft.caught_up or is_new else f"group {group} has not caught up"
 
-    def unsafe_to_stop_reason(self) -> str | None:
-        """Return why some group might lose its majority if any one node stopped now."""
-        for node in self._topology.members:
-            if peers := self._node.balancer.preferred.report_of(node).broken_links:
-                return f"the link between {node} and {peers[0]} is broken"
-        return self.unavailable_reason() or self.under_replication_reason()
+    def lost_group_reason(self) -> str | None:
+        """Describe a group that this node cannot serve although it is ready, if there is one."""
+        return None if self.not_ready_reason() else self.unavailable_reason()
 
     def upgrade_blocked_reason(self) -> str | None:
         return self._node.upgrades.blocked_reason()
@@ -288,22 +285,22 @@ class StatusReporter:
             return this_node not in self._node.reports.live(group)
         reports_received = self._node.runtime.now() > self._started_at + REPORT_TTL_S
         blocked = self.rebalance_blocked_reason() and self._node.controller.plan.move is None
-        return len(voters) < self._effective_replication() and not (reports_received and blocked)
+        return len(voters) < self.effective_replication() and not (reports_received and blocked)
 
-    def _effective_replication(self) -> int:
+    def effective_replication(self) -> int:
         """Return the number of replicas that each group can have with the current members."""
         members = self._topology.member_list
         return min(members.replication, sum(not each.remove_up_to for each in members.members))
 
     def _under_replicated(self) -> tuple[int, ...]:
         """Return the groups that have too few live, caught-up replicas."""
-        live, replication = self._node.reports.live, self._effective_replication()
+        live, replication = self._node.reports.live, self.effective_replication()
         return tuple(x for x in range(self._topology.groups) if len(live(x)) < replication)
 
     def _describe_replicas(self, group: int) -> str:
         live = len(self._node.reports.live(group))
         return (
-            f"group {group} has {live} of {self._effective_replication()} live, caught-up replicas"
+            f"group {group} has {live} of {self.effective_replication()} live, caught-up replicas"
         )
 
     def under_replication_reason(self) -> str | None:
@@ -313,9 +310,12 @@ class StatusReporter:
                 f"{self._describe_replicas(groups[0])};"
                 f" under-replicated groups: {len(groups)} of {self._topology.groups}"
             )
+        return self.too_few_members_reason()
+
+    def too_few_members_reason(self) -> str | None:
         members = self._topology.member_list
         replication = members.replication if members.revision else self._topology.me.replication
-        if (count := self._effective_replication()) < replication:
+        if (count := self.effective_replication()) < replication:
             return f"the cluster has {count} of {replication} members needed for full replication"
         return None
 
@@ -350,7 +350,7 @@ class StatusReporter:
         return self._peers.membership.cluster_id
 
     def status(self) -> ClusterStatus:
-        """Return the response body of ``GET /v1/cluster``."""
+        """Return the status, to which ``Problems.status`` adds what derives from the problems."""
         node, connected = self._topology.node, self._peers.connected
         members = tuple(
             MemberStatus(
@@ -376,7 +376,7 @@ class StatusReporter:
             version=__version__,
             ready=reason is None,
             not_ready_reason=reason,
-            lost_group_reason=None if reason else self.unavailable_reason(),
+            lost_group_reason=self.lost_group_reason(),
             members=members,
             groups=tuple(self._group_status(group) for group in self._node.replica_manager.voters),
             clock_error_s=round(self._clock.error_s(), 3),
@@ -396,7 +396,6 @@ class StatusReporter:
                 if (stop := replica.raft.fail_stop.stop) is not None
                 and (replica.raft.is_leader or not replica.raft.fail_stop.routine)
             ),
-            under_replicated=self._under_replicated(),
             on_trial=(*filter(self._node.upgrades.is_on_trial, self._topology.listed),),
             differing_releases=self._node.upgrades.differing_releases(),
             pending_settings=self._node.agreement.pending(),

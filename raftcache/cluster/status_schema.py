@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
-from raftcache.cluster.messages import MoveStatus
+from raftcache.cluster.messages import HealthProblem, MoveStatus
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
@@ -285,9 +285,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     ``groups`` they have the role ``stopped``.
     """
     under_replicated: tuple[int, ...] = ()
-    """The groups that have too few live, caught-up replicas. The target is ``replication`` or the
-    number of members, whichever is lower.
-    """
+    """The groups of the ``no-leader`` and ``under-replicated`` problems."""
     on_trial: tuple[str, ...] = ()
     """The members that have changed their release, and have yet to pass a state check."""
     differing_releases: tuple[str, ...] = ()
@@ -306,7 +304,9 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     memory: MemoryStatus = MemoryStatus()
     """The fullest group, evictions and rejected writes of the whole cluster."""
     warnings: tuple[NodeWarning, ...] = ()
-    """The warnings of this node and of the nodes that are connected to it."""
+    """The details of the ``credentials`` problems."""
+    problems: tuple[HealthProblem, ...] = ()
+    """All problems that the responding node knows of, the most severe first."""
 
     @property
     def policy(self) -> str:
@@ -377,7 +377,7 @@ class GroupOverview(msgspec.Struct, frozen=True):
 
 
 class MetricsHistory(msgspec.Struct, frozen=True):
-    """Cluster-wide request rate, latency, hit ratio and evictions over time.
+    """Cluster-wide request rate, failures, latency, hit ratio and evictions over time.
 
     Each series has one value per ``step_s`` seconds, at most ``steps`` values, newest last.
     Latencies are ``null`` for intervals without requests.
@@ -397,6 +397,10 @@ class MetricsHistory(msgspec.Struct, frozen=True):
     """Fraction of the reads that found their key; ``null`` for intervals without reads."""
     evictions_per_s: tuple[float, ...]
     """Keys evicted per second."""
+    failures_per_s: tuple[float, ...] = ()
+    """Client requests per second that failed because of the cluster. A miss, a failed condition or
+    an invalid request is not a failure.
+    """
 
 
 class Overview(msgspec.Struct, frozen=True):
@@ -413,7 +417,7 @@ class Overview(msgspec.Struct, frozen=True):
     groups: tuple[GroupOverview, ...]
     """Statistics of each group."""
     history: MetricsHistory
-    """Recent request rate, latency, hit ratio and evictions."""
+    """Recent request rate, failures, latency, hit ratio and evictions."""
     move: MoveStatus | None = None
     """The replica move in progress, if any."""
     rebalance_blocked_reason: str | None = None
@@ -423,4 +427,6 @@ class Overview(msgspec.Struct, frozen=True):
     memory: MemoryStatus = MemoryStatus()
     """The fullest group, evictions and rejected writes."""
     warnings: tuple[NodeWarning, ...] = ()
-    """The warnings of this node and of the nodes that are connected to it."""
+    """The details of the ``credentials`` problems."""
+    problems: tuple[HealthProblem, ...] = ()
+    """All problems that the responding node knows of, the most severe first."""

@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from itertools import accumulate
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 SECONDS: Final = [base * 10**power for power in range(-4, 1) for base in (1.0, 2.5, 5.0)]
 """Bucket bounds of latency histograms: 100 us to 5 s."""
@@ -22,26 +22,22 @@ OPERATIONS: Final = [float(2**power) for power in range(14)]
 RECACHE_OUTCOMES: Final = ("granted", "pending", "unrecorded", "stored", "rejected")
 """Outcomes of a read that requests a refresh lease, and of a write that is conditional on one."""
 
+FAILURE_CODES: Final = ("CLUSTERDOWN", "MISCONF", "OOM", "TRYAGAIN", "UNCERTAIN")
+"""The Redis errors for which the cluster is to blame, like HTTP's 5xx."""
 MAX_ERROR_CODES: Final = 64
 """Scripts can return arbitrary error codes. Those beyond this number count as ``OTHER``."""
 RESERVED_ERROR_CODES: Final = frozenset(
-    (
-        "CLUSTERDOWN",
-        "ERR",
-        "MISCONF",
-        "NOAUTH",
-        "NOPERM",
-        "OOM",
-        "TRYAGAIN",
-        "UNCERTAIN",
-        "WRONGPASS",
-        "WRONGTYPE",
-    )
+    (*FAILURE_CODES, "ERR", "NOAUTH", "NOPERM", "WRONGPASS", "WRONGTYPE")
 )
 """These are always counted, so that a script cannot hide them from monitoring."""
 MAX_TIMEOUT_USERS: Final = 256
 """Maximum number of ACL users for which near cache timeouts are counted."""
 _ERROR_CODE: Final = re.compile(rb"-([A-Z]{1,32})(?![^ \r])")
+
+
+def is_failure(code: int) -> bool:
+    """Return whether the cluster is to blame for an HTTP status. For 501, the client is."""
+    return code >= 500 and code != 501
 
 
 def quantile(bounds: Sequence[float], counts: Sequence[int], fraction: float) -> float:
@@ -81,6 +77,22 @@ class Histogram:
         """Return (upper bound, cumulative count) pairs in the Prometheus format."""
         names = [*(f"{bound:.12g}" for bound in self.bounds), "+Inf"]
         return list(zip(names, map(float, accumulate(self.counts)), strict=True))
+
+
+class DiskCounters(NamedTuple):
+    """Measurements of the disk that holds a node's data directory."""
+
+    sync_seconds: Histogram
+    free_bytes: Callable[[], int]
+
+
+class TrafficSummary(NamedTuple):
+    """One node's client requests since startup, and its connected clients."""
+
+    counts: Sequence[int]
+    """Number of requests per bucket of ``SECONDS``."""
+    failures: int
+    clients: int
 
 
 class SequencerCounters:
@@ -140,6 +152,8 @@ class FrontEndCounters:
         self.seconds: dict[str, Histogram] = defaultdict(lambda: Histogram(SECONDS))
         self.recaches = dict.fromkeys(RECACHE_OUTCOMES, 0)
         """Number of HTTP requests that take or use a refresh lease, by outcome."""
+        self.failed_batches = 0
+        """Number of batches whose status was 200 although some of their operations failed."""
         self.render = render
         """Function that returns the body and the content type of the ``/metrics`` response."""
 
@@ -148,6 +162,15 @@ class FrontEndCounters:
         if count:
             self.requests[operation, code] += count
             self.seconds[operation].observe(seconds, count)
+
+    @property
+    def failures(self) -> int:
+        """Number of requests that failed because of the cluster, other than readiness probes."""
+        return self.failed_batches + sum(
+            count
+            for (operation, code), count in self.requests.items()
+            if is_failure(code) and operation != "ready"
+        )
 
 
 class NearCacheCounters:
@@ -260,6 +283,11 @@ class RespCounters(Traffic):
     def commands(self) -> int:
         """Number of completed commands."""
         return sum(histogram.count for histogram in self.seconds.values())
+
+    @property
+    def failures(self) -> int:
+        """Number of commands that failed because of the cluster."""
+        return sum(self.errors.get(code, 0) for code in FAILURE_CODES)
 
     def reset(self) -> None:
         """Reset the counters to zero, for ``CONFIG RESETSTAT``."""

@@ -7,8 +7,9 @@ each scrape. A prometheus_client registry adds process metrics and renders the o
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, get_args
+from typing import Any, Final
 
 from prometheus_client import (
     CollectorRegistry,
@@ -26,21 +27,21 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
-from raftcache.cluster.control.health import BROKEN_LINK, DISK_UNRESPONSIVE, STARVED
 from raftcache.cluster.status_schema import ClusterStatus, GroupMemory, GroupStatus
 from raftcache.cluster.watch.watchers import ResyncReason
 from raftcache.runtime.counters import (
     RECACHE_OUTCOMES,
     SECONDS,
+    DiskCounters,
     FrontEndCounters,
     GroupMetrics,
     Histogram,
     NearCacheCounters,
     RespCounters,
     SequencerCounters,
+    TrafficSummary,
     WatchCounters,
 )
-from raftcache.runtime.file_watcher import WarningKind
 from raftcache.runtime.output import dropped_lines
 
 ADMIN_OPERATIONS: Final = (
@@ -71,11 +72,6 @@ _CLUSTER: Final[tuple[tuple[str, str, Callable[[ClusterStatus], float]], ...]] =
         lambda s: s.cluster_version,
     ),
     (
-        "differing_releases",
-        "Number of running releases that have computed different states.",
-        lambda s: len(s.differing_releases),
-    ),
-    (
         "moves_remaining",
         "Number of replica moves remaining in the current rebalance, including the one in"
         " progress.",
@@ -92,12 +88,6 @@ _CLUSTER: Final[tuple[tuple[str, str, Callable[[ClusterStatus], float]], ...]] =
         lambda s: (s.move and s.move.seconds_left) or 0,
     ),
     (
-        "rebalance_blocked",
-        "1 if rebalancing is required but blocked, otherwise 0. `raftcache status` shows the"
-        " reason.",
-        lambda s: s.rebalance_blocked_reason is not None,
-    ),
-    (
         "splits_remaining",
         "Number of running and pending splits. `raftcache status` shows why a split is waiting.",
         lambda s: s.split.target_groups - s.split.child if s.split else 0,
@@ -106,28 +96,6 @@ _CLUSTER: Final[tuple[tuple[str, str, Callable[[ClusterStatus], float]], ...]] =
         "split_progress_ratio",
         "Fraction of its group's keys that the running split has divided.",
         lambda s: s.split.progress if s.split else 0,
-    ),
-    (
-        "stopped_replicas",
-        "Number of replicas on this node that have stopped after an error and need repair.",
-        lambda s: len(s.stopped),
-    ),
-    (
-        "groups_under_replicated",
-        "Number of groups with fewer live, caught-up replicas than the replication factor (or"
-        " the number of members, if that is lower).",
-        lambda s: len(s.under_replicated),
-    ),
-    (
-        "pending_settings",
-        "Number of cluster-wide settings whose value on this node is not in effect yet, because"
-        " a majority of the members must have the same value.",
-        lambda s: len(s.pending_settings),
-    ),
-    (
-        "groups_sharing_zone",
-        "Number of groups with two or more replicas in the same zone.",
-        lambda s: sum(each.shares_zone for each in s.placement),
     ),
 )
 
@@ -157,12 +125,6 @@ _STATUS: Final[tuple[tuple[str, type[Any], str, Callable[[GroupStatus], float]],
         _Gauge,
         "1 if this node can append to the group's log, 0 if its disk is full or failing.",
         lambda g: g.disk_writable,
-    ),
-    (
-        "state_conflict",
-        _Gauge,
-        "1 if the hashes of the replicas' state differ and no hash has a majority, otherwise 0.",
-        lambda g: g.state_conflict,
     ),
     (
         "slots",
@@ -223,11 +185,6 @@ _MEMORY: Final[tuple[tuple[str, str, Callable[[GroupMemory], float]], ...]] = (
         "limit_bytes",
         "Largest budget that the group can reach if other groups evict all evictable keys.",
         lambda g: g.limit_bytes,
-    ),
-    (
-        "nearly_full",
-        "1 if the group's state is `nearly_full`, otherwise 0.",
-        lambda g: g.state == "nearly_full",
     ),
     (
         "recent_evictions",
@@ -342,6 +299,7 @@ class Metrics(Collector):
         watch: WatchCounters | None = None,
         near_cache: NearCacheCounters | None = None,
         sequencer: SequencerCounters | None = None,
+        disk: DiskCounters | None = None,
     ) -> None:
         """``status`` is called on each scrape. The caller may add to ``groups`` later."""
         self._status = status
@@ -351,6 +309,7 @@ class Metrics(Collector):
         self._watch = watch or WatchCounters()
         self._near_cache = near_cache or NearCacheCounters()
         self._sequencer = sequencer or SequencerCounters()
+        self._disk = disk
         self.auth_failures = {"http": 0, "resp": 0, "memcached": 0}
         self.audit_counts: Mapping[tuple[str, str, str], int] = {}
         """See ``Audit.counts``."""
@@ -362,8 +321,7 @@ class Metrics(Collector):
         PlatformCollector(registry=self._registry)
         self._registry.register(self)
 
-    def traffic_summary(self) -> tuple[list[int], int]:
-        """Return the request count per bucket of ``SECONDS``, and the number of clients."""
+    def traffic_summary(self) -> TrafficSummary:
         histograms = [*self.resp.seconds.values()]
         for front_end in self.front_ends:
             histograms += (
@@ -371,7 +329,10 @@ class Metrics(Collector):
             )
         empty = [0] * (len(SECONDS) + 1)
         counts = [sum(each) for each in zip(empty, *(h.counts for h in histograms), strict=True)]
-        return counts, self.clients()
+        return TrafficSummary(counts, sum(self._failures().values()), self.clients())
+
+    def _failures(self) -> dict[str, int]:
+        return {"resp": self.resp.failures} | {each.name: each.failures for each in self.front_ends}
 
     def front_end(self, name: str) -> FrontEndCounters:
         """Create and register the request counters for the protocol ``name``, such as ``http``."""
@@ -390,10 +351,20 @@ class Metrics(Collector):
     def collect(self) -> Iterable[Metric]:
         status = self._status()
         yield from _node_metrics(status)
+        yield _problem_metric(status)
+        yield from _disk_metrics(self._disk)
         yield from _group_status_metrics(status)
         yield from _group_counter_metrics(self._groups)
         yield from _memory_metrics(status)
         yield from _request_metrics(self.front_ends)
+        failed = _Counter(
+            "raftcache_failed_requests",
+            "Total number of requests that failed because of the cluster, such as for lack of a"
+            " leader, disk space or memory. A miss, a failed condition or an invalid request is not"
+            " a failure. An HTTP batch counts once if any of its operations failed.",
+            labels=["protocol"],
+        )
+        yield _with_samples(failed, self._failures())
         yield _Gauge(
             "raftcache_waiting_connections",
             "Number of new client connections that the node has not begun to serve. It stays above"
@@ -410,13 +381,6 @@ class Metrics(Collector):
             labels=["protocol"],
         )
         yield _with_samples(failures, self.auth_failures)
-        warnings = _Gauge(
-            "raftcache_warnings",
-            "Number of warnings about this node's credentials. `raftcache status` lists them.",
-            labels=["kind"],
-        )
-        kinds = [each.kind for each in status.warnings if each.node == status.node]
-        yield _with_samples(warnings, {kind: kinds.count(kind) for kind in get_args(WarningKind)})
         yield from _audit_metrics(self.audit_counts)
         dropped = _Counter(
             "raftcache_log_lines_dropped",
@@ -474,11 +438,6 @@ def _node_metrics(status: ClusterStatus) -> Iterable[Metric]:
         "1 if this node is connected to the member, otherwise 0.",
         labels=["member"],
     )
-    degraded = _Gauge(
-        "raftcache_member_degraded",
-        "1 if the member is degraded for the given cause, otherwise 0.",
-        labels=["member", "cause"],
-    )
     slow = _Gauge(
         "raftcache_member_slow",
         "1 if the member's round trips are much longer than those of its peers, otherwise 0.",
@@ -486,13 +445,43 @@ def _node_metrics(status: ClusterStatus) -> Iterable[Metric]:
     )
     for member in status.members:
         slow.add_metric([member.id], float(member.slow))
-        for cause in (STARVED, DISK_UNRESPONSIVE, BROKEN_LINK):
-            degraded.add_metric([member.id, cause], float(member.degraded == cause))
         if not member.self:
             connected.add_metric([member.id], float(member.connected))
-    yield from (connected, degraded, slow)
+    yield from (connected, slow)
     for name, text, read in _CLUSTER:
         yield _Gauge(f"raftcache_cluster_{name}", text, value=read(status))
+
+
+def _problem_metric(status: ClusterStatus) -> Metric:
+    metric = _Gauge(
+        "raftcache_problems",
+        "Number of problems that this node knows of, which `raftcache status` describes. Absent if"
+        " there is none. `member` and `group` are empty unless they are the problem's place.",
+        labels=["code", "severity", "member", "group", "unhealthy", "unsafe_to_stop"],
+    )
+    counts: Counter[tuple[str, ...]] = Counter()
+    for problem in status.problems:
+        verdicts = str(problem.unhealthy).lower(), str(problem.unsafe_to_stop).lower()
+        for group in problem.groups or ("",):
+            counts[problem.code, problem.severity, problem.node or "", str(group), *verdicts] += 1
+    for labels, count in counts.items():
+        metric.add_metric(labels, count)
+    return metric
+
+
+def _disk_metrics(disk: DiskCounters | None) -> Iterable[Metric]:
+    syncs = HistogramMetricFamily(
+        "raftcache_disk_sync_duration_seconds",
+        "Time to write and sync a block of the WAL. Absent on an in-memory node.",
+    )
+    free = _Gauge(
+        "raftcache_disk_free_bytes",
+        "Free space in the file system of `data_dir`. Absent on an in-memory node.",
+    )
+    if disk is not None:
+        syncs.add_metric([], disk.sync_seconds.buckets(), disk.sync_seconds.total)
+        free.add_metric([], disk.free_bytes())
+    yield from (syncs, free)
 
 
 def _group_status_metrics(status: ClusterStatus) -> Iterable[Metric]:

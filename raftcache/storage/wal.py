@@ -35,6 +35,7 @@ import structlog
 
 from raftcache.raft.log.log_entries import Entry
 from raftcache.runtime.buggify import buggify, mark
+from raftcache.runtime.counters import SECONDS, Histogram
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.fatal import aborts_on_error
 from raftcache.runtime.fifo_lock import FifoLock
@@ -137,6 +138,8 @@ class WriteAheadLog:
         self.max_history_bytes = math.inf
         self.replay_bytes = 0
         """Size of the segments that a restart would read."""
+        self.sync_seconds = Histogram(SECONDS)
+        """Time to write and sync a block."""
         self.read_lock = FifoLock()
         """Held during ``read_page``, so that reads neither pile up nor occupy all threads."""
         self._recovered: dict[int, RecoveredLog] = {}
@@ -346,6 +349,7 @@ class WriteAheadLog:
         block, self._in_flight = self._in_flight, None
         assert block is not None
         error = future.exception()
+        self.sync_seconds.observe(self._runtime.now() - self._submitted_at)
         if self._closed:
             self.segments.close()
         elif error is not None:

@@ -59,6 +59,11 @@ class RoundTrips:
         self._histories: dict[str, list[float]] = {}
         self._busy: deque[float] = deque(maxlen=WINDOW_INTERVALS)
 
+    @property
+    def steady_s(self) -> float:
+        """The round trip to the median peer that every recent interval has reached."""
+        return self._lows[1]
+
     def next_probe(self) -> Probe:
         lags, self._lags = self._lags, {}
         return Probe(self._now(), lags, self._peers.node in self.suspecting)

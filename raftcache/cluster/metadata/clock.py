@@ -55,7 +55,7 @@ STEP_BACK_DELAY_S: Final = 60.0
 START_DELAY_S: Final = 5.0
 """Replaces that delay at startup, so that restarts do not keep postponing the step."""
 WARN_OFFSET_S: Final = 1.0
-"""Wall clock offset above which a node logs a warning and ``raftcache status`` flags it."""
+"""Wall clock offset above which a node logs a warning and reports a problem."""
 TARGET_UNCERTAINTY_S: Final = 0.1
 """While its estimate is less certain than this, a node polls every half heartbeat."""
 MAX_SPREAD_S: Final = 0.25

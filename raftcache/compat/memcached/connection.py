@@ -21,6 +21,7 @@ from raftcache.compat.memcached import binary, meta, text
 from raftcache.compat.memcached.backend import MemcachedBackend
 from raftcache.compat.memcached.operations import (
     FORBIDDEN,
+    REQUEST_FAULTS,
     REVOKED_ERROR,
     UNAVAILABLE,
     MemcachedError,
@@ -167,7 +168,8 @@ class Call:
     def _fail(self, error: str) -> None:
         if error == UNAVAILABLE and (reason := self._service.reporter.no_cluster_reason()):
             error = f"{error}: {reason}"
-        self.code = 500 if error.startswith("SERVER_ERROR") else 400
+        is_failure = error.startswith("SERVER_ERROR") and not error.startswith(REQUEST_FAULTS)
+        self.code = 500 if is_failure else 400
         if error.startswith(FORBIDDEN):
             self.code = 403
         if self._frame is not None:

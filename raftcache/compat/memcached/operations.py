@@ -75,6 +75,14 @@ _ERRORS: Final = {
     Status.INVALID: _INTERNAL_ERROR,
     Status.ABORTED: _INTERNAL_ERROR,
 }
+REQUEST_FAULTS: Final = (
+    _ERRORS[Status.OVERFLOW],
+    _ERRORS[Status.TOO_LARGE],
+    _ERRORS[Status.RESPONSE_TOO_LARGE],
+    _ERRORS[Status.WRONG_TYPE],
+    _ERRORS[Status.LIMIT_EXCEEDED],
+)
+"""The server errors that a request causes. Metrics do not count them as failures."""
 
 
 class MemcachedError(Exception):

@@ -180,6 +180,13 @@ class ProblemDocument(msgspec.Struct, omit_defaults=True):
             " rejected."
         ),
     ] = 0
+    stoppable: Annotated[
+        tuple[str, ...],
+        Meta(
+            description="IDs of the members of which one may be restarted although"
+            " `/readyz?replicated=true` has failed. Present only if there are any."
+        ),
+    ] = ()
 
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -196,6 +203,7 @@ class ProblemError(Exception):
         deleted: The progress of an incomplete deletion by prefix.
         max_timeout_ms: The node's limit, for a ``timeout`` parameter that is out of range.
         time_us: An acceptable value, for a rejected ``Idempotency-Time``.
+        stoppable: The members that may be restarted, for a failed readiness check.
     """
 
     def __init__(
@@ -209,6 +217,7 @@ class ProblemError(Exception):
         deleted: int | None = None,
         max_timeout_ms: int | None = None,
         time_us: int = 0,
+        stoppable: tuple[str, ...] = (),
     ) -> None:
         detail = shorten(detail, MAX_DETAIL_LENGTH)
         super().__init__(detail)
@@ -221,6 +230,7 @@ class ProblemError(Exception):
         self._deleted = deleted
         self._max_timeout_ms = max_timeout_ms
         self._time_us = time_us
+        self._stoppable = stoppable
 
     def explain_unavailability(self, find_reason: Callable[[], str | None]) -> None:
         """Add the cause from ``find_reason``, if any, to an ``unavailable`` error."""
@@ -238,6 +248,7 @@ class ProblemError(Exception):
             self._deleted,
             self._max_timeout_ms,
             self._time_us,
+            self._stoppable,
         )
         headers = {"Content-Type": "application/problem+json", **self._headers}
         response = web.Response(status=kind.status, headers=headers, body=_encode(document))

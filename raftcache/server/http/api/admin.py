@@ -125,8 +125,8 @@ class ReadyQuery(Query, frozen=True):
     replicated: Annotated[
         bool,
         Meta(
-            description="In addition to the normal readiness checks, require that every group has"
-            " as many live, caught-up replicas as the replication factor."
+            description="In addition to the normal readiness checks, require that no problem makes"
+            " it unsafe to stop a node, such as a missing replica, a full disk or a broken link."
         ),
     ] = False
     compared: Annotated[
@@ -397,14 +397,16 @@ async def ready(request: web.Request, query: ReadyQuery) -> web.Response:
     server = server_of(request)
     reporter = server.service.reporter
     reason = "The node is shutting down." if server.draining else reporter.check_readiness()
+    stoppable: tuple[str, ...] = ()
     if reason is None and query.replicated:
-        reason = reporter.unsafe_to_stop_reason()
+        reason, stoppable = server.service.problems.stop_verdict()
     if query.fast and server.service.balancer.preferred.is_avoided(server.service.name):
         reason = reason or "the node is much slower than its peers"
     if query.compared:
         reason = reporter.upgrade_blocked_reason() or reason
     if reason is not None:
-        raise ProblemError(ProblemType.NOT_READY, reason, headers={"Retry-After": "1"})
+        headers = {"Retry-After": "1"}
+        raise ProblemError(ProblemType.NOT_READY, reason, headers=headers, stoppable=stoppable)
     return web.Response(headers=_TEXT, body=b"ready\n")
 
 

@@ -21,6 +21,7 @@ from raftcache.cache.result_size import trim_results
 from raftcache.cache.result_views import DateRejection
 from raftcache.cluster.request_context import TIMEOUTS
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
+from raftcache.runtime.counters import is_failure
 from raftcache.runtime.tick import Tick
 from raftcache.server.acl import RequiredPermissions
 from raftcache.server.http.api.keys import IDEMPOTENCY_HEADERS
@@ -155,6 +156,9 @@ _DETAILED: Final = (
     Status.DATE_REJECTED,
     Status.RESULT_DISCARDED,
 )
+_FAILED: Final = {
+    status for status, (_, code) in _STATUS_NAMES_AND_CODES.items() if is_failure(code)
+}
 _RETRYABLE: Final = NOT_APPLIED - {Status.DATE_REJECTED} | {Status.UNKNOWN}
 """Statuses after which a client with an idempotency key resends the whole batch."""
 
@@ -255,7 +259,10 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
                 # The client will retry the whole batch; stop here to preserve the order.
                 results += [Result(Status.UNAVAILABLE)] * (len(ops) - len(results))
                 break
-    handler_of(request).reports_timeout = any(each.status in TIMEOUTS for each in results)
+    statuses = {each.status for each in results}
+    handler_of(request).reports_timeout = not statuses.isdisjoint(TIMEOUTS)
+    if not statuses.isdisjoint(_FAILED):
+        server.counters.failed_batches += 1
     # An atomic batch that writes has already checked the response size before committing.
     committed = atomic and any(issubclass(each, Write) for each in kinds)
     returned = results if committed else trim_results(results, limits.max_response_bytes)

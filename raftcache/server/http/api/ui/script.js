@@ -47,53 +47,25 @@ const describeError = error => (error.status ? "" : "Request failed: ") + error.
 // -- cluster health
 
 // Returns the severity, summary and details for the status banner.
-function assessHealth({node: localId, nodes, groups, memory}) {
-  const down = nodes.filter(node => !node.connected).map(node => node.id);
-  const notReady = nodes.filter(node => node.not_ready_reason);
-  const leaderless = groups.filter(group => group.leader === null);
-  // The number of additional node failures that every group can survive with a quorum.
-  const tolerance = Math.min(...groups.map(({replicas}) =>
-    replicas.filter(id => !down.includes(id)).length - Math.floor(replicas.length / 2) - 1));
-  const reason = notReady.length ? `${notReady[0].id}: ${notReady[0].not_ready_reason}.` : "";
+function assessHealth({node: localId, nodes, groups, problems}) {
+  if (!problems) {
+    return ["warn", "The cluster's health is unknown.",
+      `${localId} now runs another release. Reload this page.`];
+  }
   if (!nodes.some(node => node.id === localId)) {
     return ["warn", `${localId} is not a cluster member.`,
       "It is still joining or was removed. Select another node to open its dashboard."];
   }
-  if (leaderless.length) {
-    // Without a report of any group, the cluster may never have formed.
-    const cause = !groups.some(group => group.policy) &&
-      nodes.find(node => node.id === localId).not_ready_reason;
-    return ["bad",
-      `${leaderless.length === groups.length ? "All" : "Some"} keys are unavailable.`,
-      cause ? `${localId}: ${cause}.`
-        : tolerance < 0 ? `Quorum is lost. Restart the unreachable nodes: ${formatList(down)}.`
-        : reason];
-  }
-  if (memory.alarm && !down.length && !notReady.length) {
-    const rejecting = memory.groups[memory.fullest_group].state === "rejecting";
-    return rejecting ? ["bad", "Writes were rejected recently.", memory.alarm]
-      : ["warn", "Memory is nearly full.", memory.alarm];
-  }
-  if (down.length) {
-    return ["warn", `${formatList(down)} ${down.length === 1 ? "is" : "are"} unreachable.`,
-      "All keys are still available" +
-      (tolerance > 0 ? "." : ", but the cluster cannot tolerate another node failure.")];
-  }
-  const degraded = nodes.filter(node => node.degraded);
-  if (degraded.length) {
-    return ["warn", `${pluralize(degraded.length, "degraded node")}.`,
-      degraded.map(node => `${node.id}: ${node.degraded}.`).join(" ")];
-  }
-  if (notReady.length) {
-    return ["warn", formatList(notReady.map(node => node.id)) +
-      ` ${notReady.length === 1 ? "is" : "are"} not ready.`, reason];
-  }
-  if (nodes.length === 1) {
-    return ["good", "The node is up.", "A single-node cluster has no failover."];
-  }
-  return ["good", `All ${nodes.length} nodes are up.`,
-    tolerance > 0 ? `The cluster can tolerate ${pluralize(tolerance, "node failure")}.`
-      : "A single node failure would make keys unavailable."];
+  const worst = problems.find(problem => problem.severity !== "notice");
+  const faults = problems.filter(problem => problem.unhealthy);
+  const tolerance = Math.min(...groups.map(({replicas}) => Math.floor((replicas.length - 1) / 2)));
+  let details = `The cluster can tolerate ${pluralize(tolerance, "node failure")}.`;
+  if (faults.some(problem => problem.unsafe_to_stop)) details = "Do not stop another node.";
+  else if (faults.length) details = "";
+  else if (!tolerance) details = "A single node failure would make keys unavailable.";
+  if (worst) return [worst.severity === "critical" ? "bad" : "warn", `${worst.message}.`, details];
+  return ["good", nodes.length === 1 ? "The node is up." : `All ${nodes.length} nodes are up.`,
+    details];
 }
 
 function renderHealth(severity, summary, details) {
@@ -102,12 +74,13 @@ function renderHealth(severity, summary, details) {
   setText(byId("details"), details);
 }
 
-function renderWarnings({warnings}) {
-  const list = byId("warning-list");
-  const lines = warnings.map(({node, message}) => `${node}: ${message}`);
-  byId("warnings").hidden = !lines.length;
-  if (list.textContent !== lines.join("")) {
-    list.replaceChildren(...lines.map(line => create("li", {}, line)));
+function renderProblems({problems = []}) {
+  const list = byId("problem-list");
+  const items = problems.map(({code, severity, message, remedy}) =>
+    create("li", {}, create("b", {className: severity}, code), ` ${message}. ${remedy}.`));
+  byId("problems").hidden = !items.length;
+  if (list.textContent !== items.map(item => item.textContent).join("")) {
+    list.replaceChildren(...items);
   }
 }
 
@@ -164,12 +137,17 @@ function renderChart(container, series, {steps, step_s}, format, title, minHeigh
 
 function renderCharts({history}) {
   const latest = values => values.at(-1) ?? null;
-  for (const [id, values, format] of [["rate", history.requests_per_s, formatRate],
-    ["hit-ratio", history.hit_ratio, formatRatio],
+  for (const [id, values, format] of [["hit-ratio", history.hit_ratio, formatRatio],
     ["eviction-rate", history.evictions_per_s, formatRate]]) {
     setText(byId(id + "-now"), values.length ? format(latest(values)) : "–");
     renderChart(byId(id), [values], history, format, byId(id + "-title").textContent, 1);
   }
+  const failures = history.failures_per_s ?? [];
+  setText(byId("rate-now"), formatRate(latest(history.requests_per_s) ?? 0));
+  setText(byId("failures-now"), formatRate(latest(failures) ?? 0));
+  byId("failures-now").className = latest(failures) ? "down" : "";
+  renderChart(byId("rate"), [history.requests_per_s, failures], history, formatRate,
+    "All and failed requests per second", 1);
   const [p50, p99] = [history.median_ms, history.p99_ms];
   if (!byId("p50")) {
     byId("latency-now").replaceChildren(
@@ -230,7 +208,7 @@ function renderSplit({split}) {
     (reason ?? `${Math.round(100 * progress)}% of the keys divided`) + ".");
 }
 
-function renderNodes({node: localId, nodes, groups}) {
+function renderNodes({node: localId, nodes, groups, problems = []}) {
   for (const {id} of nodes) {
     if (cells.has(id)) continue;
     createCell(id + " card", "li", "card").append(
@@ -243,6 +221,7 @@ function renderNodes({node: localId, nodes, groups}) {
   for (const node of nodes) {
     const setField = (name, text) => setText(cells.get(`${node.id} ${name}`), text);
     const [status, className] = !node.connected ? ["unreachable", "down"]
+      : problems.some(each => each.node === node.id && each.code === "disk-full") ? ["disk full", "down"]
       : node.degraded ? ["degraded", "degraded"]
       : node.leaving ? ["leaving", "degraded"]
       : node.not_ready_reason ? ["not ready", "degraded"] : [node.slow ? "up, slow" : "up", "up"];
@@ -584,7 +563,7 @@ async function refresh() {
     setText(byId("cluster"), overview.cluster === "raftcache" ? "" : overview.cluster);
     document.title = `${health[0] === "good" ? "" : "⚠ "}raftcache ${overview.cluster}`;
     setText(byId("served-by"), `Served by ${overview.node}, version ${overview.version}.`);
-    renderWarnings(overview);
+    renderProblems(overview);
     renderRebalance(overview);
     renderSplit(overview);
     renderCharts(overview);
