@@ -192,6 +192,7 @@ services:
     networks: [clients]
     volumes:
       - ./prometheus:/etc/prometheus:ro
+      - ./chart:/etc/chart:ro  # rules.yml is a link to this directory
       - prometheus:/prometheus
   grafana:
     profiles: [monitoring]

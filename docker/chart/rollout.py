@@ -1,4 +1,4 @@
-"""The rollout controller, which replaces an outdated pod only while all other pods are ready.
+"""The rollout controller, which replaces an outdated pod only while that is safe.
 
 Kubernetes' own rolling update has two flaws. With ``podManagementPolicy: Parallel``, it ignores
 unready pods with lower ordinals, so it can break a majority. And it recreates every deleted pod
@@ -7,6 +7,9 @@ from the newest revision, even if that revision cannot start.
 This controller therefore deletes the pods itself, and uses the update strategy only to select the
 revision from which Kubernetes recreates them. It is ready once all pods are updated, which is what
 ``helm --wait`` waits for. It needs only the standard library, so it runs in any raftcache image.
+
+All other pods must be ready, and ``/readyz?replicated=true`` must permit the stop. If a fault keeps
+it from doing so, the faulty pod is replaced first, because the update may be its remedy.
 
 A pod keeps the old image until the updated pods have passed their state checks. Pods with any other
 image are replaced first, and regardless of these checks, so that a rollback is always possible.
@@ -23,6 +26,7 @@ import signal
 import socketserver
 import ssl
 import sys
+from collections.abc import Container
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -40,6 +44,10 @@ def revision(pod: Any) -> str | None:
     return pod["metadata"]["labels"]["controller-revision-hash"] if pod else None
 
 
+def name_of(pod: Any) -> str:
+    return str(pod["metadata"]["name"]) if pod else ""
+
+
 def image(pod: Any) -> str:
     return str(pod["spec"]["containers"][0]["image"])
 
@@ -53,19 +61,22 @@ def is_ready(pod: Any) -> bool:
     return any((x["type"], x["status"]) == ("Ready", "True") for x in conditions)
 
 
-def plan(pods: list[Any], old: str, new: str) -> tuple[Any, list[Any]]:
-    """Return the update strategy and the pods to delete. ``pods`` has None for a missing pod."""
+def plan(pods: list[Any], old: str, new: str, first: Container[str] = ()) -> tuple[Any, list[Any]]:
+    """Return the update strategy and the pods to delete, preferably one named in ``first``.
+
+    ``pods`` has None for a missing pod.
+    """
     unready = [pod for pod in pods if not is_ready(pod)]
     if len(unready) > 1:
         # Replace only what a superseded release has left behind.
         return OLD_REVISION, [pod for pod in unready if revision(pod) not in (old, new)]
     outdated = [pod for pod in unready or pods if revision(pod) != new]
-    outdated.sort(key=lambda pod: revision(pod) != old)
+    outdated.sort(key=lambda pod: (name_of(pod) in first, revision(pod) != old))
     return NEW_REVISION if outdated else OLD_REVISION, outdated[-1:]
 
 
-def not_ready_reason(pod: Any, condition: str, port: int) -> str | None:
-    """Return why ``/readyz`` fails with ``condition``. Raise ``OSError`` without a response."""
+def readiness_error(pod: Any, condition: str, port: int) -> dict[str, Any]:
+    """Return the error of ``/readyz``, which is empty on success. Raise ``OSError`` without one."""
     address = pod["status"]["podIP"], port
     probe = pod["spec"]["containers"][0]["readinessProbe"].get("httpGet", {})
     connection = http.client.HTTPConnection(*address, timeout=TIMEOUT_S)
@@ -78,15 +89,29 @@ def not_ready_reason(pod: Any, condition: str, port: int) -> str | None:
     with contextlib.closing(connection):
         connection.request("GET", f"/readyz?{condition}=true")
         response = connection.getresponse()
-        return None if response.status == 200 else str(json.load(response)["detail"])
+        return {} if response.status == 200 else {"detail": "", **json.load(response)}
 
 
-def broken_link(pod: Any, port: int = 8000) -> str | None:
-    """Return a ready pod's report of a broken link, whose groups cannot spare a replica."""
-    with contextlib.suppress(OSError, ValueError):
-        if "the link between" in (reason := not_ready_reason(pod, "replicated", port) or ""):
-            return reason
-    return None
+def stop_verdict(pods: list[Any], port: int = 8000) -> tuple[set[str], str]:
+    """Return the names of the ready ``pods`` of which one may be stopped, and any objection.
+
+    All pods are queried, because an older release misses some faults. A pod that cannot be queried
+    does not object, because an update may replace the certificates.
+    """
+    stoppable = {*map(name_of, pods)}
+    objections = []
+    answered = False
+    for pod in pods:
+        with contextlib.suppress(OSError, ValueError, http.client.HTTPException):
+            error = readiness_error(pod, "replicated", port)
+            answered = True
+            # A cluster that is smaller than its replication factor must still be updated.
+            if error and "members needed for full replication" not in error["detail"]:
+                stoppable.intersection_update(error.get("stoppable", ()))
+                objections.append(error["detail"])
+    if not answered:
+        objections.append("no pod could be queried")
+    return stoppable, next(iter(objections), "")
 
 
 def blocked_reason(pod: Any, pods: list[Any], old: str, new: str, port: int = 8000) -> str | None:
@@ -96,11 +121,11 @@ def blocked_reason(pod: Any, pods: list[Any], old: str, new: str, port: int = 80
     if updated is None or old == new or (pod and image(pod) not in old_images):
         return None
     try:
-        reason = not_ready_reason(updated, "compared", port) or ""
+        reason: str = readiness_error(updated, "compared", port).get("detail", "")
     except (OSError, ValueError) as error:
         if image(updated) in old_images:
             return None
-        return f"the state check of {updated['metadata']['name']} cannot be queried: {error}"
+        return f"the state check of {name_of(updated)} cannot be queried: {error}"
     # Any other reason may be due to ``pod`` itself, because two replicas need both for a quorum.
     compares = "computed different states" in reason or "have not been compared" in reason
     return reason if reason and (compares or is_ready(pod)) else None
@@ -129,8 +154,9 @@ def request(method: str, path: str, body: Any = None) -> Any:
 class Controller:
     """Updates the pods of the StatefulSet ``name`` while that is annotated with ``release``."""
 
-    def __init__(self, namespace: str, name: str, release: str) -> None:
+    def __init__(self, namespace: str, name: str, release: str, replication: str = "3") -> None:
         self._name, self._release = name, release
+        self._replication = int(replication)
         self._path = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}"
         self._pods_path = f"/api/v1/namespaces/{namespace}/pods"
         self._active = False
@@ -147,11 +173,15 @@ class Controller:
             return "waiting for the StatefulSet's status"
         selector = ",".join(map("=".join, spec["selector"]["matchLabels"].items()))
         listed = request("GET", f"{self._pods_path}?labelSelector={quote(selector)}")["items"]
-        by_name = {pod["metadata"]["name"]: pod for pod in listed}
+        by_name = {name_of(pod): pod for pod in listed}
         names = [f"{self._name}-{number}" for number in range(spec["replicas"])]
         pods = [*map(by_name.get, names)]
         old, new = status["currentRevision"], status["updateRevision"]
-        strategy, outdated = plan(pods, old, new)
+        stoppable: set[str] = set()
+        verdict = ""
+        if all(map(is_ready, pods)) and {*map(revision, pods)} != {new}:
+            stoppable, verdict = stop_verdict(pods)
+        strategy, outdated = plan(pods, old, new, stoppable)
         reason = blocked_reason(outdated[0], pods, old, new) if strategy == NEW_REVISION else None
         if reason:
             strategy = OLD_REVISION
@@ -161,11 +191,14 @@ class Controller:
         if reason:
             return f"waiting, because {reason}"
         for pod in filter(is_present, outdated):
-            if is_ready(pod) and (reason := broken_link(pod)):
-                return f"waiting, because {reason}"
-            name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
-            request("DELETE", f"{self._pods_path}/{name}", {"preconditions": {"uid": uid}})
-            return f"replacing {name}"
+            name = name_of(pod)
+            if is_ready(pod) and name not in stoppable:
+                return f"waiting, because {verdict}; `raftcache status` has the details"
+            preconditions = {"uid": pod["metadata"]["uid"]}
+            request("DELETE", f"{self._pods_path}/{name}", {"preconditions": preconditions})
+            if min(len(pods), self._replication) < 3:
+                return f"replacing {name}; with fewer than 3 replicas, this interrupts service"
+            return f"replacing {name}, although {verdict}" if verdict else f"replacing {name}"
         if {old, *map(revision, pods)} == {new}:
             return None
         unready = ", ".join(x for x in names if not is_ready(by_name.get(x)))

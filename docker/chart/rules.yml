@@ -1,8 +1,23 @@
-# Alerting rules for raftcache. rules_test.yml has a unit test for each alert, and the Alerts
-# section of docs/operate/monitoring.md has the runbook.
+# Alerting rules for raftcache. docker/prometheus/rules_test.yml has a unit test for each alert, and
+# the Alerts section of docs/operate/monitoring.md has the runbook.
+#
+# The labels namespace and service tell clusters apart, if there are several. Every selector begins
+# with the job, to which the Helm chart adds the labels of its release.
 groups:
   - name: raftcache
     rules:
+      # With service discovery, the targets of pending pods vanish instead of being down.
+      - alert: RaftcacheClusterDown
+        expr: >-
+          group by (namespace, service) (max_over_time(up{job="raftcache"}[1d]))
+          unless group by (namespace, service) (up{job="raftcache"} == 1)
+          or on () absent(up{job="raftcache"})
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of the cluster is up"
+          description: "All nodes are down, or their scrape targets have vanished. If you have removed the cluster, silence this alert for a day."
+
       - alert: RaftcacheNodeDown
         expr: up{job="raftcache"} == 0
         for: 15s
@@ -12,175 +27,123 @@ groups:
           description: "Prometheus cannot scrape the node. Groups with a replica on it have reduced fault tolerance."
 
       - alert: RaftcacheNodeNotReady
-        expr: raftcache_ready == 0
+        expr: raftcache_ready{job="raftcache"} == 0
         for: 30s
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.instance }} is not ready"
           description: "One of its groups has no leader, or a replica has not caught up. The node may be partitioned or recovering."
 
+      # An isolated node knows no leader, so this does not rely on the problem no-leader. Every node
+      # reports the memory of every group, even if all its replicas are down.
       - alert: RaftcacheGroupWithoutLeader
-        expr: sum by (group) (raftcache_group_is_leader) == 0
-        for: 10s
+        expr: >-
+          group by (namespace, service, group) (
+          raftcache_group_is_leader{job="raftcache"} or raftcache_memory_group_used_bytes{job="raftcache"})
+          unless group by (namespace, service, group) (raftcache_group_is_leader{job="raftcache"} == 1)
+        for: 30s
         labels: { severity: critical }
         annotations:
           summary: "Group {{ $labels.group }} has no leader"
           description: "Writes and linearizable reads are unavailable for its keys. A majority of its replicas must be running and connected."
 
       - alert: RaftcacheMultipleLeaders
-        expr: sum by (group) (raftcache_group_is_leader) > 1
-        for: 15s
+        expr: sum by (namespace, service, group) (raftcache_group_is_leader{job="raftcache"}) > 1
+        for: 30s
         labels: { severity: critical }
         annotations:
           summary: "Multiple nodes report being the leader of group {{ $labels.group }}"
-          description: "A partitioned leader steps down well before this alert fires. Check whether two clusters are scraped as one job."
+          description: "A partitioned leader steps down well before this alert fires. Check whether two clusters have the same labels."
+
+      - alert: RaftcacheCriticalProblem
+        expr: >-
+          group by (namespace, service, code, member, group)
+          (raftcache_problems{job="raftcache", severity="critical", code!="no-leader"})
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.code }}{{ with $labels.member }} on {{ . }}{{ end }}{{ with $labels.group }} in group {{ . }}{{ end }}"
+          description: "Requests fail or are at risk. Run raftcache status for the details and the remedy."
+
+      # Only ready nodes count, because an isolated node finds all others unreachable.
+      - alert: RaftcacheUnhealthy
+        expr: >-
+          group by (namespace, service, code, member) (
+          raftcache_problems{job="raftcache", severity="warning", unhealthy="true", code!="not-ready"}
+          and on (namespace, service, instance) raftcache_ready{job="raftcache"} == 1)
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.code }}{{ with $labels.member }} on {{ . }}{{ end }}"
+          description: "The cluster is unhealthy. Run raftcache status for the details and the remedy, and before you stop a node."
+
+      - alert: RaftcacheWarning
+        expr: >-
+          group by (namespace, service, code, member)
+          (max_over_time(raftcache_problems{job="raftcache", severity="warning", unhealthy="false"}[1m]))
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.code }} on {{ $labels.member }}"
+          description: "The cluster is healthy, but needs attention. Run raftcache status for the details and the remedy."
 
       - alert: RaftcacheReplicaLagging
-        expr: raftcache_group_lag_entries > 1000
+        expr: raftcache_group_lag_entries{job="raftcache"} > 1000
         for: 30s
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.instance }} is {{ $value }} entries behind in group {{ $labels.group }}"
           description: "The replica cannot keep up with the leader. Check the CPU, disk and network of the node."
 
-      - alert: RaftcacheNodeDegraded
-        expr: max by (member, cause) (max_over_time(raftcache_member_degraded[5m])) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: "Node {{ $labels.member }} is degraded: {{ $labels.cause }}"
-          description: "The node gives up its groups if a healthier replica exists, but its own clients may still be delayed. Check its CPU limit, disk and network."
-
-      - alert: RaftcacheDiskFull
-        expr: raftcache_group_disk_writable == 0
-        for: 5s
-        labels: { severity: critical }
-        annotations:
-          summary: "Node {{ $labels.instance }} cannot write group {{ $labels.group }} to disk"
-          description: "The disk is full or failing. The group rejects writes if a majority of its replicas is affected."
-
-      - alert: RaftcacheWritesRejected
-        expr: sum by (group) (increase(raftcache_group_rejected_writes_total[5m])) > 0
-        labels: { severity: critical }
-        annotations:
-          summary: "Group {{ $labels.group }} is rejecting writes for lack of memory"
-          description: "It is full of keys that cannot be evicted, or one key has outgrown it. Delete keys, raise max_memory or add nodes."
-
-      - alert: RaftcacheGroupNearlyFull
-        expr: max by (group) (raftcache_memory_group_nearly_full) > 0
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: "Keys that cannot be evicted leave little memory for group {{ $labels.group }}"
-          description: "The group will soon reject writes. Delete keys, raise max_memory or add nodes."
-
       - alert: RaftcacheHighEvictionRate
         expr: >-
-          max by (group) (increase(raftcache_group_evictions_total[5m]))
-          > max by (group) (raftcache_group_keys)
+          max by (namespace, service, group) (increase(raftcache_group_evictions_total{job="raftcache"}[5m]))
+          > max by (namespace, service, group) (raftcache_group_keys{job="raftcache"})
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "Group {{ $labels.group }} evicts more keys in 5 minutes than it holds"
-          description: "Keys may be evicted before they are read again. If the hit rate is too low, raise max_memory or add nodes."
-
-      # A healthy full node is close to its limit, so a lower threshold would always fire.
-      - alert: RaftcacheMemoryAboveBound
-        expr: process_resident_memory_bytes > (raftcache_memory_resident_bound_bytes > 0)
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "Node {{ $labels.instance }} exceeds its memory limit"
-          description: "The host may run out of memory and kill the process. Check for very large commands and scripts."
-
-      - alert: RaftcacheReplicaStopped
-        expr: raftcache_cluster_stopped_replicas > 0
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "Node {{ $labels.instance }} has a stopped replica"
-          description: "The replica has not been repaired. Run raftcache status for the group, log entry and cause."
+          description: "Keys may be evicted before they are read again. If the hit rate is too low, add memory or nodes."
 
       - alert: RaftcacheStateMismatch
-        expr: sum by (group) (increase(raftcache_group_state_mismatches_total[30m])) > 0
+        expr: sum by (namespace, service, group) (increase(raftcache_group_state_mismatches_total{job="raftcache"}[30m])) > 0
         labels: { severity: warning }
         annotations:
           summary: "Replicas of group {{ $labels.group }} diverged"
           description: "Clients may have read incorrect data. A replica that differs from the majority is repaired automatically."
 
-      - alert: RaftcacheStateConflict
-        expr: max by (group) (raftcache_group_state_conflict) == 1
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "Replicas of group {{ $labels.group }} have diverged and no state has a majority"
-          description: "Automatic repair is not possible. Clients may read incorrect data."
-
-      - alert: RaftcacheReleasesDiffer
-        expr: max(raftcache_cluster_differing_releases) > 0
-        labels: { severity: critical }
-        annotations:
-          summary: "Releases have computed different states"
-          description: "Clients may read incorrect data until you roll back the upgraded nodes."
-
-      - alert: RaftcacheRebalanceBlocked
-        expr: max(raftcache_cluster_rebalance_blocked) == 1
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: "Rebalancing is blocked"
-          description: "Replicas must move because a node is leaving or dead, or a group is under-replicated. Run raftcache status for the blocking reason."
-
-      - alert: RaftcacheUnderReplicated
-        expr: min(raftcache_cluster_groups_under_replicated) > 0
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "Under-replicated groups: {{ $value }}"
-          description: "These groups have fewer live, caught-up replicas than the replication factor. Do not stop another node."
-
-      - alert: RaftcacheSettingsPending
-        expr: raftcache_cluster_pending_settings > 0
-        for: 15m
-        labels: { severity: warning }
-        annotations:
-          summary: "Node {{ $labels.instance }} has settings that are not in effect"
-          description: "Cluster-wide settings take effect only when a majority of members agrees on them. Run raftcache status to list them."
-
       - alert: RaftcacheFrequentElections
-        expr: sum by (group) (increase(raftcache_group_elections_total[10m])) > 10
+        expr: sum by (namespace, service, group) (increase(raftcache_group_elections_total{job="raftcache"}[10m])) > 10
         labels: { severity: warning }
         annotations:
           summary: "Group {{ $labels.group }} has frequent leader elections"
           description: "Likely causes are overloaded nodes and packet loss. The group is briefly unavailable during each election."
 
       - alert: RaftcacheUnknownOutcomes
-        expr: sum by (group) (rate(raftcache_group_proposed_operations_total{outcome="unknown"}[5m])) > 0.1
+        expr: >-
+          sum by (namespace, service, group)
+          (rate(raftcache_group_proposed_operations_total{job="raftcache", outcome="unknown"}[5m])) > 0.1
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "Writes to group {{ $labels.group }} are ending with an unknown outcome"
           description: "Leaders are failing or being partitioned while writes are in flight."
 
-      - alert: RaftcacheServerErrors
+      # The wait exceeds the window, so that a single burst, as in an election, raises no alert.
+      - alert: RaftcacheFailedRequests
         expr: >-
-          sum(rate(raftcache_requests_total{code=~"5.."}[5m]))
-          / sum(rate(raftcache_requests_total[5m])) > 0.01
-        for: 1m
+          sum by (namespace, service) (rate(raftcache_failed_requests_total{job="raftcache"}[1m]))
+          / sum by (namespace, service) (
+          rate(raftcache_request_duration_seconds_count{job="raftcache"}[1m])
+          or rate(raftcache_resp_command_duration_seconds_count{job="raftcache"}[1m])) > 0.01
+        for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of HTTP requests are failing with a 5xx status"
-          description: "503 means that the request was not applied, for example because there is no leader or capacity. 504 means that the outcome is unknown."
-
-      - alert: RaftcacheWarnings
-        expr: raftcache_warnings > 0
-        for: 5m
-        labels: { severity: warning }
-        annotations:
-          summary: "Node {{ $labels.instance }} has a warning about its credentials: {{ $labels.kind }}"
-          description: "Run raftcache status for the file or setting. Expired certificates and revocation lists stop all connections that use them."
+          summary: "{{ $value | humanizePercentage }} of requests are failing"
+          description: "This covers all protocols. Misses, failed conditions and invalid requests do not count. Run raftcache status for the cause."
 
       - alert: RaftcacheAuthFailures
-        expr: sum by (instance) (rate(raftcache_auth_failures_total[5m])) > 0.1
+        expr: sum by (namespace, service, instance) (rate(raftcache_auth_failures_total{job="raftcache"}[5m])) > 0.1
         for: 1m
         labels: { severity: warning }
         annotations:

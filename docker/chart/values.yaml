@@ -83,6 +83,11 @@ serviceMonitor:
   # the client password.
   tokenSecret: ""
 
+# PrometheusRule with the alerts for this release. It needs the labels that the ServiceMonitor sets.
+prometheusRule:
+  enabled: false
+  labels: {}
+
 # Scheduled backups with a CronJob. File names include a timestamp. Old backups are not deleted.
 backup:
   enabled: false

@@ -42,7 +42,7 @@ spec:
             - python
             - -c
             - | {{- .Files.Get "rollout.py" | nindent 14 }}
-          args: {{ list .Release.Namespace $nodes (include "raftcache.release" .) | toJson }}
+          args: {{ list .Release.Namespace $nodes (include "raftcache.release" .) (.Values.settings.replication | default 3 | toString) | toJson }}
           readinessProbe:
             httpGet: { port: 8000 }
             periodSeconds: 1
