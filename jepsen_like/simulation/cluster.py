@@ -697,6 +697,8 @@ class Cluster:
         """Whether a membership change or a replica move has started in this run."""
         self.lost_nodes: set[str] = set()
         """Permanently lost nodes. Only ``revive`` restarts them."""
+        self.throttled: set[str] = set()
+        """Nodes that a lasting fault starves of CPU."""
         self.durable_mode = durable_mode
         self.disks = {name: SimDisk(scheduler.make_rng(f"disk/{name}")) for name in machines}
         self.nodes: dict[str, SimNode] = {}

@@ -21,7 +21,13 @@ from jepsen_like.report.progress import ProgressLine
 from jepsen_like.report.record import Record, add_record_arguments, load
 from jepsen_like.report.timeline import render_page
 from jepsen_like.simulation.campaign import run_seeds
-from jepsen_like.simulation.coverage import SLOW_RECOVERIES, marks_reached, outages, summary
+from jepsen_like.simulation.coverage import (
+    SLOW_RECOVERIES,
+    marks_reached,
+    outages,
+    stop_verdicts,
+    summary,
+)
 from jepsen_like.simulation.focus import FOCUSES, TESTERS
 from jepsen_like.simulation.options import (
     DISASTERS,
@@ -316,7 +322,7 @@ class _Totals:
         """Print the summary and the verdict, and return the exit status."""
         if coverage:
             print(*marks_reached(self.counts), *summary(self.counts), sep="\n")
-        for line in outages(self.counts):
+        for line in (*outages(self.counts), *stop_verdicts(self.counts)):
             print(line)
         if total := sum(self.counts, Counter[str]()):
             faults = sum(count for name, count in total.items() if name.startswith("fault "))

@@ -18,6 +18,8 @@ SLOW_RECOVERIES: Final = "slow recoveries"
 """Counts the recoveries that took longer than expected, but did not stall."""
 OUTAGE_MS: Final = "outage in ms: "
 """With the name of a lasting fault, the time until every kind of request succeeded again."""
+STOP_VERDICT: Final = "stop permitted during "
+"""With the name of a lasting fault and an answer, how often the cluster gave that answer."""
 COUNTERS: Final = (
     "elections",
     "leadership transfers",
@@ -123,6 +125,16 @@ def outages(runs: Sequence[Counter[str]]) -> list[str]:
         f" (median of {len(seconds)}), at most {max(seconds):4.1f} s"
         for name, seconds in times.items()
     ]
+
+
+def stop_verdicts(runs: Sequence[Counter[str]]) -> list[str]:
+    """Return one line per lasting fault with the answers to whether a node can be stopped."""
+    answers: dict[str, list[str]] = {}
+    for name, count in sorted(sum(runs, Counter[str]()).items()):
+        if name.startswith(STOP_VERDICT):
+            fault, _, answer = name.removeprefix(STOP_VERDICT).partition(": ")
+            answers.setdefault(fault, []).append(f"{answer} {count}")
+    return [f"  {fault:<12} stop permitted: {', '.join(each)}" for fault, each in answers.items()]
 
 
 def summary(runs: list[Counter[str]]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Faults that never heal, and that leave each group a connected majority."""
+"""Faults that last until a run has been judged, and that leave each group a connected majority."""
 
 from __future__ import annotations
 
@@ -31,8 +31,7 @@ def inject(fault: str, cluster: Cluster, rng: random.Random, delay_s: float) -> 
             if fault == "dead-zone":
                 dead += [name for name in others if cluster.zones[name] == cluster.zones[victim]]
             for name in dead:
-                cluster.lose_permanently(name, power=silent)
-                cluster.network.block(CLIENTS, name, CutMode.REFUSE)  # as a load balancer would
+                kill(cluster, name, silent=silent)
             return f"{', '.join(dead)} {'lost power' if silent else 'killed'}"
         case "link":
             cluster.network.block_all(link, cut := rng.choice((CutMode.STALL, CutMode.REFUSE)))
@@ -57,6 +56,7 @@ def inject(fault: str, cluster: Cluster, rng: random.Random, delay_s: float) -> 
             cluster.start(wiped)
             return f"{scope} delayed by {delay_s} s, {wiped} restarted without data"
         case "slow-cpu":
+            cluster.throttled.add(victim)
             _throttle(cluster, victim, seconds := rng.choice(THROTTLED_S))
             return f"{victim} waits {seconds} s for {RUNNING_S} s of CPU"
         case "slow-disk":
@@ -68,9 +68,29 @@ def inject(fault: str, cluster: Cluster, rng: random.Random, delay_s: float) -> 
                 disk.sync_seconds = low, high
             return f"all syncs take {low} to {high} s"
         case "full-disk":
+            cluster.disks[victim].free_bytes = 0
             _keep_full(cluster, victim)
             return f"disk of {victim} full"
     raise ValueError(f"unknown lasting fault: {fault}")
+
+
+def kill(cluster: Cluster, name: str, *, silent: bool = False) -> None:
+    cluster.lose_permanently(name, power=silent)
+    cluster.network.block(CLIENTS, name, CutMode.REFUSE)  # as a load balancer would
+
+
+def heal(cluster: Cluster) -> None:
+    """End any fault, and restart the nodes that are down. A hung sync needs a restart too."""
+    cluster.network.heal()
+    cluster.throttled.clear()
+    for name, disk in cluster.disks.items():
+        is_hung = HUNG_S in disk.sync_seconds
+        disk.heal()
+        if is_hung and name not in cluster.lost_nodes:
+            cluster.crash(name, power=False)
+            cluster.start(name)
+    for name in sorted(cluster.lost_nodes):
+        cluster.revive(name, empty=False)
 
 
 def interrupt(event: str, cluster: Cluster, rng: random.Random, seconds: float) -> str:
@@ -107,11 +127,14 @@ def is_cut(cluster: Cluster, name: str, peer: str) -> bool:
 
 
 def _keep_full(cluster: Cluster, name: str) -> None:
-    cluster.disks[name].free_bytes = 0
-    cluster.scheduler.call_later(0.01, _keep_full, cluster, name)
+    if cluster.disks[name].free_bytes is not None:
+        cluster.disks[name].free_bytes = 0
+        cluster.scheduler.call_later(0.01, _keep_full, cluster, name)
 
 
 def _throttle(cluster: Cluster, name: str, seconds: float) -> None:
+    if name not in cluster.throttled:
+        return
     if process := cluster.process(name):
         process.pause()
         cluster.scheduler.call_later(seconds, process.resume)

@@ -4,11 +4,17 @@ A *symptom* is a failed probe, an unready node, a missing replica or a change of
 passes once there has been none for ``Options.seconds``, and every probe has then succeeded.
 It fails if a symptom appears after ``STALL_FACTOR`` times the expected recovery time. That time
 counts from the end of the *event*, if there is one: a forced election or a restart of all nodes.
+
+The run then queries a node's verdict on stops (``/readyz?replicated=true``), and kills a node that
+it permits. Service must resume within the same limits. Some runs do so during the repair, but never
+within ``DETECTION_S`` of the fault or the event. Every node must permit any stop before the fault,
+during mere delays, and some time after everything has healed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import nullcontext, suppress
@@ -19,17 +25,26 @@ from typing import Any, Final
 from jepsen_like.clients.keys import MEMORY_PRESSURE_KINDS, KeyKind
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.cluster import Cluster
-from jepsen_like.simulation.coverage import OUTAGE_MS, SLOW_RECOVERIES
+from jepsen_like.simulation.coverage import OUTAGE_MS, SLOW_RECOVERIES, STOP_VERDICT
 from jepsen_like.simulation.env.scheduler import Scheduler
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.lasting import probes
-from jepsen_like.simulation.lasting.faults import has_failed_disk, inject, interrupt, is_cut
+from jepsen_like.simulation.lasting.faults import (
+    has_failed_disk,
+    heal,
+    inject,
+    interrupt,
+    is_cut,
+    kill,
+)
 from jepsen_like.simulation.lasting.probes import REPLY_TIMEOUT_S, Probe
 from jepsen_like.simulation.marks import Marks
 from jepsen_like.simulation.options import STALL_FACTOR, Options
 from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.load import ClientLoad
 from jepsen_like.simulation.workloads.target import SimTarget
+from raftcache.cluster.control.health import DEGRADED_S
+from raftcache.cluster.problems import StopVerdict
 from raftcache.config import Settings
 
 SERVICE_S: Final = 5.0
@@ -40,6 +55,11 @@ SLOW_DISKS_TIMEOUT_S: Final = 30.0
 """``default_timeout`` if all disks are slow. The ACL changes of 9 nodes commit one at a time."""
 REPAIR_S: Final = 5.0
 """Expected further time until replicas and leaders have stopped moving."""
+DETECTION_S: Final = 10.0
+"""Time after which the cluster's verdict on stops must reflect a fault."""
+EARLY_STOP_PROBABILITY: Final = 0.25
+FAULTY_STOP_PROBABILITY: Final = 0.5
+"""How often a faulty node is stopped if no other may be."""
 REMOVAL_S: Final = 3.0
 """Time for which a run continues after ``dead_node_timeout``, at least."""
 EVENT_TIMEOUTS: Final = 5
@@ -145,6 +165,8 @@ class LastingRun:
         """The start of each probe's latest successful attempt."""
         self._leaders: dict[int, tuple[int, str | None]] = {}
         self._stopped = False
+        self._stopped_node: str | None = None
+        """The node that the cluster has permitted to stop."""
         self._prefixes = rng.choice((("",), ("", probes.NEAR_PREFIX)))
         """Prefixes of the keys that fill the cache."""
 
@@ -163,6 +185,7 @@ class LastingRun:
     async def _script(self) -> None:
         cluster, target, scheduler = self.cluster, self._target, self.scheduler
         await self._prepare()
+        await self._require_safe_stops("without a fault", self._service_s)
         self.clients.start()
         target.spawn(self._keep_evicting())
         await asyncio.sleep(self._rng.uniform(1.0, 2.0))
@@ -173,12 +196,20 @@ class LastingRun:
                 target.spawn(self._keep_probing(probe), sends_requests=False)
         await asyncio.sleep(self._rng.uniform(3, 30) * target.latency_s)  # transactions are open
         scheduler.call_later(0.0, self._inject)
-        while not self._has_settled():
-            await asyncio.sleep(CHECK_INTERVAL_S)
-            self._observe()
-        outage_s = max(0.0, self._resumed_at - self._recoverable_at)
-        cluster.counts[OUTAGE_MS + self._options.lasting] = 1 + int(1000 * outage_s)
-        cluster.counts[SLOW_RECOVERIES] += outage_s > self._service_s
+        rng = scheduler.make_rng("stop")
+        if rng.random() < EARLY_STOP_PROBABILITY:
+            await self._observe_for(DETECTION_S + rng.uniform(0.0, self._dead_node_s))
+            self._stop_if_permitted(rng)
+        await self._observe_until(self._has_settled)
+        if self._stopped_node is None:
+            outage_s = max(0.0, self._resumed_at - self._recoverable_at)
+            cluster.counts[OUTAGE_MS + self._options.lasting] = 1 + int(1000 * outage_s)
+            cluster.counts[SLOW_RECOVERIES] += outage_s > self._service_s
+            await self._observe_for(DETECTION_S)
+            if self._options.lasting == "delay":
+                await self._require_safe_stops("during delays", self._service_s)
+            self._stop_if_permitted(rng)
+            await self._observe_until(self._has_settled)
         self._stopped = True
         self.clients.stop()
         await self._until(lambda: target.running == 1)
@@ -189,6 +220,19 @@ class LastingRun:
         if lost := {key: x for key, x in zip(_KEPT, values, strict=True) if x != _KEPT[key]}:
             self._violation("protected key lost", f"{lost!r:.200}")
         self.clients.read_all_keys()
+        await self._until(lambda: target.running == 1)
+        heal(cluster)
+        scheduler.log("healed", self._fault)
+        await self._require_safe_stops("after the fault", DEGRADED_S)
+
+    async def _observe_until(self, done: Callable[[], bool]) -> None:
+        while not done():
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            self._observe()
+
+    async def _observe_for(self, seconds: float) -> None:
+        """Wait until ``seconds`` after the fault, and after the end of the event."""
+        await self._observe_until(lambda: self.scheduler.now >= self._recoverable_at + seconds)
 
     async def _until(self, done: Callable[[], bool]) -> None:
         while not done():  # noqa: ASYNC110
@@ -217,6 +261,36 @@ class LastingRun:
             self._recoverable_at += cluster.settings("n1").restart_wait
         cluster.counts[f"fault lasting with {event}"] += 1
         self.scheduler.log("fault", description)
+
+    # -- stops
+
+    def _verdict_of(self, name: str) -> StopVerdict:
+        if reason := _not_ready_reason(self.cluster, name):
+            return StopVerdict(reason, ())
+        return self.cluster.nodes[name].problems.stop_verdict()
+
+    def _stop_if_permitted(self, rng: random.Random) -> None:
+        cluster = self.cluster
+        asked = rng.choice(self._target.nodes)
+        reason, stoppable = self._verdict_of(asked)
+        running = [name for name in stoppable if name in cluster.nodes]
+        answer = "no" if not running else "only the faulty node" if reason else "yes"
+        cluster.counts[f"{STOP_VERDICT}{self._options.lasting}: {answer}"] += 1
+        self.scheduler.log(asked, f"may a node stop: {answer} ({reason})")
+        if not running or (reason and rng.random() >= FAULTY_STOP_PROBABILITY):
+            return
+        self._stopped_node = rng.choice(running)
+        self._fault += f", then {self._stopped_node} stopped as {asked} permitted"
+        self._symptom_at = self._recoverable_at = self.scheduler.now
+        kill(cluster, self._stopped_node)
+
+    async def _require_safe_stops(self, when: str, expected_s: float) -> None:
+        """Wait until all nodes permit any stop."""
+        deadline = self.scheduler.now + STALL_FACTOR * expected_s
+        while reasons := [*filter(None, (self._verdict_of(x).reason for x in self._target.nodes))]:
+            if self.scheduler.now > deadline:
+                self._violation(f"stop not permitted {when}", reasons[0])
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
     # -- load
 
@@ -299,6 +373,11 @@ class LastingRun:
                 self._symptom("node not ready", f"{name}: {reason}")
             if name not in cluster.member_list():
                 self._violation("healthy node removed", f"{name} is not a member")
+        if self._stopped_node is None:  # only service is promised after a second loss
+            self._observe_groups()
+
+    def _observe_groups(self) -> None:
+        cluster = self.cluster
         usable = [name for name in self._target.nodes if not has_failed_disk(cluster, name)]
         possible = len(usable)
         if cluster.zones and cluster.replication == len(ZONES):
