@@ -8,8 +8,9 @@ import sys
 import pytest
 
 from raftcache.cli import keys
+from raftcache.cli.health import problems_of
 from raftcache.cli.status import print_status
-from tests.support.cli.cluster_views import view_of
+from tests.support.cli.cluster_views import problem, view_of
 from tests.support.cli.runner import invoke
 from tests.support.cli.stub import StubFactory
 
@@ -44,7 +45,8 @@ def test_server_error_is_escaped(command: str, stub: StubFactory) -> None:
 
 
 def test_status_escapes_cells_and_messages(capsys: pytest.CaptureFixture[str]) -> None:
-    view = view_of("n1", not_ready_reason=HOSTILE, rebalance_blocked_reason=HOSTILE)
+    view = view_of("n1", problems=[problem(HOSTILE, message=HOSTILE, remedy=HOSTILE)])
     view["members"][0]["release"] = HOSTILE
-    print_status(view, {"n1": view, "n2": None, "n3": None}, {"n2": HOSTILE + "\ud800"})
-    assert capsys.readouterr().out.count(ESCAPED) == 4
+    views = {"n1": view, "n2": None, "n3": None}
+    print_status(view, views, problems_of(view, views, {"n2": OSError(HOSTILE + "\ud800")}))
+    assert capsys.readouterr().out.count(ESCAPED) == 5

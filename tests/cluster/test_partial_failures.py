@@ -62,7 +62,7 @@ def test_all_nodes_serve_despite_broken_link(size: int, groups: int, fault: str)
     observer = stage.node(stage.leader(0))
     degraded = {x.id: x.degraded for x in observer.status().members if x.degraded}
     assert degraded == dict.fromkeys(ends, BROKEN_LINK)
-    assert "is broken" in str(observer.reporter.unsafe_to_stop_reason())
+    assert "is broken" in str(observer.problems.stop_verdict().reason)
 
 
 def test_flapping_link_moves_leaders_once() -> None:
@@ -240,7 +240,7 @@ def test_lost_group_leaves_running_nodes_ready(silently: bool) -> None:
         assert not unready(stage)
     statuses = {stage.read(stage.key_of(group)).status for group in range(4)}
     assert statuses == {Status.NOT_FOUND, Status.UNAVAILABLE}
-    assert "no known leader" in str(stage.node().reporter.unsafe_to_stop_reason())
+    assert "no known leader" in str(stage.node().problems.stop_verdict().reason)
     assert "no known leader" in str(stage.node().status().lost_group_reason)
 
     stage.cluster.crash("n2", power=False)  # a rollout must not continue with n1

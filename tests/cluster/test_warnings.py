@@ -58,7 +58,7 @@ def test_warnings_reveal_no_password_and_do_not_fail_status(
         result = invoke("status", "--url", cluster.urls[0], "--wait", "60")
         assert result.exit_code == 0 and "n2: the password differs from that of n1" in result.output
         assert "sesame" not in result.output + get("/v1/cluster")
-        assert 'raftcache_warnings{kind="authentication"} 1.0' in get("/metrics")
+        assert 'raftcache_problems{code="credentials",group="",member="n2"' in get("/metrics")
 
         (tmp_path / "n2.password").write_text("sesame-2\nsesame\n")
         (tmp_path / "n1.password").write_text("sesame\nsesame-2\n")

@@ -45,7 +45,7 @@ RULES = yaml.safe_load((PROMETHEUS / "rules.yml").read_text())["groups"][0]["rul
 def cluster() -> Iterator[LocalCluster]:
     """Start three nodes and send some requests to each."""
     settings = {"election_timeout": "2s"}  # elections on a busy machine would cause an alert
-    with LocalCluster(ClusterSpec(3, 4, port=0, memory=True, settings=settings)) as running:
+    with LocalCluster(ClusterSpec(3, 4, port=0, settings=settings)) as running:
         running.wait_until_ready()
         generate_traffic(running)
         yield running
@@ -88,6 +88,17 @@ def test_every_alert_has_firing_and_non_firing_tests() -> None:
     assert {case["alertname"] for case in cases if not case.get("exp_alerts")} == alerts
 
 
+def test_every_query_can_be_limited_to_one_cluster() -> None:
+    name = r"\b(?:(?:raftcache|process)_\w+|up)\b"
+    for rule in RULES:
+        assert not re.search(name + r'(?!{job="raftcache")', rule["expr"]), rule["alert"]
+        assert not re.search(r"by \((?!namespace, service)", rule["expr"]), rule["alert"]
+    for title, target in TARGETS:
+        assert not re.search(name + r'(?!{namespace=~"\$namespace", service)', target["expr"]), (
+            title
+        )
+
+
 def test_scrape_targets_match_compose_services() -> None:
     (job,) = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_text())["scrape_configs"]
     (targets,) = job["static_configs"]
@@ -124,13 +135,13 @@ def test_monitoring_mounts_exist_and_match_config_paths() -> None:
     assert mounts[str(Path(home).parent)].joinpath(Path(home).name).is_file()
 
 
-def test_dashboard_uses_provisioned_data_source() -> None:
+def test_dashboard_works_with_any_prometheus_data_source() -> None:
     text = (GRAFANA / "provisioning" / "datasources" / "prometheus.yaml").read_text()
     (source,) = yaml.safe_load(text)["datasources"]
-    used = {
-        json.dumps(x["datasource"], sort_keys=True) for x in (*PANELS, *(t for _, t in TARGETS))
-    }
-    assert [json.loads(each) for each in used] == [{"type": source["type"], "uid": source["uid"]}]
+    variable = DASHBOARD["templating"]["list"][0]
+    assert (variable["type"], variable["query"]) == ("datasource", source["type"])
+    used = re.findall(r'"datasource": {"type": "\w+", "uid": "(.*?)"', json.dumps(DASHBOARD))
+    assert {*used} == {"${" + variable["name"] + "}"} and len(used) > len(PANELS)
     assert source["url"] == "http://prometheus:9090"
 
 
@@ -155,6 +166,7 @@ def test_dashboard_and_rules_use_only_exported_metrics(cluster: LocalCluster) ->
     with urllib.request.urlopen(f"{cluster.urls[0]}/metrics", timeout=10) as response:
         families = list(text_string_to_metric_families(response.read().decode()))
     exported = {sample.name for family in families for sample in family.samples}
+    exported |= {family.name for family in families if family.type == "gauge"}
     queries = [target["expr"] for _, target in TARGETS] + [rule["expr"] for rule in RULES]
     used = {name for query in queries for name in re.findall(r"(?:raftcache|process)_\w+", query)}
     assert len(used) > 20
@@ -163,13 +175,16 @@ def test_dashboard_and_rules_use_only_exported_metrics(cluster: LocalCluster) ->
 
 @pytest.mark.e2e
 def test_every_dashboard_query_returns_data(cluster: LocalCluster, tmp_path: Path) -> None:
-    with prometheus(cluster, tmp_path) as url:
+    with prometheus(dict(zip(NODES, cluster.urls, strict=True)), tmp_path) as url:
         # rate() needs two scrapes, with traffic between them.
         scraped = "count_over_time(up[1m]) >= 2"
         wait_until(lambda: len(query(url, scraped)) == len(NODES), "all nodes are scraped twice")
         generate_traffic(cluster)
         for title, target in TARGETS:
             expression = expand_variables(target["expr"])
+            if title == "Problems":  # a healthy cluster has none
+                query(url, expression)
+                continue
             wait_until(lambda x=expression: has_number(query(url, x)), f"{title}: {expression}")
             found = query(url, expression)
             legend_labels = set(re.findall(r"\{\{(\w+)\}\}", target["legendFormat"]))
@@ -180,9 +195,9 @@ def test_every_dashboard_query_returns_data(cluster: LocalCluster, tmp_path: Pat
         # If leadership moves between the scrapes of two nodes, the group briefly appears
         # leaderless.
         wait_until(lambda: all_alerts_inactive(url), "every alert is inactive")
-        variable = DASHBOARD["templating"]["list"][0]["query"]["query"]
-        assert variable == "label_values(raftcache_ready, instance)"
-        assert {x["metric"]["instance"] for x in query(url, "raftcache_ready")} == set(NODES)
+        variable = expand_variables(DASHBOARD["templating"]["list"][-1]["query"]["query"])
+        selector = variable.removeprefix("label_values(").removesuffix(", instance)")
+        assert {x["metric"]["instance"] for x in query(url, selector)} == set(NODES)
 
 
 def has_number(samples: list[dict[str, Any]]) -> bool:
@@ -192,8 +207,8 @@ def has_number(samples: list[dict[str, Any]]) -> bool:
 
 
 def all_alerts_inactive(url: str) -> bool:
-    """Ignore a lack of CPU, which the nodes rightly report on a busy machine."""
-    return not query(url, 'ALERTS{cause!="starved of CPU"}')
+    """Ignore a lack of CPU or disk time, which the nodes rightly report on a busy machine."""
+    return not query(url, 'ALERTS{code!~"starved|disk-slow"}')
 
 
 def query(url: str, expression: str) -> list[dict[str, Any]]:

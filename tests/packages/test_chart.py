@@ -15,7 +15,7 @@ import yaml
 from raftcache.config import Settings
 from tests.support.deploy.pods import Objects, Pods, emulated_pods, only
 from tests.support.paths import ROOT
-from tests.support.programs import from_conda_forge
+from tests.support.programs import from_conda_forge, program
 from tests.support.waiting import wait_until
 
 CHART = ROOT / "docker" / "chart"
@@ -25,6 +25,7 @@ ALL_FEATURES = {
     "tls": {"enabled": True, "authClients": "yes"},
     "auth": {"usersSecret": "users"},
     "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
+    "prometheusRule": {"enabled": True, "labels": {"release": "prometheus"}},
     "backup": {"enabled": True, "existingClaim": "backups", "envSecret": "storage"},
     "settings": {"groups": 2, "no_evict_prefixes": ["lock:", 'a"b'], "max_value_bytes": 1_000_000},
     "persistence": {"storageClass": "fast"},
@@ -73,11 +74,23 @@ def test_helm_lint_passes() -> None:
 
 @pytest.mark.e2e
 def test_objects_match_kubernetes_schemas(all_objects: Objects) -> None:
-    """``ServiceMonitor`` is skipped: it is a custom resource without a built-in schema."""
+    """The custom resources of the Prometheus Operator have no built-in schema."""
     validator = pytest.importorskip("kubernetes_validate")
     for each in (*all_objects.values(), only(render(SINGLE_NODE), "StatefulSet")):
-        if each["kind"] != "ServiceMonitor":
+        if each["kind"] not in ("ServiceMonitor", "PrometheusRule"):
             validator.validate(each, KUBERNETES_VERSION, strict=True)
+
+
+@pytest.mark.e2e
+def test_rules_are_limited_to_the_release(all_objects: Objects, tmp_path: Path) -> None:
+    rules = only(all_objects, "PrometheusRule")["spec"]
+    (service,) = (name for kind, name in all_objects if kind == "Service" and "headless" in name)
+    selector = f'{{job="raftcache", namespace="shop", service="{service}"'
+    for rule in rules["groups"][0]["rules"]:
+        assert rule["expr"].count(selector) == rule["expr"].count("{") > 0
+    (tmp_path / "rules.yml").write_text(json.dumps(rules))
+    command = [program("promtool", "prometheus"), "check", "rules", str(tmp_path / "rules.yml")]
+    subprocess.run(command, check=True, capture_output=True)
 
 
 @pytest.mark.e2e

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import runpy
 import ssl
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -35,6 +36,31 @@ def pod(number: int, text: str) -> Any:
     status = {"conditions": [{"type": "Ready", "status": str(state != "unready")}]}
     spec = {"containers": [{"image": "old" if revision == "tuned" else revision}]}
     return None if text == "missing" else {"metadata": metadata, "status": status, "spec": spec}
+
+
+def roll(pods: str, target: str, readiness_error: Any) -> tuple[Any, set[int], str]:
+    """Run two steps. Return the update strategy, the deleted pods and the controller's state."""
+    deleted = set()
+    items = [pod(*x) for x in enumerate(pods.split())]
+    spec = {"replicas": len(items), "selector": {"matchLabels": {}}, "updateStrategy": {"type": ""}}
+
+    def request(method: str, path: str, body: Any = None) -> Any:
+        if method == "PATCH":
+            spec.update(body["spec"])
+        elif method == "DELETE":
+            deleted.add(body["preconditions"]["uid"])
+        return {
+            "metadata": {"annotations": {"raftcache/release": "1"}, "generation": 1},
+            "spec": spec,
+            "status": {"observedGeneration": 1, "currentRevision": "old", "updateRevision": target},
+            "items": filter(None, items),
+        }
+
+    step = ROLLOUT["Controller"]("shop", "n", "1").step
+    with patch.dict(step.__globals__, request=request, readiness_error=readiness_error):
+        step()
+        state = step()
+    return spec["updateStrategy"], deleted, state
 
 
 @pytest.mark.parametrize(
@@ -84,44 +110,56 @@ def test_plan_never_stops_a_second_pod(pods: str, recreated_from: str, deleted: 
 def test_state_check_stops_an_upgrade_but_no_rollback(
     pods: str, target: str, check: str, recreated_from: str, deleted: set[int]
 ) -> None:
-    found = set()
-    spec = {"replicas": 3, "selector": {"matchLabels": {}}, "updateStrategy": {"type": ""}}
-
-    def request(method: str, path: str, body: Any = None) -> Any:
-        if method == "PATCH":
-            spec.update(body["spec"])
-        elif method == "DELETE":
-            found.add(body["preconditions"]["uid"])
-        return {
-            "metadata": {"annotations": {"raftcache/release": "1"}, "generation": 1},
-            "spec": spec,
-            "status": {"observedGeneration": 1, "currentRevision": "old", "updateRevision": target},
-            "items": filter(None, (pod(*x) for x in enumerate(pods.split()))),
-        }
-
-    def not_ready_reason(*_: object) -> str | None:
+    def readiness_error(_pod: Any, condition: str, _port: int) -> dict[str, Any]:
         if check == "unreachable":
             raise TimeoutError
-        return {
+        detail = {
             "fails": Upgrades.blocked_reason(Mock(differing_releases=lambda: "ab")),
             "waits": Upgrades.blocked_reason(
                 Mock(differing_releases=str, _topology=Mock(listed="n"))
             ),
             "no quorum": "group 0 has no leader",
         }.get(check)
+        return {"detail": detail} if detail and condition == "compared" else {}
 
-    step = ROLLOUT["Controller"]("shop", "n", "1").step
-    with patch.dict(step.__globals__, request=request, not_ready_reason=not_ready_reason):
-        step()
-        step()
-    assert (spec["updateStrategy"], found) == (ROLLOUT[f"{recreated_from}_REVISION"], deleted)
+    strategy, found, _ = roll(pods, target, readiness_error)
+    assert (strategy, found) == (ROLLOUT[f"{recreated_from}_REVISION"], deleted)
+
+
+FULL_DISK = {"detail": "no usable replica on n-0 for group 0", "stoppable": ["n-0"]}
+TOO_SMALL = {"detail": "the cluster has 2 of 3 members needed for full replication"}
+
+
+@pytest.mark.parametrize(
+    ("pods", "errors", "deleted", "state"),
+    [
+        ("old old old", [{}] * 3, {2}, "replacing n-2"),
+        ("old old old", [FULL_DISK] * 3, {0}, "replacing n-0, although no usable replica on n-0"),
+        ("tuned old old", [FULL_DISK] * 3, set(), "waiting, because no usable replica on n-0"),
+        ("tuned old old", [FULL_DISK, {}, {}], set(), "waiting, because no usable replica on n-0"),
+        ("old old old", [{}, {"detail": "lagging"}, {}], set(), "waiting, because lagging"),
+        ("old old old", [None] * 3, {2}, "replacing n-2, although no pod could be queried"),
+        ("old old", [TOO_SMALL] * 2, {1}, "replacing n-1; with fewer than 3 replicas"),
+    ],
+)
+def test_unsafe_stop_is_postponed_unless_the_pod_is_faulty(
+    pods: str, errors: list[Any], deleted: set[int], state: str
+) -> None:
+    def readiness_error(queried: Any, condition: str, _port: int) -> Any:
+        if (error := errors[queried["metadata"]["uid"]]) is None:
+            raise TimeoutError
+        return error if condition == "replicated" else {}
+
+    _, found, last_state = roll(pods, "tuned", readiness_error)
+    assert found == deleted
+    assert last_state.startswith(state)
 
 
 @pytest.mark.integration
 def test_state_check_is_queried_with_a_client_certificate(tmp_path: Path) -> None:
     updated = {"status": {"podIP": "127.0.0.1"}, "spec": {"containers": [{"readinessProbe": {}}]}}
     settings = {"tls_auth_clients": "yes"}
-    query = ROLLOUT["not_ready_reason"]
+    query = ROLLOUT["readiness_error"]
     spec = ClusterSpec(nodes=1, groups=1, port=0, memory=True, tls=True, settings=settings)
     with LocalCluster(spec) as cluster, patch.dict(query.__globals__, TLS_FILES=tmp_path):
         cluster.wait_until_ready()
@@ -132,15 +170,20 @@ def test_state_check_is_queried_with_a_client_certificate(tmp_path: Path) -> Non
         cert, key = cluster.certs.issue("rollout", node=True)
         cert.rename(tmp_path / "tls.crt")
         key.rename(tmp_path / "tls.key")
-        assert query(updated, "compared", port) is None
+        assert query(updated, "compared", port) == {}
 
 
 @pytest.mark.integration
 def test_broken_link_is_found_at_the_connected_node() -> None:
     container = {"readinessProbe": {"httpGet": {"scheme": "HTTP"}}}
-    connected = {"status": {"podIP": "127.0.0.1"}, "spec": {"containers": [container]}}
+    connected = pod(2, "old") | {
+        "status": {"podIP": "127.0.0.1"},
+        "spec": {"containers": [container]},
+    }
     with Cluster(3, memory=True) as cluster:
         port = int(cluster.nodes[2].http_url.rpartition(":")[2])
-        assert ROLLOUT["broken_link"](connected, port) is None
+        verdict = partial(ROLLOUT["stop_verdict"], [connected], port)
+        wait_until(lambda: verdict() == ({"n-2"}, ""), "a stop is permitted")
         cluster._relays.route({cluster._links[1, 2]: None, cluster._links[2, 1]: None})
-        wait_until(lambda: ROLLOUT["broken_link"](connected, port), "the link is reported")
+        wait_until(lambda: "the link between" in verdict()[1], "the link is reported")
+        assert not verdict()[0]

@@ -143,7 +143,7 @@ def connect_application(host: SystemdContainer) -> None:
 def scrape_metrics(host: SystemdContainer, directory: Path) -> None:
     (config,) = blocks("docs/operate/monitoring.md", "yaml")
     (directory / "prometheus.yml").write_text(config.text)
-    shutil.copy(ROOT / "docker/prometheus/rules.yml", directory)
+    shutil.copy(ROOT / "docker/chart/rules.yml", directory)
     command = f"{program('prometheus', 'prometheus')} --config.file=/srv/cluster/prometheus.yml"
     host.output(f"setsid --fork {command} --storage.tsdb.path=/tmp/metrics >prometheus.log 2>&1")
     query = "curl 'http://127.0.0.1:9090/api/v1/query?query=sum(raftcache_ready)'"

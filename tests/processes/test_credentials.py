@@ -162,7 +162,10 @@ async def test_secret_and_ca_rotate_under_load_and_revocation_is_reported(
         revoked = "the peer's certificate was revoked"
         wait_until(lambda: nodes.reasons(0) == {"n2": revoked}, "n2 is rejected")
         assert nodes.count(revoked)[0]
-        assert f"n2: {revoked}".encode() in raftcache("status", "--url", nodes.urls[0]).stdout
+        assert (
+            f"n2 is unreachable from n1: {revoked}".encode()
+            in raftcache("status", "--url", nodes.urls[0]).stdout
+        )
         assert not any(nodes.count("secret of the nodes") + nodes.count("PRIVATE KEY"))
 
 

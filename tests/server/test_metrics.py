@@ -10,7 +10,7 @@ from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftcache.cluster.messages import MoveStatus
-from raftcache.cluster.status_schema import ClusterStatus, GroupStatus, MemberStatus, Placement
+from raftcache.cluster.status_schema import ClusterStatus, GroupStatus, MemberStatus
 from raftcache.runtime.counters import SECONDS, GroupMetrics, Histogram
 from raftcache.server.metrics import Metrics
 
@@ -90,10 +90,7 @@ def test_group_state_is_read_at_scrape_time() -> None:
 
 
 def test_cluster_membership_and_rebalance_metrics() -> None:
-    names = (
-        "members version moves_remaining move_remaining_bytes move_remaining_seconds"
-        " rebalance_blocked groups_sharing_zone"
-    )
+    names = "members version moves_remaining move_remaining_bytes move_remaining_seconds"
 
     def values_for(status: ClusterStatus) -> list[float]:
         families = scrape(Metrics(lambda: status, {}))
@@ -101,20 +98,22 @@ def test_cluster_membership_and_rebalance_metrics() -> None:
 
     stable = replace(cluster_status(), cluster_version=5)
     move = MoveStatus(1, "n1", "n2", None, 60, 170, 3, 4, 8.5, 450)
-    same_zone = (Placement(0, ("n1", "n2"), "n1", 0, True),)
-    assert values_for(stable) == [2, 5, 0, 0, 0, 0, 0]
-    assert values_for(replace(stable, move=move)) == [2, 5, 3, 450, 8.5, 0, 0]
-    assert values_for(
-        replace(stable, rebalance_blocked_reason="a leader", placement=same_zone)
-    ) == [
-        2,
-        5,
-        0,
-        0,
-        0,
-        1,
-        1,
-    ]
+    assert values_for(stable) == [2, 5, 0, 0, 0]
+    assert values_for(replace(stable, move=move)) == [2, 5, 3, 450, 8.5]
+
+
+def test_failures_exclude_what_the_client_causes() -> None:
+    metrics = Metrics(cluster_status, {})
+    http = metrics.front_end("http")
+    for code in 200, 404, 409, 412, 499, 501, 503, 504, 507:
+        http.observe("put", code, 0.0)
+    http.observe("ready", 503, 0.0)
+    for code in "ERR", "WRONGTYPE", "MOVED", "CLUSTERDOWN", "MISCONF", "OOM", "UNCERTAIN":
+        metrics.resp.record_error(f"-{code} text".encode())
+    families = scrape(metrics)
+    assert value(families, "raftcache_failed_requests_total", protocol="http") == 3
+    assert value(families, "raftcache_failed_requests_total", protocol="resp") == 4
+    assert metrics.traffic_summary().failures == 7
 
 
 def test_leader_metric_is_absent_without_leader() -> None:

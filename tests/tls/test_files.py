@@ -274,7 +274,7 @@ def test_certificate_and_ca_rotation_needs_no_restart(secured: TlsCluster) -> No
             secured.connect(port, old_context)
         secured.strict.wait_for_log("the client does not trust the CA of this node's certificate")
         http, host = secured.strict.plain["http"], "Host: cache.example.com"
-        sample = b'raftcache_warnings{kind="expiration"} 1.0'
+        sample = b'raftcache_problems{code="credentials"'
         waiting.wait_until(
             lambda: sample in http_get(connect_plain(http), "/metrics", host), "a warning"
         )

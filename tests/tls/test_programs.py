@@ -150,11 +150,11 @@ def test_prometheus_scrapes_over_tls(secured: TlsCluster, tmp_path: Path) -> Non
     }
     (tmp_path / "prometheus.yml").write_text(json.dumps({"scrape_configs": [job]}))
     address = f"{HOST}:{free_ports(1)[0]}"
-    query = f"http://{address}/api/v1/query?query=raftcache_warnings"
+    query = f"http://{address}/api/v1/query?query=raftcache_problems"
 
     def scraped() -> bool:
         with contextlib.suppress(OSError), urllib.request.urlopen(query, timeout=5) as response:
-            return b"expiration" in response.read()
+            return b"credentials" in response.read()
         return False
 
     command = program("prometheus", "prometheus"), "--config.file=prometheus.yml"

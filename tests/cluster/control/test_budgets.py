@@ -298,9 +298,7 @@ def test_protected_keys_of_all_groups_raise_the_alarm_before_a_write_fails() -> 
         fill_cache(client, count, prefix)
         stage.wait(1.5)
         assert (stage.node().status().memory.alarm is not None) == alarm
-    assert b'"} 1.0' in b"".join(
-        x for x in stage.node().metrics.render()[0].splitlines() if b"group_nearly_full{" in x
-    )
+    assert b'raftcache_problems{code="nearly-full"' in stage.node().metrics.render()[0]
 
 
 @also_busy

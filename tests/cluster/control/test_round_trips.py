@@ -70,7 +70,7 @@ def test_distant_node_is_slow_but_healthy() -> None:
         members = node.status().members
         assert [x.id for x in members if x.slow] == [distant]
         assert not any(x.degraded for x in members)
-        assert node.not_ready_reason() is node.reporter.unsafe_to_stop_reason() is None
+        assert node.not_ready_reason() is node.problems.stop_verdict().reason is None
 
 
 def test_cluster_clients_are_not_sent_to_a_slow_node() -> None:

@@ -139,6 +139,7 @@ async def test_readyz_replicated_fails_while_groups_lack_replicas(http: RunningS
     assert (await http.send("GET", "/readyz")).code == 200
     response = await http.send("GET", "/readyz?replicated=true")
     assert (response.code, response.json()["detail"]) == (503, http.service.missing_replicas)
+    assert response.json()["stoppable"] == ["n2"]
 
 
 async def test_metrics_returns_rendered_page(http: RunningServer) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from raftcache.cluster.messages import MoveStatus
+from raftcache.cluster.messages import HealthProblem, MoveStatus
 from raftcache.cluster.status_schema import (
     ClusterStatus,
     GroupMemory,
@@ -60,3 +60,10 @@ def replica(group: int, replicas: str, **overrides: Any) -> dict[str, Any]:
     """Return an entry for the ``groups`` list of a status."""
     zeros = dict.fromkeys(GroupStatus.__struct_fields__, 0) | {"policy": "cache-lru"}
     return zeros | {"id": group, "replicas": replicas.split(), "disk_writable": True} | overrides
+
+
+def problem(code: str, node: str = "n2", reporter: str = "n1", **overrides: Any) -> dict[str, Any]:
+    """Return an entry for the ``problems`` list of a status. By default, it is a mere warning."""
+    built = HealthProblem(code, "warning", node, (), "It fails", "Fix it", False, False, reporter)
+    fields: dict[str, Any] = msgspec.to_builtins(built)
+    return fields | overrides

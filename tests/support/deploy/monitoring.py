@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import signal
 import subprocess
 import urllib.parse
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import yaml
 
-from raftcache.testing.local_cluster import LocalCluster
 from raftcache.testing.ports import free_ports
 from tests.support.paths import ROOT
 from tests.support.programs import program
@@ -26,27 +26,34 @@ GRAFANA = DOCKER / "grafana"
 DASHBOARD = json.loads((GRAFANA / "dashboards" / "raftcache.json").read_text())
 NODES = ("n1", "n2", "n3")
 # Values for Grafana's variables. Grafana sets the rate interval to at least four scrape intervals.
-_VARIABLES = {"$__rate_interval": "10s", "$instance": ".*"}
+_VARIABLES = {"$__rate_interval": "10s", "$instance": ".*", "$namespace": ".*", "$service": ".*"}
 
 
 @contextlib.contextmanager
-def prometheus(cluster: LocalCluster, directory: Path) -> Iterator[str]:
-    """Start Prometheus and yield its base URL.
+def prometheus(
+    urls: Mapping[str, str], directory: Path, *, ca: str | None = None, hurried: bool = False
+) -> Iterator[str]:
+    """Start Prometheus for the nodes at ``urls``, and yield its base URL.
 
     The configuration is that of the monitoring profile, except for the scrape targets and
-    intervals.
+    intervals. With ``hurried``, the durations in the rules are shortened.
     """
     binary = program("prometheus", "prometheus")
     config = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
-    config["rule_files"] = [str(PROMETHEUS / "rules.yml")]
+    rules = (PROMETHEUS / "rules.yml").read_text()
+    if hurried:
+        rules = re.sub(r"(?<=for: )(\d+)([sm])|(?<=\[)(\d+)(m)", _shorten, rules)
+    (directory / "rules.yml").write_text(rules)
     (job,) = config["scrape_configs"]
+    if ca is not None:
+        job |= {"scheme": "https", "tls_config": {"ca_file": ca}}
     del job["relabel_configs"], job["dns_sd_configs"]
     (directory / "password").touch()
     job["basic_auth"]["password_file"] = str(directory / "password")
     job["static_configs"] = [
         {"targets": [urllib.parse.urlsplit(url).netloc], "labels": {"instance": node}}
-        for node, url in zip(NODES, cluster.urls, strict=True)
+        for node, url in urls.items()
     ]
     (directory / "prometheus.yml").write_text(yaml.safe_dump(config))
     (port,) = free_ports(1)
@@ -66,6 +73,13 @@ def prometheus(cluster: LocalCluster, directory: Path) -> Iterator[str]:
     finally:
         process.send_signal(signal.SIGKILL)
         process.wait()
+
+
+def _shorten(match: re.Match[str]) -> str:
+    """Return a tenth of a duration, and at most 12 s."""
+    number, unit = filter(None, match.groups())
+    seconds = int(number) * (60 if unit == "m" else 1)
+    return f"{min(12, seconds // 10)}s"
 
 
 def is_ready(url: str) -> bool:

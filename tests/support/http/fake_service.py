@@ -26,6 +26,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.control.bootstrap import BootstrapResult
 from raftcache.cluster.control.decommission import check_members
 from raftcache.cluster.messages import RemoveReply, RemoveRequest
+from raftcache.cluster.problems import StopVerdict
 from raftcache.cluster.replica.scans import scan_steps
 from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.client_memory import ClientMemory
@@ -87,6 +88,7 @@ class FakeService:
         self.queue_delay_s = lambda: 0.0
         self.pending_operations = lambda: 0
         self.client_memory = ClientMemory(self.now, 2**27)
+        self.problems = self
         self.balancer = self.overviews = self.replica_manager = self.reporter = self
         self.name, self.preferred = "n1", SimpleNamespace(is_avoided=lambda name: False)
         self.bootstrapper = SimpleNamespace(request=self.bootstrap)
@@ -275,8 +277,8 @@ class FakeService:
     def upgrade_blocked_reason(self) -> str | None:
         return None
 
-    def unsafe_to_stop_reason(self) -> str | None:
-        return self.missing_replicas
+    def stop_verdict(self) -> StopVerdict:
+        return StopVerdict(self.missing_replicas, ("n2",))
 
     def bootstrap(self, deadline: float) -> asyncio.Future[BootstrapResult]:
         future: asyncio.Future[BootstrapResult] = asyncio.get_running_loop().create_future()
