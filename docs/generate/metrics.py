@@ -27,20 +27,20 @@ to 5 s. Nodes also export the standard `process_*` and `python_info` metrics of 
 client library.
 """
 _SECTIONS: Final = {
-    "Node and cluster": "node|ready|member|cluster|log_",
-    "Requests": "request|recache|resp|waiting",
+    "Node and cluster": "node|ready|problems|member|cluster|disk|log_",
+    "Requests": "request|failed|recache|resp|waiting",
     "Watches": "watch",
     "Near cache": "near",
     "Memory": "memory",
     "Raft groups": "group",
     "Cross-group transactions": "sequencer",
-    "Security": "auth|warnings|logins|administrative|acl",
+    "Security": "auth|logins|administrative|acl",
 }
 """The metrics of each section, as a pattern for the start of the name after ``raftcache_``."""
 _ALERTS: Final = """
 ## Alert rules
 
-`docker/prometheus/rules.yml` defines these alerts. See
+`docker/chart/rules.yml` defines these alerts. See
 [Monitoring and alerts](../operate/monitoring.md) for how to respond to them.
 """
 _SUFFIXES: Final = {"counter": "_total", "info": "_info"}
@@ -56,7 +56,7 @@ def render() -> str:
             "Make exactly one pattern of _SECTIONS in docs/generate/metrics.py match it",
         )
         rows[matching[0]].append(_row(family))
-    (group,) = yaml.safe_load((ROOT / "docker/prometheus/rules.yml").read_text())["groups"]
+    (group,) = yaml.safe_load((ROOT / "docker/chart/rules.yml").read_text())["groups"]
     return join(
         _INTRODUCTION,
         *(join(f"## {x}", table(("Metric", "Type", "Description"), rows[x])) for x in rows),
@@ -90,6 +90,7 @@ def _row(family: Metric) -> tuple[str, str, str]:
 def _alert(rule: dict[str, Any]) -> str:
     annotations = rule["annotations"]
     text = f"{annotations['summary']}. {annotations['description']}"
+    text = re.sub(r"{{ with \$labels\.(\w+) }}(.*?){{ \. }}{{ end }}", r"\2{{ $\1 }}", text)
     text = re.sub(r"{{ \$(?:labels\.)?(\w+)[^}]*}}", lambda x: f"`{x[1].upper()}`", text)
     fires = f"after {rule['for']}" if "for" in rule else "immediately"
     return join(
