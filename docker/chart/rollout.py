@@ -8,11 +8,11 @@ This controller therefore deletes the pods itself, and uses the update strategy 
 revision from which Kubernetes recreates them. It is ready once all pods are updated, which is what
 ``helm --wait`` waits for. It needs only the standard library, so it runs in any raftcache image.
 
-All other pods must be ready, and ``/readyz?replicated=true`` must permit the stop. If a fault keeps
-it from doing so, the faulty pod is replaced first, because the update may be its remedy.
+All other pods must be ready, and ``/readyz?replicated=true`` must permit the stop. If one faulty
+pod keeps it from doing so, that pod is replaced first, because the update may be its remedy.
 
 A pod keeps the old image until the updated pods have passed their state checks. Pods with any other
-image are replaced first, and regardless of these checks, so that a rollback is always possible.
+image are replaced first, and regardless of these checks, so that they never block a rollback.
 """
 
 from __future__ import annotations
@@ -89,7 +89,11 @@ def readiness_error(pod: Any, condition: str, port: int) -> dict[str, Any]:
     with contextlib.closing(connection):
         connection.request("GET", f"/readyz?{condition}=true")
         response = connection.getresponse()
-        return {} if response.status == 200 else {"detail": "", **json.load(response)}
+        return (
+            {}
+            if response.status == 200
+            else {"detail": "a pod is not ready", **json.load(response)}
+        )
 
 
 def stop_verdict(pods: list[Any], port: int = 8000) -> tuple[set[str], str]:

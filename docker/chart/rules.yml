@@ -132,11 +132,11 @@ groups:
       # The wait exceeds the window, so that a single burst, as in an election, raises no alert.
       - alert: RaftcacheFailedRequests
         expr: >-
-          sum by (namespace, service) (rate(raftcache_failed_requests_total{job="raftcache"}[1m]))
+          sum by (namespace, service) (rate(raftcache_failed_requests_total{job="raftcache"}[2m]))
           / sum by (namespace, service) (
-          rate(raftcache_request_duration_seconds_count{job="raftcache"}[1m])
-          or rate(raftcache_resp_command_duration_seconds_count{job="raftcache"}[1m])) > 0.01
-        for: 2m
+          rate(raftcache_request_duration_seconds_count{job="raftcache"}[2m])
+          or rate(raftcache_resp_command_duration_seconds_count{job="raftcache"}[2m])) > 0.01
+        for: 3m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests are failing"

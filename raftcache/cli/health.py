@@ -97,7 +97,8 @@ def _listed_in(name: str, view: ClusterView) -> list[Problem]:
             found.append(problem | {"unhealthy": False})
         for field, value, is_unsafe in _older_faults(view):
             if value:
-                problem = _problem("older-release", name, f"{name} has {field}: {value}", remedy)
+                detail = "" if value is True else f": {value}"
+                problem = _problem("older-release", name, f"{name} reports {field}{detail}", remedy)
                 found.append(problem | {"unsafe_to_stop": is_unsafe})
     except KeyError as error:
         problem = _problem("older-release", name, f"{name} does not report {error}", remedy)
@@ -107,12 +108,12 @@ def _listed_in(name: str, view: ClusterView) -> list[Problem]:
 
 def _older_faults(view: ClusterView) -> Iterator[tuple[str, object, bool]]:
     """Yield the guards of a release without ``problems``, and whether they concern stops."""
-    yield "not_ready_reason", view["not_ready_reason"] or not view["ready"], True
-    yield "under_replicated", view["under_replicated"], True
+    yield "that it is not ready", view["not_ready_reason"] or not view["ready"], True
+    yield "under-replicated groups", view["under_replicated"], True
     yield "a full disk", not all(group["disk_writable"] for group in view["groups"]), True
     causes = {member["degraded"] for member in view["members"]} - {None, "starved of CPU"}
     yield "a degraded member", ", ".join(sorted(causes)), True
-    yield "state_conflict", any(group["state_conflict"] for group in view["groups"]), False
+    yield "a diverged group", any(group["state_conflict"] for group in view["groups"]), False
     yield "a memory alarm", view["memory"]["alarm"], False
     for field in "conflict", "lost_group_reason", "rebalance_blocked_reason", "differing_releases":
         yield field, view[field], False

@@ -53,7 +53,7 @@ def _fault(severity: str, remedy: str, *, unsafe: bool = False) -> Kind:
 _RECONNECT: Final = "Restart or reconnect the unreachable nodes"
 KINDS: Final = {
     "no-leader": _fault("critical", _RECONNECT, unsafe=True),
-    "no-write-quorum": _fault("critical", f"Free disk space. {_RECONNECT}", unsafe=True),
+    "no-write-quorum": _fault("critical", "Resolve the problems of the nodes", unsafe=True),
     "disk-full": _fault(
         "critical", "Free disk space, but delete nothing in the data directory", unsafe=True
     ),
@@ -71,7 +71,7 @@ KINDS: Final = {
     ),
     "conflict": _fault("warning", "Stop the nodes of the other cluster"),
     "nearly-full": _fault("warning", REMEDY.removesuffix(".")),
-    "rebalance-blocked": _fault("warning", "Rebalancing resumes once that is resolved"),
+    "rebalance-blocked": _fault("warning", "If this lasts, resolve that cause"),
     "disk-slow": Kind("warning", "Check the disk, and what else uses it"),
     "starved": Kind("warning", "Raise its CPU limit, or move other work off its host"),
     "memory-exceeded": Kind("warning", "Check for very large commands and scripts"),
@@ -140,8 +140,25 @@ class Problems:
         """Return the verdict of ``/readyz?replicated=true`` for a node that is ready."""
         problems = (*self._member_problems(), *self._group_problems())
         unsafe = [each for each in problems if each.unsafe_to_stop]
-        stoppable = _stoppable(unsafe, tuple(self._topology.members))
-        return StopVerdict(_public_reason(unsafe), stoppable)
+        if not unsafe:
+            return StopVerdict(None, tuple(self._topology.members))
+        faults = [each for each in unsafe if each.unhealthy]
+        return StopVerdict(_public_reason(unsafe), self._dispensable(faults))
+
+    def _dispensable(self, faults: Sequence[HealthProblem]) -> tuple[str, ...]:
+        """Return the faulty members whose stop leaves every group with the service that it has."""
+        if any(each.code == "broken-link" for each in faults):
+            return ()
+        # A write quorum that is lost to full disks must not block the restarts that free them.
+        faulty = {each.node for each in faults if each.code != "no-write-quorum"}
+        if len(faulty) > 1:
+            if faulty != {each.node for each in faults if each.code == "disk-full"}:
+                return ()
+            # A full disk may still accept writes, and then be needed for a majority.
+            reports = self._node.reports.nodes
+            failed = {node for node, report in reports.items() if not report.disk_writable}
+            faulty = faulty.intersection(failed) or faulty
+        return tuple(node for node in self._topology.members if node in faulty)
 
     def _problem(
         self, code: str, message: str, node: str | None = None, groups: Sequence[int] = ()
@@ -231,12 +248,12 @@ class Problems:
         return not (report.disk_writable and has_space)
 
     def _has_usable_disk(self, node: str) -> bool:
-        """If all disks are unresponsive, a stop makes commits no slower than they are."""
         report_of = self._node.balancer.preferred.report_of
         if self._has_full_disk(node):
             return False
         if report_of(node).degraded != DISK_UNRESPONSIVE:
             return True
+        # If all disks are unresponsive, a stop makes commits no slower than they are.
         return all(report_of(each).degraded == DISK_UNRESPONSIVE for each in self._topology.members)
 
     def _local_problems(self) -> Iterator[HealthProblem]:
@@ -269,10 +286,10 @@ class Problems:
                 yield self._problem("replica-stopped", message, self._name, [group])
             if raft.state_check.conflict:
                 message = (
-                    f"Group {group} has diverged: the state digests of its replicas differ and"
-                    " none has a majority"
+                    f"Group {group} has diverged: {self._name} has seen differing state digests,"
+                    " of which none has a majority"
                 )
-                yield self._problem("diverged", message, groups=[group])
+                yield self._problem("diverged", message, self._name, [group])
 
     def _speed_problems(self) -> Iterator[HealthProblem]:
         name, health = self._name, self._node.health
@@ -371,24 +388,9 @@ def _capitalize(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
-def _public_reason(unsafe: Sequence[HealthProblem]) -> str | None:
+def _public_reason(unsafe: Sequence[HealthProblem]) -> str:
     for code in _PUBLIC_CODES:
         for problem in unsafe:
             if problem.code == code:
                 return problem.message[0].lower() + problem.message[1:]
-    return f"{unsafe[0].node} is faulty" if unsafe else None
-
-
-def _stoppable(unsafe: Sequence[HealthProblem], members: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the members whose stop leaves every group with the service that it has now."""
-    faults = [each for each in unsafe if each.unhealthy]
-    if not faults:
-        return members
-    if any(each.code == "broken-link" for each in faults):
-        return ()
-    # A write quorum that is lost to full disks must not block the restarts that free them.
-    faulty = {each.node for each in faults if each.code != "no-write-quorum"}
-    full = {each.node for each in faults if each.code == "disk-full"}
-    if len(faulty) == 1 or faulty <= full:
-        return tuple(node for node in members if node in faulty)
-    return ()
+    return f"{unsafe[0].node} is faulty"

@@ -273,7 +273,7 @@ class StatusReporter:
             detail = self.under_replication_reason() or "waiting for the leader of group 0"
             return f"restoring redundancy: {detail}"
         if not self._was_ready:
-            for group in filter(self._awaits_this_node, self._under_replicated()):
+            for group in filter(self._awaits_this_node, self._incomplete_groups()):
                 return f"restoring redundancy: {self._describe_replicas(group)}"
             self._was_ready = True
         return None
@@ -292,7 +292,7 @@ class StatusReporter:
         members = self._topology.member_list
         return min(members.replication, sum(not each.remove_up_to for each in members.members))
 
-    def _under_replicated(self) -> tuple[int, ...]:
+    def _incomplete_groups(self) -> tuple[int, ...]:
         """Return the groups that have too few live, caught-up replicas."""
         live, replication = self._node.reports.live, self.effective_replication()
         return tuple(x for x in range(self._topology.groups) if len(live(x)) < replication)
@@ -305,7 +305,7 @@ class StatusReporter:
 
     def under_replication_reason(self) -> str | None:
         """Describe an under-replicated group or a lack of members, if there is one."""
-        if groups := self._under_replicated():
+        if groups := self._incomplete_groups():
             return (
                 f"{self._describe_replicas(groups[0])};"
                 f" under-replicated groups: {len(groups)} of {self._topology.groups}"

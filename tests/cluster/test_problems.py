@@ -70,6 +70,9 @@ def test_several_full_disks_permit_their_restarts(stage: Stage) -> None:
         stage.cluster.disks[name].free_bytes = 1
     stage.wait(2)
     assert stage.node().problems.stop_verdict().stoppable == ("n2", "n3")
+    stage.node("n3").reports._disk_writable = lambda: False  # writes now depend on n2
+    stage.wait(2)
+    assert stage.node().problems.stop_verdict().stoppable == ("n3",)
 
 
 def test_full_disk_beside_a_dead_node_is_reported_as_an_outage(stage: Stage) -> None:
@@ -156,4 +159,3 @@ def test_small_cluster_is_healthy_with_a_notice(size: int) -> None:
     problems = stage.node().status().problems
     assert "no-redundancy" in {each.code for each in problems}
     assert not any(each.unhealthy for each in problems)
-    assert len(stage.node().problems.stop_verdict().stoppable) == size

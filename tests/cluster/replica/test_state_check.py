@@ -111,4 +111,4 @@ def test_digests_without_a_majority_only_raise_an_alert() -> None:
     assert states(stage) == before
     for node in stage.cluster.nodes.values():
         assert node.not_ready_reason() is None
-        assert b'raftcache_group_state_conflict{group="1"} 1' in node.metrics.render()[0]
+        assert b'raftcache_problems{code="diverged",group="1"' in node.metrics.render()[0]

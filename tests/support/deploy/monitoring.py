@@ -76,10 +76,10 @@ def prometheus(
 
 
 def _shorten(match: re.Match[str]) -> str:
-    """Return a tenth of a duration, and at most 12 s."""
+    """Return a tenth of a duration, and at most 18 s."""
     number, unit = filter(None, match.groups())
     seconds = int(number) * (60 if unit == "m" else 1)
-    return f"{min(12, seconds // 10)}s"
+    return f"{min(18, seconds // 10)}s"
 
 
 def is_ready(url: str) -> bool:

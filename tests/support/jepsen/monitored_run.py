@@ -137,6 +137,8 @@ class MonitoredRun(LastingRun):
             for each in alerts
         ):
             return f"a missing alert: {alerts}"
+        if not expected.alert and any(each.get("code") == expected.code for each in alerts):
+            return f"an unexpected alert: {alerts}"
         if {x["alertname"] for x in alerts if x["severity"] == "critical"} - {expected.alert}:
             return f"a critical alert: {alerts}"
         result = await asyncio.to_thread(self._run_status, node)

@@ -175,14 +175,10 @@ function syncChildren(parent, children) {
   parent.append(...children.filter(child => !child.parentNode));
 }
 
-function renderRebalance({move, rebalance_blocked_reason: blockedReason}) {
-  byId("move").hidden = !move && !blockedReason;
+function renderRebalance({move}) {
+  byId("move").hidden = !move;
+  if (!move) return;
   const bar = byId("move-progress").parentNode;
-  bar.hidden = !move;
-  if (!move) {
-    return setText(byId("move-status"),
-      blockedReason ? `Rebalancing is blocked: ${blockedReason}.` : "");
-  }
   const {group, leader, target, source, copied_bytes, bytes} = move;
   const {moves_left, total_moves, seconds_left} = move;
   const action = target
