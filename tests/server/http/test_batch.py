@@ -343,6 +343,7 @@ async def test_batch_reports_status_per_operation(
 ) -> None:
     http.service.fail_with = status
     assert await results(http, [{"op": "get", "key": "k"}]) == [result]
+    assert http.observed.failed_batches == (result["code"] >= 500)
 
 
 @pytest.mark.parametrize("query", ["?encoding=hex", "?timeout=never", "?nonsense=1"])

@@ -23,6 +23,7 @@ class RecordedMetrics:
     def __init__(self) -> None:
         self.requests: list[tuple[str, int]] = []
         self.recaches = Counter[str]()
+        self.failed_batches = 0
 
     def observe(self, operation: str, code: int, seconds: float) -> None:
         assert seconds >= 0
