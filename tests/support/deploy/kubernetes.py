@@ -137,7 +137,7 @@ class Kubernetes:
             node_selector = {"key": "kubernetes.io/os", "operator": "Exists"}
             spec = {
                 "storageClassName": "local",
-                "capacity": {"storage": "2Gi"},
+                "capacity": {"storage": "4Gi"},
                 "accessModes": ["ReadWriteOnce"],
                 "local": {"path": path},
                 "nodeAffinity": {
