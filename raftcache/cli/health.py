@@ -86,7 +86,7 @@ def _listed_in(name: str, view: ClusterView) -> list[Problem]:
     if view.get("problems") is not None:
         unknown = _problem("unknown", name, f"{name} reports a problem", "See its log")
         return [unknown | {"unsafe_to_stop": True} | each for each in view["problems"]]
-    remedy = "For details, run `raftcache status` of that node's release"
+    remedy = "See its log, and resolve that before you continue the upgrade"
     found: list[Problem] = []
     try:
         for warning in view.get("warnings", ()):

@@ -333,7 +333,8 @@ def _format_if_known(size: int) -> str:
 def _format_state(view: ClusterView | None) -> str:
     if view is None:
         return "[red]unreachable[/red]"
-    if not all(group["disk_writable"] for group in view["groups"]):
+    own_codes = {x.get("code") for x in view.get("problems", ()) if x.get("node") == view["node"]}
+    if "disk-full" in own_codes or not all(group["disk_writable"] for group in view["groups"]):
         return "[red]disk full[/red]"
     return "[green]ready[/green]" if view["ready"] else "[yellow]not ready[/yellow]"
 

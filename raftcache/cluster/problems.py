@@ -71,7 +71,7 @@ KINDS: Final = {
     ),
     "conflict": _fault("warning", "Stop the nodes of the other cluster"),
     "nearly-full": _fault("warning", REMEDY.removesuffix(".")),
-    "rebalance-blocked": _fault("warning", "If this lasts, resolve that cause"),
+    "rebalance-blocked": _fault("warning", "Resolve the other problems, or add nodes"),
     "disk-slow": Kind("warning", "Check the disk, and what else uses it"),
     "starved": Kind("warning", "Raise its CPU limit, or move other work off its host"),
     "memory-exceeded": Kind("warning", "Check for very large commands and scripts"),

@@ -165,11 +165,11 @@ class FrontEndCounters:
 
     @property
     def failures(self) -> int:
-        """Number of requests that failed because of the cluster, other than readiness probes."""
+        """Number of requests that failed because of the cluster, other than polls for readiness."""
         return self.failed_batches + sum(
             count
             for (operation, code), count in self.requests.items()
-            if is_failure(code) and operation != "ready"
+            if is_failure(code) and operation not in ("ready", "bootstrap")
         )
 
 

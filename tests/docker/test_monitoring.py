@@ -167,6 +167,7 @@ def test_dashboard_and_rules_use_only_exported_metrics(cluster: LocalCluster) ->
         families = list(text_string_to_metric_families(response.read().decode()))
     exported = {sample.name for family in families for sample in family.samples}
     exported |= {family.name for family in families if family.type == "gauge"}
+    exported |= {f"{family.name}_count" for family in families if family.type == "histogram"}
     queries = [target["expr"] for _, target in TARGETS] + [rule["expr"] for rule in RULES]
     used = {name for query in queries for name in re.findall(r"(?:raftcache|process)_\w+", query)}
     assert len(used) > 20
