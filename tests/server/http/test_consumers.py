@@ -108,7 +108,7 @@ def test_dashboard_explains_why_a_cluster_has_not_formed(tmp_path: Path) -> None
         flags = "--virtual-time-budget=1000", "--dump-dom", f"{cluster.urls[0]}/ui"
         page = subprocess.check_output([*browser(tmp_path), *flags], text=True, timeout=60)
         cluster.keep_directory = False
-    assert re.search(r'id="details">n1: [^<]*bootstrap', page)
+    assert re.search(r">no-leader</b>[^<]*bootstrap", page)
     assert '<td class="down">no leader</td>' in page
 
 
