@@ -74,6 +74,8 @@ class _RunComplete(BaseException):
 
 
 class LiveRun:
+    _worker_context: WorkerContext
+
     def __init__(self, system: System, plan: RunPlan, directory: Path) -> None:
         self.system = system
         self.plan = plan
@@ -342,7 +344,7 @@ class LiveRun:
     def _make_workers(self) -> list[Worker]:
         plan, system = self.plan, self.system
         graceful = {fault.family for fault in plan.faults} == {"upgrade"}
-        shared = WorkerContext(
+        self._worker_context = shared = WorkerContext(
             target=system,
             keys=self.keys,
             measurements=self.measurements,

@@ -9,6 +9,7 @@ import shutil
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import count, cycle, islice, repeat
 from pathlib import Path
@@ -44,6 +45,8 @@ BURSTS: Final = ((200_000, 1), (20_000, 3))
 """The value size and the number of writes in each pipeline."""
 BURST_TIMEOUT_S: Final = 30.0
 """The steady pipelines are medium requests too, and take their turn behind 600 MB of writes."""
+DRAIN_TIMEOUT_S: Final = 20.0
+"""A small request can wait for its groups behind three scripts of up to ``max_command_time``."""
 _LINGERING_CLI: Final = """import signal
 from raftcache.cli import main
 try:
@@ -214,7 +217,13 @@ class ContainedRun(LargeRun):
         await self._refill()
         if step == "copy":
             await self._start_copy(last)
+        pace = self._worker_context.pace
+        if name == "drain":
+            self._worker_context.pace = replace(
+                pace, operation_timeout_s=DRAIN_TIMEOUT_S, attempt_timeout_s=DRAIN_TIMEOUT_S
+            )
         await self._succeed(send() for send in requests)
+        self._worker_context.pace = pace
         await self._catch_up(*system.nodes)
         await self._run(("DEL", key) for key in set().union(*(x.keys for x in uses.values())))
         await self._refill()
