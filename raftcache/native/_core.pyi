@@ -545,6 +545,8 @@ class LuaWatchdog:
 
     armed: bool
     """Whether the limits are enforced and the hook is called."""
+    limit: int
+    """The value of ``used`` above which allocations fail. ``arm`` sets it."""
 
     def __new__(cls, library: str, thread: int, timed: bool, /) -> LuaWatchdog: ...
     @staticmethod

@@ -45,8 +45,6 @@ BURSTS: Final = ((200_000, 1), (20_000, 3))
 """The value size and the number of writes in each pipeline."""
 BURST_TIMEOUT_S: Final = 30.0
 """The steady pipelines are medium requests too, and take their turn behind 600 MB of writes."""
-MAX_COMMAND_TIME: Final = "10s"
-"""Twice the default, because the nodes share their CPUs with each other and with the harness."""
 DRAIN_TIMEOUT_S: Final = 20.0
 """A small request can wait for its groups behind three scripts of several seconds each."""
 _LINGERING_CLI: Final = """import signal
@@ -82,7 +80,7 @@ class ContainedCluster(LargeCluster):
         threading.Thread(target=self._sample, daemon=True).start()
 
     def settings_for_test(self, node: str) -> dict[str, object]:
-        return {"tls_only": False, "max_command_time": MAX_COMMAND_TIME}
+        return {"tls_only": False}
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
         return [self.cgroups[node].command(serve_command(self.directory / f"{node}.toml"))]

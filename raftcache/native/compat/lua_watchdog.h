@@ -425,6 +425,7 @@ static PyMethodDef watchdog_methods[] = {
 static PyMemberDef watchdog_members[] = {
     {"steps", T_LONGLONG, offsetof(LuaWatchdog, steps), READONLY, NULL},
     {"used", T_PYSSIZET, offsetof(LuaWatchdog, used), READONLY, NULL},
+    {"limit", T_PYSSIZET, offsetof(LuaWatchdog, limit), 0, NULL},
     {"exceeded", T_BOOL, offsetof(LuaWatchdog, exceeded), READONLY, NULL},
     {"armed", T_BOOL, offsetof(LuaWatchdog, armed), 0, NULL},
     {NULL, 0, 0, 0, NULL},

@@ -64,6 +64,8 @@ CALL_STEPS: Final = 100
 _CALLBACK_STEPS: Final = 20
 IN_PROCESS_MEMORY_BYTES: Final = 32 * 1024 * 1024
 """A script that needs more is restarted in a worker, to bound garbage collection pauses."""
+GROWTH_BYTES: Final = 8 * 1024 * 1024
+"""Memory that an in-process script may allocate beyond what it has reported to its node."""
 _IN_PROCESS_STRING_BYTES: Final = 4 * 1024 * 1024
 _IN_PROCESS_ELEMENTS: Final = 2**18
 """These repeat the watchdog's limits, which it cannot enforce while Python code runs."""
@@ -422,8 +424,19 @@ class Interpreter:
             used = 0 if environment.clock is None else self._used_bytes() + self._retained
             self._call_node(POLL, [b"%d" % used])  # type: ignore[misc]
             self._report_at = self._clock() + _REPORT_INTERVAL_S
+            if watchdog is not None:
+                self._allow_growth(watchdog)
         self._poll_at_steps = self._steps + _POLL_STEPS
         self._poll_at = self._clock() + _POLL_INTERVAL_S
+
+    def _allow_growth(self, watchdog: Any) -> None:
+        """Raise a low ``max_memory``, now that the pool has accepted what the script uses."""
+        ceiling = min(self._limits.memory_bytes, IN_PROCESS_MEMORY_BYTES)
+        unused = watchdog.limit - watchdog.used - self._retained
+        extra = min(GROWTH_BYTES - unused, ceiling - self.max_memory)
+        if extra > 0:
+            self.max_memory += extra
+            watchdog.limit += extra
 
     def _memory_error(self) -> Exception:
         """Return the exception that ends a script which has run out of memory."""

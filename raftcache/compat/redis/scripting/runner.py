@@ -8,7 +8,8 @@ Scripts run in fibers, and are suspended every few milliseconds. Each suspended 
 interpreter or worker, so a long script does not delay the scripts of other groups.
 
 A running script reports its Lua memory, which counts toward the pool like that of its commands.
-Only one interpreter and one worker have a high limit, which bounds the growth between two reports.
+Only one interpreter and one worker start with a high limit, which bounds the growth between two
+reports. The limit of the other interpreters rises with each report.
 """
 
 from __future__ import annotations
@@ -43,8 +44,6 @@ POOL_PER_INTERPRETER: Final = 24 * 1024 * 1024
 MAX_WORKERS: Final = 8
 """Maximum number of worker processes of a node. Further scripts wait in FIFO order."""
 POOL_PER_WORKER: Final = 48 * 1024 * 1024
-CONCURRENT_MEMORY_BYTES: Final = 8 * 1024 * 1024
-"""Memory for a script in the node's process while another one is suspended there."""
 SPARE_MEMORY_BYTES: Final = 16 * 1024 * 1024
 """Replaces ``max_script_memory`` in the *spare* workers, which are all except the *main* one."""
 REQUEST_COPIES: Final = 4
@@ -142,7 +141,7 @@ class LuaRunner:
         pool_bytes = max(limits.max_memory_clients, MIN_POOL_BYTES)
         self.max_interpreters = min(pool_bytes // POOL_PER_INTERPRETER, MAX_INTERPRETERS)
         self._alone_bytes = min(limits.max_script_memory, lua.IN_PROCESS_MEMORY_BYTES)
-        self._concurrent_bytes = min(limits.max_script_memory, CONCURRENT_MEMORY_BYTES)
+        self._concurrent_bytes = min(limits.max_script_memory, lua.GROWTH_BYTES)
         self._isolated: dict[bytes, tuple[int, int]] = {}
         """For each script that needed a worker: the runs that still use one, and the next backoff.
 

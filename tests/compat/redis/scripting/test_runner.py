@@ -163,6 +163,23 @@ async def test_suspended_scripts_have_separate_interpreters(lua: Lua) -> None:
 
 
 @in_process
+@pytest.mark.parametrize(("kilobytes", "needs_worker"), [(20_000, False), (40_000, True)])
+async def test_script_beside_another_may_grow_as_far_as_alone(
+    lua: Lua, monkeypatch: pytest.MonkeyPatch, kilobytes: int, needs_worker: bool
+) -> None:
+    """A worker would be too slow for a script with 100,000 calls, such as BullMQ's drain."""
+    monkeypatch.setattr("raftcache.compat.redis.scripting.lua._REPORT_INTERVAL_S", -1.0)
+    first = lua.run("redis.call('BLOCK') return 1")
+    first_host = lua.host
+    kilobyte = "{" + "i, " * 60 + "}"
+    source = f"local t = {{}} for i = 1, ARGV[1] do t[i] = {kilobyte} end return #t"
+    assert await lua.run(source, b"%d" % kilobytes) == b":%d\r\n" % kilobytes
+    assert (lua.workers[0].process is not None) == needs_worker
+    first_host.blocked.pop()(None)
+    assert await first == b":1\r\n"
+
+
+@in_process
 async def test_canceled_script_cannot_continue(lua: Lua) -> None:
     for _ in range(lua.runner.max_interpreters + 1):
         lua.run("while true do pcall(table.sort, {1, 2}, function() while true do end end) end")
