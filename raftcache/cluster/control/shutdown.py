@@ -67,8 +67,8 @@ class GracefulStop:
         """Peers that have confirmed since the shutdown began that their replicas are intact."""
         self._leaving: set[str] = set()
         """Peers that have reported, since the shutdown began, that they are also stopping."""
-        self._disconnected: set[str] = set()
-        """Peers that have disconnected since the shutdown began and have not reconnected."""
+        self._exited: set[str] = set()
+        """Peers that announced their shutdown, disconnected and have not reconnected."""
 
     @handles(ShutdownQuery)
     def on_shutdown_query(self, node: str, query: ShutdownQuery) -> ShutdownReply:
@@ -89,18 +89,18 @@ class GracefulStop:
 
     @handles(NodeEvent.PEER_UP)
     def on_up(self, node: str) -> None:
-        """Forget that ``node`` was disconnected or stopping, because it may have restarted."""
+        """Forget that ``node`` was stopping, because it may have restarted."""
         self._leaving.discard(node)
-        self._disconnected.discard(node)
+        self._exited.discard(node)
 
     @handles(NodeEvent.PEER_DOWN)
     def on_down(self, node: str) -> None:
         """Record a disconnect. Call before ``Reports.on_down``, which drops the last report."""
         self._have_data.discard(node)
-        if self.stopping:
-            self._disconnected.add(node)
-            report = self._reports.nodes.get(node)
-            if report is not None and report.lifecycle is not Lifecycle.RUNNING:
+        report = self._reports.nodes.get(node)
+        if report is not None and report.lifecycle is not Lifecycle.RUNNING:
+            self._exited.add(node)
+            if self.stopping:
                 self._leaving.add(node)
 
     async def wait_until_safe(self, stop: asyncio.Event) -> None:
@@ -176,12 +176,11 @@ class GracefulStop:
         replica.
 
         Members that exited before this shutdown began are ignored, because they may be restarting.
-        A member that disconnects later without announcing a shutdown counts as running, because it
-        may only be partitioned.
+        A member that disconnected without announcing a shutdown counts as running, because it may
+        only be partitioned.
         """
         members = self._peers.other_members
-        seen = (x for x in members if self._peers.connected(x) or x in self._disconnected)
-        if not self._leaving.issuperset(seen):
+        if not (self._leaving | self._exited).issuperset(members):
             return False
         return bool(self._leaving) or not members
 

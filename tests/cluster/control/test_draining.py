@@ -86,12 +86,19 @@ def test_stop_of_two_nodes_preserves_majority(size: int, delay_s: float) -> None
     assert_all_keys(stage, "n3")
 
 
-def test_stop_of_two_nodes_waits_for_partitioned_member() -> None:
+@pytest.mark.parametrize("disconnects_first", [False, True])
+def test_stop_of_two_nodes_waits_for_partitioned_member(disconnects_first: bool) -> None:
     stage = filled_cluster(3)
+
+    def is_disconnected() -> bool:
+        return not any(stage.node(name).peers.connected("n3") for name in ("n1", "n2"))
+
     stage.isolate("n3")
+    if disconnects_first:
+        stage.until(is_disconnected, 30.0)
     for name in ("n1", "n2"):
         stage.cluster.stop(name, 1.0, lambda name: None)
-    stage.until(lambda: not stage.node().peers.connected("n3"), 30.0)
+    stage.until(is_disconnected, 30.0)
     stage.wait(1.0)
     stage.cluster.network.heal()
     stage.until(lambda: not stage.cluster.stopping, 15.0)
