@@ -39,6 +39,12 @@ CONNECT_TIMEOUT_S: Final = 3.0
 LOOKUP_TIMEOUT_S: Final = 30.0
 """A lookup would otherwise never finish if its thread died for lack of memory."""
 
+_TCPI_UNACKED: Final = 24
+"""For a listening socket, the length of its accept queue."""
+_TCPI_SACKED: Final = 28
+"""For a listening socket, the limit of that length."""
+_TCPI_LAST_DATA_SENT: Final = 44
+
 
 class Cancellable(Protocol):
     """A handle to a scheduled call or task."""
@@ -158,6 +164,14 @@ class Runtime(Protocol):
         ...
 
     def unread_bytes(self, sock: socket.socket) -> int: ...
+
+    def silence_s(self, sock: socket.socket) -> float:
+        """Return the time since ``sock`` was established or last sent data, or 0 if unknown."""
+        ...
+
+    def backlog_usage(self, listener: socket.socket) -> float:
+        """Return the fraction of the kernel's accept queue that is in use, or 0 if unknown."""
+        ...
 
 
 class _Server:
@@ -302,3 +316,17 @@ class AsyncioRuntime:
 
     def unread_bytes(self, sock: socket.socket) -> int:
         return int.from_bytes(fcntl.ioctl(sock, termios.FIONREAD, bytes(4)), sys.byteorder)
+
+    def silence_s(self, sock: socket.socket) -> float:
+        return _tcp_info(sock, _TCPI_LAST_DATA_SENT) / 1000
+
+    def backlog_usage(self, listener: socket.socket) -> float:
+        return _tcp_info(listener, _TCPI_UNACKED) / max(1, _tcp_info(listener, _TCPI_SACKED))
+
+
+def _tcp_info(sock: socket.socket, offset: int) -> int:
+    """Return the 32-bit field at ``offset`` in Linux's ``struct tcp_info``, or 0 without one."""
+    if sys.platform != "linux" or sock.family == socket.AF_UNIX:
+        return 0
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, offset + 4)
+    return int.from_bytes(info[offset:], sys.byteorder)

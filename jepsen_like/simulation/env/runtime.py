@@ -224,6 +224,12 @@ class SimRuntime:
     def unread_bytes(self, sock: Any) -> int:
         return int(sock.unread)
 
+    def silence_s(self, sock: Any) -> float:
+        return 0.0
+
+    def backlog_usage(self, listener: Any) -> float:
+        return 0.0  # a simulated backlog has no limit
+
 
 if TYPE_CHECKING:
     from raftcache.runtime.effects import Runtime

@@ -8,6 +8,13 @@ therefore an adaptive LIFO (Maurer, "Fail at Scale", ACM Queue 13(8), 2015):
 - The queue is *overloaded* from when it is full or a connection has waited ``MAX_WAIT_S``, until it
   is empty. It then prefers the newest connections, and closes those whose clients have left,
   without reading them. A request thus does not run after the retry that replaced it.
+- During an overload, source networks are served round-robin, so that a flood from one does not keep
+  the others out. A network that was not waiting goes first, as in FQ-CoDel (RFC 8290, section 4).
+  The order therefore remains LIFO if every client has its own address.
+
+A full queue leaves new connections in the kernel's backlog, which is FIFO. A network is *flooding*
+once it has opened more than ``max_clients`` connections while it always had one waiting. Its oldest
+are then closed to keep the backlog moving (see ``_shed``).
 
 A client that has half-closed its connection cannot be distinguished from one that has left. The FIN
 of a client with a large request arrives only as that is read, so the connection checks again.
@@ -24,16 +31,18 @@ from __future__ import annotations
 import asyncio
 import itertools
 import socket
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import structlog
 
 from raftcache.config.memory import receive_buffer_bytes
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Cancellable, Runtime
+from raftcache.server.acl.failures import network_of
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.net.limits import RESERVED_SLOTS, ConnectionLimiter
 from raftcache.server.net.tls import TlsManager
@@ -43,6 +52,10 @@ BACKLOG: Final = 16_384
 BATCH: Final = 64
 """Connections that one callback may accept or close."""
 MAX_WAIT_S: Final = 0.5
+MAX_FLOOD_WAIT_S: Final = 3.0
+"""Wait after which a flooding network loses a connection. Health probes time out after 5 s."""
+MAX_BACKLOG_USAGE: Final = 7 / 8
+"""The rest of the kernel's backlog holds the arrivals during one ``POLL_INTERVAL_S``."""
 MAX_TURNS: Final = 16
 MAX_TLS_TURNS: Final = 4
 """Fewer, because each turn queues a handshake, which takes milliseconds."""
@@ -64,6 +77,22 @@ _OVERLOAD_ORDER: Final = (_NEWEST, _NEWEST, _NEWEST, _OLDEST)
 _log: Final = structlog.get_logger()
 
 
+class _Arrival(NamedTuple):
+    accepted_at: float
+    network: str
+    unread_bytes: int
+
+
+@dataclass(slots=True)
+class _Source:
+    """The waiting connections of one network."""
+
+    sockets: deque[socket.socket] = field(default_factory=deque)
+    """Oldest first."""
+    arrivals: int = 0
+    """Connections accepted since the network last had none waiting."""
+
+
 class AcceptQueue:
     """Listens on the bound socket ``sock``, and serves each connection with ``protocol``."""
 
@@ -80,10 +109,10 @@ class AcceptQueue:
         self._defer = runtime.tick.defer if tls is None else tls.schedule
         self._max_turns = MAX_TURNS if tls is None else MAX_TLS_TURNS
         self._loop = asyncio.get_running_loop()
-        self._waiting: deque[tuple[float, socket.socket]] = deque()
-        """Connections with their arrival times, oldest first."""
-        self._unread: dict[socket.socket, int] = {}
-        """The input that each waiting connection had when it was accepted."""
+        self._waiting: OrderedDict[socket.socket, _Arrival] = OrderedDict()
+        """Oldest first."""
+        self._sources: OrderedDict[str, _Source] = OrderedDict()
+        """The networks that have waiting connections. The last is served next."""
         self._unread_bytes = 0
         self._overloaded = False
         self._turns = 0
@@ -102,30 +131,60 @@ class AcceptQueue:
         self._retry = self._runtime.call_later(POLL_INTERVAL_S, self._resume_accepting)
 
     def _accept(self) -> None:
-        now = self._runtime.now()
         self._close_departed(_OLDEST)
         for _ in range(BATCH):
-            if self._clients.excess >= 0 and len(self._waiting) >= RESERVED_SLOTS:
-                self._overloaded = True
-                self._pause_accepting()
-                break
-            if self._unread_bytes >= MAX_UNREAD_BYTES:
+            if self._is_full():
+                if self._shed():
+                    continue
                 self._pause_accepting()
                 break
             try:
-                sock, _ = self._socket.accept()
+                sock, address = self._socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 break
             except OSError as error:  # no descriptor or memory
                 _log.warning("cannot accept connections", error=str(error))
                 self._pause_accepting()
                 break
-            self._waiting.append((now, sock))
-            self._unread[sock] = self._runtime.unread_bytes(sock)
-            self._unread_bytes += self._unread[sock]
-            self._clients.waiting += 1
+            network = network_of(address[0]) if isinstance(address, tuple) else ""
+            self._add(sock, network)
         self._limit_receive_buffers()
         self._defer_turns()
+
+    def _is_full(self) -> bool:
+        if self._clients.excess >= 0 and len(self._waiting) >= RESERVED_SLOTS:
+            self._overloaded = True
+            return True
+        return self._unread_bytes >= MAX_UNREAD_BYTES
+
+    def _shed(self) -> bool:
+        """Close the oldest connection if it belongs to a flood, and return whether it did.
+
+        It may wait ``MAX_FLOOD_WAIT_S``, unless the kernel is about to ignore all new clients.
+        """
+        runtime = self._runtime
+        sock = self._next(_OLDEST)
+        arrival = self._waiting[sock]
+        if self._sources[arrival.network].arrivals <= self._clients.max_clients:
+            return False
+        waited_s = max(runtime.now() - arrival.accepted_at, runtime.silence_s(sock))
+        if waited_s < MAX_FLOOD_WAIT_S and runtime.backlog_usage(self._socket) < MAX_BACKLOG_USAGE:
+            return False
+        self._drop(sock)
+        return True
+
+    def _add(self, sock: socket.socket, network: str) -> None:
+        if network in self._sources:  # a client that reconnects counts as a new network
+            oldest = self._sources[network].sockets[_OLDEST]
+            if self._has_departed(oldest):
+                self._drop(oldest)
+        source = self._sources.setdefault(network, _Source())
+        source.sockets.append(sock)
+        source.arrivals += 1
+        unread_bytes = self._runtime.unread_bytes(sock)
+        self._waiting[sock] = _Arrival(self._runtime.now(), network, unread_bytes)
+        self._unread_bytes += unread_bytes
+        self._clients.waiting += 1
 
     def _limit_receive_buffers(self) -> None:
         """Size the buffers of future sockets. Shrinking an accepted one would drop packets."""
@@ -139,18 +198,15 @@ class AcceptQueue:
             self._defer(self._take_turn)
 
     def _take_turn(self) -> None:
-        runtime, waiting, now = self._runtime, self._waiting, self._runtime.now()
-        if waiting and now - waiting[_OLDEST][0] >= MAX_WAIT_S:
+        waiting = self._waiting
+        now = self._runtime.now()
+        if waiting and now - waiting[self._next(_OLDEST)].accepted_at >= MAX_WAIT_S:
             self._overloaded = True
         while len(waiting) > RESERVED_SLOTS and self._clients.excess > MAX_EXCESS:
-            self._pop(_OLDEST).close()  # clients of another port have taken the free slots
+            self._drop(self._next(_OLDEST))  # clients of another port have taken the free slots
         end = next(self._ends) if self._overloaded else _OLDEST
         if self._close_departed(end):
-            protocol, (accepted_at, sock) = self._protocol, waiting[end]
-            if now - accepted_at > NEGLIGIBLE_WAIT_S and runtime.unread_bytes(sock):
-                protocol = partial(self._delayed_protocol, sock, accepted_at, self._overloaded)
-            runtime.spawn(self._set_up(protocol, self._pop(end)), "set up a connection")
-            runtime.tick.spend(SETUP_S)
+            self._serve(self._next(end), now)
         self._end_turn(now)
 
     def _end_turn(self, began_at: float) -> None:
@@ -162,23 +218,54 @@ class AcceptQueue:
             self._turns -= 1
             self._defer_turns()
 
+    def _serve(self, sock: socket.socket, now: float) -> None:
+        runtime = self._runtime
+        arrival = self._waiting[sock]
+        protocol = self._protocol
+        if now - arrival.accepted_at > NEGLIGIBLE_WAIT_S and runtime.unread_bytes(sock):
+            protocol = partial(self._delayed_protocol, sock, arrival.accepted_at, self._overloaded)
+        self._sources.move_to_end(arrival.network, last=False)
+        self._remove(sock)
+        runtime.spawn(self._set_up(protocol, sock), "set up a connection")
+        runtime.tick.spend(SETUP_S)
+
+    def _next(self, end: int) -> socket.socket:
+        """Return the oldest connection, or the newest of the network that is served next."""
+        if end == _OLDEST:
+            return next(iter(self._waiting))
+        return next(reversed(self._sources.values())).sockets[_NEWEST]
+
+    def _has_departed(self, sock: socket.socket) -> bool:
+        return self._overloaded and self._runtime.is_half_closed(sock)
+
     def _close_departed(self, end: int) -> bool:
         """Close the departed clients at ``end``, and return whether the next one can be served."""
         for _ in range(min(len(self._waiting), BATCH)):
-            if not (self._overloaded and self._runtime.is_half_closed(self._waiting[end][1])):
+            sock = self._next(end)
+            if not self._has_departed(sock):
                 return True
             mark("connection of departed client closed unread")
-            self._pop(end).close()
+            self._drop(sock)
         return False
 
-    def _pop(self, end: int) -> socket.socket:
-        _, sock = self._waiting[end]
-        del self._waiting[end]
-        self._unread_bytes -= self._unread.pop(sock)
+    def _drop(self, sock: socket.socket) -> None:
+        self._remove(sock)
+        sock.close()
+
+    def _remove(self, sock: socket.socket) -> None:
+        """Dequeue ``sock``, which must be the oldest or the newest connection of its network."""
+        arrival = self._waiting.pop(sock)
+        sockets = self._sources[arrival.network].sockets
+        if sock is sockets[_OLDEST]:
+            sockets.popleft()
+        else:
+            sockets.pop()
+        if not sockets:
+            del self._sources[arrival.network]
+        self._unread_bytes -= arrival.unread_bytes
         self._clients.waiting -= 1
         if not self._waiting:
             self._overloaded = False
-        return sock
 
     def _delayed_protocol(self, sock: socket.socket, since: float, overloaded: bool) -> Any:
         protocol = self._protocol()
@@ -199,4 +286,4 @@ class AcceptQueue:
         self._loop.remove_reader(self._socket)
         self._socket.close()
         while self._waiting:
-            self._pop(_OLDEST).close()
+            self._drop(self._next(_OLDEST))

@@ -7,6 +7,7 @@ import errno
 import select
 import socket
 import struct
+import sys
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack
@@ -17,13 +18,21 @@ import pytest
 
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.server.net import accept_queue
-from raftcache.server.net.accept_queue import MAX_TURN_S, MAX_TURNS, MAX_WAIT_S, AcceptQueue
+from raftcache.server.net.accept_queue import (
+    MAX_FLOOD_WAIT_S,
+    MAX_TURN_S,
+    MAX_TURNS,
+    MAX_WAIT_S,
+    AcceptQueue,
+)
 from raftcache.server.net.limits import (
     CONGESTED_TICKS,
     MIN_DEPARTURES,
     RESERVED_SLOTS,
     ConnectionLimiter,
 )
+
+FLOOD = "127.9.9.9"
 
 
 class Port(ExitStack):
@@ -40,21 +49,23 @@ class Port(ExitStack):
         runtime.tick.defer = self.turns.append
         self.clients = ConnectionLimiter()
         self.clients.congestion.queues.append(lambda: self.request_age_s)
-        self._socket, self._count = socket.socket(family), 0
-        self._socket.bind(("127.0.0.1", 0) if family == socket.AF_INET else "")
+        self.listener, self._count = socket.socket(family), 0
+        self.listener.bind(("127.0.0.1", 0) if family == socket.AF_INET else "")
         self.queue = AcceptQueue(
-            runtime, self.clients, self._socket, lambda: Reader(self.served), None
+            runtime, self.clients, self.listener, lambda: Reader(self.served), None
         )
 
     def _call_later(self, _delay_s: float, *call: Any) -> MagicMock:
         self.timers.append(call)
         return MagicMock()
 
-    async def connect(self, count: int) -> list[socket.socket]:
+    async def connect(self, count: int, source: str = "") -> list[socket.socket]:
         """Connect clients, each of which sends its number."""
-        sockets = [self.enter_context(socket.socket(self._socket.family)) for _ in range(count)]
+        sockets = [self.enter_context(socket.socket(self.listener.family)) for _ in range(count)]
         for sock in sockets:
-            sock.connect(self._socket.getsockname())
+            if source:
+                sock.bind((source, 0))
+            sock.connect(self.listener.getsockname())
             sock.send(b"%d" % self._count)
             self._count += 1
         await settle()
@@ -96,6 +107,15 @@ async def port(request: pytest.FixtureRequest) -> AsyncIterator[Port]:
         yield port
         port.queue.close()
         assert port.clients.waiting == 0
+
+
+@pytest.fixture
+async def tcp() -> AsyncIterator[Port]:
+    if sys.platform != "linux":
+        pytest.skip("needs several loopback addresses")
+    with Port(socket.AF_INET) as port:
+        yield port
+        port.queue.close()
 
 
 async def test_connections_are_served_in_order_even_if_half_closed(port: Port) -> None:
@@ -149,6 +169,79 @@ async def test_connections_beyond_the_unread_input_wait_in_the_kernel(port: Port
         assert port.clients.waiting == 6
         await port.serve()
         assert await port.serve() == [*range(10)]
+
+
+async def test_networks_take_turns_in_overload(tcp: Port) -> None:
+    await tcp.connect(10, FLOOD)
+    await tcp.connect(3, "127.0.0.2")
+    await tcp.connect(10, FLOOD)
+    tcp.now += MAX_WAIT_S
+    assert await tcp.serve(turns=7) == [12, 22, 11, 0, 10, 21, 20]
+
+
+async def test_overload_prefers_newest_if_each_client_has_its_own_address(tcp: Port) -> None:
+    sockets = [(await tcp.connect(1, f"127.0.1.{host}"))[0] for host in range(1, 11)]
+    tcp.now += MAX_WAIT_S
+    assert await tcp.serve(turns=2) == [9, 8]
+    sockets[3].close()
+    await tcp.connect(1, "127.0.1.4")
+    assert await tcp.serve(turns=3) == [9, 8, 10, 0, 7]
+
+
+@pytest.mark.parametrize(("max_clients", "unread_bytes"), [(40, 1000), (50, 70)])
+async def test_flood_loses_only_connections_that_have_waited(
+    tcp: Port, max_clients: int, unread_bytes: int
+) -> None:
+    tcp.clients.max_clients = max_clients
+    with patch.object(accept_queue, "MAX_UNREAD_BYTES", unread_bytes):
+        await tcp.connect(70, FLOOD)
+        await tcp.connect(1)
+        await tcp.serve(turns=15)
+        tcp.now += MAX_FLOOD_WAIT_S - 0.1
+        await tcp.serve(turns=0)
+        await tcp.serve(turns=2)
+        assert 70 not in tcp.served
+        tcp.now += 0.1
+        await tcp.serve(turns=0)
+        assert 70 in await tcp.serve(turns=2)
+
+
+async def test_flood_is_shed_before_the_backlog_overflows() -> None:
+    if sys.platform != "linux":
+        pytest.skip("needs TCP_INFO")
+    with patch.object(accept_queue, "BACKLOG", 16), Port(socket.AF_INET) as port:
+        port.clients.max_clients = 40
+        for _ in range(5):
+            await port.connect(10, FLOOD)
+        await port.serve(turns=1)
+        for _ in range(30):
+            await port.connect(1, FLOOD)
+            await port.serve(turns=0)
+        assert AsyncioRuntime.backlog_usage(MagicMock(), port.listener) == 13 / 16
+        port.queue.close()
+
+
+async def test_silence_includes_the_wait_in_the_kernel(tcp: Port) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        client = tcp.enter_context(socket.create_connection(listener.getsockname()))
+        await asyncio.sleep(0.1)
+        client.send(b"a client cannot reset it")
+        accepted = tcp.enter_context(listener.accept()[0])
+    assert AsyncioRuntime.silence_s(MagicMock(), accepted) >= 0.05
+
+
+@pytest.mark.parametrize("limit", ["slots", "unread input"])
+async def test_burst_of_max_clients_is_served_after_any_wait(tcp: Port, limit: str) -> None:
+    tcp.clients.max_clients = 80
+    for _ in range(40 if limit == "slots" else 0):
+        tcp.clients.acquire(MagicMock(host="10.0.0.1"))
+    with patch.object(accept_queue, "MAX_UNREAD_BYTES", 1000 if limit == "slots" else 20):
+        await tcp.connect(80, "127.0.0.2")
+        await tcp.connect(5)
+        for _ in range(85):
+            tcp.now += 60
+            await tcp.serve(turns=1)
+    assert sorted(tcp.served) == [*range(85)]
 
 
 async def test_oldest_are_closed_if_another_port_takes_their_slots(port: Port) -> None:
