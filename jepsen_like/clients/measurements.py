@@ -1,7 +1,9 @@
 """Client-side availability, latency and failure statistics of a run.
 
 A request counts from the time at which it was *due*, whether or not it was sent. Counting only sent
-requests would hide an outage, because a waiting client sends none (coordinated omission).
+requests would hide an outage, because a waiting client sends none (coordinated omission). Its
+*latency* runs from sending to reply. The *wait* before that is reported separately, because it is
+spent behind the worker's earlier requests, which may have gone to another node.
 """
 
 from __future__ import annotations
@@ -84,8 +86,8 @@ class Measurements:
     total: RequestStats = field(default_factory=RequestStats)
     seconds: list[RequestStats] = field(default_factory=list)
     slices: list[SliceStats] = field(default_factory=list)
-    service: RequestStats = field(default_factory=RequestStats)
-    """Successful requests, timed from when they were sent. Shows what rate a worker can sustain."""
+    waits: RequestStats = field(default_factory=RequestStats)
+    """The same requests as ``total``, with their waits in place of their latencies."""
     by_op: Counter[str] = field(default_factory=Counter)
     """Number of completed operations, by name."""
     acknowledged_writes: int = 0
@@ -96,21 +98,26 @@ class Measurements:
     full_by_op: Counter[str] = field(default_factory=Counter)
     """Number of operations, by name, whose last attempt was rejected because of full disks."""
 
-    def add(self, due_s: float, end_s: float, ok: bool, sent: bool = True) -> None:
+    def add(
+        self, due_s: float, end_s: float, ok: bool, sent: bool = True, wait_s: float = 0.0
+    ) -> None:
         if due_s >= self.load_end_s:
             return
-        second, index, latency_s = int(due_s), int(due_s / SLICE_S), end_s - due_s
+        second = int(due_s)
+        index = int(due_s / SLICE_S)
+        latency_s = end_s - due_s - wait_s
         while len(self.seconds) <= second:
             self.seconds.append(RequestStats())
         while len(self.slices) <= index:
             self.slices.append(SliceStats())
         self.total.add(latency_s, ok, sent)
         self.seconds[second].add(latency_s, ok, sent)
+        self.waits.add(wait_s, ok, sent)
         due_slice = self.slices[index]
         due_slice.ok += ok
         due_slice.failed += sent and not ok
         due_slice.unsent += not sent
-        if not ok or latency_s > SLOW_S:
+        if not ok or wait_s + latency_s > SLOW_S:
             due_slice.last_bad_s = max(due_slice.last_bad_s, end_s)
 
     def add_unsent(self, due_s: float, now_s: float) -> None:

@@ -134,9 +134,8 @@ class Worker:
             return
         ok = await self.execute(request)
         if due_s is not None:
-            measurements.add(min(due_s, sent_s), clock(), ok)  # a timer can fire early
-            if ok:
-                measurements.service.add(clock() - sent_s, ok)
+            due_s = min(due_s, sent_s)  # a timer can fire early
+            measurements.add(due_s, clock(), ok, wait_s=sent_s - due_s)
 
     async def execute(self, request: WorkloadRequest | WorkloadBatch) -> bool:
         """Execute a request, record its operations, and return whether they all succeeded.

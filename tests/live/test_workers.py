@@ -120,7 +120,7 @@ def test_short_outage_delays_the_requests_behind_it() -> None:
     run = VirtualRun()
     run.outage = (20.0, 22.0)
     assert run.summarize()["unsent"] > 0
-    assert run.measurements.total.latency_ms(0.998) > 100
+    assert run.measurements.waits.latency_ms(0.998) > 100
 
 
 def test_saturated_clients_are_reported() -> None:
@@ -128,6 +128,8 @@ def test_saturated_clients_are_reported() -> None:
     run.latency_s = 2 / RATE
     summary = run.summarize()
     assert summary["availability"] == pytest.approx(0.5, abs=0.02)
+    assert summary["latency_ms"]["p50"] == pytest.approx(1000 * run.latency_s, rel=0.05)
+    assert summary["wait_ms"]["p50"] > 10 * summary["latency_ms"]["p50"]
     assert "raise --concurrency" in results.format_summary(summary)
 
 

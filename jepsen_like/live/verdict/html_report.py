@@ -109,8 +109,8 @@ def gaps(run_summary: dict[str, Any]) -> dict[str, str]:
     return {label: ", ".join(items) for label, items in found.items() if items}
 
 
-def format_latencies(run_summary: dict[str, Any]) -> str:
-    return ", ".join(f"{name} {ms:,g} ms" for name, ms in run_summary["latency_ms"].items() if ms)
+def format_quantiles(quantiles: dict[str, float | None]) -> str:
+    return ", ".join(f"{name} {ms:,g} ms" for name, ms in quantiles.items() if ms)
 
 
 def render_report(
@@ -255,7 +255,8 @@ def _render_details(run_summary: dict[str, Any]) -> list[str]:
     details = {
         "Started": run_summary["started"],
         "Storage": {True: "durable", False: "in memory"}.get(run_summary["durable"]),
-        "Latency of successes": format_latencies(run_summary),
+        "Latency of successes": format_quantiles(run_summary["latency_ms"]),
+        "Wait for a free client": format_quantiles(run_summary["wait_ms"]),
         "Availability while every group had a quorum": with_quorum is not None
         and _percent(with_quorum),
         "Most frequent error": next(iter(run_summary["failed_attempts"]), None),

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from jepsen_like.checkers.linearizability import Verdict
-from jepsen_like.clients.measurements import Measurements
+from jepsen_like.clients.measurements import Measurements, RequestStats
 from jepsen_like.live.system import FaultKind, System
 from jepsen_like.live.systems.existing import ExistingCluster
 from jepsen_like.live.verdict import checks, html_report, saturation
@@ -85,10 +85,8 @@ def summarize(
         "availability": requests.availability,
         "availability_with_majority": measurements.during(quorum_spans).availability,
         "without_majority_s": None if existing else round(no_quorum_s, 3),
-        "latency_ms": {
-            label: _significant(requests.latency_ms(quantile))
-            for label, quantile in (("p50", 0.5), ("p99", 0.99), ("max", 1.0))
-        },
+        "latency_ms": _quantiles(requests),
+        "wait_ms": _quantiles(measurements.waits),
         "recovery_s": {
             "median": round(statistics.median(found), 3) if found else None,
             "max": round(max(found), 3) if found else None,
@@ -143,13 +141,20 @@ def _describe_existing(cluster: ExistingCluster) -> RunSummary:
     }
 
 
+def _quantiles(requests: RequestStats) -> dict[str, float | None]:
+    return {
+        label: _significant(requests.latency_ms(quantile))
+        for label, quantile in (("p50", 0.5), ("p99", 0.99), ("max", 1.0))
+    }
+
+
 def _overload(plan: RunPlan, outcome: RunOutcome) -> str | None:
     """Return how the machine or the clients distorted the figures, if they did."""
     if warning := saturation.warning(outcome.saturated_s, outcome.load_s[1]):
         return warning
     if plan.rate and outcome.stalled_s > MAX_STALLED_SHARE * outcome.load_s[1]:
         return f"the harness itself was delayed for {outcome.stalled_s:.1f} s; lower --rate"
-    typical_ms = outcome.measurements.service.latency_ms(0.5)
+    typical_ms = outcome.measurements.total.latency_ms(0.5)
     if plan.rate * typical_ms / 1000 > MAX_WORKER_UTILIZATION * plan.concurrency:
         return (
             f"{plan.concurrency} clients are too few at {typical_ms:.1f} ms per request; lower"
@@ -318,8 +323,10 @@ def format_summary(run_summary: RunSummary) -> str:
             f"availability: {format_percent(run_summary['availability'])} of {due:,} requests;"
             f" {run_summary['failed']:,} failed, {run_summary['unsent']:,} never sent"
         )
-        if latencies := html_report.format_latencies(run_summary):
+        if latencies := html_report.format_quantiles(run_summary["latency_ms"]):
             lines.append(f"latency of successes: {latencies}")
+            waits = html_report.format_quantiles(run_summary["wait_ms"])
+            lines.append(f"wait for a free client: {waits}")
         if overload := run_summary["overload"]:
             lines.append(
                 _wrap(f"warning: these figures may understate the cluster, because {overload}")

@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Final
 
-from jepsen_like.live.verdict.html_report import fault_spans, format_latencies, gaps
+from jepsen_like.live.verdict.html_report import fault_spans, format_quantiles, gaps
 from jepsen_like.live.verdict.outcome import RunOutcome
 from jepsen_like.live.verdict.results import RunSummary, format_percent
 from jepsen_like.live.verdict.usage import HARNESS, RESOURCES, Trend, UsageLog
@@ -115,7 +115,8 @@ def render_markdown(run_summary: RunSummary, usage: UsageLog, arguments: Sequenc
         " quorum",
         "Unsuccessful requests": f"{run_summary['failed']:,} failed, {run_summary['unsent']:,}"
         " never sent",
-        "Latency of successes": format_latencies(run_summary),
+        "Latency of successes": format_quantiles(run_summary["latency_ms"]),
+        "Wait for a free client": format_quantiles(run_summary["wait_ms"]),
         "Recovery time after a fault": f"median {recovery['median']} s, max {recovery['max']} s",
     }
     overview |= {label.capitalize(): text for label, text in gaps(run_summary).items()}
