@@ -65,6 +65,16 @@ def test_all_nodes_serve_despite_broken_link(size: int, groups: int, fault: str)
     assert "is broken" in str(observer.problems.stop_verdict().reason)
 
 
+@pytest.mark.parametrize("is_leader_deaf", [False, True])
+def test_both_ends_detect_a_one_way_link_together(is_leader_deaf: bool) -> None:
+    stage = Stage(groups=1)
+    ends = stage.leader(0), stage.followers(0)[0]
+    stage.cluster.network.block(*(reversed(ends) if is_leader_deaf else ends))
+    healths = [stage.node(name).health for name in ends]
+    stage.until(lambda: any(each.broken_links for each in healths), 10)
+    stage.until(lambda: all(each.broken_links for each in healths), 2.1)
+
+
 def test_flapping_link_moves_leaders_once() -> None:
     stage = Stage()
     stage.until(lambda: (stage.leader(0), stage.leader(1)) == ("n1", "n2"))

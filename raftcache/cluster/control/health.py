@@ -10,8 +10,8 @@ therefore keeps reporting its speed for ``PROBATION_S``. If leading starves or s
 too, that time starts only when their overload ends. They would otherwise take turns. A leader that
 becomes slow after this *episode*, without being starved, has another cause and ends the probation.
 
-A node has a *broken link* to a node that it cannot reach but one of its peers can. Such a partial
-partition causes no election, because a leader needs only a majority.
+A node has a *broken link* to a node that one of its peers reaches, if messages between the two are
+lost in either direction. That causes no election, because a leader needs only a majority.
 """
 
 from __future__ import annotations
