@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from raftcache.cache.ops import Get, Peek
 from raftcache.cluster.overview import STEP_S, STEPS, quantile_ms
+from raftcache.cluster.replica.proposer import Proposer
 from raftcache.cluster.status_schema import Overview
 from raftcache.runtime.counters import SECONDS, Histogram
 from tests.support.cluster.stage import Stage
@@ -70,6 +73,19 @@ def test_history_has_the_hit_ratio_of_each_step(stage: Stage) -> None:
     for name in stage.cluster.names:
         ratios = settled_overview(stage, name).history.hit_ratio
         assert [each for each in ratios if each is not None] == [0.75, 0.0]
+
+
+@pytest.mark.parametrize("at_leader", [True, False])
+def test_read_that_waits_for_expiration_counts_once(stage: Stage, at_leader: bool) -> None:
+    expiring, lasting = stage.key_of(0), stage.key_of(0, 1)
+    stage.set(lasting, b"value")
+    stage.set(expiring, b"value", ttl_ms=500)
+    via = stage.leader(0) if at_leader else stage.followers(0)[0]
+    with patch.object(Proposer, "propose_maintenance"):
+        stage.wait(0.6)
+        stage.batch([Get(expiring), Get(lasting)], via)
+    stats = [node.replicas[0].machine.stats for node in stage.cluster.nodes.values()]
+    assert (sum(each.hits for each in stats), sum(each.misses for each in stats)) == (1, 1)
 
 
 def test_peek_is_not_a_hit_and_sees_the_current_ttl(stage: Stage) -> None:

@@ -160,9 +160,12 @@ class Reader:
             self._scans.serve(batch)
             return
         machine = replica.machine
+        table = machine.cache.table
+        hits, misses = table.hits, table.misses
         results, needs_expiry = self._query(batch.ops, now_ms)
         long_replies = machine.long_replies.take() if machine.long_replies.elements else ()
         if needs_expiry and batch.kind is not _STALE_READ:
+            table.hits, table.misses = hits, misses  # the reads are repeated
             self._commit_time(batch, now_ms)
         elif long_replies:
             replica.evaluator.complete_read(batch, results, long_replies)
