@@ -111,7 +111,7 @@ class Status(enum.IntEnum):
     RESULT_DISCARDED = 22
     """An earlier attempt was executed, and its large result is no longer stored."""
     OUT_OF_BOUNDS = 23
-    """The sum is beyond ``Incr.bound``; nothing changed."""
+    """The sum is beyond ``Incr.bound``. ``number`` and ``ttl_ms`` are those of the counter."""
 
 
 CLIENT_STATUSES: Final[Sequence[Status]] = tuple(

@@ -47,7 +47,7 @@ class Effect(enum.Enum):
 
     NONE = enum.auto()
     READ = enum.auto()
-    """The entry was accessed, which updates the eviction order."""
+    """The entry, if any, was read or has rejected a write. Either updates the eviction order."""
     REMOVE = enum.auto()
     MISS = enum.auto()
     """A deletion found the key missing.
@@ -191,9 +191,10 @@ def _incr(cache: Cache, op: Incr, entry: Entry | None, version: int) -> Evaluate
     number = 0 if entry is None else parse_integer(entry.value)
     if number is None:
         return failed(Status.NOT_AN_INTEGER)
+    if op.bound is not None and (number + op.by - op.bound) * op.by > 0:
+        ttl_ms = entry.deadline - cache.time_ms if entry is not None and entry.deadline else -1
+        return Result(Status.OUT_OF_BOUNDS, ttl_ms=ttl_ms, number=number), Effect.READ
     number += op.by
-    if op.bound is not None and (number - op.bound) * op.by > 0:
-        return failed(Status.OUT_OF_BOUNDS)
     if not INT64_MIN <= number <= INT64_MAX:
         return failed(Status.OVERFLOW)
     if entry is None:
@@ -213,7 +214,7 @@ def _append(cache: Cache, op: Append, entry: Entry | None, version: int) -> Eval
     start = 0 if entry is None else len(entry.value)
     size = op.size_after(start)
     if size > op.max_bytes:
-        return VALUE_TOO_LONG, Effect.NONE
+        return VALUE_TOO_LONG, Effect.READ
     return overwrite_value(cache, op.key, entry, Edit(((start, op.value),), size, version))
 
 
@@ -232,7 +233,7 @@ def _rewrite(cache: Cache, op: Rewrite, entry: Entry | None, version: int) -> Ev
     if entry is None:
         return Result(Status.NOT_FOUND), Effect.MISS
     if len(op.value) + len(entry.value) > op.max_bytes:
-        return VALUE_TOO_LONG, Effect.NONE
+        return VALUE_TOO_LONG, Effect.READ
     value, number = op.value + entry.value, 0
     if op.subtract > 0:
         if (counter := parse_integer(value)) is None or counter < 0:
@@ -257,14 +258,16 @@ def events_of(cache: Cache, op: Any, existed: bool, evaluated: Evaluated) -> lis
 
 
 def failed(status: Status) -> Evaluated:
-    return Result(status), Effect.NONE
+    """Reject an operation. That is an access, unless it is malformed or too large."""
+    is_access = status not in (Status.INVALID, Status.TOO_LARGE)
+    return Result(status), Effect.READ if is_access else Effect.NONE
 
 
 def _precondition_failed(entry: Entry | None, get: bool = False) -> Evaluated:
     if entry is None:
         return failed(Status.PRECONDITION_FAILED)
     value = entry.value if get else None
-    return Result(Status.PRECONDITION_FAILED, entry.version, value), Effect.NONE
+    return Result(Status.PRECONDITION_FAILED, entry.version, value), Effect.READ
 
 
 def _expire_now(entry: Entry | None, value: bytes | None) -> Evaluated:

@@ -23,7 +23,13 @@ from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine import effects
 from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.engine.sessions import Sessions
-from raftcache.cache.engine.transaction import Transaction, apply_changes, evaluate, sizes_of
+from raftcache.cache.engine.transaction import (
+    Transaction,
+    apply_changes,
+    evaluate,
+    sizes_of,
+    touch_aborted,
+)
 from raftcache.cache.engine.vote_receipts import VoteReceipt, VoteReceipts, encode_retained
 from raftcache.cache.keyspace.notifications import Event
 from raftcache.cache.keyspace.protection import is_lock
@@ -190,7 +196,9 @@ class Participant:
             result = _prepare_effects(writes, sessions, op.part, op.evaluated)
         else:
             result = evaluate(writes, op.part, reply_bytes=op.reply_bytes)
-            if result.status is Status.OK and not writes.reserve():
+            if result.status is not Status.OK:
+                touch_aborted(cache, op.part, result)
+            elif not writes.reserve():
                 result = Result(Status.OUT_OF_MEMORY)
         if result.status is not Status.OK:
             return result, (), 0, ()
@@ -242,6 +250,7 @@ class Participant:
             if op.commit:
                 self._commit(cache, sessions, op.txn, transaction)
             else:
+                cache.touch(key for key, _ in transaction.changes)  # the vote touched the others
                 del self.prepared[op.txn]
                 self.outcomes[op.txn] = transaction.until_ms, False
         return Result(Status.OK)

@@ -15,7 +15,7 @@ from typing import Any, Final
 from raftcache.cache.engine.apply import Effect, Evaluated, events_of
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.engine.long_replies import LongReplies, ReplySink
-from raftcache.cache.engine.registry import copies, needs_memory, operation, spec_of
+from raftcache.cache.engine.registry import copies, keys_used, needs_memory, operation, spec_of
 from raftcache.cache.engine.reply_limit import ReplyLimit, charge_entry
 from raftcache.cache.errors import LimitError, TooLargeError
 from raftcache.cache.keyspace.notifications import Event, move_events, with_implicit_events
@@ -79,6 +79,11 @@ class Transaction:
             self._edited[key] = old
             overwrite(self._edited, key, changed.chunks, changed.version)
         return self._edited[key]
+
+    def examine(self, key: bytes) -> Entry | None:
+        """Like ``live``, but count an access to the key even if it remains unchanged."""
+        self._read[key] = None
+        return self.live(key)
 
     def length(self, key: bytes) -> int:
         """Return the length of the key's value as the transaction sees it, or 0 if missing."""
@@ -166,7 +171,8 @@ class Transaction:
         work=lambda op, _: 2 * ENTRY_WORK,
     )
     def _move(self, op: Move) -> Result:
-        entry, target = self.live(op.key), self.live(op.to)
+        entry = self.examine(op.key)
+        target = self.examine(op.to)
         if entry is None:
             return Result(Status.NOT_FOUND)
         if target is not None and not op.replace:
@@ -197,7 +203,7 @@ class Transaction:
         return self._store_items(op)
 
     def _store_items(self, op: SetMany) -> Result:
-        if op.only_new and any(self.live(key) is not None for key, _ in paced(op.items)):
+        if op.only_new and any(self.examine(key) is not None for key, _ in paced(op.items)):
             return Result(Status.PRECONDITION_FAILED)
         version = self._version + 1
         # If a key is repeated, the last value wins.
@@ -337,10 +343,19 @@ def run_atomic(cache: Cache, op: Atomic) -> Result:
     """Evaluate an ``Atomic`` and commit it to the group's cache."""
     transaction = Transaction(cache)
     result = evaluate(transaction, op)
-    if result.status is Status.OK and not transaction.commit():
+    if result.status is not Status.OK:
+        touch_aborted(cache, op, result)
+    elif not transaction.commit():
         rejected = Result(Status.OUT_OF_MEMORY)
         return Result(Status.OUT_OF_MEMORY, parts=(rejected,) * len(result.parts))
     return result
+
+
+# native="touch_aborted"
+def touch_aborted(cache: Cache, op: Atomic, result: Result) -> None:
+    """Count an access to every key of an aborted transaction, even after the failed operation."""
+    if result.status is not Status.INVALID:
+        cache.touch(key for part in op.ops for key in keys_used(part))
 
 
 # native="evaluate_atomic step_atomic"

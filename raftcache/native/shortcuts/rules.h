@@ -15,7 +15,8 @@ typedef struct {
     uint64_t next_version;
 } RuleContext;
 
-/* Like ``apply.Effect``. ``EFFECT_STORE`` replaces the key's entry with ``Evaluated.entry``. */
+/* Like ``apply.Effect``. ``EFFECT_STORE`` replaces the key's entry with ``Evaluated.entry``. ``EFFECT_READ`` has no
+ * effect on a missing key. */
 typedef enum { EFFECT_NONE, EFFECT_READ, EFFECT_STORE, EFFECT_REMOVE, EFFECT_MISS } Effect;
 
 #define COUNTER_BYTES 24
@@ -77,10 +78,11 @@ static inline void read_entry(const Content *entry, int64_t now_ms, int64_t cloc
         res->number = entry->date ? entry->date : entry->deadline + clock_origin_ms;
 }
 
+/* Like ``apply.failed``. */
 static inline Effect reject(Evaluated *out, int status)
 {
     out->result = bare_result(status);
-    return EFFECT_NONE;
+    return status == TOO_LARGE ? EFFECT_NONE : EFFECT_READ;
 }
 
 /* Replace ``old`` with ``out->entry`` if that fits, like ``apply._store_entry``. */
@@ -135,11 +137,22 @@ static inline Effect apply_expire(const RuleContext *ctx, const Operation *op, c
     return store_entry(ctx, op->key, old, out);
 }
 
+/* Reject an increment with the value and the TTL of the unchanged counter. */
+static inline Effect reject_out_of_bounds(const RuleContext *ctx, const Content *old, Evaluated *out)
+{
+    Effect effect = reject(out, OUT_OF_BOUNDS);
+    if (old != NULL) {
+        parse_int64(old->value, &out->result.number);
+        out->result.ttl_ms = remaining_ttl(old, ctx->time_ms);
+    }
+    return effect;
+}
+
 static inline Effect apply_incr(const RuleContext *ctx, const Operation *op, const Content *old, Evaluated *out)
 {
     int status = add_to_counter(old == NULL ? NULL : &old->value, op->number, &out->result.number);
     if (op->has_bound && status != NOT_AN_INTEGER && (status == OVERFLOWS || is_beyond_bound(op, out->result.number)))
-        status = OUT_OF_BOUNDS;
+        return reject_out_of_bounds(ctx, old, out);
     if (status != OK)
         return reject(out, status);
     out->entry = (Content){.value = counter_text(out->result.number, out->digits)};
@@ -158,7 +171,7 @@ static inline Py_ALWAYS_INLINE Effect apply_rule(const RuleContext *ctx, const O
     out->result = bare_result(OK);
     if (!condition_holds(op->condition, op->version, old != NULL, version)) {
         out->result.status = PRECONDITION_FAILED, out->result.version = version;
-        return EFFECT_NONE;
+        return EFFECT_READ;
     }
     switch (op->code) {
     case GET:

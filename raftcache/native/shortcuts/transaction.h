@@ -136,7 +136,7 @@ static OpResult *evaluate(Transaction *transaction, Results *results, const Comm
             return NULL;
     } else if (effect == EFFECT_REMOVE) {
         stage_change(transaction, op.key, NULL);
-    } else if (effect == EFFECT_READ) {
+    } else if (effect == EFFECT_READ && old != NULL) {
         add_distinct(&transaction->read, table, op.key);
         transaction->reply_bytes += out.result.has_value ? old->value.length : 0;
         if (transaction->ctx->results == NULL)
@@ -287,6 +287,18 @@ static int evaluate_atomic(Transaction *transaction, Results *results, const Com
     return OK;
 }
 
+/* Like ``transaction.touch_aborted``. Returns false on a Python error or if out of memory. */
+static int touch_aborted(Table *table, const CommandBatch *batch, const Record *op)
+{
+    for (uint32_t i = 0; i < op->part_count; i++) {
+        const Record *part = &batch->parts[op->parts_start + i];
+        Entry *entry = find_live(table, span_in(batch, part->key_offset, part->key_bytes));
+        if (entry != NULL && !record_read(table, entry))
+            return 0;
+    }
+    return 1;
+}
+
 /* Evaluate a ``SetMany`` (``MSET``) and return its status. Its keys must be distinct. */
 static int evaluate_set_many(Transaction *transaction, const CommandBatch *batch, const Record *op, uint64_t *version)
 {
@@ -367,6 +379,8 @@ static int apply_multi_key(Table *table, const CommandBatch *batch, const Record
     int ok = 1,
         status = op->code == SET_MANY ? evaluate_set_many(&transaction, batch, op, &version)
                                       : evaluate_atomic(&transaction, results, batch, op, &version);
+    if (op->code == ATOMIC && status > OK && status != LIMIT_EXCEEDED)
+        ok = touch_aborted(table, batch, op);
     if (status == OK && !has_capacity_for_all(&transaction)) {
         status = OUT_OF_MEMORY, version = 0;
         drop_parts(results, first);

@@ -318,10 +318,11 @@ class Model:
             number = None
         if number is None or not INT64_MIN <= number <= INT64_MAX:
             return Result(Status.NOT_AN_INTEGER)
+        ttl_ms = deadline - self.now if entry and deadline else -1
         if op.bound is not None and op.by > 0 and number + op.by > op.bound:
-            return Result(Status.OUT_OF_BOUNDS)
+            return Result(Status.OUT_OF_BOUNDS, ttl_ms=ttl_ms, number=number)
         if op.bound is not None and op.by < 0 and number + op.by < op.bound:
-            return Result(Status.OUT_OF_BOUNDS)
+            return Result(Status.OUT_OF_BOUNDS, ttl_ms=ttl_ms, number=number)
         if not INT64_MIN <= number + op.by <= INT64_MAX:
             return Result(Status.OVERFLOW)
         result = self.put(op.key, b"%d" % (number + op.by), deadline, flags)

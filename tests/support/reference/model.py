@@ -140,6 +140,8 @@ _EVENTS: Final[dict[type, str]] = {
 """The keyspace notification that each operation type emits for a key that it writes."""
 _IDEMPOTENT_TYPES: Final = {*OPERATIONS, Atomic} - {Get, Query, Export, Inspect, Peek, Check}
 """Operation types that ``Idempotent`` may wrap."""
+_EXAMINING = (Check, Set, Delete, Expire, Incr, Append, Rewrite)
+"""Operations whose failure is an access to their key."""
 _MAY_MISS: Final = (Get, Export, Inspect, Peek, Delete, Expire, Rewrite)
 """Operation types that do not abort an ``Atomic`` transaction when their key is missing."""
 _INHERITED: Final = (
@@ -657,6 +659,10 @@ class ReferenceModel(SessionModel):
                 self._unplaced[key] = self.entries[key]
             self._order[key] = self._divided_with is not None
 
+    def _use_all(self, op: Atomic, result: Result) -> None:
+        for key in () if result.status is Status.INVALID else keys_of(op):
+            self._use(key)
+
     def _fits(self, before: dict[bytes, ReferenceEntry | None], grows: bool) -> bool:
         """Return whether the current operation's writes fit into the memory budget.
 
@@ -792,10 +798,13 @@ class ReferenceModel(SessionModel):
             result, grows = self._vote_on_effects(op.part, op.evaluated), op.part.needs_memory
         else:
             result, grows = self._batch(op.part, op.reply_bytes), any(map(_grows, op.part.ops))
-        if result.status is Status.OK and not self._fits(before, grows):
+        aborted = result.status is not Status.OK
+        if not aborted and not self._fits(before, grows):
             result = Result(Status.OUT_OF_MEMORY)
         if result.status is not Status.OK:
             self._roll_back(before, version)
+            if aborted and isinstance(op.part, Atomic):
+                self._use_all(op.part, result)
             retryable = Status.INVALID, Status.OUT_OF_MEMORY, Status.LIMIT_EXCEEDED
             if result.status not in retryable and not isinstance(op.part, Effects):
                 self._store_outcome(op, result)
@@ -928,6 +937,8 @@ class ReferenceModel(SessionModel):
             if not op.commit and op.txn not in self.outcomes and self.time_ms <= op.until_ms:
                 self.outcomes[op.txn] = min(op.until_ms, self._max_until_ms()), False
         elif not transaction.committed and not op.commit:
+            for key in transaction.writes:
+                self._use(key)
             del self.prepared[op.txn]
             self.outcomes[op.txn] = transaction.op.until_ms, False
         elif not transaction.committed:
@@ -1068,6 +1079,7 @@ class ReferenceModel(SessionModel):
         grows = any(map(_grows, parts))
         if type(op) is Atomic and result.status is not Status.OK:
             self._roll_back(before, version)
+            self._use_all(op, result)
         elif (grows or type(op) is not Execute) and not self._fits(before, grows):
             self._roll_back(before, version)
             full = Result(Status.OUT_OF_MEMORY)
@@ -1108,6 +1120,9 @@ class ReferenceModel(SessionModel):
         writes, invalidated = self._writes.copy(), self._invalidated.copy()
         notified = len(self._events)
         result = self._apply_single(op)
+        rejected = result.status > Status.CREATED and result.status is not Status.INVALID
+        if rejected and type(op) in _EXAMINING and before[op.key]:
+            self._reads[op.key] = None
         events, self._events = self._events[notified:], self._events[:notified]
         if budget := self.settings.budget_bytes:
             written = [self.entries[k].size for k in self._writes if k in self.entries]
@@ -1404,7 +1419,8 @@ class ReferenceModel(SessionModel):
         if op.bound is not None and (
             (op.by > 0 and total > op.bound) or (op.by < 0 and total < op.bound)
         ):
-            return Result(Status.OUT_OF_BOUNDS)
+            ttl_ms = old.deadline - self.time_ms if old and old.deadline else -1
+            return Result(Status.OUT_OF_BOUNDS, ttl_ms=ttl_ms, number=int(text))
         if not INT64_MIN <= total <= INT64_MAX:
             return Result(Status.OVERFLOW)
         return replace(self._edit(op.key, b"%d" % total, op), number=total)
@@ -1431,6 +1447,7 @@ class ReferenceModel(SessionModel):
 
     def _move(self, op: Move, old: ReferenceEntry | None) -> Result:
         target = self.entries.get(op.to)
+        self._reads |= {op.key: None, op.to: None}
         if old is None:
             return Result(Status.NOT_FOUND)
         if target is not None and not op.replace:
@@ -1445,7 +1462,8 @@ class ReferenceModel(SessionModel):
         return Result(stored.status, stored.version)
 
     def _set_many(self, op: SetMany) -> Result:
-        if op.only_new and any(key in self.entries for key, _ in op.items):
+        if op.only_new and (existing := [key for key, _ in op.items if key in self.entries]):
+            self._reads[existing[0]] = None
             return Result(Status.PRECONDITION_FAILED)
         version = self.version
         for key, value in dict(op.items).items():

@@ -342,6 +342,9 @@ class Overlay(Transaction):
         self._entries[key] = entry
         return entry
 
+    def examine(self, key: bytes) -> Entry | None:
+        return self.live(key)  # every key in the read set counts as accessed
+
     def _fetch(self, key: bytes) -> Entry | None:
         """Return the stored entry of ``key``, or None if it is missing or has expired."""
         if not self._owns(key):
