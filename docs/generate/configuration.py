@@ -58,7 +58,7 @@ because container platforms define such variables automatically.
 
 | Type | Examples | Notes |
 |---|---|---|
-| Duration | `200ms`, `5s`, `10m`, `1.5h`, `2d` | A number without a unit is in seconds. |
+| Duration | `200ms`, `5s`, `10m`, `1.5h`, `1m30s`, `2d` | A number without a unit is in seconds. |
 | Size | `64kb`, `256mb`, `1gb` | `1kb` is 1,024 bytes. A number without a unit is in bytes. |
 | Boolean | `true`, `false` | The flags take no value: `--tls-only`, `--no-tls-only`. |
 

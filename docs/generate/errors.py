@@ -82,7 +82,8 @@ _PROBLEMS: Final = {
     " reply.",
     "backup-gone": "The snapshot of the backup is no longer available. Start a new backup.",
     "overflow": "The result of the increment would not fit in a signed 64-bit integer.",
-    "out-of-bounds": "The increment would take the counter below `min` or above `max`. A retry with"
+    "out-of-bounds": "The increment would take the counter below `min` or above `max`. `value` and"
+    " `ttl_ms` describe the unchanged counter. A retry with"
     " the same `Idempotency-Key` returns this error again.",
     "precondition-failed": "`If-Match` or `If-None-Match` is not satisfied. If the key exists,"
     " `version` holds its current version. Read the key again before you retry.",

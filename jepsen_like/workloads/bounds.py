@@ -104,6 +104,8 @@ class BoundsWorkload:
                 self._record(sale, purchase, sale.sign * result["counter"])
                 return
             if result.get("status") == "out_of_bounds":
+                if not UNITS - purchase.units < sale.sign * result["counter"] <= UNITS:
+                    self._host.violation("rejected within its bound", f"{purchase} got {result}")
                 sale.rejected.append(purchase)
                 return
             in_doubt |= result["code"] == 504

@@ -6,12 +6,13 @@ import re
 from decimal import Decimal
 from typing import Final
 
-DURATION_PATTERN: Final = r"^[0-9]{1,20}(\.[0-9]{1,9})?(ms|s|m|h|d)?$"
+_NUMBER: Final = r"[0-9]{1,20}(?:\.[0-9]{1,9})?"
+DURATION_PATTERN: Final = rf"^(?:{_NUMBER}|(?:{_NUMBER}(?:ms|s|m|h|d)){{1,5}})$"
 """The syntax that ``parse_duration_ms`` accepts, as a JSON Schema pattern."""
 
-_NUMBER: Final = r"([0-9]{1,20}(?:\.[0-9]{1,9})?)"
-_DURATION: Final = re.compile(_NUMBER + r"(ms|s|m|h|d)?")
-_SIZE: Final = re.compile(_NUMBER + r" ?([a-z]{0,3})")
+_DURATION: Final = re.compile(DURATION_PATTERN)
+_TERM: Final = re.compile(rf"({_NUMBER})([a-z]*)")
+_SIZE: Final = re.compile(rf"({_NUMBER}) ?([a-z]{{0,3}})")
 
 _MS: Final = {
     "ms": 1,
@@ -31,24 +32,23 @@ _BYTES: Final = {"": 1, "b": 1} | {
 def parse_duration_ms(text: str) -> int:
     """Parse a duration and return it in milliseconds.
 
-    The syntax is digits, an optional fraction, and an optional unit: ``ms``, ``s`` (the default),
-    ``m``, ``h`` or ``d``. Zero is allowed.
+    A duration is the sum of up to 5 terms, as in Go's ``1m30s``. A term has digits, an optional
+    fraction and a unit: ``ms``, ``s``, ``m``, ``h`` or ``d``. A single term defaults to seconds.
+    Zero is allowed.
 
     Raises:
         ValueError: The syntax is invalid (signs, spaces and exponents are not accepted), or the
             value is not a whole number of milliseconds.
     """
-    match = _DURATION.fullmatch(text)
-    if match is None:
+    if _DURATION.fullmatch(text) is None:
         raise ValueError(
             f"{_quote(text)} is not a duration: expected a number and one of ms, s, m, h, d, such"
-            " as 500ms, 30s or 1.5h (default unit: seconds)"
+            " as 500ms, 1.5h or 1m30s (default unit: seconds)"
         )
-    number, unit = match.groups()
-    factor = _MS[unit or "s"]
-    if number.isdigit():
-        return int(number) * factor
-    milliseconds = Decimal(number) * factor
+    milliseconds: int | Decimal = 0
+    for number, unit in _TERM.findall(text):
+        count = int(number) if number.isdigit() else Decimal(number)
+        milliseconds += count * _MS[unit or "s"]
     if milliseconds != int(milliseconds):
         raise ValueError(f"{_quote(text)} is not a whole number of milliseconds")
     return int(milliseconds)

@@ -28,6 +28,10 @@ from raftcache.common.units import (
         ("1d", 86_400_000),
         ("1.5h", 5_400_000),
         ("0.001s", 1),
+        ("1m30s", 90_000),
+        ("1h0m0s", 3_600_000),
+        ("2h45m0.5s", 9_900_500),
+        ("1d1h1m1s1ms", 90_061_001),
         ("30", 30_000),
         ("0", 0),
         ("007s", 7_000),
@@ -40,7 +44,10 @@ def test_parse_duration_accepts_number_and_unit(text: str, milliseconds: int) ->
 
 @pytest.mark.parametrize(
     "text",
-    ["", "s", "-1s", "+1s", "1 s", "1e3", "1S", "1w", ".5s", "5.s", "٣s", "nan", "1" * 30, "1s\n"],
+    [
+        *("", "s", "-1s", "+1s", "1 s", "1e3", "1S", "1w", ".5s", "5.s", "٣s", "nan", "1" * 30),
+        *("1s\n", "1m30", "1m 30s", "1m-30s", "1s" * 6),
+    ],
 )
 def test_parse_duration_rejects_invalid_input_with_example(text: str) -> None:
     with pytest.raises(ValueError, match="such as 500ms"):

@@ -16,12 +16,14 @@ from pathlib import Path
 
 import pytest
 
+from raftcache.server.http.transport.fastpath import ENDPOINTS
 from raftcache.testing.cluster import Cluster
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.clients import packages
 from tests.support.docs.commands import with_cluster_ports
 from tests.support.docs.pages import read, shell_lines
 from tests.support.lossy_proxy import LossyProxy
+from tests.support.native.http import HttpClient, shared_server
 from tests.support.paths import ROOT
 from tests.support.programs import apt_lock, program
 from tests.support.waiting import wait_until
@@ -81,6 +83,21 @@ def generate(directory: Path, demo: LocalCluster, command: str) -> None:
     run(directory, command, {"PYTHONPATH": str(generator())})
 
 
+def check_fast_path(directory: Path, command: str, demo: LocalCluster) -> None:
+    """Replay the requests of ``command`` in the simulator, where their path is visible."""
+    with LossyProxy(demo.urls[0]) as proxy:
+        run(directory, command, {"RAFTCACHE_URLS": proxy.url})
+    stream = re.sub(rb"(?i)\nhost: [^\r]*", b"\nHost: localhost", proxy.received)
+    _, *requests = re.split(rb"(?=(?:GET|PUT|POST|DELETE) /v1/)", stream)
+    assert len(requests) == len(ENDPOINTS)
+    client = HttpClient(*shared_server(True))
+    for request in requests:
+        client.call(client.connection.data_received, request)
+        assert client.connection.pending_operations, request
+        client.receive()
+    client.close()
+
+
 @pytest.fixture(scope="module")
 def demo() -> Iterator[LocalCluster]:
     with LocalCluster(ClusterSpec(port=0, memory=True)) as cluster:
@@ -108,6 +125,7 @@ def test_go_client(go: Path, demo: LocalCluster, secured: Cluster) -> None:
     for environment in {"RAFTCACHE_URLS": ",".join(demo.urls)}, environment_of(secured):
         assert run(go, "./shop", environment).splitlines() == documented_output("main.go")
     run(go, "./shop.test -test.run 'Tour|WrongClock|Rules'", environment_of(secured))
+    check_fast_path(go, "./shop.test -test.run Common", demo)
 
 
 def test_go_retries_apply_each_write_once_across_killed_leader(
@@ -151,6 +169,7 @@ def test_java_client(demo: LocalCluster, secured: Cluster, tmp_path: Path) -> No
         output = run(tmp_path, f"{java} Main", environment)
         assert output.splitlines() == documented_output("Main.java")
     run(tmp_path, f"{java} Tour", environment_of(secured))
+    check_fast_path(tmp_path, f"{java} Common", demo)
 
 
 def test_typescript_client(demo: LocalCluster, secured: Cluster, tmp_path: Path) -> None:
@@ -163,3 +182,4 @@ def test_typescript_client(demo: LocalCluster, secured: Cluster, tmp_path: Path)
         output = run(tmp_path, f"{node} main.js", environment)
         assert output.splitlines() == documented_output("main.ts")
     run(tmp_path, f"{node} tour.js", environment_of(secured))
+    check_fast_path(tmp_path, f"{node} common.js", demo)

@@ -21,6 +21,7 @@ class LossyProxy(socketserver.ThreadingTCPServer):
     Attributes:
         url: The proxy's base URL.
         lost: The number of responses that were lost.
+        received: Everything that the clients have sent.
     """
 
     daemon_threads = True
@@ -28,6 +29,7 @@ class LossyProxy(socketserver.ThreadingTCPServer):
     def __init__(self, target: str) -> None:
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
         self.url, self.lost = f"http://127.0.0.1:{self.server_address[1]}", 0
+        self.received = b""
         self._target = ("127.0.0.1", urlsplit(target).port)
         self._tls = ssl_context() if target.startswith("https:") else None
         self._marker, self._remaining = b"", 0
@@ -56,6 +58,7 @@ class LossyProxy(socketserver.ThreadingTCPServer):
                 if not data:
                     return
                 if source is request:
+                    self.received += data
                     is_marked = self._remaining > 0 and self._marker in data
                     node.sendall(data)
                 elif is_marked:

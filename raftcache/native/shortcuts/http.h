@@ -8,6 +8,8 @@
 #include "rules.h"
 
 #define MAX_HEADER_FIELDS 64
+/* Must match ``units.DURATION_PATTERN``. */
+#define MAX_DURATION_TERMS 5
 
 /* The command kind of a request for one key is its opcode. */
 enum { GET_MANY = INCR + 1 };
@@ -31,7 +33,6 @@ static const char *const FALLBACK_FIELDS[] = {
     "content-range",
     "origin",
     "sec-fetch-site",
-    "upgrade",
     "content-location",
     "etag",
     "max-forwards",
@@ -235,7 +236,10 @@ static int parse_fields(const FastPath *fastpath, const Client *client, Input *i
             if (value.length != 55 || hex_digit(value.data[54]) & 1) /* sampled, or a later version */
                 return 0;
         } else if (equals_ignore_case(name, "connection") || equals_ignore_case(name, "proxy-connection")) {
-            if (!equals_ignore_case(value, "keep-alive"))
+            if (!equals_ignore_case(value, "keep-alive") && !equals_ignore_case(value, "upgrade, http2-settings"))
+                return 0;
+        } else if (equals_ignore_case(name, "upgrade")) {
+            if (!equals_ignore_case(value, "h2c")) /* a server may ignore it (RFC 9110, section 7.8) */
                 return 0;
         } else if (equals_ignore_case(name, "authorization")) {
             authorization = value;
@@ -256,21 +260,37 @@ static int parse_fields(const FastPath *fastpath, const Client *client, Input *i
     return hosts && (!session->is_dated || session->key.length > 0) && has_same_credentials(client, authorization);
 }
 
-/* Parse a positive duration (see ``units.parse_duration_ms``). Returns false if it is invalid or a fraction. */
-static int parse_duration(Span text, int64_t *ttl_ms)
+/* Consume the unit of a duration, and return its milliseconds, or 0 if there is none. */
+static int64_t parse_unit(Input *input)
 {
     static const struct {
         const char *name;
         int64_t ms;
-    } UNITS[] = {{"ms", 1}, {"s", 1000}, {"", 1000}, {"m", 60 * 1000}, {"h", 3600 * 1000}, {"d", 24 * 3600 * 1000}};
-    Span digits = {text.data, 0};
-    while (digits.length < text.length && is_digit(text.data[digits.length]))
-        digits.length++;
-    Span unit = {text.data + digits.length, text.length - digits.length};
+    } UNITS[] = {{"ms", 1}, {"s", 1000}, {"m", 60 * 1000}, {"h", 3600 * 1000}, {"d", 24 * 3600 * 1000}};
     for (size_t i = 0; i < sizeof UNITS / sizeof *UNITS; i++)
-        if (unit.length == strlen(UNITS[i].name) && memcmp(unit.data, UNITS[i].name, unit.length) == 0)
-            return parse_ttl(digits, UNITS[i].ms, ttl_ms);
+        if (consume_text(input, UNITS[i].name, strlen(UNITS[i].name)))
+            return UNITS[i].ms;
     return 0;
+}
+
+/* Parse a positive duration (see ``units.parse_duration_ms``). Returns false if it is invalid or has a fraction. */
+static int parse_duration(Span text, int64_t *total_ms)
+{
+    if (parse_ttl(text, 1000, total_ms))
+        return 1;
+    Input input = {text.data, text.data + text.length};
+    *total_ms = 0;
+    for (int terms = 0; terms < MAX_DURATION_TERMS && input.pos < input.end; terms++) {
+        Span digits = {input.pos, 0};
+        for (; input.pos < input.end && is_digit(*input.pos); input.pos++)
+            digits.length++;
+        int64_t unit_ms = parse_unit(&input);
+        int64_t count;
+        if (unit_ms == 0 || !parse_decimal(digits, &count) || count > (MAX_TTL_MS - *total_ms) / unit_ms)
+            return 0;
+        *total_ms += count * unit_ms;
+    }
+    return input.pos == input.end && *total_ms > 0;
 }
 
 /* Consume and return the value of a query parameter. */
@@ -283,13 +303,13 @@ static Span parse_query_value(Input *input)
 }
 
 /* Parse the query. Returns false unless it has only ``timeout``, ``ttl``, ``by``, ``min``, ``max``,
- * ``consistency=stale`` and ``max_staleness``, where they are supported. */
-static int parse_query(Input *input, Operation *op, int64_t *timeout_ms, double *staleness_s)
+ * ``consistency``, ``max_staleness`` and the defaults of ``flags`` and ``keep_ttl``, where they are supported. */
+static int parse_query(Input *input, int kind, Operation *op, int64_t *timeout_ms, double *staleness_s)
 {
     int64_t *ttl_ms = op->code == SET ? &op->number : op->code == INCR ? &op->initial_ttl_ms : NULL;
     int64_t *by = op->code == INCR ? &op->number : NULL;
     int64_t min = INT64_MIN, max = INT64_MAX, staleness_ms = 0;
-    int has_min = 0, has_max = 0, stale = 0;
+    int has_min = 0, has_max = 0, has_flags = 0, has_keep_ttl = 0, has_consistency = 0, stale = 0;
     for (uint8_t separator = '?'; consume_byte(input, separator); separator = '&') {
         if (ttl_ms != NULL && consume_text(input, "ttl=", 4)) {
             if (!parse_duration(parse_query_value(input), ttl_ms))
@@ -308,8 +328,14 @@ static int parse_query(Input *input, Operation *op, int64_t *timeout_ms, double 
         } else if (*timeout_ms == 0 && consume_text(input, "timeout=", 8)) {
             if (!parse_duration(parse_query_value(input), timeout_ms))
                 return 0;
-        } else if (!stale && consume_text(input, "consistency=stale", 17)) {
-            stale = 1;
+        } else if (kind == SET && !has_flags && consume_text(input, "flags=0", 7)) {
+            has_flags = 1;
+        } else if (kind == SET && !has_keep_ttl && consume_text(input, "keep_ttl=false", 14)) {
+            has_keep_ttl = 1;
+        } else if (kind == GET && consume_text(input, "consistency=", 12)) {
+            stale = consume_text(input, "stale", 5);
+            if (has_consistency++ || !(stale || consume_text(input, "linearizable", 12)))
+                return 0;
         } else if (staleness_ms == 0 && consume_text(input, "max_staleness=", 14)) {
             if (!parse_duration(parse_query_value(input), &staleness_ms))
                 return 0;
@@ -344,10 +370,13 @@ static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *ke
                               double *staleness_s)
 {
     int many = consume_text(input, GET_MANY_START, sizeof GET_MANY_START - 1);
-    if (!(many || parse_key_path(fastpath, input, keys, op)) || !parse_query(input, op, timeout_ms, staleness_s)
-        || (double)*timeout_ms > fastpath->max_timeout_ms || !consume_text(input, VERSION, sizeof VERSION - 1))
+    if (!many && !parse_key_path(fastpath, input, keys, op))
         return -1;
-    return many ? GET_MANY : op->code;
+    int kind = many ? GET_MANY : op->code;
+    if (!parse_query(input, kind, op, timeout_ms, staleness_s) || (double)*timeout_ms > fastpath->max_timeout_ms
+        || !consume_text(input, VERSION, sizeof VERSION - 1))
+        return -1;
+    return kind;
 }
 
 static inline int base64_digit(uint8_t byte)
@@ -393,7 +422,10 @@ static int add_reads(const FastPath *fastpath, Span body, Pipeline *pipeline)
         if (outcome != PARSED)
             return outcome;
     } while (consume_text(&input, ", ", 2) || consume_byte(&input, ','));
-    return consume_text(&input, "]}", 2) && input.pos == input.end ? PARSED : FALLBACK;
+    if (!consume_text(&input, "]}", 2))
+        return FALLBACK;
+    consume_byte(&input, '\n'); /* Go's encoder appends it */
+    return input.pos == input.end ? PARSED : FALLBACK;
 }
 
 /* Parse one request. A request with an idempotency key forms a pipeline of its own, so that the router can retry it
@@ -411,7 +443,7 @@ static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline
     size_t max_length = kind == SET ? fastpath->max_value_bytes : kind == GET_MANY ? fastpath->max_batch_bytes : 0;
     if (kind < 0 || !parse_fields(fastpath, pipeline->client, input, &op, &session, &length, &is_json)
         || is_denied(pipeline->client, (size_t)kind) || (length < 0 ? max_length > 0 : (size_t)length > max_length)
-        || (kind == GET_MANY && (!is_json || op.condition != ALWAYS)) || (kind != GET && staleness_s != LINEARIZABLE))
+        || (kind == GET_MANY && (!is_json || op.condition != ALWAYS)))
         return FALLBACK;
     if (pipeline->command_count > 0
         && (session.key.length > 0 || timeout_ms != pipeline->timeout_ms || staleness_s != pipeline->staleness_s))
@@ -496,13 +528,25 @@ static int put_length(Buffer *out, size_t length)
     return put_field(out, "\r\nContent-Length: ", length, "\r\n\r\n");
 }
 
-/* Append the rest of an error response. A nonzero ``version`` is added to the problem ``document``. */
-static int put_problem(Buffer *out, PyObject *document, uint64_t version)
+/* Write the member ``ttl_ms`` to ``text`` if the key expires, and return its length. */
+static int format_ttl(char *text, const OpResult *res)
 {
-    char end[40] = "}";
+    return res->ttl_ms < 0 ? 0 : sprintf(text, ",\"ttl_ms\":%lld", (long long)res->ttl_ms);
+}
+
+/* Append the rest of an error response: the problem ``document``, with the members that depend on ``res``. */
+static int put_problem(Buffer *out, PyObject *document, int status, const OpResult *res)
+{
+    char end[80];
+    int used = 0;
+    if (status == HTTP_412 && res->version != 0) {
+        used = sprintf(end, ",\"version\":%llu", (unsigned long long)res->version);
+    } else if (status == HTTP_409) {
+        used = sprintf(end, ",\"value\":%lld", (long long)res->number);
+        used += format_ttl(end + used, res);
+    }
+    strcpy(end + used, "}");
     size_t length = (size_t)PyBytes_GET_SIZE(document) - 1;
-    if (version)
-        sprintf(end, ",\"version\":%llu}", (unsigned long long)version);
     return put_text(out, "\r\nContent-Type: application/problem+json") && put_length(out, length + strlen(end))
         && put_bytes(out, PyBytes_AS_STRING(document), length) && put_text(out, end);
 }
@@ -548,8 +592,7 @@ static int put_counter(Buffer *out, const OpResult *res)
     char body[128];
     int length = sprintf(body, "{\"value\":%lld,\"version\":%llu", (long long)res->number,
                          (unsigned long long)res->version);
-    if (res->ttl_ms >= 0)
-        length += sprintf(body + length, ",\"ttl_ms\":%lld", (long long)res->ttl_ms);
+    length += format_ttl(body + length, res);
     body[length++] = '}';
     return put_text(out, "\r\nContent-Type: application/json") && put_etag(out, res) && put_length(out, (size_t)length)
         && put_bytes(out, body, (size_t)length);
@@ -581,7 +624,7 @@ static int put_http_reply(const FastPath *fastpath, const Command *command, cons
         && put_text(text, "\r\nCache-Control: ")
         && put_text(text, command->kind == GET && problem == NULL ? "no-cache" : "no-store");
     if (problem != NULL)
-        ok = ok && put_problem(text, problem, status == HTTP_412 ? res->version : 0);
+        ok = ok && put_problem(text, problem, status, res);
     else if (status == HTTP_304)
         ok = ok && put_etag(text, res) && put_text(text, "\r\n\r\n");
     else if (command->kind == GET)

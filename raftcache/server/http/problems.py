@@ -187,6 +187,17 @@ class ProblemDocument(msgspec.Struct, omit_defaults=True):
             " `/readyz?replicated=true` has failed. Present only if there are any."
         ),
     ] = ()
+    value: Annotated[
+        int | None,
+        Meta(description="The counter's unchanged value. Present only if it would pass a bound."),
+    ] = None
+    ttl_ms: Annotated[
+        int,
+        Meta(
+            description="The counter's remaining TTL in milliseconds. Present only with `value`,"
+            " if the counter expires."
+        ),
+    ] = -1
 
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -204,6 +215,7 @@ class ProblemError(Exception):
         max_timeout_ms: The node's limit, for a ``timeout`` parameter that is out of range.
         time_us: An acceptable value, for a rejected ``Idempotency-Time``.
         stoppable: The members that may be restarted, for a failed readiness check.
+        value, ttl_ms: The unchanged counter, for an increment that would pass its bound.
     """
 
     def __init__(
@@ -218,6 +230,8 @@ class ProblemError(Exception):
         max_timeout_ms: int | None = None,
         time_us: int = 0,
         stoppable: tuple[str, ...] = (),
+        value: int | None = None,
+        ttl_ms: int = -1,
     ) -> None:
         detail = shorten(detail, MAX_DETAIL_LENGTH)
         super().__init__(detail)
@@ -231,6 +245,8 @@ class ProblemError(Exception):
         self._max_timeout_ms = max_timeout_ms
         self._time_us = time_us
         self._stoppable = stoppable
+        self._value = value
+        self._ttl_ms = ttl_ms
 
     def explain_unavailability(self, find_reason: Callable[[], str | None]) -> None:
         """Add the cause from ``find_reason``, if any, to an ``unavailable`` error."""
@@ -249,6 +265,8 @@ class ProblemError(Exception):
             self._max_timeout_ms,
             self._time_us,
             self._stoppable,
+            self._value,
+            self._ttl_ms,
         )
         headers = {"Content-Type": "application/problem+json", **self._headers}
         response = web.Response(status=kind.status, headers=headers, body=_encode(document))
@@ -381,6 +399,10 @@ def problem_for_result(result: Result, headers: Mapping[str, str] = {}) -> Probl
     kind, detail = _FAILURES[result.status][0], detail_of(result)
     if kind.status == 503:
         headers = {"Retry-After": str(RETRY_AFTER_S), **headers}
+    if kind is ProblemType.OUT_OF_BOUNDS:
+        return ProblemError(
+            kind, detail, headers=headers, value=result.number, ttl_ms=result.ttl_ms
+        )
     version = result.version if kind is ProblemType.PRECONDITION_FAILED else 0
     time_us = DateRejection(result).offered_us if kind is ProblemType.TIME_REJECTED else 0
     return ProblemError(kind, detail, headers=headers, version=version, time_us=time_us)

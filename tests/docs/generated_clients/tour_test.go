@@ -48,6 +48,19 @@ func increments(keys ...string) raftcache.BatchRequest {
 	return batch
 }
 
+// TestCommon sends one request to each endpoint of the fast path.
+func TestCommon(t *testing.T) {
+	client := connect()
+	keys := client.KeysAPI
+	_, err := keys.PutKey(ctx, "common").Body([]byte("1")).Ttl(time.Hour.String()).Execute()
+	check(err)
+	must(keys.GetKey(ctx, "common").Execute())
+	must(keys.IncrementKey(ctx, "common").Max(5).Execute())
+	must(client.BatchAPI.GetMany(ctx).KeyList(*raftcache.NewKeyList([]string{"YQ==", "Yg=="})).Execute())
+	_, err = keys.DeleteKey(ctx, "common").Execute()
+	check(err)
+}
+
 // TestTour checks what main.go in the guide does not show.
 func TestTour(t *testing.T) {
 	client, key := connect(), "a//b ?é+%"

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count, product
 from typing import Any, NamedTuple, cast
+from urllib.parse import urlencode
 
 import pytest
 from aiohttp import web
@@ -22,6 +23,7 @@ from raftcache.cache.ops import PLACEHOLDER, STALE, Execute, Set
 from raftcache.config.limits import Limits
 from raftcache.server.http.api.multi_get import MAX_KEYS, get_many
 from raftcache.server.http.endpoint import Endpoint
+from raftcache.server.http.openapi import build_document
 from raftcache.server.http.transport.fastpath import ENDPOINTS
 from tests.support.cluster.stage import Stage
 from tests.support.native.http import (
@@ -49,7 +51,28 @@ targets = st.sampled_from(
         "/v1/keys/a?ttl=0",
         "/v1/keys/a?ttl=1.5h",
         "/v1/keys/a?ttl=9x",
+        "/v1/keys/a?ttl=1m30",
+        "/v1/keys/a?ttl=0h0m0s",
+        "/v1/keys/a?ttl=1m0.5s",
+        "/v1/keys/a?ttl=1m01s",
+        "/v1/keys/a?ttl=1ms1mss",
+        "/v1/keys/a?ttl=1d1d1d1d1d1d",
+        "/v1/keys/a?ttl=99999999999999999d1s",
+        "/v1/keys/a?timeout=1m1ms",
         "/v1/keys/a?flags=1",
+        "/v1/keys/a?flags=0",
+        "/v1/keys/a?flags=01",
+        "/v1/keys/a?flags=0&flags=0",
+        "/v1/keys/a?keep_ttl=false",
+        "/v1/keys/a?keep_ttl=falsey",
+        "/v1/keys/a?keep_ttl=false&keep_ttl=false",
+        "/v1/keys/a?consistency=",
+        "/v1/keys/a?consistency=linearizable",
+        "/v1/keys/a?consistency=linearizable&consistency=stale",
+        "/v1/keys/a?consistency=stalelinearizable",
+        "/v1/keys/a?consistency=linearizable&max_staleness=1s",
+        "/v1/keys/a/incr?consistency=linearizable",
+        "/v1/keys/a/incr?flags=0",
         "/v1/keys/a?",
         "/v1/keys/a?ttl=9s&ttl=9s",
         "/v1/keys/a?by=2",
@@ -93,6 +116,10 @@ fields = st.lists(
             "Connection: keep-alive",
             "connection: Keep-Alive",
             "Connection: close",
+            "Connection: Upgrade, HTTP2-Settings",
+            "Upgrade: h2c",
+            "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c",
+            "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: websocket",
             "Expect: 100-continue",
             "If-None-Match: *",
             'If-Match: "1"',
@@ -178,7 +205,9 @@ KEY_LINES = [
     "GET {}?timeout=2s",
     "GET {}?consistency=stale",
     "GET {}?max_staleness=250ms&timeout=2s&consistency=stale",
+    "GET {}?consistency=linearizable&timeout=1m0s",
     "DELETE {}?timeout=60",
+    "PUT {}?flags=0&keep_ttl=false&ttl=1d2h0m0s5ms",
     "PUT {}?ttl=2h&timeout=1750ms",
     "POST {}/incr?timeout=2s&ttl=1h",
     "POST {}/incr?ttl=1h&by=-7",
@@ -200,6 +229,7 @@ key_requests = st.builds(
             ("Idempotency-Key: {}",),
             ('Idempotency-Key: "{}"',),
             ("Idempotency-Key: {}-other",),
+            ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c"),
         ]
     ),
 )
@@ -310,6 +340,24 @@ def key_list(*keys: bytes) -> str:
     return json.dumps({"keys_base64": [b64encode(key).decode() for key in keys]})
 
 
+@pytest.mark.parametrize("endpoint", ENDPOINTS, ids=lambda each: each.name)
+def test_shortcut_endpoint_accepts_every_default(endpoint: Endpoint) -> None:
+    """The generated Go client sends each query parameter that has a default."""
+    operation = build_document(Limits())["paths"][endpoint.path][endpoint.method.lower()]
+    defaults = {
+        parameter["name"]: str(parameter["schema"]["default"]).lower()
+        for parameter in operation["parameters"]
+        if parameter["in"] == "query" and "default" in parameter["schema"]
+    }
+    target = endpoint.path.format(key="defaults") + "?" * bool(defaults) + urlencode(defaults)
+    body = key_list(b"defaults") + "\n" if endpoint is get_many else ""
+    client = HttpClient(*shared_server(True))
+    client.send(endpoint.method, target, JSON, body=body)
+    assert client.connection.pending_operations, f"parse_query does not accept {target}"
+    client.receive()
+    client.close()
+
+
 @pytest.mark.parametrize("forwarded", [False, True])
 def test_get_many_matches_python(forwarded: bool) -> None:
     limits: Any = {"max_response_bytes": 5000, "max_batch_bytes": 20_000, "max_key_bytes": 300}
@@ -342,6 +390,8 @@ def test_get_many_matches_python(forwarded: bool) -> None:
         assert b"-too-large" in send(key_list(*keys), JSON, in_c=False)
     for items in '""', '"YQ"', '"YQ="', '"A==="', '"YQ==",', '"Y-=="', "1", '"YQ=="]}', '"YQ':
         assert b"bad-request" in send(f'{{"keys_base64":[{items}]}}', JSON, in_c=False)
+    for ending, in_c in ("\n", True), ("\n\n", False), ("\nx", False):
+        send(key_list(b"a") + ending, JSON, in_c=in_c)
     for headers in (), (JSON, "If-Match: *"), (JSON, "Idempotency-Key: a"):
         assert send(key_list(b"a"), *headers, in_c=False).startswith(b"HTTP/1.1 4")
     assert send(key_list(), JSON, in_c=False).endswith(b'{"lengths":[]}\n')

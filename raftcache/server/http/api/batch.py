@@ -110,7 +110,11 @@ class BatchResult(msgspec.Struct, omit_defaults=True):
         ),
     ] = None
     counter: Annotated[
-        int | None, Meta(description="For `incr`, the value of the counter after the increment.")
+        int | None,
+        Meta(
+            description="For `incr`, the value of the counter after the increment. For"
+            " `out_of_bounds`, the value to which the increment was not added."
+        ),
     ] = None
     ttl_ms: Annotated[int, Meta(description="Remaining TTL of the key in milliseconds.")] = -1
     flags: Annotated[
@@ -321,6 +325,9 @@ def _render(
                     output.ttl_ms = result.ttl_ms
         elif result.status in _DETAILED:
             output.detail = detail_of(result)
+            if result.status is Status.OUT_OF_BOUNDS:
+                output.counter = result.number
+                output.ttl_ms = result.ttl_ms
             output.time_us = (
                 DateRejection(result).offered_us if result.status is Status.DATE_REJECTED else 0
             )

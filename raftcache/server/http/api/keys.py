@@ -483,7 +483,8 @@ async def incr(request: web.Request, query: IncrQuery) -> web.Response:
 
     Atomically adds to the value, which must be a signed 64-bit decimal integer. A missing key is
     treated as 0. With `ttl`, the counter is a fixed-window rate limit. If the result would pass
-    `min` or `max`, nothing changes.
+    `min` or `max`, nothing changes, and the problem document has the counter's `value` and
+    `ttl_ms`.
     """
     ttl_ms = 0
     if query.ttl is not None:

@@ -2,8 +2,9 @@
 
 A request qualifies if it has at most one condition, with ``*`` or one strong entity tag, and no
 query parameters other than ``timeout``, ``ttl``, ``by``, ``min``, ``max``, ``consistency=stale``
-and ``max_staleness``. A write may have a plain or dated idempotency key. Unrelated headers and
-their order do not matter. The fast path does not verify credentials. It therefore requires the
+and ``max_staleness``. Any parameter may also spell out its default, as generated clients do. A
+write may have a plain or dated idempotency key. Unrelated headers, their order and an offer of
+HTTP/2 do not matter. The fast path does not verify credentials. It therefore requires the
 ``Authorization`` header to equal the value that Python last accepted on the connection.
 """
 
@@ -16,7 +17,7 @@ from raftcache.native import core
 from raftcache.runtime.counters import FrontEndCounters
 from raftcache.server.http.api import keys, multi_get
 from raftcache.server.http.origins import AllowedHosts
-from raftcache.server.http.problems import problem_for_result
+from raftcache.server.http.problems import ProblemError, problem_for_result
 from raftcache.server.http.responses import encode_response, format_date
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.fastpath import FastPath
@@ -31,10 +32,11 @@ _STATUSES: Final = (200, 201, 204, 304, 404, 409, 412)
 
 
 def _problem_document(status: Status) -> bytes | None:
-    """Return the response body if the C extension renders this failure, or None."""
+    """Return the constant part of the body if the C extension renders this failure, or None."""
     if status not in (Status.NOT_FOUND, Status.OUT_OF_BOUNDS, Status.PRECONDITION_FAILED):
         return None
-    body = problem_for_result(Result(status)).response().body
+    problem = problem_for_result(Result(status))
+    body = ProblemError(problem.kind, problem.detail).response().body
     assert isinstance(body, bytes)
     return body
 
