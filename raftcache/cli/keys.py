@@ -211,12 +211,18 @@ def delete(
 def incr(
     key: KeyArgument,
     by: Annotated[int, typer.Option("--by", metavar="N", help="Increment; may be negative.")] = 1,
+    minimum: Annotated[
+        int | None, typer.Option("--min", metavar="N", help="Reject a decrement below this value.")
+    ] = None,
+    maximum: Annotated[
+        int | None, typer.Option("--max", metavar="N", help="Reject an increment above this value.")
+    ] = None,
     url: UrlsOption = None,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Increment the integer at KEY and print the new value. A missing key counts as 0."""
     with _connect(url, timeout) as client:
-        echo(client.incr(os.fsencode(key), by))
+        echo(client.incr(os.fsencode(key), by, min=minimum, max=maximum))
 
 
 def ttl(key: KeyArgument, url: UrlsOption = None, timeout: TimeoutOption = DEFAULT_TIMEOUT) -> None:
@@ -363,9 +369,13 @@ def _fail(error: raftcache.Error) -> NoReturn:
         lines = [http_client.describe_auth_failure()]
     elif isinstance(error, raftcache.Unreachable):
         lines.append(http_client.NO_CLUSTER_HINT)
+    elif isinstance(error, raftcache.OutOfBounds):
+        expiration = "" if error.ttl is None else f", and expires in {error.ttl:.3f}s"
+        lines.append(f"The counter is {error.value}{expiration}.")
     for line in lines:
         echo(f"raftcache: {line}", err=True)
-    if isinstance(error, raftcache.Conflict | raftcache.WrongType) or error.problem == "overflow":
+    is_unmet = isinstance(error, raftcache.Conflict | raftcache.OutOfBounds | raftcache.WrongType)
+    if is_unmet or error.problem == "overflow":
         raise typer.Exit(EXIT_FAILURE)
     if isinstance(error, raftcache.InvalidRequest | raftcache.TooLarge):
         raise typer.Exit(EXIT_USAGE)

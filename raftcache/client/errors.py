@@ -42,7 +42,16 @@ class Conflict(NotApplied):
 
 
 class OutOfBounds(NotApplied):
-    """An increment would take a counter below its `min` or above its `max` (HTTP 409)."""
+    """An increment would take a counter below its `min` or above its `max` (HTTP 409).
+
+    Attributes:
+        value: The counter's value, or 0 if the key does not exist. In a transaction, it includes
+            that transaction's earlier writes, although none was applied.
+        ttl: The counter's remaining TTL in seconds, or None if it has none.
+    """
+
+    value: int = 0
+    ttl: float | None = None
 
 
 class Forbidden(NotApplied):
@@ -144,8 +153,12 @@ def log_warning(message: str, *arguments: object, exc_info: Exception | None = N
     logging.getLogger("raftcache.client").warning(message, *arguments, exc_info=exc_info)
 
 
-def error_for(status: int, problem: str, message: str, version: int = 0) -> Error:
-    """Return the exception for an HTTP status code and the last part of a problem type."""
+def error_for(status: int, problem: str, message: str, fields: Mapping[str, Any] = {}) -> Error:
+    """Return the exception for an HTTP status code and the last part of a problem type.
+
+    ``fields`` is the problem document, or the result of an operation in a batch.
+    """
+    version = fields.get("version", 0)
     if problem == "precondition-failed":  # the node's message explains HTTP headers
         state = f"exists and has version {version}" if version else "does not exist"
         message = f"The condition is not met: the key {state}. Nothing was applied."
@@ -158,4 +171,7 @@ def error_for(status: int, problem: str, message: str, version: int = 0) -> Erro
     error.problem = problem
     if isinstance(error, Conflict):
         error.version = version
+    elif isinstance(error, OutOfBounds):
+        error.value = fields.get("counter", fields.get("value", 0))
+        error.ttl = fields["ttl_ms"] / 1000 if "ttl_ms" in fields else None
     return error

@@ -104,6 +104,15 @@ def test_incr_prints_new_value(stub: StubFactory) -> None:
     assert node.requests[0].target.startswith(f"{KEYS}k/incr?by=-3&")
 
 
+def test_incr_beyond_bound_reports_the_counter(stub: StubFactory) -> None:
+    document = json.loads(problem("rejected", "out-of-bounds")) | {"value": 3, "ttl_ms": 1500}
+    node = stub(409, json.dumps(document).encode())
+    result = raftcache("incr", "k", "--min=-1", "--max", "3", "--url", node.url)
+    assert (result.returncode, result.stdout) == (1, b"")
+    assert b"The counter is 3, and expires in 1.500s." in result.stderr
+    assert node.requests[0].target.startswith(f"{KEYS}k/incr?by=1&min=-1&max=3&")
+
+
 def test_ttl_output_is_valid_expire_input(stub: StubFactory) -> None:
     persistent, expiring = stub(200, **ETAG), stub(200, **ETAG, **{"Raftcache-TTL-Ms": "29874"})
     assert raftcache("ttl", "k", "--url", persistent.url).stdout == b"never\n"

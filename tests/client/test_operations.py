@@ -106,6 +106,17 @@ def test_counter_stays_within_its_bounds(either: Any) -> None:
     assert either.get("n") == b"0"
 
 
+def test_violated_bound_reports_the_counter(either: Any) -> None:
+    with pytest.raises(raftcache.OutOfBounds) as missing:
+        either.incr("n", 11, max=10, ttl=3600)
+    assert (missing.value.value, missing.value.ttl) == (0, None)
+    either.incr("n", 8, max=10, ttl=3600)
+    with pytest.raises(raftcache.OutOfBounds) as rejected:
+        either.incr("n", 5, max=10)
+    assert rejected.value.value == 8
+    assert 3000 < (rejected.value.ttl or 0) <= 3600
+
+
 def test_transaction_with_violated_bound_applies_nothing_and_runs_once(keys: Any) -> None:
     names, calls = [f"sold{number}" for number in range(8)], []  # in both groups
 
@@ -114,13 +125,15 @@ def test_transaction_with_violated_bound_applies_nothing_and_runs_once(keys: Any
         calls.append(tx.get("price"))
         for name in names:
             tx.incr(name, max=5)
-        tx.incr("stock", -1, min=0)
+        tx.incr("stock", -1, min=1)
 
-    keys.set("stock", "1")
+    keys.set("stock", "2", ttl=3600)
     sell()
-    with pytest.raises(raftcache.OutOfBounds):
+    with pytest.raises(raftcache.OutOfBounds) as rejected:
         sell()
-    assert (len(calls), keys.get("stock"), {*keys.get_many(names).values()}) == (2, b"0", {b"1"})
+    assert rejected.value.value == 1
+    assert rejected.value.ttl is not None
+    assert (len(calls), keys.get("stock"), {*keys.get_many(names).values()}) == (2, b"1", {b"1"})
 
 
 def test_transaction_validates_its_reads_before_it_reports_a_bound(

@@ -54,8 +54,15 @@ K = TypeVar("K", bound=Key)
 BATCH_OPERATIONS: Final = 1000
 BATCH_BYTES: Final = 2 * 1024 * 1024
 """Number of operations, and size of their keys and values, at which a batch is split."""
-MAX_CONFLICT_INTERVAL_S: Final = 0.05
-"""Maximum delay before an update or a transaction is retried after a conflict."""
+CONFLICT_INTERVAL_FACTOR: Final = 20
+"""Limits the delay after a conflict to this multiple of the failed commit's duration.
+
+Commits across groups wait in one queue, where each success dooms the rest. That queue shortens
+only if the delay exceeds the wait in it.
+"""
+MIN_CONFLICT_INTERVAL_S: Final = 0.05
+MAX_CONFLICT_INTERVAL_S: Final = 0.5
+"""The range of that limit."""
 MIN_CONFLICT_ATTEMPTS: Final = 3
 """Attempts that an update or a transaction gets even if they outlast the timeout."""
 DELETION_TIMEOUT_S: Final = 3600.0
@@ -156,7 +163,7 @@ def error_of(result: Json) -> Error | None:
     message = (
         result.get("detail") or f"An operation of the batch failed: {status.replace('_', ' ')}."
     )
-    return error_for(code, status.replace("_", "-"), message, result.get("version", 0))
+    return error_for(code, status.replace("_", "-"), message, result)
 
 
 def _split(items: list[T], sizes: Iterable[int]) -> Iterator[list[T]]:
@@ -322,7 +329,7 @@ class Operations(Generic[V]):
             raise
 
     async def _handle_conflict(
-        self, operation: str, conflict: Conflict, attempts: int, started_at: float
+        self, operation: str, conflict: Conflict, attempts: int, started_at: float, commit_s: float
     ) -> None:
         """Wait before the next attempt of a conflict loop, or raise ``conflict`` to end it."""
         elapsed_s = self._driver.monotonic() - started_at
@@ -333,7 +340,8 @@ class Operations(Generic[V]):
                 " timeout, or use incr or a lock.",
             )
             raise conflict
-        await back_off(self._driver, attempts, MAX_CONFLICT_INTERVAL_S)
+        interval_s = max(CONFLICT_INTERVAL_FACTOR * commit_s, MIN_CONFLICT_INTERVAL_S)
+        await back_off(self._driver, attempts, min(interval_s, MAX_CONFLICT_INTERVAL_S))
 
     def _write(self, request: Request, parse: Callable[[Response], T]) -> Coroutine[Any, Any, T]:
         async def steps() -> T:
@@ -618,7 +626,8 @@ class Operations(Generic[V]):
             create: Whether a missing key counts as 0.
 
         Raises:
-            OutOfBounds: The result would pass `min` or `max`. The counter is unchanged.
+            OutOfBounds: The result would pass `min` or `max`. The counter is unchanged, and the
+                error has its `value` and `ttl`.
             WrongType: The value is not a signed 64-bit integer.
             InvalidRequest: The result would overflow.
             Conflict: The key does not exist, and `create` is false.
@@ -679,12 +688,14 @@ class Operations(Generic[V]):
                     request = self._put_request(name, data, ttl_ms, condition)
                     if entry and entry.ttl is not None and ttl is None and not ttl_ms:
                         request.target += b"?keep_ttl=true"
+                sent_at = self._driver.monotonic()
                 try:
                     await self._send(request)
                     return self._decode(request.body or b"")
                 except Conflict as conflict:
                     request, conflicts = None, conflicts + 1
-                    await self._handle_conflict("update", conflict, conflicts, started_at)
+                    commit_s = self._driver.monotonic() - sent_at
+                    await self._handle_conflict("update", conflict, conflicts, started_at, commit_s)
 
         return await self._resumable(steps)
 

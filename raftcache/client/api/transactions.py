@@ -218,12 +218,15 @@ async def transact(
         nonlocal pending
         conflicts, started_at = 0, keys._driver.monotonic()
         while True:
-            if not isinstance(outcome := pending or await execute(), Conflict):
+            outcome = pending or await execute()
+            sent_at = keys._driver.monotonic()
+            if not isinstance(outcome, Conflict):
                 transaction, request, result = pending = outcome
                 if (conflict := await transaction._commit(request)) is None:
                     return result
                 outcome = conflict
             pending, conflicts = None, conflicts + 1
-            await keys._handle_conflict("transaction", outcome, conflicts, started_at)
+            commit_s = keys._driver.monotonic() - sent_at
+            await keys._handle_conflict("transaction", outcome, conflicts, started_at, commit_s)
 
     return await keys._dispatcher.traced("transaction", partial(keys._resumable, steps))

@@ -159,7 +159,7 @@ class Response:
             kind, detail = document["type"], document["detail"]
             if kind.startswith(_PROBLEM_PREFIX):
                 problem = kind.removeprefix(_PROBLEM_PREFIX)
-                return error_for(self.status, problem, detail, document.get("version", 0))
+                return error_for(self.status, problem, detail, document)
         except (Error, LookupError, TypeError, AttributeError):
             pass
         # A proxy may return any 5xx status after it has forwarded the request.
