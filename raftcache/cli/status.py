@@ -296,9 +296,9 @@ def members_table(queried: ClusterView, nodes: Views, *, wide: bool = True) -> T
         name = member["id"]
         view, http = nodes[name], escape(member["http"])
         led_groups = [str(each["group"]) for each in queried["placement"] if each["leader"] == name]
-        leads = ", ".join(led_groups[:3])
-        if len(led_groups) > 3:
-            leads += f" and {len(led_groups) - 3} more"
+        leads = ", ".join(led_groups)
+        if len(led_groups) > 4:
+            leads = f"{len(led_groups)} groups"
         state = "[red]degraded[/red]" if member["degraded"] else _format_state(view)
         state += ", slow" if member.get("slow") else ""
         state += ", leaving" if member["leaving"] else ""
