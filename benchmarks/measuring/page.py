@@ -361,9 +361,12 @@ def render_readme(results: Json, readme: str) -> str:
         return _runs(results, section).get(workload, {}).get(name, [])
 
     def ratio(workload: str, other: str, mode: str = labels.QUORUM) -> str:
-        own, theirs = rounds("throughput", workload, mode), rounds("throughput", workload, other)
-        values = round_ratios(own, theirs, "ops_per_s")
-        return f"{statistics.median(values):#.2g}".rstrip(".") if values else "n/a"
+        """Return the ratio of two bars of the chart."""
+        own = metric_values(rounds("throughput", workload, mode), "ops_per_s")
+        theirs = metric_values(rounds("throughput", workload, other), "ops_per_s")
+        if not (own and theirs):
+            return "n/a"
+        return f"{statistics.median(own) / statistics.median(theirs):#.2g}".rstrip(".")
 
     def pause_ms(failure: str) -> str:
         gaps = metric_values(rounds("failover", failure), "gap_ms")
@@ -373,7 +376,8 @@ def render_readme(results: Json, readme: str) -> str:
     text = f"""With its default *quorum* reads, raftcache serves {ratio("Reads", etcd)} times
         etcd's reads and {ratio("Writes", etcd)} times its writes. It reaches
         {ratio("Reads", valkey)} times the reads and {ratio("Writes", valkey)} times the writes of
-        Valkey, a fork of Redis. Optional [*lease* reads](docs/operate/read-modes.md) rely on clocks
+        Valkey, a fork of Redis, whose writes wait for a replica (`WAIT 1`).
+        Optional [*lease* reads](docs/operate/read-modes.md) rely on clocks
         instead of asking a majority, and reach {ratio("Reads", valkey, labels.LEASE)} times
         Valkey's reads. In the chart, *routed* clients use only the leader. Writes resume
         {pause_ms("Crash (SIGKILL)")} ms after the leader's process crashes, and

@@ -19,7 +19,7 @@ import pytest
 from tests.support.deploy.compose import ensure_base_image, pip_settings
 from tests.support.deploy.docker_engine import engine
 from tests.support.deploy.kubernetes import PAUSE, Kubernetes, kubernetes
-from tests.support.docs.pages import ShellExample, match_output, shell_examples
+from tests.support.docs.pages import ShellExample, match_output, shell_examples, shell_lines
 from tests.support.paths import ROOT
 from tests.support.programs import program
 
@@ -289,6 +289,22 @@ def restart_all_pods(release: Release) -> None:
     release.status()
 
 
+def rotate_password(release: Release) -> None:
+    """Follow the guide without its waits, and check which passwords work after each change."""
+    *add, remove = shell_lines(PAGE, "Rotate the password")
+    old = release.password
+    new = release.cluster.output(" && ".join([*add, "echo $new"])).split()[-1]
+
+    def is_accepted(password: str) -> bool:
+        release.password = password
+        return "401" not in release.statuses("[1-9]", "--header 'Connection: close'")
+
+    poll(lambda: is_accepted(new) and is_accepted(old), "both passwords are accepted")
+    release.cluster.output(f"new={new}; {remove}")
+    poll(lambda: not is_accepted(old), "the old password is rejected")
+    assert is_accepted(new)
+
+
 STEPS = (
     Release.fill,
     change_settings,
@@ -318,6 +334,7 @@ def test_procedures_work_on_a_full_cache_under_load(cluster: Kubernetes, tmp_pat
     cluster.output(INSTALL)
     assert cluster.output("kubectl exec raftcache-2 -- raftcache get greeting").strip() == "hello"
     assert cluster.get("secret raftcache") == credentials
+    rotate_password(Release(cluster))
     cluster.output("helm uninstall raftcache")
 
 
