@@ -13,8 +13,8 @@ therefore an adaptive LIFO (Maurer, "Fail at Scale", ACM Queue 13(8), 2015):
   The order therefore remains LIFO if every client has its own address.
 
 A full queue leaves new connections in the kernel's backlog, which is FIFO. A network is *flooding*
-once it has opened more than ``max_clients`` connections while it always had one waiting. Its oldest
-are then closed to keep the backlog moving (see ``_shed``).
+once it has opened more than ``max_clients`` connections while it always had one waiting, or has
+sent more than a ClientHello to a TLS port. Its oldest are then closed to keep the backlog moving.
 
 A client that has half-closed its connection cannot be distinguished from one that has left. The FIN
 of a client with a large request arrives only as that is read, so the connection checks again.
@@ -68,6 +68,8 @@ MAX_EXCESS: Final = 256
 """Descriptors by which all connections may exceed ``max_clients`` (see ``OTHER_OPEN_FILES``)."""
 MAX_UNREAD_BYTES: Final = 4 * 1024**2
 """Input of the waiting connections. A cgroup is charged for it only once they are accepted."""
+MAX_HELLO_BYTES: Final = 8192
+"""TLS input that a connection's own memory covers. A post-quantum ClientHello has about 2 KB."""
 POLL_INTERVAL_S: Final = 0.02
 NEGLIGIBLE_WAIT_S: Final = 0.05
 
@@ -108,11 +110,13 @@ class AcceptQueue:
         self._protocol = protocol
         self._defer = runtime.tick.defer if tls is None else tls.schedule
         self._max_turns = MAX_TURNS if tls is None else MAX_TLS_TURNS
+        self._is_tls_only = tls is not None and tls.settings.tls_only
         self._loop = asyncio.get_running_loop()
         self._waiting: OrderedDict[socket.socket, _Arrival] = OrderedDict()
         """Oldest first."""
         self._sources: OrderedDict[str, _Source] = OrderedDict()
         """The networks that have waiting connections. The last is served next."""
+        self._flooding: dict[str, _Source] = {}
         self._unread_bytes = 0
         self._overloaded = False
         self._turns = 0
@@ -158,16 +162,16 @@ class AcceptQueue:
         return self._unread_bytes >= MAX_UNREAD_BYTES
 
     def _shed(self) -> bool:
-        """Close the oldest connection if it belongs to a flood, and return whether it did.
+        """Close the oldest connection of the largest flood, and return whether it did.
 
         It may wait ``MAX_FLOOD_WAIT_S``, unless the kernel is about to ignore all new clients.
         """
-        runtime = self._runtime
-        sock = self._next(_OLDEST)
-        arrival = self._waiting[sock]
-        if self._sources[arrival.network].arrivals <= self._clients.max_clients:
+        if not self._flooding:
             return False
-        waited_s = max(runtime.now() - arrival.accepted_at, runtime.silence_s(sock))
+        runtime = self._runtime
+        largest = max(self._flooding.values(), key=lambda source: len(source.sockets))
+        sock = largest.sockets[_OLDEST]
+        waited_s = max(runtime.now() - self._waiting[sock].accepted_at, runtime.silence_s(sock))
         if waited_s < MAX_FLOOD_WAIT_S and runtime.backlog_usage(self._socket) < MAX_BACKLOG_USAGE:
             return False
         self._drop(sock)
@@ -182,6 +186,10 @@ class AcceptQueue:
         source.sockets.append(sock)
         source.arrivals += 1
         unread_bytes = self._runtime.unread_bytes(sock)
+        if self._is_tls_only and unread_bytes <= MAX_HELLO_BYTES:
+            unread_bytes = 0
+        if source.arrivals > self._clients.max_clients or (self._is_tls_only and unread_bytes):
+            self._flooding[network] = source
         self._waiting[sock] = _Arrival(self._runtime.now(), network, unread_bytes)
         self._unread_bytes += unread_bytes
         self._clients.waiting += 1
@@ -262,6 +270,7 @@ class AcceptQueue:
             sockets.pop()
         if not sockets:
             del self._sources[arrival.network]
+            self._flooding.pop(arrival.network, None)
         self._unread_bytes -= arrival.unread_bytes
         self._clients.waiting -= 1
         if not self._waiting:

@@ -20,6 +20,7 @@ from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.server.net import accept_queue
 from raftcache.server.net.accept_queue import (
     MAX_FLOOD_WAIT_S,
+    MAX_HELLO_BYTES,
     MAX_TURN_S,
     MAX_TURNS,
     MAX_WAIT_S,
@@ -38,7 +39,7 @@ FLOOD = "127.9.9.9"
 class Port(ExitStack):
     """A listening socket whose turns and timers run only on request."""
 
-    def __init__(self, family: int) -> None:
+    def __init__(self, family: int, *, tls_only: bool = False) -> None:
         super().__init__()
         self.now = self.request_age_s = 0.0
         self.served = list[int]()
@@ -51,22 +52,23 @@ class Port(ExitStack):
         self.clients.congestion.queues.append(lambda: self.request_age_s)
         self.listener, self._count = socket.socket(family), 0
         self.listener.bind(("127.0.0.1", 0) if family == socket.AF_INET else "")
+        tls = MagicMock(schedule=self.turns.append) if tls_only else None
         self.queue = AcceptQueue(
-            runtime, self.clients, self.listener, lambda: Reader(self.served), None
+            runtime, self.clients, self.listener, lambda: Reader(self.served), tls
         )
 
     def _call_later(self, _delay_s: float, *call: Any) -> MagicMock:
         self.timers.append(call)
         return MagicMock()
 
-    async def connect(self, count: int, source: str = "") -> list[socket.socket]:
+    async def connect(self, count: int, source: str = "", size: int = 1) -> list[socket.socket]:
         """Connect clients, each of which sends its number."""
         sockets = [self.enter_context(socket.socket(self.listener.family)) for _ in range(count)]
         for sock in sockets:
             if source:
                 sock.bind((source, 0))
             sock.connect(self.listener.getsockname())
-            sock.send(b"%d" % self._count)
+            sock.send(b"%*d" % (size, self._count))
             self._count += 1
         await settle()
         return sockets
@@ -204,6 +206,31 @@ async def test_flood_loses_only_connections_that_have_waited(
         tcp.now += 0.1
         await tcp.serve(turns=0)
         assert 70 in await tcp.serve(turns=2)
+
+
+async def test_flood_is_shed_behind_a_patient_client(tcp: Port) -> None:
+    tcp.clients.max_clients = 40
+    await tcp.connect(1, "127.0.0.2")
+    await tcp.connect(45, FLOOD)
+    await tcp.serve(turns=2)  # neither turn is for the oldest connection
+    await tcp.connect(1, "127.0.0.3")
+    await tcp.serve(turns=0)
+    tcp.now += MAX_FLOOD_WAIT_S
+    await tcp.serve(turns=0)
+    assert 46 in await tcp.serve(turns=1)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
+@pytest.mark.parametrize("size", [MAX_HELLO_BYTES, MAX_HELLO_BYTES + 1])
+async def test_input_of_handshakes_does_not_block_the_backlog(size: int) -> None:
+    limit = patch.object(accept_queue, "MAX_UNREAD_BYTES", 10 * MAX_HELLO_BYTES)
+    with limit, Port(socket.AF_INET, tls_only=True) as port:
+        await port.connect(18, FLOOD, size)
+        await port.connect(1)
+        port.now += MAX_FLOOD_WAIT_S
+        assert await port.serve(turns=1) == [18]
+        assert (len(await port.serve()) == 19) == (size <= MAX_HELLO_BYTES)
+        port.queue.close()
 
 
 async def test_flood_is_shed_before_the_backlog_overflows() -> None:
