@@ -273,7 +273,19 @@ static int64_t parse_unit(Input *input)
     return 0;
 }
 
-/* Parse a positive duration (see ``units.parse_duration_ms``). Returns false if it is invalid or has a fraction. */
+/* Consume an optional fraction of up to 3 digits, and return its thousandths. */
+static int64_t parse_fraction(Input *input)
+{
+    int64_t thousandths = 0;
+    if (input->end - input->pos < 2 || input->pos[0] != '.' || !is_digit(input->pos[1]))
+        return 0;
+    input->pos++;
+    for (int weight = 100; weight > 0 && input->pos < input->end && is_digit(*input->pos); weight /= 10)
+        thousandths += weight * (*input->pos++ - '0');
+    return thousandths;
+}
+
+/* Parse a positive duration (see ``units.parse_duration_ms``). Returns false if it is invalid or unusual. */
 static int parse_duration(Span text, int64_t *total_ms)
 {
     if (parse_ttl(text, 1000, total_ms))
@@ -284,13 +296,16 @@ static int parse_duration(Span text, int64_t *total_ms)
         Span digits = {input.pos, 0};
         for (; input.pos < input.end && is_digit(*input.pos); input.pos++)
             digits.length++;
+        int64_t thousandths = parse_fraction(&input);
         int64_t unit_ms = parse_unit(&input);
         int64_t count;
         if (unit_ms == 0 || !parse_decimal(digits, &count) || count > (MAX_TTL_MS - *total_ms) / unit_ms)
             return 0;
-        *total_ms += count * unit_ms;
+        if (thousandths * unit_ms % 1000 != 0)
+            return 0;
+        *total_ms += count * unit_ms + thousandths * unit_ms / 1000;
     }
-    return input.pos == input.end && *total_ms > 0;
+    return input.pos == input.end && *total_ms > 0 && *total_ms <= MAX_TTL_MS;
 }
 
 /* Consume and return the value of a query parameter. */
