@@ -329,7 +329,12 @@ class Operations(Generic[V]):
             raise
 
     async def _handle_conflict(
-        self, operation: str, conflict: Conflict, attempts: int, started_at: float, commit_s: float
+        self,
+        operation: str,
+        conflict: Conflict,
+        attempts: int,
+        started_at: float,
+        commit_s: float = 0.0,
     ) -> None:
         """Wait before the next attempt of a conflict loop, or raise ``conflict`` to end it."""
         elapsed_s = self._driver.monotonic() - started_at
@@ -688,14 +693,12 @@ class Operations(Generic[V]):
                     request = self._put_request(name, data, ttl_ms, condition)
                     if entry and entry.ttl is not None and ttl is None and not ttl_ms:
                         request.target += b"?keep_ttl=true"
-                sent_at = self._driver.monotonic()
                 try:
                     await self._send(request)
                     return self._decode(request.body or b"")
                 except Conflict as conflict:
                     request, conflicts = None, conflicts + 1
-                    commit_s = self._driver.monotonic() - sent_at
-                    await self._handle_conflict("update", conflict, conflicts, started_at, commit_s)
+                    await self._handle_conflict("update", conflict, conflicts, started_at)
 
         return await self._resumable(steps)
 
