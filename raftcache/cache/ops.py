@@ -199,9 +199,11 @@ class Condition(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Get(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """Read one key. When applied from the log, the read also counts as an access for eviction."""
+    """Read one key."""
 
     key: bytes
+    is_access: bool = True
+    """Whether it updates the eviction order. Evaluations and cross-group reads always do."""
 
 
 class Set(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):

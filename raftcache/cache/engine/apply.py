@@ -69,7 +69,7 @@ It reads only the time, the memory budget and the refresh leases from the cache.
 def _get(cache: Cache, op: Get, entry: Entry | None, version: int) -> Evaluated:
     if entry is None:
         return Result(Status.NOT_FOUND), Effect.NONE
-    return read_entry(cache, entry, cache.time_ms), Effect.READ
+    return read_entry(cache, entry, cache.time_ms), Effect.READ if op.is_access else Effect.NONE
 
 
 @operation(Peek, reads=True, may_miss=True)

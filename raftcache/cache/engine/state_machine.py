@@ -812,7 +812,8 @@ class Machine:
         if result is EXPIRY_PENDING:
             self.cache.table.misses += 1
             return Result(Status.NOT_FOUND), True
-        if accesses is not None and result.value is not None:
+        is_access = type(op) is not Get or op.is_access
+        if accesses is not None and is_access and result.value is not None:
             accesses.record(self.cache.table, op.key)
         return result, False
 

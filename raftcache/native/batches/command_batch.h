@@ -56,6 +56,8 @@ typedef struct {
     uint8_t independent;
     /* Whether this ``GET`` within an ``Atomic`` is an ``Inspect``. */
     uint8_t is_inspect;
+    /* The negation of ``Get.is_access``. */
+    uint8_t no_touch;
     /* For a ``Query``: its number from ``QueryShortcut``, and the reply format. The value holds the arguments. */
     uint8_t call, resp2;
     /* Whether an ``Incr`` has a ``bound``. */
@@ -180,7 +182,7 @@ typedef struct {
     uint32_t flags;
     /* For an ``Atomic`` or ``SetMany``: the number of following operations that it contains. */
     uint16_t parts;
-    uint8_t code, condition, group, resp2, is_inspect, has_bound;
+    uint8_t code, condition, group, resp2, is_inspect, no_touch, has_bound;
     /* Whether the operation is or contains a Redis command or script (``registry.needs_evaluation``). */
     uint8_t evaluated;
     /* Whether the operations that it contains belong to several groups. */
@@ -217,7 +219,8 @@ static inline Operation operation_of(const CommandBatch *batch, const Record *re
                        .flags = record->flags,
                        .code = record->code,
                        .condition = record->condition,
-                       .is_inspect = record->is_inspect};
+                       .is_inspect = record->is_inspect,
+                       .no_touch = record->no_touch};
 }
 
 static inline int tests_existence(uint64_t condition)
@@ -248,7 +251,7 @@ static int pack_single(Buffer *out, const Operation *op, Record *record)
         fields = op->condition ? 6 : op->flags ? 5 : op->number ? 4 : 3;
     else if (op->code == INCR)
         fields = op->has_bound ? 6 : op->initial_ttl_ms ? 5 : op->condition ? 4 : op->number != 1 ? 3 : 2;
-    else if (op->code == EXPIRE)
+    else if (op->code == EXPIRE || op->no_touch)
         fields = 3;
     else if (op->code == DELETE && op->condition)
         fields = 3;
@@ -256,6 +259,8 @@ static int pack_single(Buffer *out, const Operation *op, Record *record)
         return 0;
     if (record != NULL)
         record->key_offset = (uint32_t)(out->used - op->key.length), record->key_bytes = (uint32_t)op->key.length;
+    if (op->code == GET)
+        return fields < 3 || put_bytes(out, "\xc2", 1);
     if (op->code == DELETE)
         return fields < 3 || pack_condition(out, op);
     if (op->code != SET)
@@ -294,6 +299,7 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
                        .initial_ttl_ms = op->initial_ttl_ms,
                        .bound = op->bound,
                        .has_bound = op->has_bound,
+                       .no_touch = op->no_touch,
                        .version = op->version,
                        .offset = (uint32_t)out->used};
     int ok;
@@ -358,6 +364,13 @@ static int batch_add_object(CommandBatch *batch, PyObject *op, size_t bytes)
     if (light < 0)
         return 0;
     record->code = type == get_type ? GET : OTHER, record->op = Py_NewRef(op);
+    if (type == get_type) {
+        PyObject *is_access = PyObject_GetAttrString(op, "is_access");
+        if (is_access == NULL)
+            return 0;
+        record->no_touch = is_access == Py_False;
+        Py_DECREF(is_access);
+    }
     batch->writes += type != get_type && type != read_unchanged_type && type != query_type;
     batch->heavy += !light, batch->changes += (uint32_t)light;
     batch->unencoded++, batch->unencoded_bytes += bytes;
@@ -510,6 +523,12 @@ static int unpack_ttl(Input *input, int64_t *out)
     return 1;
 }
 
+static int unpack_is_access(Input *input, Record *record)
+{
+    record->no_touch = (uint8_t)consume_byte(input, FALSE_);
+    return record->no_touch || consume_byte(input, FALSE_ + 1);
+}
+
 static int unpack_bound(Input *input, Record *record)
 {
     record->has_bound = !consume_byte(input, NIL);
@@ -563,7 +582,7 @@ static int unpack_fields(Input *input, Record *record, uint64_t left, const uint
         return left > 0 && NEXT(unpack_ttl(input, &record->number)) && NEXT(consume_byte(input, NIL))
             && NEXT(consume_byte(input, FALSE_)) && NEXT(consume_byte(input, 0)) && left == 0;
     default:
-        return left == 0;
+        return NEXT(unpack_is_access(input, record)) && left == 0;
     }
 #undef NEXT
 }

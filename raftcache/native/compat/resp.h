@@ -51,32 +51,34 @@ static struct {
     uint8_t code, reply, arguments;
     /* Increment of ``INCR`` and ``DECR``, or the arity of a command on a collection. */
     int8_t number;
+    /* Whether the command leaves the eviction order unchanged, like Redis's ``LOOKUP_NOTOUCH``. */
+    uint8_t no_touch;
 } RESP_COMMANDS[MAX_RESP_COMMANDS] = {
     // clang-format off
-    {"get", GET, REPLY_BULK, ARGS_NONE, 0},
-    {"set", SET, REPLY_OK, ARGS_SET, 0},
-    {"incr", INCR, REPLY_NUMBER, ARGS_NONE, 1},
-    {"del", DELETE, REPLY_COUNT, ARGS_KEYS, 0},
-    {"mget", GET, REPLY_BULK_ARRAY, ARGS_KEYS, 0},
-    {"multi", ATOMIC, REPLY_MULTI, ARGS_NO_KEY, 0},
-    {"exec", ATOMIC, REPLY_EXEC, ARGS_NO_KEY, 0},
-    {"expire", EXPIRE, REPLY_COUNT, ARGS_EXPIRE, 0},
-    {"ttl", GET, REPLY_TTL_S, ARGS_NONE, 0},
-    {"exists", GET, REPLY_COUNT, ARGS_KEYS, 0},
-    {"setex", SET, REPLY_OK, ARGS_SETEX, 0},
-    {"incrby", INCR, REPLY_NUMBER, ARGS_INCRBY, 0},
-    {"decr", INCR, REPLY_NUMBER, ARGS_NONE, -1},
-    {"decrby", INCR, REPLY_NUMBER, ARGS_DECRBY, 0},
-    {"unlink", DELETE, REPLY_COUNT, ARGS_KEYS, 0},
-    {"pexpire", EXPIRE, REPLY_COUNT, ARGS_PEXPIRE, 0},
-    {"psetex", SET, REPLY_OK, ARGS_PSETEX, 0},
-    {"setnx", SET, REPLY_CREATED, ARGS_SET, 0},
-    {"pttl", GET, REPLY_TTL_MS, ARGS_NONE, 0},
-    {"strlen", GET, REPLY_LENGTH, ARGS_NONE, 0},
-    {"touch", GET, REPLY_COUNT, ARGS_KEYS, 0},
-    {"mset", SET_MANY, REPLY_OK, ARGS_PAIRS, 0},
-    {"evalsha", OTHER, REPLY_RAW, ARGS_SCRIPT, 0},
-    {"eval", OTHER, REPLY_RAW, ARGS_SCRIPT, 0},
+    {"get", GET, REPLY_BULK, ARGS_NONE, 0, 0},
+    {"set", SET, REPLY_OK, ARGS_SET, 0, 0},
+    {"incr", INCR, REPLY_NUMBER, ARGS_NONE, 1, 0},
+    {"del", DELETE, REPLY_COUNT, ARGS_KEYS, 0, 0},
+    {"mget", GET, REPLY_BULK_ARRAY, ARGS_KEYS, 0, 0},
+    {"multi", ATOMIC, REPLY_MULTI, ARGS_NO_KEY, 0, 0},
+    {"exec", ATOMIC, REPLY_EXEC, ARGS_NO_KEY, 0, 0},
+    {"expire", EXPIRE, REPLY_COUNT, ARGS_EXPIRE, 0, 0},
+    {"ttl", GET, REPLY_TTL_S, ARGS_NONE, 0, 1},
+    {"exists", GET, REPLY_COUNT, ARGS_KEYS, 0, 1},
+    {"setex", SET, REPLY_OK, ARGS_SETEX, 0, 0},
+    {"incrby", INCR, REPLY_NUMBER, ARGS_INCRBY, 0, 0},
+    {"decr", INCR, REPLY_NUMBER, ARGS_NONE, -1, 0},
+    {"decrby", INCR, REPLY_NUMBER, ARGS_DECRBY, 0, 0},
+    {"unlink", DELETE, REPLY_COUNT, ARGS_KEYS, 0, 0},
+    {"pexpire", EXPIRE, REPLY_COUNT, ARGS_PEXPIRE, 0, 0},
+    {"psetex", SET, REPLY_OK, ARGS_PSETEX, 0, 0},
+    {"setnx", SET, REPLY_CREATED, ARGS_SET, 0, 0},
+    {"pttl", GET, REPLY_TTL_MS, ARGS_NONE, 0, 1},
+    {"strlen", GET, REPLY_LENGTH, ARGS_NONE, 0, 0},
+    {"touch", GET, REPLY_COUNT, ARGS_KEYS, 0, 0},
+    {"mset", SET_MANY, REPLY_OK, ARGS_PAIRS, 0, 0},
+    {"evalsha", OTHER, REPLY_RAW, ARGS_SCRIPT, 0, 0},
+    {"eval", OTHER, REPLY_RAW, ARGS_SCRIPT, 0, 0},
     // clang-format on
 };
 static size_t resp_command_count;
@@ -367,6 +369,7 @@ static int parse_redis(const FastPath *fastpath, Input *input, Pipeline *pipelin
         Operation op = operation_for(kind);
         op.is_inspect = pipeline->transaction && op.code == GET && RESP_COMMANDS[kind].reply != REPLY_BULK
             && RESP_COMMANDS[kind].reply != REPLY_BULK_ARRAY;
+        op.no_touch = RESP_COMMANDS[kind].no_touch && !op.is_inspect;
         if ((outcome = parse_bulk(input, fastpath->max_key_bytes, &op.key)) == PARSED && !multi_key)
             outcome = is_call(op.code) ? parse_call_args(fastpath, input, pipeline, kind, argc - 2, &op)
                                        : parse_basic_args(fastpath, input, kind, argc - 2, &op);

@@ -199,7 +199,7 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
         table->version++;
         remove_entry(table, entry);
         record_change(table, ctx, key);
-    } else if (effect == EFFECT_READ && entry != NULL && !record_read(table, entry))
+    } else if (effect == EFFECT_READ && entry != NULL && !op.no_touch && !record_read(table, entry))
         return 0;
     return ctx->results == NULL || add_result(ctx->results, &ctx->results->all, &out.result, old) != NULL;
 }

@@ -175,7 +175,7 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
         }
         table->hits++;
         ok = add_entry(results, target, entry, now_ms, clock_origin_ms)
-            && record_access(entry, generation, limit, accessed);
+            && (record->no_touch || record_access(entry, generation, limit, accessed));
     }
     PyBuffer_Release(&changes);
     if (!ok)

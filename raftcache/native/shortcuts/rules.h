@@ -16,7 +16,7 @@ typedef struct {
 } RuleContext;
 
 /* Like ``apply.Effect``. ``EFFECT_STORE`` replaces the key's entry with ``Evaluated.entry``. ``EFFECT_READ`` has no
- * effect on a missing key. */
+ * effect on a missing key, or with ``Operation.no_touch``. */
 typedef enum { EFFECT_NONE, EFFECT_READ, EFFECT_STORE, EFFECT_REMOVE, EFFECT_MISS } Effect;
 
 #define COUNTER_BYTES 24

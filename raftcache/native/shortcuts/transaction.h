@@ -137,7 +137,8 @@ static OpResult *evaluate(Transaction *transaction, Results *results, const Comm
     } else if (effect == EFFECT_REMOVE) {
         stage_change(transaction, op.key, NULL);
     } else if (effect == EFFECT_READ && old != NULL) {
-        add_distinct(&transaction->read, table, op.key);
+        if (!op.no_touch)
+            add_distinct(&transaction->read, table, op.key);
         transaction->reply_bytes += out.result.has_value ? old->value.length : 0;
         if (transaction->ctx->results == NULL)
             out.result.has_value = 0; /* followers discard their results, so they skip copying the value */

@@ -72,7 +72,7 @@ conditions = st.one_of(
 ttls = st.one_of(st.just(0), st.integers(1, 50))
 dates = st.integers(1, 80)
 
-gets = st.builds(Get, keys)
+gets = st.builds(Get, keys, st.booleans())
 sets = st.one_of(
     st.builds(Set, keys, values),
     st.builds(Set, keys, values, ttls, st.integers(0, 3), conditions),

@@ -234,7 +234,7 @@ class EntryGenerator:
 
         yield (Set(key, rng.randbytes(400), rng.choice((0, 2000))),)
         for _ in range(2):
-            uses: list[Simple] = [Get(key), Expire(key, 2000)]
+            uses: list[Simple] = [Get(key), Get(key, is_access=False), Expire(key, 2000)]
             uses.append(Move(key, other, copy=rng.random() < 0.7))
             ops = (edit(), edit(), *rng.sample(uses, rng.randrange(3)), edit())
             undone = Atomic((edit(), Check(key, Condition(Match.ABSENT))))

@@ -1219,7 +1219,7 @@ class ReferenceModel(SessionModel):
             return Result(Status.WRONG_TYPE)
         match op:
             case Get() | Export():
-                if old is not None:
+                if old is not None and (type(op) is Export or op.is_access):
                     self._reads[op.key] = None
                 return read_result(
                     old, self.time_ms, self.clock_origin_ms, export=type(op) is Export

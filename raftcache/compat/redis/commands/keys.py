@@ -75,6 +75,10 @@ def sum_replies(replies: Sequence[bytes]) -> bytes:
     native="parse_redis",
     summary="Counts the given keys that exist.",
 )
+def exists(caller: Caller, args: list[bytes]) -> OpsPlan:
+    return OpsPlan(tuple(inspect(caller, key) for key in args[1:]), render_found_count)
+
+
 @command(
     "touch",
     -2,
@@ -86,9 +90,9 @@ def sum_replies(replies: Sequence[bytes]) -> bytes:
     native="parse_redis",
     summary="Records an access to keys and counts those that exist.",
 )
-def exists(caller: Caller, args: list[bytes]) -> OpsPlan:
-    """``TOUCH`` needs no extra work, because any read counts as an access for eviction."""
-    return OpsPlan(tuple(map(partial(inspect, caller), args[1:])), render_found_count)
+def touch(caller: Caller, args: list[bytes]) -> OpsPlan:
+    ops = tuple(inspect(caller, key, is_access=True) for key in args[1:])
+    return OpsPlan(ops, render_found_count)
 
 
 @command(

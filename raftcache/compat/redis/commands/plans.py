@@ -88,9 +88,9 @@ def check_value(caller: Caller, value: bytes) -> bytes:
     return value
 
 
-def inspect(caller: Caller, key: bytes) -> Get | Inspect:
+def inspect(caller: Caller, key: bytes, *, is_access: bool = False) -> Get | Inspect:
     """Return the operation that reads a key's metadata.
 
     ``Get`` is faster than ``Inspect``, but its value counts toward a transaction's reply limit.
     """
-    return Inspect(key) if caller.in_transaction else Get(key)
+    return Inspect(key) if caller.in_transaction else Get(key, is_access)

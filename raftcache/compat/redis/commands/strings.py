@@ -179,7 +179,7 @@ def _null_or_error(message: str, resp3: bool) -> Render:
     summary="Returns the length of a string.",
 )
 def strlen(caller: Caller, args: list[bytes]) -> OpsPlan:
-    return OpsPlan((inspect(caller, args[1]),), _render_length)
+    return OpsPlan((inspect(caller, args[1], is_access=True),), _render_length)
 
 
 def _render_length(results: Sequence[Result]) -> bytes:

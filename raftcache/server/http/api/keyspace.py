@@ -331,7 +331,7 @@ class _ValueReader:
     async def read(self, keys: list[bytes]) -> list[bytes]:
         """Read ``keys``, and return those that exist, up to the first that does not fit."""
         server, context = server_of(self._request), context_of(self._request, self._query)
-        ops = [Peek(key) if self._query.metadata else Get(key) for key in keys]
+        ops = [Peek(key) if self._query.metadata else Get(key, is_access=False) for key in keys]
         results = await server.service.batch(context.shielded(), ops)
         found: list[bytes] = []
         for key, result in zip(keys, results, strict=True):

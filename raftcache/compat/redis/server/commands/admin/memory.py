@@ -67,7 +67,7 @@ def _usage(session: Session, args: list[bytes]) -> Plan:
         size = read.string_length if result.status is Status.OK else read.collection_bytes
         return integer(ENTRY_BYTES + len(key) + size)
 
-    return OpsPlan((Get(key),), render)
+    return OpsPlan((Get(key, is_access=False),), render)
 
 
 def _statistics(backend: Backend) -> Reply:

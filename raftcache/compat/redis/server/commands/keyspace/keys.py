@@ -157,7 +157,7 @@ def object_(session: Session, args: list[bytes]) -> Plan:
             )
         return ONE if name == b"REFCOUNT" else ZERO
 
-    return OpsPlan((Get(args[2]),), render)
+    return OpsPlan((Get(args[2], is_access=False),), render)
 
 
 def _reject_frequency(resp3: bool, results: Sequence[Result]) -> bytes:

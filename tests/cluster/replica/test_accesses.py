@@ -1,4 +1,4 @@
-"""A write that changes nothing is an access, so a key that is in use is not evicted as idle."""
+"""Which requests count as accesses, and so keep a key from being evicted as idle."""
 
 from __future__ import annotations
 
@@ -19,15 +19,17 @@ from raftcache.cache.ops import (
     Incr,
     Match,
     Move,
-    Peek,
     Set,
     SetMany,
 )
 from tests.support.cluster.stage import Stage
+from tests.support.native.http import HttpClient, create_server
+from tests.support.resp.simulated_client import Client
 
 pytestmark = pytest.mark.slow
 
 ABSENT = Condition(Match.ABSENT)
+LOOKUPS = ("EXISTS", "TYPE", "TTL", "PTTL", "EXPIRETIME", "OBJECT ENCODING", "MEMORY USAGE")
 Request = Callable[[bytes, bytes, int], Any]
 """Builds an operation from the key in use, a key of another group, and a request number."""
 
@@ -52,30 +54,48 @@ ACCESSES: dict[str, Request] = {
 }
 
 
-def survives(request: Request, native: bool) -> bool:
-    """Repeat ``request`` while the cache turns over, and return whether its key remains."""
+def survives(use: Callable[[Stage, bytes, int], object], native: bool) -> bool:
+    """Repeat ``use`` while the cache turns over, and return whether its key remains."""
     stage = Stage(durable=False, groups=2, native=native, max_memory="2mb")
-    key, other = stage.key_of(0), stage.key_of(1)
-    stage.set(key, b"3")
+    key = stage.key_of(0)
+    version = stage.set(key, b"3").version
     for number in range(40):
-        op = request(key, other, number)
-        if isinstance(op, Atomic) and not op.independent:
-            stage.batch(op.ops, atomic=True)
-        else:
-            stage.batch([op])
+        use(stage, key, number)
         stage.batch([Set(b"filler %d %d" % (number, each), bytes(10_000)) for each in range(10)])
     stage.wait(1.0)
     machines = [node.replicas[0].machine for node in stage.cluster.nodes.values()]
     assert machines[0].stats.evictions > 100
-    (value,) = {machine.read(key).value for machine in machines}
-    return value == b"3" and stage.read(key).version < machines[0].cache.table.version - 150
+    (last_version,) = {machine.read(key).version for machine in machines}
+    return last_version == version
 
 
 @pytest.mark.parametrize("native", [True, False])
 @pytest.mark.parametrize("name", ACCESSES)
 def test_key_that_rejects_writes_is_not_evicted(name: str, native: bool) -> None:
-    assert survives(ACCESSES[name], native)
+    def use(stage: Stage, key: bytes, number: int) -> None:
+        op = ACCESSES[name](key, stage.key_of(1), number)
+        if isinstance(op, Atomic) and not op.independent:
+            stage.batch(op.ops, atomic=True)
+        else:
+            stage.batch([op])
+
+    assert survives(use, native)
 
 
-def test_key_that_is_only_inspected_is_evicted() -> None:
-    assert not survives(lambda key, other, number: Peek(key), native=True)
+@pytest.mark.parametrize("native", [True, False])
+@pytest.mark.parametrize("command", [*LOOKUPS, "STRLEN", "TOUCH", "SETNX"])
+def test_redis_lookup_of_metadata_is_no_access(command: str, native: bool) -> None:
+    def use(stage: Stage, key: bytes, number: int) -> None:
+        client = Client(stage, stage.cluster.names[number % 3])
+        client.pipeline((*command.split(), key, *["0"] * (command == "SETNX")))
+
+    assert survives(use, native) == (command not in LOOKUPS)
+
+
+def test_listing_with_values_is_no_access() -> None:
+    def use(stage: Stage, key: bytes, number: int) -> None:
+        client = HttpClient(stage, create_server(stage, native=True))
+        client.send("GET", f"/v1/keys?values=true&prefix={key.decode()}")
+        assert number or b'"value":"3"' in client.receive()
+
+    assert not survives(use, native=True)
