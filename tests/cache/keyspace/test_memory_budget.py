@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftcache.cache import Machine
+from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.engine.state_machine import EVICTIONS_PER_OPERATION
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.store import PURGES_PER_BATCH, RENAME_SLACK_DIVISOR
@@ -155,7 +156,10 @@ def test_atomic_batch_is_all_or_nothing(
         for key in {part.key for part in op.ops if type(part) in (Set, Incr)}:
             assert machine.read(key) == unlimited.read(key), "evicted by its own batch"
     else:
-        assert snapshot_of(machine) == before
+        expected = restore_machine(before)
+        if result.status not in (Status.INVALID, Status.OUT_OF_MEMORY):
+            expected.cache.touch(key for part in op.ops for key in keys_used(part))
+        assert snapshot_of(machine) == snapshot_of(expected), "only the eviction order may change"
         failed = [part.status for part in result.parts if part.status is not Status.ABORTED]
         # No single operation is marked as the cause if the batch as a whole does not fit.
         together = result.status is Status.OUT_OF_MEMORY
