@@ -34,11 +34,11 @@ def parse_duration_ms(text: str) -> int:
 
     A duration is the sum of up to 5 terms, as in Go's ``1m30s``. A term has digits, an optional
     fraction and a unit: ``ms``, ``s``, ``m``, ``h`` or ``d``. A single term defaults to seconds.
-    Zero is allowed.
+    Zero is allowed. The result is rounded down, because Go prints nanoseconds.
 
     Raises:
         ValueError: The syntax is invalid (signs, spaces and exponents are not accepted), or the
-            value is not a whole number of milliseconds.
+            value is between 0 and 1 ms.
     """
     if _DURATION.fullmatch(text) is None:
         raise ValueError(
@@ -49,8 +49,8 @@ def parse_duration_ms(text: str) -> int:
     for number, unit in _TERM.findall(text):
         count = int(number) if number.isdigit() else Decimal(number)
         milliseconds += count * _MS[unit or "s"]
-    if milliseconds != int(milliseconds):
-        raise ValueError(f"{_quote(text)} is not a whole number of milliseconds")
+    if 0 < milliseconds < 1:
+        raise ValueError(f"{_quote(text)} is shorter than 1ms, the resolution of durations")
     return int(milliseconds)
 
 

@@ -29,6 +29,7 @@ from raftcache.common.units import (
         ("1.5h", 5_400_000),
         ("0.001s", 1),
         ("1m30s", 90_000),
+        ("4.999873211s", 4999),
         ("1h0m0s", 3_600_000),
         ("2h45m0.5s", 9_900_500),
         ("1d1h1m1s1ms", 90_061_001),
@@ -55,7 +56,7 @@ def test_parse_duration_rejects_invalid_input_with_example(text: str) -> None:
 
 
 def test_parse_duration_rejects_fractional_millisecond() -> None:
-    with pytest.raises(ValueError, match="whole number of milliseconds"):
+    with pytest.raises(ValueError, match="shorter than 1ms"):
         parse_duration_ms("0.5ms")
 
 
