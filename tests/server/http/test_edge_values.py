@@ -38,7 +38,7 @@ async def send_operation(http: RunningServer, **operation: Any) -> RawResponse:
         ),
         ("POST", "/expire?ttl=", {}, "is not a duration"),
         ("POST", "/expire?ttl=-1", {}, "is not a duration"),
-        ("POST", "/expire?ttl=0.0001", {}, "whole number of milliseconds"),
+        ("POST", "/expire?ttl=0.0001", {}, "shorter than 1ms"),
         ("POST", "/expire?ttl=1s&ttl=never", {}, "more than once"),
         ("PUT", "?ttl=0", {}, "omit ttl"),
         ("PUT", "?keep_ttl", {}, "true or false"),

@@ -28,7 +28,7 @@ REASONS = (
     # A schema cannot limit a duration, or the bytes of a string.
     "The (TTL|timeout|wait) must be",
     r"has \d+ bytes; the limit is",
-    "is not a whole number of milliseconds",
+    "is shorter than 1ms",
     "must be printable UTF-8",
     # JSON Schema counts 1.0 as an integer, but a version in that form may have been rounded.
     "expected an integer, got a floating-point",
