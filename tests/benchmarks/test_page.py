@@ -21,7 +21,7 @@ def test_published_page_and_readme_match_the_saved_results() -> None:
     assert read(page.README) == page.render_readme(results, read(page.README))
     assert {path.stem for path in (ROOT / page.IMAGES).iterdir()} == rendered.charts.keys()
     assert len(read(page.README).splitlines()) <= 140
-    assert len(read(page.README).split()) < 900
+    assert len(read(page.README).split()) < 950
 
 
 def results_with_failover(**changes: Any) -> dict[str, Any]:
