@@ -55,8 +55,8 @@ T = TypeVar("T")
 LOCK_PREFIX: Final = b"lock:"
 """Precedes the namespace in a lock's key. No eviction policy evicts such keys."""
 RENEWALS_PER_TTL: Final = 3
-VALID_FRACTION: Final = 0.9
-"""Fraction of its TTL during which a lock counts as held. The rest is ``max_clock_drift``."""
+VALID_FRACTION: Final = 0.95
+"""Fraction of its TTL during which a lock counts as held. The rest allows for clock drift."""
 WAIT_INTERVAL_S: Final = 1.0
 """Longest single wait, which bounds the delay if a node or another waiter fails."""
 MIN_REQUEST_TIMEOUT_S: Final = 1.0
