@@ -52,7 +52,7 @@ func increments(keys ...string) raftcache.BatchRequest {
 func TestCommon(t *testing.T) {
 	client := connect()
 	keys := client.KeysAPI
-	_, err := keys.PutKey(ctx, "common").Body([]byte("1")).Ttl(time.Hour.String()).Execute()
+	_, err := keys.PutKey(ctx, "common").Body("1").Ttl(time.Hour.String()).Execute()
 	check(err)
 	must(keys.GetKey(ctx, "common").Execute())
 	must(keys.IncrementKey(ctx, "common").Max(5).Execute())
