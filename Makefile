@@ -1,12 +1,8 @@
-# Requires Python 3.11 or later, make and a C compiler. All other dependencies are installed in .venv.
+# Requires Python 3.15 or later, make and a C compiler. All other dependencies are installed in .venv.
 
 VENV := .venv
 BIN := $(VENV)/bin
-# Prefer the distribution's Python. It is built with profile-guided optimization, so CPU-bound work
-# takes up to 40% less time than with a default build from source.
-IS_USABLE := import ensurepip, os, sys, sysconfig; \
-    sys.exit(sys.version_info < (3, 11) or not os.path.exists(sysconfig.get_path("include") + "/Python.h"))
-PYTHON ?= $(shell /usr/bin/python3 -c '$(IS_USABLE)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
+PYTHON ?= python3
 LOG := $(VENV)/make.log
 NATIVE := $(shell find raftcache/native -name '*.[ch]')
 C_FILES := $(shell find raftcache jepsen_like benchmarks -name '*.[ch]')
@@ -146,7 +142,7 @@ bench: $(call with,dev) ## Run the benchmarks and write docs/reference/benchmark
 # uv is installed directly, because the old constraints may conflict with a changed requirement.
 constraints: | $(VENV)/bin/python ## Update constraints.txt (CONSTRAINTS_FLAGS=--upgrade for the newest versions)
 	@$(call step,Installing uv,$(INSTALL) --constraint $(CONSTRAINTS) uv)
-	@$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --universal --python-version 3.11 --no-annotate \
+	@$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --universal --python-version 3.15 --no-annotate \
 	    --custom-compile-command 'make constraints' --output-file $(CONSTRAINTS) $(CONSTRAINTS_FLAGS)
 
 # Building the wheel from the sdist verifies that the sdist is complete. auditwheel selects the oldest
@@ -183,8 +179,8 @@ clean: ## Remove the virtual environment, build output and caches
 # Debian ships venv as a separate package. Without it, `python3 -m venv` leaves a partial directory.
 $(VENV)/bin/python:
 	@echo 'Creating $(VENV) ...'
-	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-	    || { echo 'raftcache requires Python 3.11 or later; set PYTHON=python3.x'; exit 1; }
+	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 15))' \
+	    || { echo 'raftcache requires Python 3.15 or later; set PYTHON=python3.x'; exit 1; }
 	@"$(PYTHON)" -m venv $(VENV) >/dev/null 2>&1 || { \
 	    rm -rf $(VENV); \
 	    if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \

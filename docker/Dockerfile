@@ -1,6 +1,6 @@
-# Image for a raftcache node. Any base image with Python 3.11 or later works:
-#   docker build -f docker/Dockerfile --build-arg BASE=python:3.13-slim -t raftcache .
-ARG BASE=python:3.12-slim
+# Image for a raftcache node. Any base image with Python 3.15 or later works:
+#   docker build -f docker/Dockerfile --build-arg BASE=python:3.15 -t raftcache .
+ARG BASE=python:3.15-slim
 
 FROM ${BASE} AS build
 # Optional package index settings. pip ignores empty values, and none of them is stored in the final

@@ -53,7 +53,7 @@ services:
       context: ..
       dockerfile: docker/Dockerfile
       args:
-        BASE: ${RAFTCACHE_BASE:-python:3.12-slim}
+        BASE: ${RAFTCACHE_BASE:-python:3.15-slim}
         EXTRAS: ${RAFTCACHE_TRACES_ENDPOINT:+traces}
         PIP_INDEX_URL: ${PIP_INDEX_URL:-}
         PIP_EXTRA_INDEX_URL: ${PIP_EXTRA_INDEX_URL:-}

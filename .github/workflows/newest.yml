@@ -21,10 +21,10 @@ jobs:
       - uses: actions/checkout@v5
         with: { persist-credentials: false }
       - uses: actions/setup-python@v6
-        with: { python-version: "3.14" }
+        with: { python-version-file: .python-version }
       - if: matrix.upper-bounds == 'removed'
         run: sed -i -E 's/,<[0-9.]+"/"/; s/pysyncobj==/pysyncobj>=/' pyproject.toml
-      - run: make constraints CONSTRAINTS_FLAGS=--upgrade PYTHON=python3 && git diff
+      - run: make constraints CONSTRAINTS_FLAGS=--upgrade && git diff
       # As root, the tests install the programs that they need.
       - run: sudo env CI=true make --keep-going test test-core test-compat test-integration
 

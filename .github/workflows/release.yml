@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v5
         with: { persist-credentials: false }
       - uses: actions/setup-python@v6
-        with: { python-version: "3.12" }
+        with: { python-version-file: .python-version }
       # The build matrix and the smoke test are configured in pyproject.toml.
       - run: pipx run 'cibuildwheel>=3' --output-dir dist
       - uses: actions/upload-artifact@v4
@@ -35,7 +35,7 @@ jobs:
       - uses: actions/checkout@v5
         with: { persist-credentials: false }
       - uses: actions/setup-python@v6
-        with: { python-version: "3.12" }
+        with: { python-version-file: .python-version }
       - run: make dist PYTHON=python3
       - name: Check that the tag matches the package version
         if: github.ref_type == 'tag'
