@@ -275,7 +275,7 @@ class Cache(BaseCache):  # type: ignore[misc]
                 return self.namespace.incr(name, delta, create=False)
         except Conflict:
             raise ValueError(f"Key '{key}' not found.") from None
-        except (WrongType, InvalidRequest):
+        except WrongType, InvalidRequest:
             pass  # a float, or a result with more than 64 bits
 
         def add(value: Any) -> Any:
@@ -370,7 +370,7 @@ class SessionStore(sessions.SessionStore):  # type: ignore[misc]
         try:
             if (data := self._cache.get(self.cache_key)) is not None:
                 return data
-        except (Unavailable, Forbidden):
+        except Unavailable, Forbidden:
             raise
         except Exception:
             pass  # an invalid key, or a value that this release cannot unpickle

@@ -283,7 +283,6 @@ class Tracer:
 
     @contextmanager
     def counting(self) -> Iterator[None]:
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 requires this before settrace
         sys.settrace(self._on_call)
         try:
             yield

@@ -8,7 +8,7 @@ import random
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from jepsen_like.checkers.history import Evidence
 from jepsen_like.clients.connection import REQUEST_TIMEOUT_S, PipelinedConnection
@@ -19,8 +19,6 @@ from raftcache.cluster.slots import SlotMap
 CONNECT_TIMEOUT_S: Final = 2.0
 HANG_S: Final = REQUEST_TIMEOUT_S + 0.2
 """Seconds within which a healthy node must reply to a request."""
-
-_Connection = TypeVar("_Connection", bound=PipelinedConnection)
 
 
 class ClientHost(ABC):
@@ -133,7 +131,9 @@ class ClientHost(ABC):
         finally:
             connection.abort()
 
-    async def open(self, connection: _Connection, protocol: str) -> _Connection:
+    async def open[Connection: PipelinedConnection](
+        self, connection: Connection, protocol: str
+    ) -> Connection:
         """Connect ``connection`` to its node's port for ``protocol``, and return it.
 
         Raises:

@@ -109,7 +109,7 @@ class EtcdClient:
         """Return whether the member can serve linearizable reads."""
         try:
             response = await self._exchange("GET", "/health", b"", STATUS_TIMEOUT_S)
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             return False
         return response.get("health") == "true"
 
@@ -251,7 +251,7 @@ class Etcd(ProcessSystem):
         client = EtcdClient(self.network.client(node, "client"))
         try:
             return await action(client)
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             return None
         finally:
             await client.close()

@@ -57,7 +57,7 @@ class SentinelClient:
             if op != "get" and (replicas := self._system.settings["wait"]):
                 await _wait_for_replicas(primary, replicas, timeout_s)
             return result
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             # The server may no longer be the primary.
             await primary.close()
             self._primary = None
@@ -216,7 +216,7 @@ class RedisReplicated(ProcessSystem):
         client = RespClient(self.network.client(node, service), ifeq=False)
         try:
             (reply,) = await client.send([command], STATUS_TIMEOUT_S)
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             return None
         finally:
             await client.close()

@@ -124,7 +124,7 @@ class StockPySyncObj(ProcessSystem):
         client = StockClient(self.network.client(node, "lines"))
         try:
             return await client.send({"op": "status"}, STATUS_TIMEOUT_S)
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             return {}
         finally:
             await client.close()

@@ -78,7 +78,7 @@ class Filler:
                 try:
                     await clients[endpoint].invoke("set", next(keys), (value,), TIMEOUT_S)
                     context.filled_bytes += len(value)
-                except (Rejected, OutcomeUnknown):
+                except Rejected, OutcomeUnknown:
                     pause_s = ERROR_PAUSE_S
                 await asyncio.sleep(pause_s)
         finally:

@@ -583,7 +583,7 @@ class SoakRun(LastingRun):
             client = self.system.connect(node, "resp", protected=False)
             try:
                 await job(client)
-            except (Rejected, OutcomeUnknown):
+            except Rejected, OutcomeUnknown:
                 await asyncio.sleep(PAUSE_S)
             finally:
                 await client.close()

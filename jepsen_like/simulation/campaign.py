@@ -23,7 +23,7 @@ MAX_CPU_S: Final = 600.0
 """CPU time after which a seed is killed, per minute of faults. A seed takes about 1% of this."""
 
 
-def run_seeds(seeds: Iterable[tuple[int, Options]], jobs: int) -> Generator[RunResult, None, None]:
+def run_seeds(seeds: Iterable[tuple[int, Options]], jobs: int) -> Generator[RunResult]:
     """Run up to ``jobs`` seeds at a time, and yield each result without its history."""
     waiting, running = iter(seeds), list[_SeedProcess]()
     try:
@@ -69,7 +69,7 @@ class _SeedProcess:
     def result(self) -> RunResult:
         try:
             result: RunResult = self.reader.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._process.join()
             if (status := self._process.exitcode or 0) == -signal.SIGPROF:
                 return self._crash("the run exceeded its limit on CPU time")

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from unittest.mock import patch
 
 import msgspec
@@ -64,7 +64,6 @@ from raftcache.storage import group_log as durable
 from raftcache.storage import segments
 from raftcache.storage.data_directory import DataDirectory, StorageError
 
-_T = TypeVar("_T")
 _UNSET: Final = object()
 
 CLIENTS: Final = "clients"
@@ -330,7 +329,7 @@ class SimReplica(Replica):
         self.observer.on_applied(self.node, self.id, index, data)
         return results
 
-    def _checked(self, step: Callable[..., _T], *args: object) -> _T:
+    def _checked[T](self, step: Callable[..., T], *args: object) -> T:
         try:
             return step(*args)
         except Exception:

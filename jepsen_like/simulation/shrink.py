@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.simulation.env.scheduler import Violation
@@ -24,10 +24,9 @@ MARGIN_S: Final = 0.5
 
 ProgressCallback = Callable[["ReducedRun", int], None]
 """Callback invoked after each run with the best result so far and the number of runs."""
-_T = TypeVar("_T")
 
 
-def minimize(items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> Sequence[_T]:
+def minimize[T](items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> Sequence[T]:
     """Remove ever smaller subsets of ``items`` until no single one can be removed (ddmin)."""
     parts = 2
     while items:

@@ -223,7 +223,7 @@ class QueueWorkload(SelfCheckingClient):
         try:
             for key in (*keys, blocking_key) if kind == "stream" else ():
                 await self._create_group(key)
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             await self._host.think(PROBE_INTERVAL_S)
             return
         nodes = self._random.sample(self._host.nodes, min(2, len(self._host.nodes)))
@@ -374,7 +374,7 @@ class QueueWorkload(SelfCheckingClient):
         try:
             *_, replies = await client.send([("MULTI",), *reads, ("EXEC",)], TIMEOUT_S)
             replies = [client.check_reply(each) for each in client.check_reply(replies)]
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             return None
         finally:
             await client.close()
@@ -401,7 +401,7 @@ class QueueWorkload(SelfCheckingClient):
             command = self._pop(keys, 0)
         try:
             return await self._call(client, 3600.0, *command)
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             return None
         except ValueError as error:
             if not str(error).startswith(("NOGROUP", "UNBLOCKED")):  # see ``_wake``

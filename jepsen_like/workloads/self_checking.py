@@ -122,7 +122,7 @@ class ScanClient(SelfCheckingClient):
         while not self._stopped:
             try:
                 cursor, page = await self._execute("SCAN", cursor, "COUNT", str(size))
-            except (Rejected, OutcomeUnknown):
+            except Rejected, OutcomeUnknown:
                 await self._pause()
                 continue
             found.update(page)

@@ -7,7 +7,7 @@ import operator
 import os
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict
 from urllib.parse import unquote, urlsplit
 
 from raftcache.client.errors import InvalidRequest
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from cachetools import Cache
 
-Duration: TypeAlias = float | timedelta
+type Duration = float | timedelta
 """A number of seconds or a ``timedelta``."""
 DEFAULT_URL: Final = "http://127.0.0.1:8001"
 DEFAULT_TIMEOUT_S: Final = 10.0

@@ -10,15 +10,13 @@ from __future__ import annotations
 import enum
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from raftcache.cluster.messages import Message
 
 CONTROL_INTERVAL_S: Final = 0.5
 SETTLE_S: Final = 1.0
 """Time after a change in which ``NodeEvent.CONTROL`` occurs every half heartbeat."""
-
-_Method = TypeVar("_Method", bound=Callable[..., Message | None])
 
 
 class NodeEvent(enum.Enum):
@@ -54,10 +52,12 @@ def next_multiple(now: float, interval_s: float) -> float:
     return (now // interval_s + 1) * interval_s
 
 
-def handles(*kinds: NodeEvent | type[Message]) -> Callable[[_Method], _Method]:
+def handles[Method: Callable[..., Message | None]](
+    *kinds: NodeEvent | type[Message],
+) -> Callable[[Method], Method]:
     """Mark a method as its class's handler of the given events or message types."""
 
-    def declare(method: _Method) -> _Method:
+    def declare(method: Method) -> Method:
         owner, _, name = method.__qualname__.rpartition(".")
         _DECLARED[method.__module__, owner].update(dict.fromkeys(kinds, name))
         return method

@@ -10,7 +10,7 @@ the results in chunks as well.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -44,7 +44,6 @@ _MAX_COPIED_BYTES: Final = 4096
 _BIN_32: Final = b"\xc6"
 """MessagePack marker of a byte string with a 32-bit length."""
 
-_T = TypeVar("_T")
 _Item = bytes | tuple[bytes, bytes]
 """An argument of a command or script, or a key-value pair of a ``SetMany``."""
 
@@ -54,9 +53,9 @@ _decode_results: Final = msgspec.msgpack.Decoder(list[Result]).decode
 _decode_stage: Final = msgspec.msgpack.Decoder(Stage).decode
 
 
-def in_chunks(items: Iterable[_T], size: Callable[[_T], int], max_size: int) -> Iterator[list[_T]]:
+def in_chunks[T](items: Iterable[T], size: Callable[[T], int], max_size: int) -> Iterator[list[T]]:
     """Yield ``items`` in non-empty lists of at most ``max_size``, or of one larger item."""
-    chunk, total = list[_T](), 0
+    chunk, total = list[T](), 0
     for item in items:
         total += (own := size(item))
         if chunk and total > max_size:

@@ -3,32 +3,29 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from typing import Generic, TypeVar
-
-_Member = TypeVar("_Member")
 
 
-class PrefixIndex(Generic[_Member]):
+class PrefixIndex[Member]:
     """Sets of members by prefix. A lookup does not visit unrelated prefixes."""
 
     def __init__(self) -> None:
-        self._members: dict[bytes, dict[_Member, None]] = {}
+        self._members: dict[bytes, dict[Member, None]] = {}
         self._sorted: list[bytes] = []
 
     def __len__(self) -> int:
         return len(self._sorted)
 
-    def __getitem__(self, prefix: bytes) -> dict[_Member, None]:
+    def __getitem__(self, prefix: bytes) -> dict[Member, None]:
         """Return the members under exactly ``prefix``, in insertion order."""
         return self._members.get(prefix, {})
 
-    def add(self, prefix: bytes, member: _Member) -> None:
+    def add(self, prefix: bytes, member: Member) -> None:
         if prefix not in self._members:
             self._members[prefix] = {}
             insort(self._sorted, prefix)
         self._members[prefix][member] = None
 
-    def remove(self, prefix: bytes, member: _Member) -> None:
+    def remove(self, prefix: bytes, member: Member) -> None:
         """Unregister ``member``, which must be registered under ``prefix``."""
         del self._members[prefix][member]
         if not self._members[prefix]:

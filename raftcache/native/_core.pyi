@@ -10,9 +10,7 @@ The extension imports nothing from the layers above it. It receives their types 
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MemberDescriptorType
-from typing import Any, ClassVar, Final, Self, TypeAlias, TypeVar, final, overload, type_check_only
-
-from typing_extensions import disjoint_base
+from typing import Any, ClassVar, Final, Self, disjoint_base, final, overload, type_check_only
 
 from raftcache.cache.keyspace import table
 from raftcache.cache.keyspace.table import Ghosts
@@ -153,8 +151,6 @@ def find_locked(commands: CommandBatch, locks: Mapping[Any, object], /) -> list[
 def find_prefixed_writes(commands: CommandBatch, prefixes: tuple[bytes, ...], /) -> list[int]: ...
 def decode_results(data: bytes, /) -> Results: ...
 
-_T = TypeVar("_T")
-
 # -- the keyspace
 
 @final
@@ -167,7 +163,7 @@ class Meter:
     @property
     def work(self) -> int: ...
     def allow(self, steps: int, size: int, /) -> None: ...
-    def run(self, function: Callable[..., _T], /, *args: Any) -> _T: ...
+    def run[T](self, function: Callable[..., T], /, *args: Any) -> T: ...
 
 def charge(steps: int, size: int, /) -> None: ...
 def set_limit_error(factory: Callable[[int, bool], Exception], /) -> None: ...
@@ -330,8 +326,8 @@ class Table:
 
 # -- shortcuts of the state machine
 
-_ByFirstByte: TypeAlias = tuple[tuple[bytes, ...], ...]
-_Cache: TypeAlias = tuple[  # `Cache.native`
+type _ByFirstByte = tuple[tuple[bytes, ...], ...]
+type _Cache = tuple[  # `Cache.native`
     Table, int, array[int], int, _ByFirstByte, _ByFirstByte, dict[int, Any], Meter
 ]
 
@@ -377,8 +373,8 @@ def commit_entries(cache: _Cache, entries: tuple[tuple[bytes, Any], ...], /) -> 
 
 # The listener's `Client` subclass, and the result of `FastPath.plan`. The extension only passes
 # these objects back to callbacks.
-_Connection: TypeAlias = Any
-_Plan: TypeAlias = Any
+type _Connection = Any
+type _Plan = Any
 
 @disjoint_base
 class Client:

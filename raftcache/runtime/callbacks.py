@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def for_each(items: Iterable[T], call: Callable[[T], object]) -> None:
+def for_each[T](items: Iterable[T], call: Callable[[T], object]) -> None:
     """Call ``call`` for every item even if some calls raise, then re-raise the last error."""
     failure: Exception | None = None
     for item in items:
@@ -26,6 +23,6 @@ def reraise(error: Exception) -> None:
     raise error
 
 
-def set_result_if_pending(future: asyncio.Future[T], result: T) -> None:
+def set_result_if_pending[T](future: asyncio.Future[T], result: T) -> None:
     if not future.done():
         future.set_result(result)

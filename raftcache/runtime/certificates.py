@@ -148,10 +148,10 @@ def verified_chain(session: ssl.SSLObject) -> list[CertificateId]:
     Raises:
         ValueError: A certificate is malformed.
     """
-    inner = session._sslobj  # type: ignore[attr-defined]  # the method is public from Python 3.13
-    cas = "".join(each.public_bytes() for each in (inner.get_verified_chain() or ())[1:])
-    leaf = x509.load_der_x509_certificate(session.getpeercert(binary_form=True) or b"")
-    return [(x.issuer, x.serial_number) for x in (leaf, *parse(cas.encode()))]
+    leaf = session.getpeercert(binary_form=True) or b""
+    cas = session.get_verified_chain()[1:]
+    chain = map(x509.load_der_x509_certificate, [leaf, *cas])
+    return [(certificate.issuer, certificate.serial_number) for certificate in chain]
 
 
 def parse_lists(crl: bytes | None) -> list[x509.CertificateRevocationList]:

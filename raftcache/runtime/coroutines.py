@@ -12,14 +12,12 @@ end a wait early, the coroutine's owner calls the ``Reply`` itself.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raftcache.runtime.effects import Runtime
 
-T = TypeVar("T")
 
-
-class Reply(Generic[T]):
+class Reply[T]:
     """A callback that one coroutine can await, before or after its first call."""
 
     _called = False
@@ -51,16 +49,18 @@ def start(coroutine: Coroutine[Any, None, None]) -> None:
     reply.waiter = coroutine
 
 
-def start_with_callback(coroutine: Coroutine[Any, None, T], finish: Callable[[T], object]) -> None:
+def start_with_callback[T](
+    coroutine: Coroutine[Any, None, T], finish: Callable[[T], object]
+) -> None:
     """Start ``coroutine``, and pass its result to ``finish``."""
     start(_deliver(coroutine, finish))
 
 
-async def _deliver(coroutine: Coroutine[Any, None, T], finish: Callable[[T], object]) -> None:
+async def _deliver[T](coroutine: Coroutine[Any, None, T], finish: Callable[[T], object]) -> None:
     finish(await coroutine)
 
 
-def start_with_reply(coroutine: Coroutine[Any, None, T]) -> Reply[T]:
+def start_with_reply[T](coroutine: Coroutine[Any, None, T]) -> Reply[T]:
     """Start ``coroutine`` now, so that the caller can do other work before it awaits the result."""
     reply: Reply[T] = Reply()
     start(_deliver(coroutine, reply))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Concatenate, Final, Protocol
 
 import structlog
 
@@ -26,11 +26,6 @@ class _HasRuntime(Protocol):
     _runtime: Runtime
 
 
-_Self = TypeVar("_Self", bound=_HasRuntime)
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
-
-
 def exit_process(event: str, error: BaseException, **fields: object) -> None:
     """Log ``error`` and exit, without running any other callback."""
     try:
@@ -40,13 +35,13 @@ def exit_process(event: str, error: BaseException, **fields: object) -> None:
         os._exit(EXIT_STATUS)
 
 
-def aborts_on_error(
-    method: Callable[Concatenate[_Self, _P], _R],
-) -> Callable[Concatenate[_Self, _P], _R]:
+def aborts_on_error[Self: _HasRuntime, **P, R](
+    method: Callable[Concatenate[Self, P], R],
+) -> Callable[Concatenate[Self, P], R]:
     """Decorate a method so that any exception calls ``self._runtime.abort``."""
 
     @functools.wraps(method)
-    def guarded(self: _Self, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def guarded(self: Self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         try:
             return method(self, *args, **kwargs)
         except Exception as error:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import structlog
 
@@ -21,7 +21,6 @@ from raftcache.common.credential_format import parse_credentials
 from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.runtime.threads import resolve
 
-T = TypeVar("T")
 INTERVAL_S: Final = 10.0
 SETTLE_DELAY_S: Final = 0.25
 """Delay before changed files are read again to confirm that they are stable."""
@@ -40,7 +39,7 @@ class UnusableFileError(OSError):
     """A file cannot be read or has invalid content."""
 
 
-class WatchedFiles(Generic[T]):
+class WatchedFiles[T]:
     """A ``value`` that is loaded from a set of related files and reloaded when they change.
 
     Args:

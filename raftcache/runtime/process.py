@@ -41,7 +41,7 @@ def system_bytes() -> int | None:
     """Return the host's physical memory in bytes, or None if it is unavailable."""
     try:
         return os.sysconf("SC_PHYS_PAGES") * resource.getpagesize()
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return None
 
 
@@ -92,7 +92,7 @@ def _cgroup_limits(root: Path, controller: str, *v1_names: str) -> Iterator[list
             files = (directory / f"{controller}.{name}" for name in names)
             try:
                 yield [int(word) for file in files for word in file.read_text().split()]
-            except (OSError, ValueError):  # the controller is disabled, or the limit is "max"
+            except OSError, ValueError:  # the controller is disabled, or the limit is "max"
                 yield []
 
 
@@ -116,6 +116,6 @@ def allow_open_files(count: int) -> int:
         soft = count if hard == resource.RLIM_INFINITY else min(count, hard)
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        except (ValueError, OSError):  # macOS has a lower maximum than its hard limit
+        except ValueError, OSError:  # macOS has a lower maximum than its hard limit
             return allow_open_files(soft // 2)
     return soft

@@ -131,7 +131,7 @@ class DataDirectory:
         except OSError as error:
             self._release()
             raise StorageError(f"{path}: {error.strerror or error}") from error
-        except (StorageError, CorruptDataError):
+        except StorageError, CorruptDataError:
             self._release()
             raise
 

@@ -313,7 +313,7 @@ class GroupLog(Log):
             page = self.records.page_at(index)
             try:
                 found = await self._wal.read_page(page)
-            except (OSError, CorruptDataError):
+            except OSError, CorruptDataError:
                 if is_needed():
                     self._wal.retire(page.segment)
                     raise

@@ -96,7 +96,7 @@ class SnapshotFiles:
         try:
             source = chunks if isinstance(chunks, AsyncIterable) else _Chunks(self._runtime, chunks)
             return await self._write(path, header, source)
-        except (OSError, EOFError, MemoryError):
+        except OSError, EOFError, MemoryError:
             await self._delete_in_thread(header.index)
             self.extra_bytes = 0
             raise

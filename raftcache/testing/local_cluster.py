@@ -403,7 +403,7 @@ class LocalCluster:
                 response = http_client.request_node(
                     self.urls[0], "POST", path, context=self.context
                 )
-            except (http_client.UnavailableError, http_client.OutcomeUnknownError):
+            except http_client.UnavailableError, http_client.OutcomeUnknownError:
                 wait(f"{self.names[0]} to start")
                 continue
             if response.status == 200:
@@ -579,7 +579,7 @@ def try_get(
     """Return the response to a ``GET`` if its status is 200, and otherwise None."""
     try:
         response = http_client.request_node(url, "GET", path, None, headers, 2, context)
-    except (http_client.UnavailableError, http_client.OutcomeUnknownError):
+    except http_client.UnavailableError, http_client.OutcomeUnknownError:
         return None
     return response if response.status == 200 else None
 
@@ -611,7 +611,7 @@ def _ports(first: int, count: int, flag: str) -> list[int]:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind((HOST, port))
-            except (OSError, OverflowError):
+            except OSError, OverflowError:
                 raise LocalClusterError(
                     f"cannot listen on port {port}, which may be in use; choose another with"
                     f" {flag}, or use {flag} 0 to select free ports"

@@ -96,7 +96,7 @@ class CaDirectory:
         try:
             found = x509.load_pem_x509_certificate(self.files(name)[0].read_bytes())
             names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName)
-        except (FileNotFoundError, ValueError, x509.ExtensionNotFound):
+        except FileNotFoundError, ValueError, x509.ExtensionNotFound:
             return []
         return [str(each.value) for each in names.value]
 
@@ -119,12 +119,12 @@ class CaDirectory:
             try:
                 found = x509.load_pem_x509_certificate(file.read_bytes())
                 found.verify_directly_issued_by(ca.certificate)
-            except (ValueError, InvalidSignature):
+            except ValueError, InvalidSignature:
                 raise CertsError(f"{file} is not a certificate issued by {self.ca}") from None
             serials.append(found.serial_number)
         try:
             crl = certificates.revocation_list(ca, time.time(), serials, self.crl.read_bytes())
-        except (ValueError, x509.ExtensionNotFound):
+        except ValueError, x509.ExtensionNotFound:
             raise CertsError(f"{self.crl} is not a revocation list created by raftcache") from None
         _write(self.crl, crl, 0o644)
         return len(serials)

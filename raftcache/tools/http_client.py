@@ -79,7 +79,7 @@ class HttpResponse:
             return describe_auth_failure()
         try:
             return str(self.json["detail"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return f"HTTP status {self.status}"
 
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from http import HTTPMethod, HTTPStatus
-from typing import Any, Generic, TypeVar
+from typing import Any
 from uuid import UUID
 
 import msgspec
@@ -27,7 +27,6 @@ from raftcache.testing.cluster import Cluster
 from tests.support.waiting import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.integration
-T = TypeVar("T")
 
 
 class Product(BaseModel):
@@ -41,7 +40,7 @@ class Special(Product):
     pass
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
 
 

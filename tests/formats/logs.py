@@ -216,7 +216,7 @@ def _describe(step: Step) -> str:
     """Return the input with the names of its operations and fields, and long values shortened."""
     try:
         text = repr(ops.decode_command(step.data))
-    except (MsgspecError, ValueError):  # a read, or the encoding has changed
+    except MsgspecError, ValueError:  # a read, or the encoding has changed
         text = repr(msgpack.decode(step.data))
     return re.sub(r"([^ ]{60})[^ ]{20,}", r"\1...", text)[:2000]
 

@@ -6,7 +6,6 @@ They use full nodes with disks. See ``raftcache.raft.transport.identity``.
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
 from unittest.mock import patch
 
 import pytest
@@ -17,7 +16,6 @@ from raftcache.cache.ops import Set, Status
 from raftcache.cluster.request_context import RequestContext
 from tests.support.raft.scenario import lose_unsynced_data, scenario, without_restart_check
 
-T = TypeVar("T")
 SLOW_S = (0.2, 0.2)
 
 
@@ -51,7 +49,7 @@ class ThreeNodes:
         limit = self.scheduler.now + 20.0
         assert self.scheduler.run_until(lambda: self.ready(*names), limit)
 
-    def result(self, future: asyncio.Future[T]) -> T:
+    def result[T](self, future: asyncio.Future[T]) -> T:
         assert self.scheduler.run_until(future.done, self.scheduler.now + 10.0)
         return future.result()
 

@@ -229,7 +229,7 @@ async def test_isolated_node_rejects_requests_and_recovers(system: RaftcacheSyst
             try:
                 assert await other.invoke("get", "k", (), 1.0) is None
                 break
-            except (Rejected, OutcomeUnknown):
+            except Rejected, OutcomeUnknown:
                 continue
         for pair in pairs:
             await system.network.shape(*pair, HEALTHY)

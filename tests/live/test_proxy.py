@@ -30,7 +30,7 @@ class Listener:
             while data := await reader.read(65536):
                 self.received.put_nowait(data)
             self.received.put_nowait(b"<end>")
-        except (ConnectionError, asyncio.CancelledError):
+        except ConnectionError, asyncio.CancelledError:
             self.received.put_nowait(b"<reset>")
 
     async def get(self, size: int = 1) -> bytes:

@@ -143,7 +143,7 @@ def staying_alive(cluster: LocalCluster) -> Iterator[None]:
         try:
             options = {"timeout_s": PROBE_TIMEOUT_S, "context": cluster.context}
             return http_client.request_node(url, "GET", "/healthz", **options).status == 200
-        except (http_client.UnavailableError, http_client.OutcomeUnknownError):
+        except http_client.UnavailableError, http_client.OutcomeUnknownError:
             return False
 
     def keep_probing() -> None:

@@ -19,7 +19,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from functools import cache, partial
-from typing import Final, TypeVar
+from typing import Final
 
 import pytest
 
@@ -27,7 +27,6 @@ from jepsen_like.simulation.cluster import trace_logs
 from tests.sweeps.disturbances import DISTURBANCES, Script, leader_pause, sequencer_isolation
 from tests.sweeps.world import STEP_S, World
 
-T = TypeVar("T")
 FAILOVERS: Final = (sequencer_isolation, leader_pause)
 """One failover of each group, after which the former leader returns."""
 MIN_STEPS: Final = 2
@@ -141,7 +140,7 @@ class CopyError(Exception):
     """A failure in a forked copy, as text."""
 
 
-def _in_copy(function: Callable[[], T]) -> T:
+def _in_copy[T](function: Callable[[], T]) -> T:
     """Call ``function`` in a forked copy of this process, and return its result."""
     reader, writer = os.pipe()
     if not (pid := os.fork()):
@@ -160,7 +159,7 @@ def _in_copy(function: Callable[[], T]) -> T:
     return result
 
 
-def _result_of(function: Callable[[], T]) -> T | CopyError:
+def _result_of[T](function: Callable[[], T]) -> T | CopyError:
     try:
         return function()
     except CopyError as error:

@@ -90,7 +90,7 @@ class ExistingCluster(ProcessSystem):
             raise StartError(f"{url}: {response.detail}")
         try:
             worst = max(response.json["results"], key=lambda result: result["code"])
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             raise StartError(f"{url}: the response is not from raftcache's HTTP API") from None
         if worst["code"] >= 400:
             raise StartError(f"{url}: cannot write a key: {worst.get('detail') or worst['status']}")
@@ -144,7 +144,7 @@ class ExistingCluster(ProcessSystem):
         client, parts = self.connect(url, "http"), tuple(("del", key, ()) for key in keys)
         try:
             results = await client.invoke("batch", "", parts, CLEANUP_ATTEMPT_S)
-        except (Rejected, OutcomeUnknown, ValueError):
+        except Rejected, OutcomeUnknown, ValueError:
             return keys
         finally:
             await client.close()

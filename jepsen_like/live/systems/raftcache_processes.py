@@ -335,7 +335,7 @@ class RaftcacheSystem(ProcessSystem):
             client = HttpClient(self.address(node, "http"), self._versions)
         try:
             response = await client.request(method, target, STATUS_TIMEOUT_S)
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             return None
         finally:
             if self._status_clients.setdefault(node, client) is not client:

@@ -22,7 +22,7 @@ def measure(pids: list[int], directory: str) -> tuple[int, int, int] | None:
         try:
             with open(f"/proc/{name}/stat", "rb") as file:
                 parents[int(name)] = int(file.read().rpartition(b")")[2].split()[1])
-        except (OSError, IndexError):
+        except OSError, IndexError:
             continue
     tree, pages, descriptors = [*pids], 0, 0
     for pid in tree:
@@ -31,7 +31,7 @@ def measure(pids: list[int], directory: str) -> tuple[int, int, int] | None:
             with open(f"/proc/{pid}/statm", "rb") as file:
                 pages += int(file.read().split()[1])
             descriptors += len(os.listdir(f"/proc/{pid}/fd"))
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return None
     return (
         (pages * os.sysconf("SC_PAGE_SIZE"), descriptors, _disk_bytes(directory)) if tree else None

@@ -6,18 +6,16 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
 from itertools import count
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from jepsen_like.simulation.cluster import MAX_VALUE_BYTES
-
-Request = TypeVar("Request")
 
 MAX_TTL_UNITS: Final = 2500
 UNUSED_VERSION: Final = 2**62
 OVERSIZED_VALUE: Final = bytes(MAX_VALUE_BYTES + 1)
 
 
-class RequestGenerator(ABC, Generic[Request]):
+class RequestGenerator[Request](ABC):
     """Generates random requests on ``keys``.
 
     No random choice depends on the time or on the value of a version. Two generators with the same

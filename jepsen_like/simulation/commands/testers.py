@@ -11,7 +11,7 @@ import json
 from abc import abstractmethod
 from collections.abc import Sequence
 from itertools import count
-from typing import Any, ClassVar, Final, Generic
+from typing import Any, ClassVar, Final
 
 from jepsen_like.clients.connection import PipelinedConnection, ReplyParser
 from jepsen_like.clients.http_connection import Response, ResponseParser
@@ -25,7 +25,7 @@ from jepsen_like.clients.resp import (
     encode_command,
 )
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
-from jepsen_like.simulation.commands.generator import Request, RequestGenerator
+from jepsen_like.simulation.commands.generator import RequestGenerator
 from jepsen_like.simulation.commands.http_generator import HttpGenerator, HttpRequest
 from jepsen_like.simulation.commands.memcached_generator import (
     NO_OP,
@@ -43,7 +43,7 @@ THINK_S: Final = (0.015, 0.05, 0.15)
 PIPELINE_DEPTHS: Final = (1, 3, 100, 100)
 
 
-class Tester(PooledClient, Generic[Request]):
+class Tester[Request](PooledClient):
     """A ``FeatureWorkload`` that sends generated requests on keys of its own."""
 
     generator_type: type[RequestGenerator[Request]]

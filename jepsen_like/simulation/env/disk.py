@@ -25,7 +25,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from jepsen_like.simulation.env.process import Process
 
@@ -35,8 +35,6 @@ HEALTHY_SYNC_S: Final = (0.0002, 0.002)
 SHORT_WRITE_PROBABILITY: Final = 0.02
 MAX_OPEN_FILES: Final = 30
 """Number of open files above which a node is considered to leak descriptors. It needs about 8."""
-
-_T = TypeVar("_T")
 
 
 @dataclass(slots=True, eq=False)
@@ -338,7 +336,7 @@ class SimDisk:
                 self._lose_unsynced(file)
         self.tear_next = False
 
-    def _survivors(self, items: Sequence[_T]) -> Sequence[_T]:
+    def _survivors[T](self, items: Sequence[T]) -> Sequence[T]:
         """Randomly choose which unsynced changes in ``items`` survive a power failure."""
         rng = self.random
         if not items:

@@ -326,7 +326,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(  # type: ignore[override]
+    def create_task(
         self,
         coro: Coroutine[Any, Any, Any],
         *,
@@ -345,8 +345,8 @@ class SimLoop(asyncio.AbstractEventLoop):
     def tasks(self) -> list[asyncio.Task[Any]]:
         """All unfinished tasks, in a reproducible order.
 
-        This includes tasks that bypass ``create_task``, as aiohttp's do from Python 3.12 on. They
-        come last, ordered by their default names, which are numbered consecutively.
+        This includes tasks that bypass ``create_task``, as aiohttp's do. They come last, ordered by
+        their default names, which are numbered consecutively.
         """
         others = asyncio.all_tasks(self).difference(self._tasks)
         by_age = sorted(others, key=lambda task: (len(task.get_name()), task.get_name()))
@@ -365,6 +365,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._tasks.clear()
         for task in tasks:
             coroutine = task.get_coro()
+            if coroutine is None:
+                continue
             with contextlib.suppress(Exception):
                 coroutine.close()
 

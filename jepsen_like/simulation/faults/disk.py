@@ -221,7 +221,7 @@ def _checksum_seed(identity: bytes) -> int:
     """Return the WAL checksum seed, or 0 for a corrupt file, with which the node cannot start."""
     try:
         return msgspec.json.decode(identity, type=IdentityFile).seeds[0]
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return 0
 
 

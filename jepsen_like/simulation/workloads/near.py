@@ -263,7 +263,7 @@ class NearWorkload:
                         self._writers.check_read(other, values.get(other), first)
                         value = values.get(key)
                     self._writers.check_read(key, value, first)
-            except (raftcache.NotApplied, raftcache.OutcomeUnknown):
+            except raftcache.NotApplied, raftcache.OutcomeUnknown:
                 self._requested = 0
             self._check_copies(holder)
 

@@ -160,7 +160,7 @@ def build_changes(cache: Cache, op: Effects) -> Changes | None:
                 work += SPLICE_WORK * sum(map(len, change.splices))
             elif change.edits:
                 work += cache.size(change.source or b"")
-    except (LookupError, ValueError, struct.error):
+    except LookupError, ValueError, struct.error:
         return None
     cache.add_work(work)
     return changes

@@ -31,15 +31,12 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from greenlet import getcurrent, greenlet
 
 from raftcache.cache.types.meter import Meter
 from raftcache.runtime.tick import RESUME, Tick, current_tick
-
-_T = TypeVar("_T")
-_Mark = TypeVar("_Mark")
 
 _CHECKPOINT_ITEMS: Final = 1024
 
@@ -132,16 +129,16 @@ def _switch_to_parent() -> None:
     _keep_meter(stack.parent.switch)
 
 
-def wait(begin: Callable[[Callable[[_T], None]], object], *, idle: bool = False) -> _T:
+def wait[T](begin: Callable[[Callable[[T], None]], object], *, idle: bool = False) -> T:
     """Call ``begin`` with a callback, and suspend the fiber until the callback has a result.
 
     The callback may be called immediately. ``idle`` sets ``Fiber.idle``.
     """
     fiber: Any = getcurrent()
     assert isinstance(fiber, Fiber), "only a fiber can wait"
-    results: list[_T] = []
+    results: list[T] = []
 
-    def finish(result: _T) -> None:
+    def finish(result: T) -> None:
         results.append(result)
         fiber.resume()
 
@@ -168,9 +165,9 @@ def _run_calls() -> None:
         getcurrent().parent.switch()()
 
 
-def in_steps(
-    function: Callable[[Meter], _T], mark: _Mark, check: Callable[[], None] = lambda: None
-) -> Generator[_Mark, Any, _T]:
+def in_steps[T, Mark](
+    function: Callable[[Meter], T], mark: Mark, check: Callable[[], None] = lambda: None
+) -> Generator[Mark, Any, T]:
     """Return the result of ``function`` under a new meter, yielding ``mark`` about every 1 ms.
 
     Unlike a ``Fiber``, the function continues only when the caller advances the generator, which it
@@ -179,7 +176,7 @@ def in_steps(
     further step, and may abort the function by raising an exception.
     """
     meter, tick = Meter(_switch_to_parent), current_tick()
-    results: list[_T] = []
+    results: list[T] = []
     stack, _thread.spare = _thread.spare, None
     if not stack:  # the simulator ends all greenlets after a run
         stack = greenlet(_run_calls)
@@ -201,12 +198,12 @@ def in_steps(
     return results.pop()
 
 
-def checkpointed(items: Collection[_T]) -> Iterable[_T]:
+def checkpointed[T](items: Collection[T]) -> Iterable[T]:
     """Iterate with checkpoints that ignore cancellation, so that cleanup code can use them."""
     return items if len(items) <= _CHECKPOINT_ITEMS else chain.from_iterable(_runs(iter(items)))
 
 
-def _runs(items: Iterator[_T]) -> Iterator[list[_T]]:
+def _runs[T](items: Iterator[T]) -> Iterator[list[T]]:
     while run := [*islice(items, _CHECKPOINT_ITEMS)]:
         yield run
         with suppress(FiberCanceledError):

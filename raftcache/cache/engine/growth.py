@@ -65,7 +65,7 @@ def _of_effects(cache: Cache, op: Effects) -> int:
     try:
         written = (each for each in op.changes if each.step and each.key not in cache.protected)
         return sum(_replace(cache, x.key, build_entry(cache, op, x)) for x in written)
-    except (LookupError, ValueError, struct.error):
+    except LookupError, ValueError, struct.error:
         return 0  # the effects are outdated
 
 

@@ -292,7 +292,7 @@ def decode_page(page: bytes) -> list[Record]:
     if len(page) > MAX_PAGE_BYTES:
         try:
             _decode_single_row(page)
-        except (msgspec.MsgspecError, RecursionError):
+        except msgspec.MsgspecError, RecursionError:
             raise ValueError(f"page exceeds {MAX_PAGE_BYTES} bytes and is not one row") from None
     try:
         records: list[Record] = _decode_page(page)

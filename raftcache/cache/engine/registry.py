@@ -10,7 +10,7 @@ gets the result ``INVALID``.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raftcache.cache.ops import (
     Atomic,
@@ -26,8 +26,6 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 EVALUATED: Final = frozenset((Execute, ExecuteMany, Query, Eval, Packed))
 """The types of the operations that only an ``Overlay`` evaluates. They are never logged."""
@@ -81,10 +79,12 @@ class OperationSpec(NamedTuple):
 OPERATIONS: Final[dict[type, OperationSpec]] = {}
 
 
-def operation(kind: type, **properties: Any) -> Callable[[_Function], _Function]:
+def operation[Function: Callable[..., Any]](
+    kind: type, **properties: Any
+) -> Callable[[Function], Function]:
     """Register the handler for ``kind``, with the remaining fields of ``OperationSpec``."""
 
-    def register(function: _Function) -> _Function:
+    def register(function: Function) -> Function:
         OPERATIONS[kind] = OperationSpec(function, **properties)
         return function
 

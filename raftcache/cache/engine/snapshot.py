@@ -68,7 +68,7 @@ import struct
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
-from typing import Annotated, Any, Final, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -118,7 +118,6 @@ _START_BYTES: Final = len(MAGIC) + _version.size
 _FRAME_HEAD_BYTES: Final = _frame_head.size + _checksum.size
 _encoder = msgspec.msgpack.Encoder()
 
-Row = TypeVar("Row")
 # C adds times in 64 bits, so they must have the ranges that the state machine ensures.
 _Time = Annotated[int, msgspec.Meta(ge=0, le=MAX_TIME_MS)]
 _ClockOrigin = Annotated[int, msgspec.Meta(ge=0, le=MAX_TTL_MS)]
@@ -282,7 +281,7 @@ def _with_values(transaction: PreparedTransaction, values: list[Value]) -> Prepa
     return replace(transaction, changes=tuple(new))
 
 
-class DictCopy(Generic[Row]):
+class DictCopy[Row]:
     """A copy of a dict in two lists. A tuple per item would trigger the garbage collector."""
 
     def __init__(self, table: dict[bytes, Row]) -> None:

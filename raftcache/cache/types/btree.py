@@ -28,13 +28,12 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter, itemgetter
 from sys import maxsize
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.cache.types.meter import charge
 from raftcache.native import ENABLED, core
 
 Element = tuple[bytes, bytes]
-_T = TypeVar("_T")
 
 FANOUT = 32
 """Maximum number of elements in a leaf, and of children in a branch."""
@@ -406,13 +405,13 @@ def walk_values(elements: Elements | PythonElements) -> Iterator[bytes]:
     return chain.from_iterable(_chunks(elements, elements.values, 0, len(elements), False))
 
 
-def _chunks(
+def _chunks[T](
     elements: Elements | PythonElements,
-    take: Callable[[int, int], list[_T]],
+    take: Callable[[int, int], list[T]],
     start: int,
     stop: int,
     reverse: bool,
-) -> Iterator[list[_T]]:
+) -> Iterator[list[T]]:
     length = 4  # most walks end early
     while start < stop:
         length = min(length, stop - start)

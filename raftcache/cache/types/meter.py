@@ -20,7 +20,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from io import BytesIO
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.cache.errors import LimitError
 from raftcache.native import ENABLED, core
@@ -30,8 +30,6 @@ STEP_WORK: Final = 256
 UNLIMITED: Final = 2**62
 PAUSE_WORK: Final = 1024 * STEP_WORK
 """Work between two calls of a meter's ``pause`` function, about 1 ms."""
-
-_T = TypeVar("_T")
 
 
 class _Thread(threading.local):
@@ -70,7 +68,7 @@ class PythonMeter:
         self._steps_before, self._bytes_before = self.steps, self.bytes
         self._max_steps, self._max_bytes = steps, size
 
-    def run(self, function: Callable[..., _T], /, *args: Any) -> _T:
+    def run[T](self, function: Callable[..., T], /, *args: Any) -> T:
         """Call ``function``, and charge its work to this meter instead of an enclosing one."""
         outer, _thread.meter = _thread.meter, self
         try:

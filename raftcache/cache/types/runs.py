@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any, TypeVar
+from typing import Any
 
 from raftcache.cache.types.btree import Elements
 from raftcache.cache.types.meter import PAUSE_WORK, STEP_WORK, charge
@@ -18,10 +18,8 @@ from raftcache.cache.types.meter import PAUSE_WORK, STEP_WORK, charge
 RUN_ITEMS = 4096
 """Number of items that a command processes before it lets the event loop run."""
 
-_T = TypeVar("_T")
 
-
-def runs(items: Iterable[_T]) -> Iterator[list[_T]]:
+def runs[T](items: Iterable[T]) -> Iterator[list[T]]:
     """Yield ``items`` in runs, and charge a step per item. Each full run pauses the meter."""
     rest = iter(items)
     while run := [*islice(rest, RUN_ITEMS)]:
@@ -29,7 +27,7 @@ def runs(items: Iterable[_T]) -> Iterator[list[_T]]:
         yield run
 
 
-def paced(items: Collection[_T]) -> Iterable[_T]:
+def paced[T](items: Collection[T]) -> Iterable[T]:
     """Iterate over ``items``, in metered runs if there are many."""
     return items if len(items) <= RUN_ITEMS else chain.from_iterable(runs(items))
 
@@ -42,7 +40,7 @@ def release(items: list[Any]) -> None:
     items.clear()
 
 
-def drained(items: list[_T]) -> Iterable[_T]:
+def drained[T](items: list[T]) -> Iterable[T]:
     """Iterate once over ``items``. A long list is emptied meanwhile (see ``release``)."""
     if len(items) <= RUN_ITEMS:
         return items
@@ -56,9 +54,9 @@ def append_in_runs(elements: Elements, keys: Iterable[bytes], values: Iterable[b
         elements.extend(run, [*islice(values, len(run))])
 
 
-def sort_in_runs(
-    items: Sequence[_T], key: Callable[[_T], Any] | None = None, reverse: bool = False
-) -> list[_T]:
+def sort_in_runs[T](
+    items: Sequence[T], key: Callable[[T], Any] | None = None, reverse: bool = False
+) -> list[T]:
     """Return the same list as ``sorted``, without sorting many items in one call.
 
     This is sorting by regular sampling (Shi and Schaeffer, 1992). The runs are sorted separately,
@@ -69,11 +67,11 @@ def sort_in_runs(
         return sorted(items, key=order, reverse=reverse)
     parts = [sorted(run, key=order) for run in runs(reversed(items) if reverse else items)]
     samples = [item for part in parts for item in part[:: max(2, RUN_ITEMS // 32)]]
-    result: list[_T] = []
+    result: list[T] = []
     starts = [0] * len(parts)
     for sample in sort_in_runs(samples, key)[:: 32 if RUN_ITEMS >= 64 else 2]:
         bound: Any = sample if key is None else key(sample)
-        below, equal = list[_T](), list[_T]()
+        below, equal = list[T](), list[T]()
         for index, part in enumerate(parts):
             middle = bisect_left(part, bound, starts[index], key=order)
             stop = bisect_right(part, bound, middle, key=order)

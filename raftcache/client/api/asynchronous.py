@@ -5,7 +5,7 @@ from __future__ import annotations
 import binascii
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import Any, Concatenate, Self, Unpack, overload
 
 from raftcache.client.api import caching
 from raftcache.client.api.caching import CachedFunction
@@ -21,13 +21,8 @@ from raftcache.client.routing.request import Request, Retry
 from raftcache.client.stats import Stats
 from raftcache.client.transport.drivers import Driver
 
-V = TypeVar("V")
-T = TypeVar("T")
-R = TypeVar("R")
-P = ParamSpec("P")
 
-
-class AsyncNamespace(Operations[V]):
+class AsyncNamespace[V](Operations[V]):
     """A `Namespace` whose operations are awaited."""
 
     @overload
@@ -35,7 +30,7 @@ class AsyncNamespace(Operations[V]):
         self, prefix: Key = "", *, ttl: Duration | None = None, compress: bool | None = None
     ) -> AsyncNamespace[V]: ...
     @overload
-    def namespace(
+    def namespace[T](
         self,
         prefix: Key = "",
         *,
@@ -125,7 +120,7 @@ class AsyncNamespace(Operations[V]):
         keys._narrow(self, "", codec, ttl, compress)
         return await caching.Recaching(keys, refresh, lease).get(key, function)
 
-    def cached(
+    def cached[**P, R](
         self,
         key: str | Callable[..., Key],
         *,
@@ -174,11 +169,11 @@ class AsyncNamespace(Operations[V]):
         return AsyncLock(self, key, ttl, timeout)
 
     @overload
-    def transaction(
+    def transaction[**P, R](
         self, function: Callable[Concatenate[AsyncTransaction[V], P], Awaitable[R]]
     ) -> Callable[P, Coroutine[Any, Any, R]]: ...
     @overload
-    def transaction(
+    def transaction[T, **P, R](
         self, function: Callable[Concatenate[T, AsyncTransaction[V], P], Awaitable[R]]
     ) -> Callable[Concatenate[T, P], Coroutine[Any, Any, R]]: ...
     def transaction(self, function: Callable[..., Any]) -> Callable[..., Any]:

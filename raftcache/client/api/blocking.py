@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import Any, Concatenate, Self, Unpack, overload
 
 from raftcache.client.api.asynchronous import AsyncClient, AsyncNamespace
 from raftcache.client.api.caching import CachedFunction
@@ -31,15 +31,10 @@ from raftcache.client.routing.request import Request, Retry
 from raftcache.client.stats import Stats
 from raftcache.client.transport.drivers import BLOCKING, run
 
-V = TypeVar("V")
-T = TypeVar("T")
-R = TypeVar("R")
-K = TypeVar("K", bound=Key)
-P = ParamSpec("P")
 _READ = Retry.READ
 
 
-class Namespace(Generic[V]):
+class Namespace[V]:
     """The keys with a common prefix, codec and default TTL. `Client.namespace` creates one.
 
     A key is `str` or `bytes`. Without a codec, a value is `bytes`, and a `str` is stored as UTF-8.
@@ -59,7 +54,7 @@ class Namespace(Generic[V]):
         self, prefix: Key = "", *, ttl: Duration | None = None, compress: bool | None = None
     ) -> Namespace[V]: ...
     @overload
-    def namespace(
+    def namespace[T](
         self,
         prefix: Key = "",
         *,
@@ -80,7 +75,7 @@ class Namespace(Generic[V]):
     @overload
     def get(self, key: Key) -> V | None: ...
     @overload
-    def get(self, key: Key, default: T) -> V | T: ...
+    def get[T](self, key: Key, default: T) -> V | T: ...
     def get(self, key: Key, default: Any = None) -> Any:
         keys = self._keys
         try:
@@ -112,7 +107,7 @@ class Namespace(Generic[V]):
     def exists(self, key: Key) -> bool:
         return run(self._keys.exists(key))
 
-    def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+    def get_many[K: Key](self, keys: Iterable[K]) -> dict[K, V]:
         return run(self._keys.get_many(keys))
 
     def keys(self, prefix: Key = "") -> Iterator[str]:
@@ -168,7 +163,7 @@ class Namespace(Generic[V]):
     ) -> V:
         return run(self._keys.update(key, function, default=default, ttl=ttl))
 
-    def set_many(self, values: Mapping[K, V | str], *, ttl: Duration | None = None) -> None:
+    def set_many[K: Key](self, values: Mapping[K, V | str], *, ttl: Duration | None = None) -> None:
         run(self._keys.set_many(values, ttl=ttl))
 
     def delete_many(self, keys: Iterable[Key]) -> int:
@@ -195,7 +190,7 @@ class Namespace(Generic[V]):
             )
         )
 
-    def cached(
+    def cached[**P, R](
         self,
         key: str | Callable[..., Key],
         *,
@@ -213,11 +208,11 @@ class Namespace(Generic[V]):
         return Lock(self._keys, key, ttl, timeout)
 
     @overload
-    def transaction(
+    def transaction[**P, R](
         self, function: Callable[Concatenate[Transaction[V], P], R]
     ) -> Callable[P, R]: ...
     @overload
-    def transaction(
+    def transaction[T, **P, R](
         self, function: Callable[Concatenate[T, Transaction[V], P], R]
     ) -> Callable[Concatenate[T, P], R]: ...
     def transaction(self, function: Callable[..., Any]) -> Callable[..., Any]:

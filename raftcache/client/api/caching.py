@@ -25,9 +25,6 @@ from typing import (
     Any,
     Concatenate,
     Final,
-    Generic,
-    ParamSpec,
-    TypeVar,
     get_origin,
     overload,
 )
@@ -55,9 +52,6 @@ if TYPE_CHECKING:
     from raftcache.client.api.key_format import KeyFormat
     from raftcache.client.routing.tracing import Tracer
 
-P = ParamSpec("P")
-Q = ParamSpec("Q")
-R = TypeVar("R")
 
 DEFAULT_LEASE_MS: Final = 30_000
 MAX_WAITS: Final = 2
@@ -73,7 +67,7 @@ _UNDECODABLE: Final = object()
 _NO_KEY: Final = "the key has no stable text; use a field such as {user.id}"
 
 
-class Uncached(Generic[R]):
+class Uncached[R]:
     """A result of a cached function that is neither stored nor passed to any other caller.
 
     Args:
@@ -304,7 +298,7 @@ class Recaching:
         except (OutOfMemory, TooLarge) as error:
             log_warning("result not stored: key=%r error=%s", name, error)
             await self._abandon(claim, name)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             return  # ``get`` releases the lease without delaying the caller
         claim.token = 0
 
@@ -352,7 +346,7 @@ def _pending_of(response: Response) -> int | None:
     return None if token is None else int(token)
 
 
-class CachedFunction(Generic[P, R]):
+class CachedFunction[**P, R]:
     """A function or method whose results are cached. It is called like the original."""
 
     def __init__(
@@ -403,7 +397,7 @@ class CachedFunction(Generic[P, R]):
     @overload
     def __get__(self, instance: None, owner: Any = None) -> CachedFunction[P, R]: ...
     @overload
-    def __get__(
+    def __get__[**Q](
         self: CachedFunction[Concatenate[Any, Q], R], instance: object, owner: Any = None
     ) -> CachedFunction[Q, R]: ...
     def __get__(self, instance: object, owner: Any = None) -> Any:
@@ -444,7 +438,7 @@ def _check_receiver(method: Callable[..., object], receiver: object) -> None:
         raise TypeError(f"A method of {owner} needs its instance or class as the first argument.")
 
 
-def decorator(
+def decorator[**P, R](
     keys: Operations[Any],
     key: str | Callable[..., Key],
     refresh: Duration | None,

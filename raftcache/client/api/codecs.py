@@ -8,12 +8,9 @@ import operator
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from types import SimpleNamespace
-from typing import Any, Final, Protocol, TypeAlias, TypeVar, get_args, get_origin
+from typing import Any, Final, Protocol, get_args, get_origin
 
 from raftcache.client.errors import Error
-
-V = TypeVar("V")
-V_co = TypeVar("V_co", covariant=True)
 
 COMPRESSED: Final = b"\xffraftcache:zlib\0"
 """Precedes a zlib stream (RFC 1950). No text, counter, pickle or MessagePack value starts so."""
@@ -23,7 +20,7 @@ MAX_DECOMPRESSED_BYTES: Final = 64 * 1024 * 1024
 _JSON: Final = b"\xffraftcache:json\0"
 
 
-class Codec(Protocol[V]):
+class Codec[V](Protocol):
     """An object or module with `dumps` and `loads`, such as `json` or `pickle`.
 
     A `codec` argument (`CodecLike`) also accepts `msgspec.json` and `msgspec.msgpack`. If Pydantic
@@ -37,15 +34,15 @@ class Codec(Protocol[V]):
         """Decode a stored value."""
 
 
-class _TypeAdapter(Protocol[V_co]):
-    def validate_json(self, data: bytes, /) -> V_co: ...
+class _TypeAdapter[V](Protocol):
+    def validate_json(self, data: bytes, /) -> V: ...
 
 
-class _Msgspec(Protocol[V_co]):
-    def decode(self, data: bytes, /) -> V_co: ...
+class _Msgspec[V](Protocol):
+    def decode(self, data: bytes, /) -> V: ...
 
 
-CodecLike: TypeAlias = Codec[V] | _TypeAdapter[V] | _Msgspec[V] | type[V]
+type CodecLike[V] = Codec[V] | _TypeAdapter[V] | _Msgspec[V] | type[V]
 
 
 def to_bytes(data: object, name: str) -> bytes:

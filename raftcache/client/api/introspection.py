@@ -99,7 +99,7 @@ def _matches(a: Any, b: Any, seen: dict[tuple[int, int], object], is_state: bool
     try:
         if not isinstance(a, list | tuple | dict) and (a == b) is True:
             return True
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass  # the object contains an array or itself
     before, after = state_of(a), state_of(b)
     if hasattr(kind, "__setstate__") and type(before[1]) is type(after[1]) is dict:

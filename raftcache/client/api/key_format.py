@@ -167,7 +167,7 @@ class _Field:
         if self._spec:
             try:
                 parsed = self._parse(text := format(value, self._spec))
-            except (ValueError, TypeError, ArithmeticError, re.error):
+            except ValueError, TypeError, ArithmeticError, re.error:
                 return None
             return text if type(parsed) is kind and parsed == value else None
         if self.declared is None or value is None or self._is_repr:

@@ -21,7 +21,7 @@ import os
 import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from raftcache.client.api.operations import (
     IF_ABSENT,
@@ -49,8 +49,6 @@ from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.client.routing.pool import ProcessState
 from raftcache.client.routing.request import Request, Retry
 from raftcache.client.transport.drivers import Caller, Driver, Lifetime, run
-
-T = TypeVar("T")
 
 LOCK_PREFIX: Final = b"lock:"
 """Precedes the namespace in a lock's key. No eviction policy evicts such keys."""
@@ -369,7 +367,7 @@ class _LockBase:
         while True:
             try:
                 return await _renew(dispatcher, self._driver, [hold])
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 if self._now() >= until:
                     raise
             await self._driver.sleep(MAX_RETRY_INTERVAL_S)
@@ -410,7 +408,7 @@ class _LockBase:
                 raise LockLost(f"The lock {self._key!r} expired or was removed while it was held.")
 
 
-class _ExitMethod(Generic[T]):
+class _ExitMethod[T]:
     """A decorator for ``__exit__`` that ties a hold to its ``with`` statement.
 
     The statement looks up ``__exit__`` before it calls ``__enter__``, and has the only reference to

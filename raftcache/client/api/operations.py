@@ -12,12 +12,9 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Final,
-    Generic,
     Literal,
     NamedTuple,
     Self,
-    TypeAlias,
-    TypeVar,
     overload,
 )
 from urllib.parse import quote_from_bytes
@@ -44,12 +41,9 @@ from raftcache.client.transport.drivers import Driver, back_off
 if TYPE_CHECKING:
     from raftcache.client.near.cache import Copy, NearCache
 
-Key: TypeAlias = str | bytes
-Json: TypeAlias = dict[str, Any]
-Consistency: TypeAlias = Literal["linearizable", "stale"]
-V = TypeVar("V")
-T = TypeVar("T")
-K = TypeVar("K", bound=Key)
+type Key = str | bytes
+type Json = dict[str, Any]
+type Consistency = Literal["linearizable", "stale"]
 
 BATCH_OPERATIONS: Final = 1000
 BATCH_BYTES: Final = 2 * 1024 * 1024
@@ -72,7 +66,7 @@ _WITH_KEY: Final = Retry.WITH_KEY
 _is_unreserved: Final = re.compile(rb"[\w:~-][\w:.~-]*").fullmatch
 
 
-class Entry(NamedTuple, Generic[V]):
+class Entry[V](NamedTuple):
     """A value with its metadata.
 
     Attributes:
@@ -116,7 +110,7 @@ def version_of(response: Response) -> int:
     try:
         # A proxy that compresses responses may weaken the ETag or add a suffix.
         return int(response.headers[b"etag"].strip(b'W/"').partition(b"-")[0])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise Error("The response has no valid ETag. Check the URL of the cluster.") from None
 
 
@@ -166,7 +160,7 @@ def error_of(result: Json) -> Error | None:
     return error_for(code, status.replace("_", "-"), message, result)
 
 
-def _split(items: list[T], sizes: Iterable[int]) -> Iterator[list[T]]:
+def _split[T](items: list[T], sizes: Iterable[int]) -> Iterator[list[T]]:
     """Divide ``items`` into batches. A larger item than ``BATCH_BYTES`` forms its own."""
     offsets, start = [0, *accumulate(sizes)], 0
     while start < len(items):
@@ -184,13 +178,13 @@ def _get_many_request(names: list[bytes], holder: str | None) -> Request:
     return request
 
 
-def _key_list(keys: Iterable[K]) -> list[K]:
+def _key_list[K: Key](keys: Iterable[K]) -> list[K]:
     if isinstance(keys, str | bytes):
         raise TypeError("Expected a collection of keys, not a single key.")
     return [*dict.fromkeys(keys)]
 
 
-class Operations(Generic[V]):
+class Operations[V]:
     """The operations on the keys with a prefix. Other modules of the package build on it."""
 
     def __init__(self, dispatcher: Dispatcher, driver: Driver) -> None:
@@ -309,7 +303,7 @@ class Operations(Generic[V]):
         request.wait, request.timeout = wait, timeout
         return await self._send(request)
 
-    async def _resumable(self, steps: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _resumable[T](self, steps: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Execute ``steps``, and make ``OutcomeUnknown.retry`` execute them again.
 
         ``steps`` must send the same ``Request`` objects each time, which keep their idempotency
@@ -348,7 +342,7 @@ class Operations(Generic[V]):
         interval_s = max(CONFLICT_INTERVAL_FACTOR * commit_s, MIN_CONFLICT_INTERVAL_S)
         await back_off(self._driver, attempts, min(interval_s, MAX_CONFLICT_INTERVAL_S))
 
-    def _write(self, request: Request, parse: Callable[[Response], T]) -> Coroutine[Any, Any, T]:
+    def _write[T](self, request: Request, parse: Callable[[Response], T]) -> Coroutine[Any, Any, T]:
         async def steps() -> T:
             return parse(await self._send(request))
 
@@ -382,7 +376,7 @@ class Operations(Generic[V]):
     @overload
     async def get(self, key: Key) -> V | None: ...
     @overload
-    async def get(self, key: Key, default: T) -> V | T: ...
+    async def get[T](self, key: Key, default: T) -> V | T: ...
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the decoded value of a key, or `default` if the key does not exist.
 
@@ -451,7 +445,7 @@ class Operations(Generic[V]):
         self._counters.count_reads(1, exists)
         return exists
 
-    async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+    async def get_many[K: Key](self, keys: Iterable[K]) -> dict[K, V]:
         """Read several keys from the near cache, or with `POST /v1/batch/get`.
 
         Sends one request for every 1,000 keys, 2 MB of keys or `max_response_bytes` of values.
@@ -702,7 +696,9 @@ class Operations(Generic[V]):
 
         return await self._resumable(steps)
 
-    async def set_many(self, values: Mapping[K, V | str], *, ttl: Duration | None = None) -> None:
+    async def set_many[K: Key](
+        self, values: Mapping[K, V | str], *, ttl: Duration | None = None
+    ) -> None:
         """Store several values. Each write is applied at most once, but the call is not atomic.
 
         Sends `POST /v1/batch` for every 1,000 keys or about 2 MB.

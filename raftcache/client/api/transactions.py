@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, overload
 
 from raftcache.client.api.locks import AsyncLock, Lock
 from raftcache.client.api.operations import (
@@ -26,11 +26,8 @@ from raftcache.client.options import Duration, integer
 from raftcache.client.routing.request import Request, Retry
 from raftcache.client.transport.drivers import propagate_interruption, run
 
-V = TypeVar("V")
-T = TypeVar("T")
 
-
-class _TransactionBase(Generic[V]):
+class _TransactionBase[V]:
     """The implementation of ``Transaction`` and ``AsyncTransaction``."""
 
     def __init__(self, keys: Operations[V]) -> None:
@@ -157,13 +154,13 @@ class _TransactionBase(Generic[V]):
         return error
 
 
-class Transaction(_TransactionBase[V]):
+class Transaction[V](_TransactionBase[V]):
     """The first argument of a transaction function. Keys are relative to the namespace."""
 
     @overload
     def get(self, key: Key) -> V | None: ...
     @overload
-    def get(self, key: Key, default: T) -> V | T: ...
+    def get[T](self, key: Key, default: T) -> V | T: ...
     def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of a key, including the transaction's own writes, or `default`.
 
@@ -175,13 +172,13 @@ class Transaction(_TransactionBase[V]):
         return run(self._get(key, default))
 
 
-class AsyncTransaction(_TransactionBase[V]):
+class AsyncTransaction[V](_TransactionBase[V]):
     """A `Transaction` whose `get` is awaited. The other methods only buffer writes."""
 
     @overload
     async def get(self, key: Key) -> V | None: ...
     @overload
-    async def get(self, key: Key, default: T) -> V | T: ...
+    async def get[T](self, key: Key, default: T) -> V | T: ...
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of a key, or `default`. See `Transaction.get`."""
         return await self._get(key, default)
@@ -194,7 +191,7 @@ def position_of_transaction(function: Callable[..., Any]) -> int:
     return int(next(iter(inspect.signature(function).parameters), "") in ("self", "cls"))
 
 
-async def transact(
+async def transact[V](
     keys: Operations[V], kind: type[_TransactionBase[V]], function: Callable[[Any], Any]
 ) -> Any:
     """Call ``function`` with a new transaction after each conflict, and return the last result."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import binascii
 from collections import deque
-from typing import Any, Final, NamedTuple, Self, TypeAlias
+from typing import Any, Final, NamedTuple, Self
 
 from raftcache.client.api.codecs import to_bytes
 from raftcache.client.api.operations import Key, Operations, quote
@@ -56,7 +56,7 @@ class Resync(NamedTuple):
     reason: str = "start"
 
 
-WatchEvent: TypeAlias = Changed | Removed | Resync
+type WatchEvent = Changed | Removed | Resync
 
 
 class _WatchBase:

@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from raftcache.client.transport.budget import Budget
 from raftcache.client.transport.connection import AttemptError, Node, Response
 from raftcache.client.transport.drivers import Driver
 from raftcache.client.transport.subtasks import Subtask, wait_for_any
 
-Read: TypeAlias = Callable[[Driver, Node], Coroutine[Any, Any, Response]]
+type Read = Callable[[Driver, Node], Coroutine[Any, Any, Response]]
 LATE_S: Final = 0.05
 """Latency that starts a comparison. Smaller differences between nodes are noise."""
 COMPARISON_S: Final = 2.0

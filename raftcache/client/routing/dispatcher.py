@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
 from sys import modules
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.client.errors import Error, OutcomeUnknown, Unavailable, log_warning
 from raftcache.client.options import DEFAULT_TIMEOUT_S, Options
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from raftcache.client.near.listener import NearListener
     from raftcache.client.routing.tracing import Tracer
 
-T = TypeVar("T")
 TRACING_API: Final = "opentelemetry.trace"
 OPTIONAL_TIMEOUT_S: Final = 2.0
 """Permits one hedged attempt. It grows in proportion to a ``timeout`` above the default."""
@@ -82,7 +81,7 @@ class Dispatcher(Pool):
         """Return the ``Request.trace_context`` for background work on behalf of the caller."""
         return tracer.current_context() if (tracer := self.tracer()) else None
 
-    async def traced(self, name: str, steps: Callable[[], Awaitable[T]]) -> T:
+    async def traced[T](self, name: str, steps: Callable[[], Awaitable[T]]) -> T:
         """See ``Tracer.call``."""
         return await (tracer.call(name, steps) if (tracer := self.tracer()) else steps())
 
@@ -175,7 +174,7 @@ class Dispatcher(Pool):
         started_at = request.sent_on.used_at if request.sent_on else started_at
         try:
             return await self.send(driver, request)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             if request.timeout < self.timeout and self.monotonic() > started_at + timeout * 0.7:
                 if process.follow_up_until < self.monotonic():
                     log_warning("cache bypassed: no response within %.1f s", request.timeout)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from os import getpid
 from sys import modules
-from typing import Final, TypeAlias
+from typing import Final
 
 from raftcache.client.routing.comparison import LATE_S
 from raftcache.client.routing.dispatcher import TRACING_API, Dispatcher
@@ -23,7 +23,7 @@ from raftcache.client.routing.request import Request
 from raftcache.client.transport.connection import Connection
 from raftcache.client.transport.drivers import Driver, block_until_ready, propagate_interruption
 
-Result: TypeAlias = tuple[bytes | None, bytes] | None
+type Result = tuple[bytes | None, bytes] | None
 """The decimal version (None for a miss) and the body, or None to defer to ``Dispatcher.send``."""
 MAX_REQUEST_BYTES: Final = 8192
 """Maximum size of a value on the fast path. An idle socket accepts such a request without blocking.

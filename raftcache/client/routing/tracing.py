@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from opentelemetry import context, trace
 
@@ -17,7 +17,6 @@ from raftcache.client.errors import Conflict
 from raftcache.client.routing.request import Request
 from raftcache.client.transport.connection import Node, Response
 
-T = TypeVar("T")
 _OPERATIONS: Final = {b"GET": "get", b"PUT": "set", b"DELETE": "delete"}
 
 
@@ -33,7 +32,7 @@ class Tracer:
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
 
-    async def call(
+    async def call[T](
         self, name: str, steps: Callable[[], Awaitable[T]], outcome: Callable[[], Any] = dict
     ) -> T:
         """Execute ``steps`` in a span, which then receives the attributes ``outcome()``."""

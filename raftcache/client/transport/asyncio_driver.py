@@ -12,11 +12,10 @@ from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftcache.client.transport.drivers import BLOCKING, Caller, Event, System, block_until_ready
 
-T = TypeVar("T")
 RECHECK_INTERVAL_S: Final = 0.5
 """Longest wait that an interruption can leave without a wakeup."""
 MAX_WAITING_THREADS: Final = 1024
@@ -144,7 +143,7 @@ class AsyncioDriver(System):
         result = function(*args, **kwargs)
         return await result if inspect.isawaitable(result) else result
 
-    async def shield(
+    async def shield[T](
         self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[Any, Any, None]]
     ) -> T:
         task = asyncio.create_task(coroutine, name="raftcache")

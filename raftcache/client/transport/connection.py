@@ -160,7 +160,7 @@ class Response:
             if kind.startswith(_PROBLEM_PREFIX):
                 problem = kind.removeprefix(_PROBLEM_PREFIX)
                 return error_for(self.status, problem, detail, document)
-        except (Error, LookupError, TypeError, AttributeError):
+        except Error, LookupError, TypeError, AttributeError:
             pass
         # A proxy may return any 5xx status after it has forwarded the request.
         status = 502 if self.status >= 500 else self.status
@@ -337,7 +337,7 @@ class Connection:
             raise ConnectionError("the connection was closed")
         try:
             self._parser.feed_data(data)
-        except (HttpParserError, HttpParserUpgrade):
+        except HttpParserError, HttpParserUpgrade:
             raise ConnectionError("the response is not valid HTTP") from None
         return True
 

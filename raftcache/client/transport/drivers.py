@@ -19,17 +19,16 @@ import time
 import weakref
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from raftcache.client.transport.threads import start_thread, unpatched
 from raftcache.common.lease_clock import LEASE_CLOCK, clock_gettime
 
-T = TypeVar("T")
 Lifetime = Callable[[], object]
 """Like a weak reference, returns a false value once what it stands for has ended."""
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Execute a coroutine that uses the blocking driver, and return its result."""
     try:
         coroutine.send(None)
@@ -88,7 +87,7 @@ class Driver(Protocol):
     async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function of the application. Under asyncio, it may be a coroutine function."""
 
-    async def shield(
+    async def shield[T](
         self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[Any, Any, None]]
     ) -> T:
         """Await ``coroutine``. On cancellation, it continues, and ``undo`` receives its result."""
@@ -206,7 +205,7 @@ class BlockingDriver(System):
             raise TypeError(f"{function!r} is a coroutine function. Use AsyncClient or Client.aio.")
         return result
 
-    async def shield(
+    async def shield[T](
         self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[Any, Any, None]]
     ) -> T:
         return await coroutine  # a thread cannot be canceled

@@ -57,7 +57,7 @@ async def wait_for_any(driver: Driver, subtasks: Iterable[Subtask], timeout: flo
 
 
 @types.coroutine
-def _suspend(socket: tuple[int, bool] | None) -> Generator[Any, None, None]:
+def _suspend(socket: tuple[int, bool] | None) -> Generator[Any]:
     yield socket
 
 

@@ -107,7 +107,7 @@ class Replica:
         self.applying = False
         """Whether a large log entry is partly applied. The state must not be read in the meantime.
         """
-        self._steps: Generator[None, None, None] | None = None
+        self._steps: Generator[None] | None = None
         self._steps_since = 0.0
         """Monotonic time at which this replica began to apply the current large log entry."""
         self._steps_s = 0.0

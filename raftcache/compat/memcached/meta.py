@@ -10,7 +10,7 @@ import base64
 import binascii
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from raftcache.cache.engine.reply_limit import MAX_ENTRY_REPLY_BYTES
 from raftcache.cache.ops import (
@@ -59,7 +59,6 @@ from raftcache.compat.memcached.parser import TOO_LARGE, MemcachedCommand
 from raftcache.compat.memcached.text import MemcachedCommandSpec
 from raftcache.server.recaching import MAX_FLAGS, flags_of, is_stale
 
-_Parsed = TypeVar("_Parsed")
 MAX_OPAQUE_BYTES: Final = 31
 FLAG_LETTERS: Final = b"bkOqvtscfuhlNTRFCMJDIE"
 _UNSUPPORTED: Final = {b"mg": b"hlIE", b"ms": b"NE", b"md": b"E", b"ma": b"IE"}
@@ -100,7 +99,7 @@ class MetaRequest:
     def __contains__(self, letter: bytes) -> bool:
         return letter in self._flags
 
-    def get(self, letter: bytes, parse: Callable[..., _Parsed]) -> _Parsed | None:
+    def get[Parsed](self, letter: bytes, parse: Callable[..., Parsed]) -> Parsed | None:
         """Return the argument of a flag, parsed with ``parse``, or None if the flag is absent."""
         arg = self._flags.get(letter)
         return None if arg is None else parse(arg, self._bad_token)

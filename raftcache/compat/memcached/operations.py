@@ -225,7 +225,7 @@ def store(
     return NOT_FOUND if mode in (b"S", b"R") else NOT_STORED, result
 
 
-def discard(name: bytes) -> Generator[Operations, Sequence[Result], None]:
+def discard(name: bytes) -> Generator[Operations, Sequence[Result]]:
     """Delete a key whose new value was too large, as memcached does, to hide the old one."""
     (result,) = yield (Delete(name),)
     checked(result)

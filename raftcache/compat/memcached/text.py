@@ -120,9 +120,7 @@ def _flush_all(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
     return (b"OK\r\n",)
 
 
-def flush(
-    backend: MemcachedBackend, expiration: Expiry
-) -> Generator[Operations, Sequence[Result], None]:
+def flush(backend: MemcachedBackend, expiration: Expiry) -> Generator[Operations, Sequence[Result]]:
     """Delete all keys, now or from a timer on this node."""
     yield EXCLUSIVE
     delay_s = (

@@ -283,7 +283,7 @@ class SnapshotTransfer:
         finally:
             self.storing -= 1
 
-    def _counted(self, chunks: Iterator[bytes]) -> Generator[bytes, None, None]:
+    def _counted(self, chunks: Iterator[bytes]) -> Generator[bytes]:
         for chunk in chunks:
             self.progress_bytes += len(chunk)
             yield chunk
@@ -394,7 +394,7 @@ class SnapshotTransfer:
         ):
             group.fail_stop.discard_state()
 
-    async def _arriving(self, incoming: _Incoming) -> AsyncGenerator[bytes, None]:
+    async def _arriving(self, incoming: _Incoming) -> AsyncGenerator[bytes]:
         """Yield and acknowledge unwritten chunks. Raises ``EOFError`` after an abort."""
         while incoming.chunks or not incoming.installing:
             if self._incoming is not incoming:
@@ -472,7 +472,7 @@ class SnapshotTransfer:
         self,
         incoming: _Incoming,
         header: SnapshotHeader,
-        chunks: AsyncGenerator[bytes, None],
+        chunks: AsyncGenerator[bytes],
         *,
         stored: bool,
     ) -> None:

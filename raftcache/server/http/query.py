@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import re
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta
@@ -76,10 +76,7 @@ class TimeoutQuery(Query, frozen=True):
     ] = None
 
 
-QueryT = TypeVar("QueryT", bound=Query)
-
-
-def parse_query(raw: str, kind: type[QueryT]) -> QueryT:
+def parse_query[QueryT: Query](raw: str, kind: type[QueryT]) -> QueryT:
     """Parse a raw query string into ``kind``.
 
     In a value, ``+`` stands for a space (URL Standard, section 5.1). Bytes that are not valid UTF-8

@@ -144,7 +144,7 @@ class AcceptQueue:
                 break
             try:
                 sock, address = self._socket.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 break
             except OSError as error:  # no descriptor or memory
                 _log.warning("cannot accept connections", error=str(error))

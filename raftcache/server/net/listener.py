@@ -9,7 +9,7 @@ import os
 import socket
 import stat
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from raftcache.config.memory import UNSENT_BYTES, receive_buffer_bytes
@@ -20,7 +20,6 @@ from raftcache.server.net.connection import ClientConnection
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.tls import TlsManager
 
-C = TypeVar("C", bound=ClientConnection)
 SWEEP_INTERVAL_S: Final = 5.0
 """Maximum interval between checks for idle connections."""
 DRAIN_INTERVAL_S: Final = 0.02
@@ -29,7 +28,7 @@ DRAIN_LINGER_S: Final = 0.25
 KEEPALIVE_PROBES: Final = 3
 
 
-class Server(Generic[C]):
+class Server[C: ClientConnection]:
     """The listeners and connections of one protocol."""
 
     def __init__(self, context: ServerContext, traffic: Traffic) -> None:

@@ -140,7 +140,7 @@ class FailoverClient:
             members = [
                 http_client.member_url(member, cluster_response.url) for member in status["members"]
             ]
-        except (ValueError, LookupError, TypeError, AttributeError):
+        except ValueError, LookupError, TypeError, AttributeError:
             raise BackupError(f"{cluster_response.url} is not a raftcache node") from None
         if not cluster_id:
             return str(status.get("not_ready_reason") or "the node has not joined a cluster yet")

@@ -61,7 +61,7 @@ def _translate_errors(location: str) -> Iterator[None]:
     """Convert storage errors, whose types depend on the URL scheme, to ``BackupError``."""
     try:
         yield
-    except (BackupError, UsageError):
+    except BackupError, UsageError:
         raise
     except ImportError as error:
         raise BackupError(f"{display_name(location)}: {error}; {_INSTALL_HINT}") from None

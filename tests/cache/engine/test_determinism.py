@@ -117,7 +117,7 @@ def test_undecodable_entry_is_rejected_without_effect(payload: bytes) -> None:
 def decodes(payload: bytes) -> bool:
     try:
         msgspec.msgpack.decode(payload, type=LogCommand)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return False
     return True
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -21,16 +21,14 @@ from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 from raftcache.cluster.txn import coordinator as transactions
 from tests.support.cluster.stage import Stage
 
-T = TypeVar("T")
 
-
-def start(stage: Stage, via: str, work: Coroutine[Any, Any, T]) -> list[asyncio.Task[T]]:
+def start[T](stage: Stage, via: str, work: Coroutine[Any, Any, T]) -> list[asyncio.Task[T]]:
     process, tasks = stage.node(via).process, list[asyncio.Task[T]]()
     process.call_soon(lambda: tasks.append(process.loop.create_task(work)))
     return tasks
 
 
-def run(stage: Stage, via: str, work: Coroutine[Any, Any, T]) -> T:
+def run[T](stage: Stage, via: str, work: Coroutine[Any, Any, T]) -> T:
     tasks = start(stage, via, work)
     stage.until(lambda: bool(tasks) and tasks[0].done(), 10.0)
     return tasks[0].result()

@@ -73,7 +73,7 @@ class Store(ProcessSystem):
         client = StoreClient(self.network.client(node, "http"))
         try:
             await client.invoke("get", "", (), 0.5)
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             return False
         finally:
             await client.close()

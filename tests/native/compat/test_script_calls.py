@@ -87,10 +87,7 @@ def test_script_commands_leak_no_references() -> None:
         del overlay
         gc.collect()
         # The type cache retains the attribute names that C creates.
-        if sys.version_info >= (3, 13):
-            sys._clear_internal_caches()
-        else:
-            sys._clear_type_cache()
+        sys._clear_internal_caches()
         return sys.getallocatedblocks()
 
     counts = [blocks_after_scripts() for _ in range(4)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from jepsen_like.simulation.env.scheduler import Scheduler
@@ -18,7 +18,6 @@ from raftcache.config import Member
 from raftcache.raft.member_list import BootstrapConfig, MemberList, NodeProfile
 from tests.support.cluster.busy import Load, busy_settings
 
-T = TypeVar("T")
 TIMEOUT_S = 5.0
 
 
@@ -130,7 +129,7 @@ class Stage:
     def node(self, name: str = "n1") -> SimNode:
         return self.cluster.nodes[name]
 
-    def result(self, future: asyncio.Future[T], limit_s: float = 2 * TIMEOUT_S) -> T:
+    def result[T](self, future: asyncio.Future[T], limit_s: float = 2 * TIMEOUT_S) -> T:
         """Wait for ``future`` and return its result."""
         self.until(future.done, limit_s)
         return future.result()

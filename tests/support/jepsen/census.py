@@ -193,5 +193,5 @@ def _layout(kind: type) -> _Layout | None:
 def _source(module: str) -> str:
     try:
         return inspect.getsource(sys.modules[module])
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return ""  # implemented in C

@@ -105,7 +105,7 @@ class TlsCluster:
         return cert, key
 
     def context(self, files: tuple[Path, Path] | None = None, *, with_cert: bool = True) -> Any:
-        """Return a client context with strict verification, the default since Python 3.13.
+        """Return a client context with strict verification.
 
         It presents ``files``, or a valid client certificate, unless ``with_cert`` is false.
         """

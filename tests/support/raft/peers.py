@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -28,7 +28,6 @@ PORT = 7000
 SECRET = b"a secret of the cluster"
 WITH_SECRET = Credentials((SECRET,))
 LIMIT = 200_000
-_Protocol = TypeVar("_Protocol", bound=asyncio.Protocol)
 
 
 class Events:
@@ -170,7 +169,9 @@ class Net:
         runtime = self.runtime(host)
         return self.dial("b", runtime, FakePeer(runtime, self.tls(runtime, credentials, owner)))
 
-    def dial(self, target: str, runtime: SimRuntime, protocol: _Protocol) -> _Protocol:
+    def dial[Protocol: asyncio.Protocol](
+        self, target: str, runtime: SimRuntime, protocol: Protocol
+    ) -> Protocol:
 
         async def connect() -> None:
             await runtime.connect(target, PORT, lambda: protocol)

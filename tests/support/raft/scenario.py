@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -21,15 +21,13 @@ from raftcache.raft.options import RaftOptions
 from raftcache.raft.repair.restart_check import RestartCheck
 from tests.support.raft.harness import Proposal, RaftCluster
 
-Test = TypeVar("Test", bound=Callable[..., Any])
-
 SMALL_MESSAGES = RaftOptions(max_append_bytes=30)
 
 without_restart_check = patch.object(RestartCheck, "begin", lambda self: None)
 """Decorator for a test of a rule that must also hold after ``restart_wait`` has expired."""
 
 
-def scenario(*guards: str) -> Callable[[Test], Test]:
+def scenario[Test: Callable[..., Any]](*guards: str) -> Callable[[Test], Test]:
     """Run the test with and without ``guards``, passing the mode as ``guarded``."""
 
     def mark(test: Test) -> Test:
@@ -39,7 +37,7 @@ def scenario(*guards: str) -> Callable[[Test], Test]:
     return mark
 
 
-def avoided_defect(name: str) -> Callable[[Test], Test]:
+def avoided_defect[Test: Callable[..., Any]](name: str) -> Callable[[Test], Test]:
     """Mark a test as evidence for the ``AVOIDED_DEFECTS`` entry ``name``."""
     return pytest.mark.avoided_defect(name)
 

@@ -357,7 +357,7 @@ class EntryGenerator:
         args = tuple(rng.choice(BYTES) for _ in range(count))
         try:
             return operation_for(spec, args, resp3=rng.random() < 0.5, seed=rng.getrandbits(32))
-        except (RedisError, LookupError):
+        except RedisError, LookupError:
             return kind(spec.name, args[0], args)
 
     def _field(self, field: Any) -> Any:

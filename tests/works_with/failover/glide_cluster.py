@@ -22,7 +22,7 @@ async def main() -> None:
             try:
                 await cache.set(user, "here")
                 assert await cache.get(user) == b"here"
-            except (ConnectionError, TimeoutError):
+            except ConnectionError, TimeoutError:
                 await asyncio.sleep(0.1)  # GLIDE reconnects but leaves retries to the caller
         assert await cache.get(user) == b"here"
 

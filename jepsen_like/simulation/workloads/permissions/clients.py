@@ -173,7 +173,7 @@ class PermissionWorkload(SelfCheckingClient):
         client = self._host.resp(node or self._random.choice(self._host.nodes))
         try:
             return Error not in map(type, await client.send(commands, TIMEOUT_S + 1.0))
-        except (Rejected, OutcomeUnknown):
+        except Rejected, OutcomeUnknown:
             return False
         finally:
             await client.close()

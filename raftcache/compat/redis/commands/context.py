@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.errors import RedisError
@@ -17,8 +17,6 @@ ELEMENT_STEPS: Final = 5
 TEMPORARY_BYTES: Final = 32
 """Overhead per element of an intermediate result, counted toward ``max_work_bytes``."""
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
-
-_Collection = TypeVar("_Collection", bound=Collection)
 
 
 class SplitMix64:
@@ -91,7 +89,7 @@ class Args(list[bytes]):
         self.events += ((event, name),)
 
 
-def require_type(value: Value | None, kind: type[_Collection]) -> _Collection:
+def require_type[C: Collection](value: Value | None, kind: type[C]) -> C:
     """Return ``value``, or an empty collection for None. Another type is a ``RedisError``."""
     if value is None:
         return kind()
@@ -139,11 +137,11 @@ class Keys:
             raise RedisError(message)
         return value or b""
 
-    def read(self, name: bytes, kind: type[_Collection]) -> _Collection:
+    def read[C: Collection](self, name: bytes, kind: type[C]) -> C:
         """Return a key's collection for reading, or an empty one if the key is missing."""
         return require_type(self.get(name), kind)
 
-    def change(self, name: bytes, kind: type[_Collection]) -> _Collection:
+    def change[C: Collection](self, name: bytes, kind: type[C]) -> C:
         """Return a writable copy of a key's collection. The copy is stored if it is modified."""
         if name not in self._copies:
             self._copies[name] = self.read(name, kind).copy()

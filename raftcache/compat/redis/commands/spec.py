@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.errors import LimitError, RedisError
@@ -80,8 +80,6 @@ _CATEGORY_OF_GROUP: Final = {
 
 FindKeys = Callable[[Sequence[bytes]], Sequence[bytes]]
 """Extracts the keys from the arguments after the name, or raises ``RedisError``."""
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 def _no_handler(*_: object) -> Any:
@@ -200,7 +198,7 @@ class CommandSpec:
         elif kind is not None and kind is not Keys:
             self.keys_at = ONE_KEY
 
-    def __call__(self, handler: _Function) -> _Function:
+    def __call__[Function: Callable[..., Any]](self, handler: Function) -> Function:
         """Register the command with ``handler``, and return ``handler``."""
         spec = replace(self, handler=handler)
         if COMMANDS_BY_NAME.setdefault(spec.name, spec) is not spec:

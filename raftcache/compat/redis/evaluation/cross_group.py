@@ -342,7 +342,7 @@ class _Evaluation:
                     overlay.effects()  # frees its memory gradually
                     return self._owner.overlay(reader, self.claim), [result]
                 results.append(result)
-            except (ReadFailedError, TrialExpiredError):
+            except ReadFailedError, TrialExpiredError:
                 if not results:
                     raise
                 self._ops = self._ops[: len(results)]  # the failed operation has used keys

@@ -653,7 +653,7 @@ class CommandEvaluator(Evaluator):
                         results[index] = _evaluate_packed(evaluate, op, self._runtime.tick)
                     else:
                         results[index] = evaluate(op)
-                except (KeyLockedError, CrossGroupError):
+                except KeyLockedError, CrossGroupError:
                     raise
                 except Exception as error:  # a bug; the overlay has rolled the operation back
                     self._runtime.call_soon(reraise, error)
@@ -733,7 +733,7 @@ class CommandEvaluator(Evaluator):
         now_ms = overlay.cache.time_ms
         try:
             return evaluate_prepare(overlay, op)
-        except (CrossGroupError, TrialExpiredError):
+        except CrossGroupError, TrialExpiredError:
             result = _CROSS_GROUP
         except KeyLockedError:
             result = Vote.no(now_ms)

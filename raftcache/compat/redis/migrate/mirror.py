@@ -13,7 +13,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from hiredis import ReplyError
 
@@ -61,7 +61,6 @@ FINAL_ROUND_PAUSE_S: Final = 0.3
 """Together, the final rounds must outlast the maximum delay of an invalidation message."""
 MAX_SKEW_MS: Final = 1000
 
-T = TypeVar("T")
 Key = tuple[int, bytes]
 """A (database number, key name) pair, or (``LIBRARIES``, name) for a function library."""
 LIBRARIES: Final = -1
@@ -605,7 +604,7 @@ async def _in_chunks(names: list[bytes]) -> AsyncIterator[list[bytes]]:
         yield names[start : start + SCAN_COUNT]
 
 
-async def _prefetch(items: AsyncIterator[T]) -> AsyncIterator[T]:
+async def _prefetch[T](items: AsyncIterator[T]) -> AsyncIterator[T]:
     """Yield from ``items``, fetching the next item while the current one is processed."""
 
     async def fetch() -> list[T]:

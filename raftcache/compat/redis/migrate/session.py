@@ -103,7 +103,7 @@ class RedisUrl(NamedTuple):
                     for x in (parts.username, parts.password)
                 )
                 return cls(address, tls, user, password, int(database) if database else None)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             pass
         raise typer.BadParameter(
             "invalid URL: expected redis://HOST:6379, rediss://HOST:6379/0 or unix:///PATH,"
@@ -133,7 +133,7 @@ def run(migration: MigrationOptions) -> int:
             return asyncio.run(
                 _run_session(migration, *endpoints, display=display, once=migration.once or is_file)
             )
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         display.log("Interrupted. The target was not verified and may be missing keys.")
         return EXIT_INTERRUPTED
     except MigrationAbortedError as error:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from hiredis import ReplyError
 
@@ -25,8 +25,7 @@ EXPIRY_TOLERANCE_MS: Final = 2000
 """Tolerance for comparing expiration times that a server derives from the remaining TTL."""
 MISSING: Final = "is missing on the target"
 
-T = TypeVar("T")
-ValueReader = Generator[Sequence[Command], list[Any], T]
+type ValueReader[T] = Generator[Sequence[Command], list[Any], T]
 EntryId = tuple[int, int]
 
 
@@ -112,7 +111,7 @@ async def fingerprints(
     return await _run_readers(server, database, keys, [*map(fingerprint, keys)])
 
 
-async def _run_readers(
+async def _run_readers[T](
     server: RedisServer, database: int, keys: Sequence[bytes], readers: Sequence[ValueReader[T]]
 ) -> list[T]:
     """Run one reader per key. The next commands of all readers share a pipeline."""

@@ -42,7 +42,7 @@ def uses_only_declared_keys(code: bytes) -> bool:
     tokens = [x[0] for x in _TOKEN.finditer(code) if not x[0].startswith((b"--", b"#!"))]
     try:
         return len(tokens) <= MAX_CHECKED_TOKENS and _Code(tokens).passes()
-    except (LookupError, ValueError):  # the source is not valid Lua
+    except LookupError, ValueError:  # the source is not valid Lua
         return False
 
 

@@ -321,7 +321,7 @@ class Interpreter:
                     raise MemoryError
                 if self._abort is None:
                     return self._to_resp(result, name)
-            except (MemoryError, lua51.LuaError, _CallbackError):
+            except MemoryError, lua51.LuaError, _CallbackError:
                 # The sandbox catches the script's errors, so Lua has run out of memory or stack.
                 self._abort = self._abort or self._memory_error()
             self._needs_reset = True
@@ -464,7 +464,7 @@ class Interpreter:
                     self._reserved = 0
                     self.spend(_CALLBACK_STEPS)
                     return function(*args)
-            except (TypeError, ValueError, OverflowError, RecursionError):
+            except TypeError, ValueError, OverflowError, RecursionError:
                 self._record(libraries.located_error("bad argument"))
             except BaseException as error:
                 self._record(error)
@@ -733,7 +733,7 @@ def _deny_attribute(*names: object) -> NoReturn:
     raise _FAILURE.with_traceback(None)
 
 
-def _finished_generator() -> Generator[None, None, None]:
+def _finished_generator() -> Generator[None]:
     """Return a generator whose ``throw`` raises an exception without adding a frame to it."""
     generator = (None for _ in range(0))
     generator.close()

@@ -439,7 +439,7 @@ def _pack_shortest(number: float, formats: dict[int, str]) -> bytes:
     for first, code in formats.items():
         try:
             packed = struct.pack(">B" + code, first, number)
-        except (struct.error, OverflowError):
+        except struct.error, OverflowError:
             continue
         if struct.unpack(">B" + code, packed)[1] == number:
             break
@@ -467,7 +467,7 @@ def _unpack(context: Context, data: bytes, limit: int, offset: int) -> tuple[Any
             )
         try:
             value, pos = _unpack_value(context, data, pos, 0)
-        except (IndexError, struct.error):
+        except IndexError, struct.error:
             raise located_error("Missing bytes in input.") from None
         values.append(value)
     _check_results(context, values)

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Annotated, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Annotated, Final, NamedTuple, Protocol
 
 import msgspec
 import structlog
@@ -61,7 +61,6 @@ _MESSAGE_OVERHEAD_BYTES: Final = 1024 * 1024
 """Extra bytes allowed in a message from a worker, beyond the values that it carries."""
 _LOG_LEVELS: Final = ("debug", "info", "info", "warning")
 
-_T = TypeVar("_T")
 _log = structlog.get_logger("raftcache.scripts")
 _encode = msgspec.msgpack.Encoder().encode
 _Arguments = Annotated[list[bytes], msgspec.Meta(max_length=lua.MAX_COMMAND_ARGUMENTS)]
@@ -329,12 +328,12 @@ def _log_message(level: int, text: bytes) -> None:
     getattr(_log, _LOG_LEVELS[level])("script log message", text=text.decode(errors="replace"))
 
 
-class _Inbox(Generic[_T]):
+class _Inbox[T]:
     """A fiber's queue of unread messages. While none arrive, ``poll`` may abort the wait."""
 
     def __init__(self, runtime: Runtime, poll: Callable[[], object]) -> None:
         self._runtime, self._poll = runtime, poll
-        self._messages: deque[_T | WorkerError] = deque()
+        self._messages: deque[T | WorkerError] = deque()
         self._waiters: list[Callable[[None], None]] = []
         self._silent = True
         self._timer = runtime.call_later(_SILENCE_S, self._on_timer)
@@ -343,7 +342,7 @@ class _Inbox(Generic[_T]):
         self._timer.cancel()
         del self._timer  # avoid a reference cycle
 
-    def put(self, message: _T | WorkerError) -> None:
+    def put(self, message: T | WorkerError) -> None:
         """Add a message, and resume the fiber if it is waiting."""
         self._messages.append(message)
         self._silent = False
@@ -356,7 +355,7 @@ class _Inbox(Generic[_T]):
         if silent and self._waiters:
             self._waiters.pop()(None)
 
-    def take(self) -> _T:
+    def take(self) -> T:
         """Wait for the next message in the current fiber, or raise ``WorkerError``."""
         while not self._messages:
             wait(self._waiters.append)

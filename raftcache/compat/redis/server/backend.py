@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.keyspace.ring import Arc
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from raftcache.compat.redis.server.session import Session
 
 CROSS_SLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
-
-_Shared = TypeVar("_Shared")
 
 
 class Backend:
@@ -109,12 +107,12 @@ class Backend:
             f"ERR '{command}' requires release {RELEASES[cluster_version]} on all nodes: {reason}"
         )
 
-    def shared(self, kind: Callable[[Backend], _Shared]) -> _Shared:
+    def shared[Shared](self, kind: Callable[[Backend], Shared]) -> Shared:
         """Return the node's singleton of class ``kind``, creating it on first use."""
         found = self._shared.get(kind)
         if found is None:
             found = self._shared[kind] = kind(self)
-        return cast(_Shared, found)
+        return cast(Shared, found)
 
     def next_client_id(self) -> int:
         self._last_client_id += 1

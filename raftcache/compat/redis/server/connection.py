@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 from msgspec.structs import replace
@@ -112,7 +112,6 @@ _HTTP_MARKERS: Final = (b"POST", b"HOST:")
 PlannedCommand = tuple[list[str], OpsPlan, "Connection"]
 """The names of a command or a transaction's commands, its plan and its connection."""
 
-_T = TypeVar("_T")
 _log: Any = structlog.get_logger("raftcache.compat.redis.server")
 
 
@@ -136,7 +135,7 @@ class _Disconnected(BaseException):
     """Unwinds a multi-step command whose client is gone, like ``asyncio.CancelledError``."""
 
 
-async def _or_error_reply(work: Awaitable[_T]) -> _T | bytes:
+async def _or_error_reply[T](work: Awaitable[T]) -> T | bytes:
     try:
         return await work
     except RedisError as exc:

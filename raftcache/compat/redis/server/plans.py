@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from functools import partial, wraps
-from typing import Any, Final, NamedTuple, ParamSpec
+from typing import Any, Final, NamedTuple
 
 from raftcache.cluster.messages import Publication
 from raftcache.compat.redis.commands.plans import OpsPlan as OpsPlan
@@ -48,14 +48,12 @@ Plan = bytes | OpsPlan | SequencedPlan | Steps | PendingPlan | Publication
 ``Steps`` run alone on their connection. A ``Publication`` is batched only with other messages.
 """
 
-_P = ParamSpec("_P")
 
-
-def multi_step(function: Callable[_P, Coroutine[Any, None, Plan]]) -> Callable[_P, Steps]:
+def multi_step[**P](function: Callable[P, Coroutine[Any, None, Plan]]) -> Callable[P, Steps]:
     """Turn a coroutine function into a command handler, which returns it as ``Steps``."""
 
     @wraps(function)
-    def handler(*args: _P.args, **kwargs: _P.kwargs) -> Steps:
+    def handler(*args: P.args, **kwargs: P.kwargs) -> Steps:
         return partial(function, *args, **kwargs)
 
     return handler

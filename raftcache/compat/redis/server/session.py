@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from msgspec.msgpack import decode
 
@@ -33,7 +33,7 @@ QUEUED_COMMAND_BYTES: Final = 128
 """Memory overhead of a queued command, excluding its arguments."""
 VERSION_POLL_S: Final = 0.02
 
-QueuedCommand: TypeAlias = "tuple[CommandSpec, list[bytes]] | bytes"
+type QueuedCommand = tuple[CommandSpec, list[bytes]] | bytes
 """A command with its arguments or, to save memory, only the arguments as MessagePack."""
 
 

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from tests.support.valkey import Arg, Reply
 
 Arguments = Sequence[Arg]
 Send = Callable[..., Reply]
-_T = TypeVar("_T")
 
 KEYS: Final = ("a", "b", "c")
 """Keys that hold values of the family under test."""
@@ -39,7 +38,7 @@ class Draw(random.Random):
     def chance(self, probability: float) -> bool:
         return self.random() < probability
 
-    def one(self, *choices: _T) -> _T:
+    def one[T](self, *choices: T) -> T:
         return self.choice(choices)
 
     def maybe(self, *args: Arg, chance: float = 0.5) -> list[Arg]:
@@ -50,7 +49,7 @@ class Draw(random.Random):
         """Return the arguments of ``options``, with the options in random order."""
         return [arg for option in self.sample(options, len(options)) for arg in option]
 
-    def some(self, draw: Callable[[], _T], limit: int = 4) -> list[_T]:
+    def some[T](self, draw: Callable[[], T], limit: int = 4) -> list[T]:
         """Return 1 to ``limit`` results of ``draw``, or sometimes hundreds in a large run."""
         many = self.large and self.chance(0.2)
         return [draw() for _ in range(self.randint(1, 400 if many else limit))]

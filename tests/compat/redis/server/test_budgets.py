@@ -198,19 +198,9 @@ class Ports(NamedTuple):
     memcached: ThreadedClient
 
 
-def _write_views(transport: asyncio.WriteTransport, chunks: Iterable[bytes]) -> None:
-    """Replace ``writelines`` of Python 3.11, which copies a large reply three times.
-
-    The server runs on uvloop, so these copies are not part of the cost of a command.
-    """
-    for chunk in chunks:
-        transport.write(memoryview(chunk))
-
-
 @pytest.fixture
-async def ports(served: Served, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Ports]:
+async def ports(served: Served) -> AsyncIterator[Ports]:
     """Yield clients of a node with default limits, 30,000 short keys and 1,000 long ones."""
-    monkeypatch.setattr(asyncio.WriteTransport, "writelines", _write_views)
     node, clients, limits = served.node, ConnectionLimiter(), Limits()
     context = ServerContext(node, limits, clients)
     resp = context.servers["resp"] = RespServer(context, served.redis)

@@ -55,7 +55,7 @@ def expand_in_python(data: bytes, size: int) -> bytes | None:
                 return None
             for offset in range(start, start + count + 2):  # the ranges may overlap
                 output.append(output[offset])
-    except (StopIteration, RuntimeError):
+    except StopIteration, RuntimeError:
         return None
     return bytes(output) if len(output) == size else None
 

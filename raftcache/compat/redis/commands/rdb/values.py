@@ -99,7 +99,7 @@ def read_collection(reader: PayloadReader) -> Collection:
         raise RedisError(f"{BAD_FORMAT}: RDB type {reader.format} is not supported")
     try:
         value = read(reader)
-    except (LookupError, ValueError, OverflowError, struct.error):
+    except LookupError, ValueError, OverflowError, struct.error:
         raise RedisError(BAD_FORMAT) from None
     reader.charge(0)
     require(value.exists)
