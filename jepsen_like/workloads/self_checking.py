@@ -33,7 +33,7 @@ LARGE_PAGE: Final = 1000
 """A ``COUNT`` with which one call crosses several groups."""
 TTL_MS: Final = (1_000, 20_000)
 MAX_TTL_READS: Final = 6
-DRIFT: Final = 0.05
+DRIFT: Final = 0.1
 """The default ``max_clock_drift``, for which nodes allow when they estimate another's clock."""
 MAX_CLOCK_RATE: Final = 1.02
 """No group clock runs faster than the fastest node's clock, so this bounds early expiration."""

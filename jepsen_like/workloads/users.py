@@ -27,7 +27,7 @@ from raftcache.server.acl.rules import unpack_all
 LEASE_S: Final = 2.0
 """The nodes' ``acl_lease``, which is the lowest value that the setting allows."""
 CLOCK_MARGIN: Final = 1.05
-"""A node's clock can run 2% slow, so its ACL lease can last longer by the client's clock."""
+"""A node's clock can run slow, so its ACL lease can last longer by the client's clock."""
 PROBE_INTERVAL_S: Final = 0.15
 PROBE_TIMEOUT_S: Final = 4.0
 """Long enough that a paused node can still reply after it resumes."""

@@ -274,11 +274,12 @@ class SettingsSchema(BaseSettings, Limits):
         " within `max_clock_drift`.",
         default="quorum",
     )
-    max_clock_drift: Annotated[float, ValueSyntax("FRACTION", "a fraction such as 0.05")] = setting(
+    max_clock_drift: Annotated[float, ValueSyntax("FRACTION", "a fraction such as 0.1")] = setting(
         "Raft",
         "Maximum fraction by which one node's clock may run faster than another's. Lease reads,"
-        " near caches and key expiration depend on this bound.",
-        default=0.05,
+        " near caches and key expiration depend on this bound. The default covers chrony, which"
+        " corrects an offset by changing the clock's rate by up to 8.3%.",
+        default=0.1,
         ge=0,
         lt=1,
     )

@@ -16,7 +16,7 @@ class RaftOptions(msgspec.Struct, frozen=True):
     """Silence after which a restarted replica disregards a peer (see ``restart_check``)."""
     lease_s: float = 0.2
     """Duration of this replica's read leases, at most ``MAX_LEASE_S``."""
-    max_clock_drift: float = 0.05
+    max_clock_drift: float = 0.1
     """Maximum fraction by which one node's monotonic clock may run faster than another's."""
     log_recent_bytes: int = 256 * 1024
     """Target size of the in-memory log, in bytes, while all followers are up to date."""

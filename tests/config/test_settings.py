@@ -158,7 +158,7 @@ def test_address_applies_to_members_and_joining_nodes(node: str) -> None:
         ("no_evict_prefixes", ",", PREFIXES),
         ("no_evict_prefixes", ("",), PREFIXES),
         ("log_level", "loud", "one of debug, info, warning, error"),
-        ("max_clock_drift", "1.5", "a fraction such as 0.05, at least 0 and less than 1"),
+        ("max_clock_drift", "1.5", "a fraction such as 0.1, at least 0 and less than 1"),
         ("peer_bind", "7001", "an address such as 10.0.0.1:7001 or [::1]:7001"),
         ("node", "no spaces", "1 to 63 letters, digits, dots, dashes and underscores"),
         ("memory", "perhaps", "true or false"),

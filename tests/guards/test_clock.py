@@ -62,7 +62,7 @@ def test_follower_that_replayed_first_does_not_stay_ahead(
     if guarded:
         assert monitor.max_jump_ms() <= TICK_MS
     else:
-        assert monitor.max_jump_ms() == pytest.approx(SLOW_S * 1000, rel=0.3)
+        assert monitor.max_jump_ms() > SLOW_S * 1000 / 2  # the allowance for drift takes the rest
 
 
 @pytest.mark.slow

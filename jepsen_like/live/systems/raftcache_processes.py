@@ -83,7 +83,7 @@ class RaftcacheSystem(ProcessSystem):
     protocols = tuple(PROTOCOLS)
     ttl_slack_ms = 2.0
     """Tolerance for the millisecond resolution of the nodes' clocks."""
-    ttl_drift = 0.05
+    ttl_drift = 0.1
     """Tolerance for clock drift: the default of the ``max_clock_drift`` setting."""
 
     def __init__(self, options: SystemOptions, network: Network) -> None:

@@ -38,7 +38,7 @@ VARIED: Final[Mapping[str, tuple[Any, ...]]] = {
     "confirm_max_memory": (0, 0, DEFAULT_MEMORY // 4),
     "no_evict_prefixes": ((), (KeyKind.PROTECTED.prefix,), ("iterations", KeyKind.REGISTER.prefix)),
     "election_timeout": (0.3, 0.3, 0.4),
-    "max_clock_drift": (0.045, 0.05),
+    "max_clock_drift": (0.09, 0.1),
     "max_frame": (64 * MB, 128 * MB),
     "zone": (None, "a", "b", "c"),
 }

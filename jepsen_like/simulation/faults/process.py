@@ -8,7 +8,7 @@ from typing import Final
 
 from jepsen_like.simulation.faults.context import FaultAction, FaultContext
 
-LIMIT_RATES: Final = (0.975, 1.02)
+LIMIT_RATES: Final = (0.93, 1.02)
 """Clock rates that differ by the lowest ``max_clock_drift`` of a simulated node."""
 
 

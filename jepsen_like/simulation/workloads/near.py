@@ -63,9 +63,9 @@ SETTINGS: Final = {
     "max_near_cache_memory": (7_200, 2**20, 2**20, 2**20),
 }
 """Possible values of the node settings for a run with this workload."""
-CLOCK_RATES: Final = (0.975, 0.975, 1.02)
+CLOCK_RATES: Final = (0.93, 0.93, 1.02)
 """Possible clock rates of a holder, which are within ``MIN_DRIFT`` of any node's rate."""
-MIN_DRIFT: Final = 0.045
+MIN_DRIFT: Final = 0.09
 """The lowest ``max_clock_drift`` that a simulated node uses."""
 CLOCK_BOOTTIME: Final = 7
 """The ID of Linux's clock that keeps running during a suspend."""

@@ -53,8 +53,8 @@ from raftcache.client.transport.drivers import Caller, Driver, Lifetime, run
 LOCK_PREFIX: Final = b"lock:"
 """Precedes the namespace in a lock's key. No eviction policy evicts such keys."""
 RENEWALS_PER_TTL: Final = 3
-VALID_FRACTION: Final = 0.95
-"""Fraction of its TTL during which a lock counts as held. The rest allows for clock drift."""
+VALID_FRACTION: Final = 0.9
+"""Fraction of its TTL during which a lock counts as held. The rest is ``max_clock_drift``."""
 WAIT_INTERVAL_S: Final = 1.0
 """Longest single wait, which bounds the delay if a node or another waiter fails."""
 MIN_REQUEST_TIMEOUT_S: Final = 1.0

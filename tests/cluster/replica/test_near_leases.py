@@ -269,7 +269,7 @@ def test_acknowledgment_ends_the_wait(stage: Stage) -> None:
     assert duration(stage, lambda: stage.set(key.encode(), b"v")) < PROMPT_S
     stage.wait(PROMPT_S)
     (second,) = stage.submit(op, 0).parts
-    assert (second.version, second.number) == (first.version, 475)
+    assert (second.version, second.number) == (first.version, 450)
     node.process.call_soon(holder.release)
     assert duration(stage, lambda: stage.set(key.encode(), b"w")) < PROMPT_S
     holder.close()
@@ -339,7 +339,7 @@ def test_only_strings_and_missing_keys_with_the_prefix_are_granted(stage: Stage)
     assert acquire(stage, collection) is None
     assert acquire(stage, new_key(stage, 0, "a")) is None
     grant = acquire(stage, expiring)
-    assert grant and 9000 < grant.ttl_ms < 9500
+    assert grant and 8500 < grant.ttl_ms < 9000
     unknown_node = AcquireLease(expiring.encode(), next(_holders), "n9")
     assert stage.submit(unknown_node, 0).parts == ()
 

@@ -116,7 +116,7 @@ def test_lease_counts_from_its_request_less_the_drift() -> None:
     c.deliver("b", "a")
     c.pass_time(0.05)
     c.deliver("a", "b")
-    c.pass_time(request.sent_at + 0.95 * LEASE_S - STEP_S - c["b"].runtime.boottime())
+    c.pass_time(request.sent_at + 0.9 * LEASE_S - STEP_S - c["b"].runtime.boottime())
     assert c["b"].is_holder
     c.pass_time(2 * STEP_S)
     assert not c["b"].is_holder
