@@ -8,7 +8,8 @@ idle time before it. The log also has the *clock origin*, the Unix time at which
    time, it also logs the latest origin that is possible by the wall clocks (``BoundClockOrigin``).
 2. A new leader whose group clock has run without interruption keeps it. Any other advances it to
    the earliest possible time, less the latest possible origin and ``MARGIN_MS``. A wrong clock on a
-   minority of the nodes therefore shortens no TTL.
+   minority of the nodes therefore shortens no TTL. A delayed reading also sets a group clock back,
+   so a replica that has kept running adds no more than its monotonic clock shows to be missing.
 3. Until an entry with the result is applied, the clock is ``unverified``. The leader proposes no
    write and confirms no read, not even for a follower.
 """
@@ -79,13 +80,15 @@ class Downtime:
 
     def _catch_up(self, bounds: TimeBounds, time_ms: int) -> bool:
         """Advance a clock that shows the Unix time ``time_ms``, or return False to wait."""
-        if self._current_offset_ms() >= self._offset_ms - MARGIN_MS:
+        max_lost_ms = self._offset_ms - self._current_offset_ms()
+        if max_lost_ms <= MARGIN_MS:
             return True
         if not bounds.has_majority or bounds.latest_ms - bounds.earliest_ms > MARGIN_MS:
             needed = max(self._replica.raft.majority, 1 if self._host.clock.known else 2)
             if bounds.clocks < needed or not self._proposer.has_awaited_time:
                 return False
-        if (lost_ms := bounds.earliest_ms - time_ms - MARGIN_MS) > 0:
+        lost_ms = int(min(bounds.earliest_ms - time_ms, max_lost_ms)) - MARGIN_MS
+        if lost_ms > 0:
             if self._replica.leases.has_unknown_copies:  # a clock step could expire their keys
                 return False
             mark("group clock advanced by the downtime")

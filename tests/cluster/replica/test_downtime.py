@@ -154,12 +154,14 @@ def test_step_under_idle_leader_is_not_taken_for_downtime() -> None:
 
 
 @also_busy
-def test_step_during_election_of_running_replica_has_no_effect() -> None:
+@pytest.mark.parametrize("partition_s", [1, 3, 4.5, 8])
+def test_step_during_election_of_running_replica_has_no_effect(partition_s: float) -> None:
+    """The heartbeats that the partition has delayed set the followers' clocks back."""
     stage = Stage(groups=1)
     key = TimedKey(stage)
     stage.wait(1)
     stage.cluster.network.partition([[name] for name in stage.cluster.names])
-    stage.wait(3)
+    stage.wait(partition_s)
     step_all(stage, DAY_S)
     stage.cluster.network.heal()
     stage.until(stage.ready)
