@@ -158,7 +158,7 @@ class Node:
         self.peers = peers = self._make_peers()
         self.replicas: dict[int, Replica] = {}
         """The replicas that serve clients, by group. ``replica_manager`` holds all replicas."""
-        self.clock = ClusterClock(runtime, peers, topology, self.replicas)
+        self.clock = ClusterClock(runtime, peers, topology, self.replicas, settings.max_clock_drift)
         self.wall = self.clock.now
         self.touches = TokenBucket(settings.touch_interval)
         self.group_metrics: dict[int, GroupMetrics] = defaultdict(GroupMetrics)

@@ -61,8 +61,6 @@ TARGET_UNCERTAINTY_S: Final = 0.1
 MAX_SPREAD_S: Final = 0.25
 """Wall clocks that differ by at most this agree."""
 MAX_STAMP_US: Final = 2**62
-DRIFT: Final = 0.02
-"""Assumed maximum drift between two nodes' clocks, as a fraction."""
 
 _log = structlog.get_logger("raftcache.clock")
 
@@ -76,11 +74,13 @@ class ClusterClock:
         peers: Peers,
         topology: Topology,
         replicas: Mapping[int, Replica],
+        max_drift: float,
     ) -> None:
         self._runtime = runtime
         self._now = runtime.now
         self._peers, self._topology = peers, topology
         self._replicas = replicas
+        self._max_drift = max_drift
         self.known = False
         """Whether this node has obtained the cluster time since it started."""
         self._base, self._at, self._uncertainty_s = 0.0, runtime.now(), 0.0
@@ -170,7 +170,7 @@ class ClusterClock:
 
     def _estimate_uncertainty_s(self) -> float:
         """Return the estimate's maximum error, which grows through drift and slewing."""
-        return self._uncertainty_s + (self._now() - self._at) * (DRIFT + SLEW_RATE)
+        return self._uncertainty_s + (self._now() - self._at) * (self._max_drift + SLEW_RATE)
 
     def _set(self, time: float, uncertainty_s: float) -> None:
         self._step(time)
