@@ -256,12 +256,22 @@ class RaftGroup:
 
     @property
     def nearly_caught_up(self) -> bool:
-        """Whether this follower lags little enough for local reads to be fast."""
+        """Whether this follower has a leader, and lags by at most ``MAX_READ_LAG`` entries."""
         if self.recovery.active or self.fail_stop.stop or self.replication.leader_commit is None:
             return False
         if self.restart_check.waiting:
             return False  # the leader sends no more entries without an acknowledgment
         return self.leader is not None and not self.no_leader_expected and self.lag <= MAX_READ_LAG
+
+    @property
+    def can_serve_reads(self) -> bool:
+        """Whether this follower is nearly caught up, and has all entries known to be committed.
+
+        A missing entry may never arrive, for example if the disk is full.
+        """
+        if not self.nearly_caught_up:
+            return False
+        return (self.replication.leader_commit or 0) <= self.log.last_index
 
     @property
     def caught_up(self) -> bool:

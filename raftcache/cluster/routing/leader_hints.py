@@ -135,7 +135,7 @@ class LeaderHints:
         """Return whether the local ``replica`` is fit to be another node's read replica."""
         raft = replica.raft
         return raft.is_leader or (
-            raft.nearly_caught_up
+            raft.can_serve_reads
             and raft.election.has_leader_contact
             and raft.leader not in self._round_trips.slow_links
         )

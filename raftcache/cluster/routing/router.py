@@ -457,7 +457,7 @@ class Router:
             bound_s = batch.max_staleness_s
             if bound_s is None or replica.raft.reads.is_fresh(bound_s):
                 return replica
-        return None if batch.needs_leader or not replica.raft.nearly_caught_up else replica
+        return None if batch.needs_leader or not replica.raft.can_serve_reads else replica
 
     def _dispatch(self, batch: Batch) -> None:
         """Submit the batch to the local replica, forward it or park it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache.ops import Idempotent, Incr, Set, Status
+from raftcache.raft.group import MAX_READ_LAG
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.writes import fill
@@ -103,3 +104,22 @@ def test_full_disks_fail_read_of_expired_key(
         stage.cluster.disks[name].free_bytes = None
     stage.wait(1.0)
     assert stage.read(key).status is Status.NOT_FOUND
+
+
+def test_follower_that_cannot_store_a_snapshot_forwards_reads(stage: Stage) -> None:
+    """It lags by only a few entries, but will not receive them."""
+    key = stage.key_of(0)
+    leader = stage.leader(0)
+    follower = stage.followers(0)[0]
+    raft = stage.node(follower).replicas[0].raft
+    stage.isolate(follower)
+    stage.cluster.disks[follower].free_bytes = 0
+    for number in range(MAX_READ_LAG // 2):
+        value = b"%d" % number * 100_000
+        assert stage.set(key, value, leader).status in (Status.OK, Status.CREATED)
+    stage.wait(1.0)
+    stage.cluster.network.heal()
+    stage.wait(3.0)
+    assert raft.log.last_index < stage.node(leader).raft_logs[0].first_index
+    assert raft.lag <= MAX_READ_LAG
+    assert stage.read(key, follower).value == value
