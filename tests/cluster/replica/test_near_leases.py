@@ -182,7 +182,8 @@ def test_lease_is_denied_while_a_write_is_in_flight() -> None:
         results.extend,
     )
     stage.wait(0.0)
-    with patch.object(leader.replicas[0].raft, "commit"):  # the read is confirmed first
+    replication = leader.replicas[0].raft.replication
+    with patch.object(replication, "advance_commit"):  # the read is confirmed first
         write = leader.write(RequestContext(deadline), Set(key.encode(), b"new"))
         stage.until(lambda: bool(results))
     assert log.last_index > before and not write.done()

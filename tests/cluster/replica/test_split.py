@@ -286,7 +286,9 @@ def test_detach_waits_for_locks_and_delays_new_votes() -> None:
         until_ms = parent.clock.now_ms() + 5000
         return Prepare(key, ((0, until_ms),), until_ms, Atomic((Set(key, b"new"),)), hold_ms=5000)
 
-    assert stage.submit(vote(MOVED[0]), 0).status is Status.OK
+    with pytest.MonkeyPatch.context() as patch:  # the vote must precede ``Detach``
+        patch.setattr(parent.proposer, "reserve_split_step", lambda: None)
+        assert stage.submit(vote(MOVED[0]), 0).status is Status.OK
     stage.wait(0.2)
     assert parent.split.progress == 1 and parent.split.generation == 1
     stage.node().submit(

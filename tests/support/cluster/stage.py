@@ -194,7 +194,9 @@ class Stage:
         self.until(lambda: not any(raft.transfers.active for raft in rafts))  # the balancer's
         leader = self.leader(group)
         if leader != name:
-            self.node(leader).replicas[group].raft.transfers.begin(name)
+            raft = self.node(leader).replicas[group].raft
+            self.until(lambda: raft.is_responsive(name))  # or the transfer would be ignored
+            raft.transfers.begin(name)
             self.until(lambda: self.cluster.leader(group) == name and self.ready())
 
     def isolate(self, name: str) -> None:
