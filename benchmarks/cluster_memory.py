@@ -146,7 +146,8 @@ class Sampler(threading.Thread):
 
     def __init__(self, cluster: LocalCluster) -> None:
         super().__init__(daemon=True)
-        self._cluster, self._started_at = cluster, time.monotonic()
+        self._cluster = cluster
+        self._started_at = time.monotonic()
         self.samples: dict[str, list[tuple[float, int]]] = defaultdict(list)
         """Elapsed seconds and resident bytes, by node."""
         self.peak = 0
@@ -193,7 +194,8 @@ class Run:
     """The phases of one run. The first node leads all groups and receives all requests."""
 
     def __init__(self, cluster: LocalCluster, capacity: int, hash_tag: bool) -> None:
-        self._cluster, self._capacity = cluster, capacity
+        self._cluster = cluster
+        self._capacity = capacity
         self._tag = b"{t}" if hash_tag else b"key"
         self._random = random.Random(1)
         self._next_key = 0
@@ -225,7 +227,9 @@ class Run:
 
     def _fill(self, kinds: list[Kind]) -> None:
         self._delete_survivors(keep=1)
-        count, start, survivors = self._count(kinds), self._next_key, list[bytes]()
+        count = self._count(kinds)
+        start = self._next_key
+        survivors = list[bytes]()
 
         def requests() -> Iterator[bytes]:
             for number in range(start, start + 2 * count):
@@ -245,7 +249,8 @@ class Run:
 
     def _while_overwriting(self, action: Callable[[], None]) -> None:
         """Call ``action`` while random keys of all kinds are overwritten as fast as possible."""
-        count, done = self._count(MIXTURE), threading.Event()
+        count = self._count(MIXTURE)
+        done = threading.Event()
         self._written = 0
 
         def requests() -> Iterator[bytes]:
@@ -414,11 +419,15 @@ def main() -> int:
     spec = ClusterSpec(nodes=3, groups=args.groups, port=0, memory=not args.disk, settings=settings)
     with LocalCluster(spec) as cluster:
         cluster.wait_until_ready()
-        run, sampler = Run(cluster, capacity, args.hash_tag), Sampler(cluster)
+        run = Run(cluster, capacity, args.hash_tag)
+        sampler = Sampler(cluster)
         sampler.start()
-        phases, highest, transfers = list[tuple[str, float]](), 0, 0
+        phases = list[tuple[str, float]]()
+        highest = 0
+        transfers = 0
         for phase in args.phases:
-            started_s, run.writer.errors = sampler.elapsed_s, 0
+            started_s = sampler.elapsed_s
+            run.writer.errors = 0
             run.run(phase)
             peak = sampler.take_peak()
             phases.append((phase, sampler.elapsed_s))

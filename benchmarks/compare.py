@@ -33,7 +33,8 @@ VALUE_BYTES = 100
 FEW_KEYS = 1000
 FULL_KEYS, FULL_VALUE_BYTES = 100_000, 4000
 """About twice the default capacity."""
-ROUND_TRIP_MS, DELAY_RATE = 30, 300
+ROUND_TRIP_MS = 30
+DELAY_RATE = 300
 ALL, LEADER, FOLLOWER, FOLLOWERS = (0, 3), (0, 1), (1, 2), (1, 3)
 """Ranges of ``System.ports``."""
 SCRIPT = b"""local count = redis.call('INCR', KEYS[1])
@@ -89,7 +90,8 @@ class Suite:
 
 
 MIXES = {"Reads": 0, "90% reads": 10, "Writes": 100}
-LEASE, ONE_GROUP = f"{labels.LEASE}:reads=lease", f"{labels.ONE_GROUP}:groups=1"
+LEASE = f"{labels.LEASE}:reads=lease"
+ONE_GROUP = f"{labels.ONE_GROUP}:groups=1"
 full = partial(Load, keys=FULL_KEYS, value_bytes=FULL_VALUE_BYTES)
 SUITES = {
     "throughput": Suite("http", 5, 0.8, {
@@ -131,7 +133,8 @@ SUITES = {
 
 def preload(system: System, suite: str) -> None:
     """Store what the loads of the suite read."""
-    port, count = system.ports()[0], max(load.keys for load in SUITES[suite].loads.values())
+    port = system.ports()[0]
+    count = max(load.keys for load in SUITES[suite].loads.values())
     if suite == "full-cache":
         full(100, LEADER, pipeline=8).run(system, total=FULL_KEYS * 3 // 4 // 8)
         with redis.Redis(HOST, port) as client:

@@ -58,8 +58,10 @@ class PacedClient(asyncio.Protocol):
     """A connection with at most one request in flight. Idle connections are queued in ``idle``."""
 
     def __init__(self, idle: deque[PacedClient], samples: list[LatencySample]) -> None:
-        self._idle, self._samples = idle, samples
-        self._scheduled_at, self._data = 0.0, b""
+        self._idle = idle
+        self._samples = samples
+        self._scheduled_at = 0.0
+        self._data = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._write = transport.write  # type: ignore[attr-defined]
@@ -85,13 +87,19 @@ async def generate_load(
     addresses: Sequence[tuple[str, int]], workload: Workload, rate: float, parent: Connection
 ) -> list[LatencySample]:
     """Send ``rate`` requests per second until the parent process signals the end of the run."""
-    loop, idle, samples = asyncio.get_running_loop(), deque[PacedClient](), list[LatencySample]()
+    loop = asyncio.get_running_loop()
+    idle = deque[PacedClient]()
+    samples = list[LatencySample]()
     for index in range(CLIENTS):
         await loop.create_connection(lambda: PacedClient(idle, samples), *addresses[index % 3])
-    rng, value, scheduled_at, ticks = random.Random(1), workload.value(), time.monotonic(), 0
+    rng = random.Random(1)
+    value = workload.value()
+    scheduled_at = time.monotonic()
+    ticks = 0
     while (ticks := ticks + 1) % 50 or not parent.poll():
         while idle and scheduled_at <= time.monotonic():
-            op, key = rng.choice(("get", "set")), f"{rng.randrange(workload.keys):012d}"
+            op = rng.choice(("get", "set"))
+            key = f"{rng.randrange(workload.keys):012d}"
             idle.popleft().send(resp_request(op, key, value), scheduled_at)
             scheduled_at += 1 / rate
         await asyncio.sleep(0.001)
@@ -111,7 +119,8 @@ def scale_out(cluster: LocalCluster, nodes: int) -> int:
     Returns:
         The number of replica moves that rebalancing required.
     """
-    started_at, moves = time.monotonic(), 0
+    started_at = time.monotonic()
+    moves = 0
     while len(cluster.nodes) < nodes:
         cluster.add_node()
     while time.monotonic() - started_at < REBALANCE_TIMEOUT_S:

@@ -27,7 +27,8 @@ from tests.support.cache.access_trace import (  # noqa: E402
 )
 
 PAGE = ROOT / "docs" / "concepts" / "eviction.md"
-BEGIN, END = "<!-- table: benchmarks/hit_ratio.py --write -->", "<!-- end of table -->"
+BEGIN = "<!-- table: benchmarks/hit_ratio.py --write -->"
+END = "<!-- end of table -->"
 FRACTIONS = (0.003, 0.01, 0.03, 0.1, 0.3)
 POLICIES = ("lru", "s3fifo")
 RATE = 50_000

@@ -27,7 +27,8 @@ SETTINGS = (("dead_node_timeout", 3.0),)
 
 def grow(cluster: simulated.Cluster, nodes: int) -> None:
     """Add nodes, and wait until no split or move has been pending for ``SETTLE_S``."""
-    scheduler, settled_s = cluster.scheduler, 0
+    scheduler = cluster.scheduler
+    settled_s = 0
     for number in range(len(cluster.names), nodes):
         cluster.join(f"n{number + 1}")
     for _ in range(GROWTH_TIMEOUT_S):
@@ -44,7 +45,8 @@ def grow(cluster: simulated.Cluster, nodes: int) -> None:
 
 
 def message_rates(scheduler: Scheduler) -> list[float]:
-    counts, flush = Counter[str](), Peers._flush
+    counts = Counter[str]()
+    flush = Peers._flush
 
     def counting(peers: Peers) -> None:
         counts[peers.node] += sum(map(len, peers._queues.values()))

@@ -58,16 +58,16 @@ class Benchmark:
     def __init__(
         self, cluster: LocalCluster, session: aiohttp.ClientSession, options: argparse.Namespace
     ) -> None:
-        self._cluster, self._session, self._options = cluster, session, options
+        self._cluster = cluster
+        self._session = session
+        self._options = options
         self._sizes: dict[int, int] = {}
         self.results: dict[str, list[RunResult]] = {}
 
     async def run(self, kind: str, count: int) -> None:
-        cases, seconds, expiring = (
-            self._options.cases,
-            self._options.seconds,
-            self._options.expiring,
-        )
+        cases = self._options.cases
+        seconds = self._options.seconds
+        expiring = self._options.expiring
         await asyncio.sleep(min(3, seconds))  # for the leaders to move
         await self._probe("empty", asyncio.sleep(seconds))
         if "prefix" in cases:
@@ -151,7 +151,8 @@ class Benchmark:
     async def _probe(self, case: str, work: Awaitable[None]) -> None:
         """Measure the latency while ``work`` runs, and then wait for its end."""
         print(f"  {LOADS[case]}", file=sys.stderr, flush=True)
-        working, started = asyncio.ensure_future(work), time.perf_counter()
+        working = asyncio.ensure_future(work)
+        started = time.perf_counter()
         latencies: list[float] = []
         failures: list[int] = []
 
@@ -192,7 +193,8 @@ class Benchmark:
             for number in range(10):
                 await self._session.put(f"{url}/tenant:{number}", data=b"x")
             for method, name in {"GET": "List", "DELETE": "Delete"}.items():
-                started, query = time.perf_counter(), {"prefix": "tenant:"}
+                started = time.perf_counter()
+                query = {"prefix": "tenant:"}
                 found = 0
                 while query.get("cursor", True):
                     response = await self._session.request(method, url, params=query)

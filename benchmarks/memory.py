@@ -68,7 +68,8 @@ def measure_shape(shape: str, megabytes: int) -> tuple[int, float, float]:
     """Return the number of keys stored, and the resident and the charged bytes per key."""
     commands = SHAPES[shape]()
     keys = max(1, megabytes * 2**20 // charged_bytes(commands))
-    first, machine = Machine(), Machine()
+    first = Machine()
+    machine = Machine()
     fill(first, commands, keys // 4 + 1)  # uses up the free memory that the process has inherited
     base = resident_bytes()
     fill(machine, commands, keys)
@@ -122,7 +123,8 @@ def measure_churn(policy: str, entries: int, value: int, ttl: bool) -> None:
         machine.apply_payload(encode_command(LogCommand(1_700_000_000_000, touches, ops)))
 
     def report(phase: str) -> None:
-        stats, rss_growth = machine.stats, resident_bytes() - base
+        stats = machine.stats
+        rss_growth = resident_bytes() - base
         print(
             f"{policy:7} {value:6} {'yes' if ttl else 'no':4} {phase:9} {stats.entries:9,} "
             f"{rss_growth / stats.entries:8.0f} {stats.bytes / stats.entries:8.0f} "

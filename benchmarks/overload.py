@@ -26,7 +26,8 @@ from raftcache.testing.ports import HOST
 RATES = (1000, 2000, 4000, 8000, 16_000, 32_000)
 QUOTA = 0.2
 POOL_SIZE = 3000
-ROUNDS, SECONDS = 3, 2.0
+ROUNDS = 3
+SECONDS = 2.0
 RECOVERY_S = 3
 PASSWORD = b"correct horse battery staple"
 

@@ -98,7 +98,8 @@ def measure_section(name: str, quick: bool) -> dict[str, Any]:
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe(duplex=False)
     process = context.Process(target=section_process, args=(name, quick, theirs))
-    host, dirty = machine.describe(), bool(changes("status", "--porcelain"))
+    host = machine.describe()
+    dirty = bool(changes("status", "--porcelain"))
     os.sync()
     with machine.CpuMonitor() as cpu:
         process.start()

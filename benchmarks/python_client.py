@@ -60,7 +60,8 @@ def hold(urls: Sequence[str], pipe: Connection) -> None:
 @contextlib.contextmanager
 def holders(urls: list[str], count: int) -> Iterator[list[Connection]]:
     """Start ``count`` processes that run ``hold``, spread over the nodes, and yield their pipes."""
-    context, pipes = multiprocessing.get_context("spawn"), []
+    context = multiprocessing.get_context("spawn")
+    pipes = []
     with contextlib.ExitStack() as stack:
         for number in range(count):
             ours, theirs = context.Pipe()
@@ -80,7 +81,8 @@ def timing(count: int) -> Iterator[dict[str, float]]:
     per call.
     """
     result: dict[str, float] = {}
-    started, cpu = time.perf_counter(), time.process_time()
+    started = time.perf_counter()
+    cpu = time.process_time()
     yield result
     result["cpu_us"] = (time.process_time() - cpu) / count * 1e6
     result["us"] = (time.perf_counter() - started) / count * 1e6
@@ -131,7 +133,8 @@ def measure(args: argparse.Namespace) -> Runs:
         runner = enter(asyncio.Runner())
         plain = enter(raftcache.Client(cluster.urls))
         near = enter(raftcache.Client(cluster.urls, near=cachetools.LRUCache(10)))
-        other, other_async = redis.Redis(HOST, port), redis.asyncio.Redis(host=HOST, port=port)
+        other = redis.Redis(HOST, port)
+        other_async = redis.asyncio.Redis(host=HOST, port=port)
         stack.callback(lambda: runner.run(other_async.aclose()))
         for key in (HELD, UNCACHED, HIT):
             plain.set(key, VALUE)
@@ -142,7 +145,8 @@ def measure(args: argparse.Namespace) -> Runs:
         def time_awaited(count: int, function: Callable[[], Awaitable[object]]) -> RunResult:
             return runner.run(time_awaited_calls(count, function))
 
-        plan, count = {}, args.requests
+        plan = {}
+        count = args.requests
         for suffix, timer, cached, uncached, redis_py in (
             ("", time_calls, near, plain, other),
             (", asyncio", time_awaited, near.aio, plain.aio, other_async),

@@ -40,7 +40,8 @@ def connect_all(port: int, clients: int) -> float:
     """Return the seconds until every client has received its reply."""
     sockets: dict[int, socket.socket] = {}
     with select.epoll() as poll, contextlib.ExitStack() as stack:
-        started_at, replies = time.perf_counter(), 0
+        started_at = time.perf_counter()
+        replies = 0
         while replies < clients:
             for _ in range(min(CONNECTS_PER_POLL, clients - len(sockets))):
                 sock = stack.enter_context(socket.socket())

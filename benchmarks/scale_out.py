@@ -46,7 +46,8 @@ def grow(cluster: LocalCluster, nodes: int) -> None:
     """Add nodes, and wait until the groups have split and spread over all of them."""
     while len(cluster.nodes) < nodes:
         cluster.add_node({"groups": GROUPS[nodes]})
-    deadline, settled = time.monotonic() + GROWTH_TIMEOUT_S, 0
+    deadline = time.monotonic() + GROWTH_TIMEOUT_S
+    settled = 0
     while settled < 3:
         if time.monotonic() > deadline:
             raise SystemExit(f"scale_out.py: not balanced after {GROWTH_TIMEOUT_S:.0f} s")

@@ -56,7 +56,8 @@ class Writer:
 
     def write(self) -> float:
         """Toggle the flag, and return the duration of the write in seconds."""
-        started, revision = time.monotonic(), self._acknowledged.value + 1
+        started = time.monotonic()
+        revision = self._acknowledged.value + 1
         self._flags.set("checkout", {"enabled": revision % 2 == 0, "revision": revision})
         self._acknowledged.value = revision
         return time.monotonic() - started
@@ -65,13 +66,15 @@ class Writer:
 def run_phase(name: str, seconds: float, writer: Writer, counts: list[Any]) -> None:
     """Change the flag repeatedly for ``seconds``, and print what the readers have observed."""
     before = [sum(column) for column in zip(*counts, strict=True)]
-    started, durations = time.monotonic(), []
+    started = time.monotonic()
+    durations = []
     while time.monotonic() - started < seconds:
         durations.append(writer.write())
         time.sleep(WRITE_INTERVAL_S)
     after = [sum(column) for column in zip(*counts, strict=True)]
     reads, stale, failed = (new - old for old, new in zip(before, after, strict=True))
-    rate, slowest = reads / (time.monotonic() - started), max(durations) * 1000
+    rate = reads / (time.monotonic() - started)
+    slowest = max(durations) * 1000
     print(ROW.format(name, f"{rate:,.0f}", stale, failed, len(durations), f"{slowest:.0f} ms"))
 
 

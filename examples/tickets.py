@@ -55,7 +55,8 @@ def main() -> int:
         with ThreadPoolExecutor(args.buyers) as pool:
             for buyer in [pool.submit(buy_until_sold_out) for _ in range(args.buyers)]:
                 buyer.result()
-        seconds, left = time.monotonic() - started, int(cache.get(STOCK, b"0"))
+        seconds = time.monotonic() - started
+        left = int(cache.get(STOCK, b"0"))
 
     twice = len(sold) - len(set(sold))
     print(f"Sold {len(sold)} tickets in {seconds:.1f} s, {twice} of them twice. {left} are left.")

@@ -164,7 +164,8 @@ class Cache(BaseCache):  # type: ignore[misc]
         return "django.contrib.sessions.", custom or sessions.KEY_PREFIX
 
     def _scoped_key(self, key: Any, key_prefix: Any, version: Any) -> str:
-        scope, text = self._scope(key_prefix), str(key)
+        scope = self._scope(key_prefix)
+        text = str(key)
         if text.startswith(self._session_prefixes):
             scope, version = _SESSIONS + scope, 1  # a new VERSION must not sign users out
         elif text.startswith("lock:"):
@@ -217,7 +218,8 @@ class Cache(BaseCache):  # type: ignore[misc]
     def get_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
-        name, ttl = self._key(key, version), self.get_backend_timeout(timeout)
+        name = self._key(key, version)
+        ttl = self.get_backend_timeout(timeout)
         if not ttl or _has_session(name):
             return super().get_or_set(key, default, timeout, version)
         function = default if callable(default) else lambda: default
@@ -382,7 +384,8 @@ class SessionStore(sessions.SessionStore):  # type: ignore[misc]
 
 def _raise_failed_saves(store: Any) -> None:
     """Since Django 5.1, ``cached_db`` only logs a failed write, and then reads the older value."""
-    lenient_save, lenient_asave = store.save, store.asave
+    lenient_save = store.save
+    lenient_asave = store.asave
 
     def save(self: Any, must_create: bool = False) -> Any:
         if not isinstance(self._cache, Cache):
@@ -394,7 +397,8 @@ def _raise_failed_saves(store: Any) -> None:
         method = sync_to_async(save) if isinstance(self._cache, Cache) else lenient_asave
         await method(self, must_create)
 
-    store.save, store.asave = save, asave
+    store.save = save
+    store.asave = asave
 
 
 if hasattr(cached_db.SessionStore, "asave"):

@@ -137,9 +137,12 @@ class Node:
     replica_type = Replica
 
     def __init__(self, settings: Settings, runtime: Runtime) -> None:
-        self.settings, self.runtime = settings, runtime
-        self.name, self.durable = settings.node, settings.data_dir is not None
-        self.now, self.tick = runtime.now, runtime.tick
+        self.settings = settings
+        self.runtime = runtime
+        self.name = settings.node
+        self.durable = settings.data_dir is not None
+        self.now = runtime.now
+        self.tick = runtime.tick
         self.on_incompatible: Callable[[ReleaseError | LayoutMismatchError], None] = lambda error: (
             None
         )
@@ -177,7 +180,10 @@ class Node:
         runtime.background.activity = self._client_activity
 
     def _create_control_plane(self) -> None:
-        runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
+        runtime = self.runtime
+        peers = self.peers
+        topology = self.topology
+        settings = self.settings
         self.health = Health(peers, self.data.wal.write_age_s if self.data else lambda: 0.0)
         self._preferred = PreferredLeaders(topology, settings.leader_placement)
         local = LocalState(
@@ -206,7 +212,10 @@ class Node:
         self.removals = RemovalClient(runtime, peers, topology, self.controller.on_remove)
 
     def _create_data_plane(self) -> None:
-        runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
+        runtime = self.runtime
+        peers = self.peers
+        topology = self.topology
+        settings = self.settings
         self.router = Router(
             runtime,
             peers,
@@ -246,7 +255,10 @@ class Node:
         self.client_memory.prepared_bytes = self._prepared_bytes
 
     def _create_administration(self) -> None:
-        runtime, peers, topology, settings = self.runtime, self.peers, self.topology, self.settings
+        runtime = self.runtime
+        peers = self.peers
+        topology = self.topology
+        settings = self.settings
         self.balancer = LeaderBalancer(
             runtime,
             peers,
@@ -399,7 +411,8 @@ class Node:
         self.peers.tls = tls
 
     def _open_replicas(self) -> None:
-        membership, topology = self.peers.membership, self.topology
+        membership = self.peers.membership
+        topology = self.topology
         if membership.cluster_id:
             topology.join(membership.member_list)
         if self.data is not None:
@@ -417,7 +430,8 @@ class Node:
             )
 
     def make_replica(self, group: int) -> Replica:
-        log, siblings = self._open_log(group), self.replica_manager.replicas
+        log = self._open_log(group)
+        siblings = self.replica_manager.replicas
         replica = self.replica_type(group, self, log, self._replica_options(), siblings)
         self.peers.groups[group] = replica.raft.on_message
         return replica
@@ -490,9 +504,11 @@ class Node:
         """Emit the timer events that are due. Runs every half heartbeat."""
         self._timer = self.runtime.call_later(self.settings.heartbeat_interval / 2, self._on_timer)
         self.health.on_timer(self.settings.heartbeat_interval / 2)
-        now, topology = self.now(), self.topology
+        now = self.now()
+        topology = self.topology
         if topology.changing:
-            topology.changing, self._settled_at = False, now + SETTLE_S
+            topology.changing = False
+            self._settled_at = now + SETTLE_S
         topology.control_due = now < self._settled_at or now >= self._control_at
         manager = self.replica_manager
         manager.heartbeat_due = not manager.heartbeat_due
@@ -560,7 +576,8 @@ class Node:
         return self.replica_manager.may_found(child)
 
     def on_member_list(self) -> None:
-        member_list, before = self.peers.membership.member_list, [*self.topology.listed]
+        member_list = self.peers.membership.member_list
+        before = [*self.topology.listed]
         grown = self.topology.joined and member_list.groups > self.topology.groups
         names_child = member_list.groups > self.topology.member_list.groups
         if self.topology.joined:
@@ -731,7 +748,8 @@ class Node:
             set_result_if_pending(future, list(results))
 
         if atomic and len(ops) > 1:
-            combined, count = combine_atomic(ops, self.router.limits.max_response_bytes), len(ops)
+            combined = combine_atomic(ops, self.router.limits.max_response_bytes)
+            count = len(ops)
             self.atomically(
                 context, combined, lambda results: finish(split_result(results[0], count))
             )

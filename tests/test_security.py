@@ -101,7 +101,8 @@ def test_default_user_password_grants_full_access(cluster: LocalCluster) -> None
     """Access covers all keys, other clients' connections and cluster administration."""
     with pytest.raises(redis.AuthenticationError):
         client(cluster, None).set("a", "b")
-    one, other = client(cluster), client(cluster)
+    one = client(cluster)
+    other = client(cluster)
     one.set("a", VALUE)
     assert other.get("a") == http_request(cluster, "/v1/keys/a") == VALUE
     assert other.eval("return redis.call('DEL', KEYS[1])", 1, "a") == 1

@@ -62,9 +62,11 @@ def draw_lines(path: Path, title: str, x_label: str, points: Mapping[str, Bars])
     """Write a chart with one line per label through evenly spaced ``points``."""
     note = "Lines show the median, and bands the minimum and maximum."
     with _figure(path, title, 4.2, note) as figure:
-        axis, ticks = figure.subplots(), range(len(points))
+        axis = figure.subplots()
+        ticks = range(len(points))
         for label in next(iter(points.values())):
-            rounds, color = [point[label] for point in points.values()], _color(label)
+            rounds = [point[label] for point in points.values()]
+            color = _color(label)
             low, median, high = ([*map(f, rounds)] for f in (min, statistics.median, max))
             axis.plot(ticks, median, color=color, linewidth=2, marker="o", label=label)
             axis.fill_between(ticks, low, high, color=color, alpha=0.2, linewidth=0)
@@ -98,9 +100,11 @@ def draw_bars(path: Path, title: str, panels: Mapping[str, Bars], columns: int) 
 
 def _draw_panel(axis: Any, name: str, bars: Bars, labeled: bool) -> None:
     for position, (label, values) in enumerate(bars.items()):
-        text, end = "not measured", 0.0
+        text = "not measured"
+        end = 0.0
         if values:
-            median, end = statistics.median(values), max(values)
+            median = statistics.median(values)
+            end = max(values)
             axis.barh(position, median, height=0.72, color=_color(label))
             text = format_rate(median)
         if len(values) > 1:

@@ -95,7 +95,8 @@ class Workload(NamedTuple):
 
 
 KEY = "KEY_____"
-_GET, _PUT = http("GET", f"keys/{KEY}"), http("PUT", f"keys/{KEY}", VALUE)
+_GET = http("GET", f"keys/{KEY}")
+_PUT = http("PUT", f"keys/{KEY}", VALUE)
 _STALE = http("GET", f"keys/{KEY}?consistency=stale")
 _BOUNDED = http("GET", f"keys/{KEY}?consistency=stale&max_staleness=1s")
 _REDIS_GET = Workload(RESP_PORT, resp("GET", KEY), success=b"$%d\r\n" % len(VALUE))
@@ -133,7 +134,9 @@ class Client(asyncio.Protocol):
     """A connection that sends the next request or pipeline once the previous one has succeeded."""
 
     def __init__(self, workload: Workload, requests: Iterator[str], keys: Iterator[str]) -> None:
-        self._workload, self._requests, self._keys = workload, requests, keys
+        self._workload = workload
+        self._requests = requests
+        self._keys = keys
         self.remaining = 0
         self.last_reply = b""
 
@@ -174,7 +177,9 @@ class Cluster:
         self.scheduler = Scheduler(0)
         self.scheduler.environment_first = True
         self._network = network = Network(self.scheduler)
-        network.latency, network.jitter, network.split_probability = LATENCY_S, 0.0, 0.0
+        network.latency = LATENCY_S
+        network.jitter = 0.0
+        network.split_probability = 0.0
         self._clients = self._runtime("clients")
         self.nodes: dict[str, Node] = {}
         for member in MEMBERS:
@@ -228,7 +233,8 @@ class Cluster:
 
     def connect(self, workload: Workload, clients: int) -> list[Client]:
         host = next(name for name in self.nodes if (name == self._leader) == workload.at_leader)
-        connected, requests = [], cycle((workload.request, *workload.followed_by))
+        connected = []
+        requests = cycle((workload.request, *workload.followed_by))
 
         async def connect() -> None:
             client = Client(workload, requests, self._keys)
@@ -278,7 +284,8 @@ class Tracer:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        self._calls, self._bytecodes = Counter[str](), Counter[str]()
+        self._calls = Counter[str]()
+        self._bytecodes = Counter[str]()
         self._messages = 0
 
     @contextmanager
@@ -309,7 +316,9 @@ class Tracer:
             elif event == "return":
                 self._bytecodes[name] += bytecodes
 
-        frame.f_trace, frame.f_trace_lines, frame.f_trace_opcodes = on_event, False, True
+        frame.f_trace = on_event
+        frame.f_trace_lines = False
+        frame.f_trace_opcodes = True
         return on_event
 
     def cost(self, requests: int) -> Cost:
@@ -327,7 +336,8 @@ def measure(cluster: Cluster, workload: Workload, clients: int) -> None:
         cluster.send(connections, MIN_ROUNDS)
         cluster.scheduler.run(cluster.scheduler.now + 0.1)
     cluster.warm_up(connections)
-    tracer, rounds = Tracer(cluster.scheduler), max(MIN_ROUNDS, REQUESTS // clients)
+    tracer = Tracer(cluster.scheduler)
+    rounds = max(MIN_ROUNDS, REQUESTS // clients)
     with tracer.counting():
         cluster.send(connections, rounds)
     print(msgspec.json.encode(tracer.cost(clients * rounds * workload.pipeline)).decode())

@@ -150,10 +150,12 @@ def generate(
             before_s = cpu_seconds(pids)
             process.stdout.readline()
             server_cpu_s = cpu_seconds(pids) - before_s
-            output, error = process.stdout.read(), repr(process.stderr.read())[2:-1]
+            output = process.stdout.read()
+            error = repr(process.stderr.read())[2:-1]
     if process.returncode or not (report := json.loads(output))["requests"]:
         raise BenchmarkError(f"the load failed: {error}")
-    operations, own_cpu_s = report["requests"] * pipeline, report["generator_cpu_s"]
+    operations = report["requests"] * pipeline
+    own_cpu_s = report["generator_cpu_s"]
     return {
         "ops_per_s": operations / report["seconds"],
         "server_cpu_us_per_op": server_cpu_s / operations * 1e6,
@@ -180,7 +182,9 @@ class Pool:
         self, stack: ExitStack, system: System, size: int, password: bytes, tls: bool = False
     ) -> None:
         """Store the keys, and start a generator that runs until ``stack`` closes."""
-        protocol, ports, self.size = system.protocol, system.ports(), size
+        protocol = system.protocol
+        ports = system.ports()
+        self.size = size
         writes = [write(protocol, b"%08d" % n, self.VALUE) for n in range(self.KEYS)]
         for port in ports:  # each node verifies the password once, which is slow by design
             generate(

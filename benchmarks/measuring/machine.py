@@ -57,7 +57,8 @@ def cpu_seconds(pids: Sequence[int]) -> float:
 
     A process that has exited counts only if one of these has waited for it.
     """
-    total, children = 0.0, list[int]()
+    total = 0.0
+    children = list[int]()
     for pid in pids:
         try:
             children += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
@@ -84,8 +85,10 @@ def cpu_quota(pids: Sequence[int], quota: float, weight: int = 1) -> Iterator[No
 
     Within its quota, each competes for the CPU like ``weight`` other processes, at most 100.
     """
-    period_us, quota_us = _QUOTA_PERIOD_US, int(quota * _QUOTA_PERIOD_US)
-    root, limits = _CGROUPS, {"cpu.max": f"{quota_us} {period_us}", "cpu.weight": 100 * weight}
+    period_us = _QUOTA_PERIOD_US
+    quota_us = int(quota * _QUOTA_PERIOD_US)
+    root = _CGROUPS
+    limits = {"cpu.max": f"{quota_us} {period_us}", "cpu.weight": 100 * weight}
     if (_CGROUPS / "cpu").is_dir():
         root = _CGROUPS / "cpu"
         limits = {"cpu.cfs_period_us": period_us, "cpu.cfs_quota_us": quota_us}
@@ -156,7 +159,8 @@ def _unrelated_processes() -> _Ticks:
 
     Kernel threads are excluded because they do the servers' disk and network I/O.
     """
-    parents, ticks = {}, {}
+    parents = {}
+    ticks = {}
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         try:
             fields = _stat(pid)

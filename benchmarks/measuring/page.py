@@ -334,7 +334,8 @@ class Page:
                 return [metric_table(runs, "bytes", "Bytes per key")]
 
     def _environment(self) -> list[str]:
-        results, sections = self._results, self._results["sections"]
+        results = self._results
+        sections = self._results["sections"]
         software = ", ".join(f"{name} {number}" for name, number in results["versions"].items())
         origins: dict[str, list[str]] = {}
         for name, section in sections.items():
@@ -372,7 +373,8 @@ def render_readme(results: Json, readme: str) -> str:
         gaps = metric_values(rounds("failover", failure), "gap_ms")
         return f"{statistics.median(gaps):.0f}" if gaps else "n/a"
 
-    etcd, valkey = labels.ETCD, labels.VALKEY
+    etcd = labels.ETCD
+    valkey = labels.VALKEY
     text = f"""With its default *quorum* reads, raftcache serves {ratio("Reads", etcd)} times
         etcd's reads and {ratio("Writes", etcd)} times its writes. It reaches
         {ratio("Reads", valkey)} times the reads and {ratio("Writes", valkey)} times the writes of

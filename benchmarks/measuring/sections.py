@@ -112,7 +112,8 @@ def prepare(names: list[str]) -> dict[str, str]:
         versions["memcached"] = version_of(program("memcached"))
     if "queues" in names:
         try:
-            python, (node, directory) = packages.python(), packages.node()
+            python = packages.python()
+            node, directory = packages.node()
         except pytest.skip.Exception as error:
             raise BenchmarkError(str(error)) from None
         manifest = json.loads((directory / "node_modules/bullmq/package.json").read_text())

@@ -112,7 +112,8 @@ def metric_table(runs: Runs, metric: str, unit: str, ratios: bool = False) -> st
     ``ratios`` adds the ratio of the first deployment to each of the others.
     """
     names = list(dict.fromkeys(name for deployments in runs.values() for name in deployments))
-    others, rows = names[1:] if ratios else [], []
+    others = names[1:] if ratios else []
+    rows = []
     for workload, each in runs.items():
         cells = [metric_values(each.get(name, ()), metric) for name in names]
         cells += (round_ratios(each.get(names[0], ()), each.get(x, ()), metric) for x in others)

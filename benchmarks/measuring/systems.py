@@ -106,7 +106,9 @@ def _spawn(stack: ExitStack, program: str, options: str) -> int:
 
 def start_etcd(stack: ExitStack, round_trip_ms: float = 0, program: str = "") -> System:
     """Start three members with default settings."""
-    ports, peers, url = free_ports(3), free_ports(3), f"http://{HOST}:{{}}".format
+    ports = free_ports(3)
+    peers = free_ports(3)
+    url = f"http://{HOST}:{{}}".format
     advertised = {peer: url(delayed(peer, round_trip_ms)) for peer in peers}
     members = ",".join(f"{peer}={address}" for peer, address in advertised.items())
     pids = [
@@ -134,7 +136,8 @@ def start_valkey(
     stack: ExitStack, round_trip_ms: float = 0, program: str = "", replicas: int = 2
 ) -> System:
     """Start a primary and replicas that sync every write, or a single server in memory."""
-    ports, pids = free_ports(1 + replicas), []
+    ports = free_ports(1 + replicas)
+    pids = []
     for port in ports:
         options = f"--bind {HOST} --port {port} --save"
         if replicas:

@@ -39,7 +39,8 @@ async def finish(replica: Replica, work: str) -> None:
 
 
 async def double_groups(node: Node) -> None:
-    topology, groups = node.topology, 2 * node.settings.groups
+    topology = node.topology
+    groups = 2 * node.settings.groups
     topology.me = replace(topology.me, groups=groups)
     while topology.member_list.owners < groups:  # noqa: ASYNC110
         await asyncio.sleep(0.1)

@@ -159,7 +159,8 @@ class Controller:
     """Updates the pods of the StatefulSet ``name`` while that is annotated with ``release``."""
 
     def __init__(self, namespace: str, name: str, release: str, replication: str = "3") -> None:
-        self._name, self._release = name, release
+        self._name = name
+        self._release = release
         self._replication = int(replication)
         self._path = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}"
         self._pods_path = f"/api/v1/namespaces/{namespace}/pods"
@@ -168,7 +169,9 @@ class Controller:
     def step(self) -> str | None:
         """Advance the rollout. Return its state, or None if it is complete."""
         nodes = request("GET", self._path)
-        metadata, spec, status = nodes["metadata"], nodes["spec"], nodes["status"]
+        metadata = nodes["metadata"]
+        spec = nodes["spec"]
+        status = nodes["status"]
         if metadata["annotations"]["raftcache/release"] != self._release:
             self.stop()
             return "the StatefulSet belongs to another release"

@@ -115,7 +115,8 @@ def _parameter(parameter: Any) -> tuple[str, str]:
         f"the parameter {parameter.opts[0]} has no description",
         "Declare it with help=",
     )
-    text, metavar = prose(parameter.help), parameter.metavar or "N"
+    text = prose(parameter.help)
+    metavar = parameter.metavar or "N"
     if metavar.islower():
         text += f" One of {codes(metavar.split('|'))}."
         metavar = parameter.name.upper()

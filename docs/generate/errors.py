@@ -273,7 +273,8 @@ def _problem(kind: ProblemType) -> tuple[str, str, str, str]:
 
 
 def _batch_status(status: Status) -> tuple[str, str, str]:
-    code, problem = http_status_of(status), "none (success)"
+    code = http_status_of(status)
+    problem = "none (success)"
     if code >= 400:
         name = problem_for_result(Result(status)).kind.type.removeprefix(TYPE_PREFIX)
         problem = f"[`{name}`](#{name})"

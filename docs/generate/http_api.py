@@ -132,13 +132,15 @@ def render() -> str:
         if (path := document["paths"].get(endpoint.path)) is None:
             continue
         operation = path[endpoint.method.lower()]
-        route, (tag,) = f"{endpoint.method} {endpoint.path}", operation["tags"]
+        route = f"{endpoint.method} {endpoint.path}"
+        (tag,) = operation["tags"]
         _check_documented(route, tag, operation)
         anchor = re.sub(r"[^\w -]", "", operation["summary"]).lower().replace(" ", "-")
         index[tag].append((f"[`{route}`](#{anchor})", operation["summary"]))
         sections[tag].append(_operation(route, endpoint, operation))
     common = [each.type for each in REQUEST_PROBLEMS]
-    schemas, docstrings = document["components"]["schemas"], dict(_attribute_docstrings())
+    schemas = document["components"]["schemas"]
+    docstrings = dict(_attribute_docstrings())
     page = join(
         _INTRODUCTION,
         wrap(
@@ -185,7 +187,8 @@ def _operation(route: str, endpoint: Endpoint, operation: Json) -> str:
     rule = {None: "No ACL rule is required.", "": "Each operation needs its own ACL rule."}
     if route == "GET /":
         rule[""] = rule[None]
-    body, responses = operation.get("requestBody"), operation["responses"]
+    body = operation.get("requestBody")
+    responses = operation["responses"]
     headers = {
         name: (f"`{name}`", _describe(header, header["schema"]))
         for status, response in responses.items()

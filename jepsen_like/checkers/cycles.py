@@ -139,12 +139,15 @@ def _first_cycle(
         (node for node in component if node < len(operations)),
         key=lambda node: (operations[node].end or operations[node].start, node),
     )
-    low, high, step = 1, len(ordered), 1
+    low = 1
+    high = len(ordered)
+    step = 1
     while high - low > 1:
         # Gallop back from the end, because the last operation usually closes all cycles.
         middle = max(high - step, (low + high) // 2)
         if _components(graph, [*ordered[:middle], *auxiliary], weakest):
-            high, step = middle, 2 * step
+            high = middle
+            step = 2 * step
         else:
             low = middle
     last = ordered[high - 1]
@@ -190,7 +193,8 @@ def _build_anomaly(graph: DependencyGraph, cycle: Sequence[int]) -> Anomaly:
     start = cycle.index(min(cycle, key=lambda x: (x >= len(operations), x)))
     ring = [*cycle[start:], *cycle[: start + 1]]
     steps: list[tuple[int, Edge, int]] = []
-    first, reason = ring[0], None
+    first = ring[0]
+    reason = None
     for node, other in pairwise(ring):
         found = graph.successors[node][other]
         # Collapse paths through auxiliary nodes. The first edge has the dependency type and the
@@ -198,7 +202,8 @@ def _build_anomaly(graph: DependencyGraph, cycle: Sequence[int]) -> Anomaly:
         reason = found if reason is None else (*reason[:3], found[3])
         if other < len(operations):
             steps.append((first, reason, other))
-            first, reason = other, None
+            first = other
+            reason = None
     names = {number: f"T{position}" for position, (number, _, _) in enumerate(steps, 1)}
     proof = [
         f"{names[one]} precedes {names[other]}: {_describe_edge(names[one], reason, names[other])}"

@@ -205,7 +205,8 @@ class _List:
     """
 
     def __init__(self, graph: DependencyGraph, key: str, accesses: KeyAccesses) -> None:
-        self._graph, self._key = graph, key
+        self._graph = graph
+        self._key = key
         self._writers: dict[str, int] = {}
         self._last: dict[int, str] = {}
         self._elements: list[str] = []
@@ -248,10 +249,13 @@ class _List:
 
     def _order_observed(self, reads: Sequence[tuple[int, str]], sizes: Sequence[int]) -> None:
         """Order the appends by the longest read, of which every other read must be a prefix."""
-        graph, key, writers = self._graph, self._key, self._writers
+        graph = self._graph
+        key = self._key
+        writers = self._writers
         reader, longest = max(reads, key=lambda read: len(read[1]))
         graph.longest_reads[key] = reader, longest
-        elements, offset = self._elements, 0
+        elements = self._elements
+        offset = 0
         count_by_offset = {0: 0}
         while offset < len(longest):
             found = (longest[offset : offset + size] for size in sizes)
@@ -293,7 +297,9 @@ class _List:
 
     def _order_read(self, number: int, count: int) -> None:
         """Add the edges for transaction ``number``, which read ``count`` elements."""
-        graph, key, elements = self._graph, self._key, self._elements
+        graph = self._graph
+        key = self._key
+        elements = self._elements
         newest = elements[count - 1] if count else None
         if newest is not None:
             writer = self._writers[newest]
@@ -323,7 +329,8 @@ class _List:
         Call this only after all keys have been analyzed. An append with an unknown outcome gets
         edges only if its transaction was applied, and the evidence may be a read of another key.
         """
-        seen, applied = set(self._elements), self._graph.applied
+        seen = set(self._elements)
+        applied = self._graph.applied
         unseen = {
             number: element
             for element, number in self._writers.items()

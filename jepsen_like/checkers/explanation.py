@@ -144,7 +144,8 @@ class _Replay:
 
     def _missed_write(self, position: int, seen: State, source: Evidence = ()) -> _Finding:
         """Describe a culprit that saw the state ``seen``, which lacks the write at ``position``."""
-        write, written = self._prefix[position], self._states[position + 1]
+        write = self._prefix[position]
+        written = self._states[position + 1]
         reason = f"as if {_call(write)}, acknowledged {_time(write)}, had not happened"
         evidence = (*source, (write, "Missed write"))
         if any(x.op == "incr" and x.args[0] < 0 for x in self._history):

@@ -132,7 +132,8 @@ def validate(operation: Operation) -> Operation:
 
 
 def _canonical(operation: Operation) -> tuple[tuple[Any, ...], Any]:
-    args, result = operation.args, operation.result
+    args = operation.args
+    result = operation.result
     if operation.op == "set":
         args = (_value(args[0]), *(_integer(argument) for argument in args[1:]))
         if args[0] is None:

@@ -163,7 +163,10 @@ class _Search:
     def run(self) -> bool:
         """Return whether a linearization exists. If so, ``path`` contains one."""
         stack: list[tuple[Iterator[tuple[int, int, int, State]], int]] = []
-        low, mask, used, state = 0, 0, 0, INITIAL
+        low = 0
+        mask = 0
+        used = 0
+        state = INITIAL
         while True:
             mark = len(self.path)
             low, mask, state = self._linearize_read_only(low, mask, state)
@@ -194,8 +197,11 @@ class _Search:
         """Return the operations that may come next, and the earliest end of all remaining ones."""
         found: list[int] = []
         horizon = NEVER
-        index, bits = low, mask
-        starts, ends, pipeline_predecessors = self.starts, self.ends, self.pipeline_predecessors
+        index = low
+        bits = mask
+        starts = self.starts
+        ends = self.ends
+        pipeline_predecessors = self.pipeline_predecessors
         while index < len(starts) and starts[index] <= horizon:
             if not bits & 1:
                 before = pipeline_predecessors[index]
@@ -264,7 +270,8 @@ class _Search:
                 continue  # inconsistent with this state, or it would already be linearized
             after = step(state, self.known[index])
             if after is not None:
-                new_low, new_mask = low, mask | 1 << (index - low)
+                new_low = low
+                new_mask = mask | 1 << (index - low)
                 while new_mask & 1:
                     new_mask >>= 1
                     new_low += 1
@@ -352,7 +359,8 @@ def _history_as_of(
     operations: Sequence[Operation], returned: Sequence[Operation]
 ) -> list[Operation]:
     """Return the history when the last of ``returned`` ended. All other outcomes are unknown."""
-    instant, known = returned[-1].end or 0, {id(x) for x in returned}
+    instant = returned[-1].end or 0
+    known = {id(x) for x in returned}
     return [
         x if id(x) in known else replace(x, end=None, ok=None, result=None)
         for x in operations
@@ -382,7 +390,8 @@ def _retry_search(
     operations: Sequence[Operation], model: CacheModel, budget: SearchBudget
 ) -> tuple[_Search, Verdict]:
     """Search with 0, 1, 2 and so on unknown outcomes applied, and then without a limit."""
-    search, share = _Search(operations, model, budget), budget.share(FIRST_SEARCH_DIVISOR)
+    search = _Search(operations, model, budget)
+    share = budget.share(FIRST_SEARCH_DIVISOR)
     with contextlib.suppress(_OutOfBudgetError):
         for limit in range(len(search.unknown)):
             attempt = _Search(operations, model, share, limit)
@@ -406,14 +415,16 @@ def _find_culprit(
     Binary search works because no extension of a nonlinearizable prefix is linearizable.
     """
     returns = sorted((x for x in search.known), key=lambda x: (x.end or 0, x.start))
-    good, bad = -1, len(returns) - 1
+    good = -1
+    bad = len(returns) - 1
     best: list[Operation] = []
     try:
         while bad - good > 1:
             middle = (good + bad) // 2
             attempt = _Search(_history_as_of(operations, returns[: middle + 1]), model, budget)
             if attempt.run():
-                good, best = middle, attempt.path
+                good = middle
+                best = attempt.path
             else:
                 bad = middle
     except _OutOfBudgetError:

@@ -118,7 +118,8 @@ class CacheModel:
 
     def step(self, state: State, operation: Operation) -> State | None:
         """Return the state after ``operation``, or None if its known result is impossible."""
-        known, result = operation.ok is True, operation.result
+        known = operation.ok is True
+        result = operation.result
         overdue = operation.start > self._expired_by.get(state.expiry, math.inf)
         if overdue and known and _key_existed(operation):
             return None

@@ -71,7 +71,8 @@ class PrefixReads:
 
     def allows(self, low: int, mask: int, state: str | None) -> bool:
         """Return whether ``state`` is consistent with the reads that are not yet linearized."""
-        values, mask_end = values_of(state), low + mask.bit_length()
+        values = values_of(state)
+        mask_end = low + mask.bit_length()
         for key, reads in self._reads.items():
             value = values.get(key, "")
             for position in range(bisect_left(reads, (low, "")), len(reads)):

@@ -79,7 +79,8 @@ class _KeyChecker:
         for operation in others:
             self._add_write(operation)
             if operation.op == "set":
-                value, latest = operation.args[0], tolerance.expired_by(operation)
+                value = operation.args[0]
+                latest = tolerance.expired_by(operation)
                 self._expired_by[value] = max(latest, self._expired_by.get(value, -FOREVER))
         observations = [x for x in others if x.ok is True and _observed_value(x) is not _UNKNOWN]
         self._tighten(observations)

@@ -46,7 +46,8 @@ def run(state: str | None, micro_ops: Sequence[MicroOp]) -> tuple[str | None, li
 
     As in Redis, an ``incr`` of a non-integer fails alone. Its result is None.
     """
-    values, results = dict(values_of(state)), []
+    values = dict(values_of(state))
+    results = []
     for name, key, *arguments in micro_ops:
         result: Any = None
         if name == "get":

@@ -169,7 +169,8 @@ class RequestConnection:
         except BaseException:
             stream.abort()
             raise
-        stream.idle, replies = True, [*stream.replies]
+        stream.idle = True
+        replies = [*stream.replies]
         stream.replies.clear()
         return replies
 

@@ -36,7 +36,8 @@ class EventStreamParser:
             if len(rest) < (size := int(line, 16)) + 2:
                 break
             self._body += rest[:size]
-            self._input, self.ended = rest[size + 2 :], not size
+            self._input = rest[size + 2 :]
+            self.ended = not size
         *blocks, self._body = self._body.split(b"\n\n")
         return [*map(_parse_event, blocks)]
 

@@ -102,7 +102,8 @@ class MemcachedClient:
             if await self.invoke("get", key, (), timeout_s) != expected:
                 return False
             etag = self._versions.etag_of(key, expected)
-        name, value = key.encode(), new.encode()
+        name = key.encode()
+        value = new.encode()
         size = b"%d" % len(value)
         argv: tuple[bytes, ...]
         if etag is None:
@@ -121,7 +122,8 @@ def _command(op: str, key: str, args: tuple[Any, ...], meta: bool) -> TextReques
         case "get":
             return TextRequest((b"mg", name, b"v", b"c") if meta else (b"gets", name))
         case "set" | "ttl" if op == "set" or args[1] % 1000 == 0:
-            value, seconds = args[0].encode(), b"%d" % (args[1] // 1000 if op == "ttl" else 0)
+            value = args[0].encode()
+            seconds = b"%d" % (args[1] // 1000 if op == "ttl" else 0)
             size = b"%d" % len(value)
             argv = (b"ms", name, size, b"T" + seconds)
             return TextRequest(argv if meta else (b"set", name, b"0", seconds, size), value)

@@ -124,6 +124,8 @@ class ReplyReader:
         end = HEADER.size + size
         if len(self._data) < end:
             return None
-        body, self._data = self._data[HEADER.size : end], self._data[end:]
-        name, value = body[extras : extras + key], body[extras + key :]
+        body = self._data[HEADER.size : end]
+        self._data = self._data[end:]
+        name = body[extras : extras + key]
+        value = body[extras + key :]
         return Frame(opcode, name, body[:extras], value, cas, opaque, status)

@@ -35,8 +35,10 @@ class PooledClients:
         rng: random.Random,
         on_invalid: Callable[[str], None],
     ) -> None:
-        self._addresses, self._entries = addresses, entries
-        self._rng, self._on_invalid = rng, on_invalid
+        self._addresses = addresses
+        self._entries = entries
+        self._rng = rng
+        self._on_invalid = on_invalid
         self.succeeded = self.failed = self.hits = 0
 
     async def run(self, rate: float) -> None:
@@ -64,7 +66,8 @@ class PooledClients:
         url = f"https://{address[0]}:{address[1]}/v1/keys/{key}"
         data = value if method == "PUT" else None
         async with pool.request(method, url, data=data, ssl=address.context) as response:
-            status, body = response.status, await response.read()
+            status = response.status
+            body = await response.read()
         if status == 429 or status >= 500:
             return False
         if (method, status, body) == ("GET", 200, value):

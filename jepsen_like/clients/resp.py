@@ -106,7 +106,8 @@ class RespReader:
             raise _IncompleteError
         if self._data[end : end + 2] != b"\r\n":
             raise ValueError(f"expected CRLF after {self._data[self._offset : end][-50:]!r}")
-        data, self._offset = self._data[self._offset : end], end + 2
+        data = self._data[self._offset : end]
+        self._offset = end + 2
         return data
 
     def _line(self) -> bytes:
@@ -117,7 +118,8 @@ class RespReader:
 
     def _reply(self) -> Any:
         line = self._line()
-        kind, rest = line[:1], line[1:]
+        kind = line[:1]
+        rest = line[1:]
         if kind in _LINE_PARSERS:
             return _LINE_PARSERS[kind](rest)
         if kind == b"_":

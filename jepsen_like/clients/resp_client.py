@@ -118,7 +118,8 @@ class RespClient:
         """Return ``reply``, or raise the matching exception if it is an error."""
         if not isinstance(reply, Error):
             return reply
-        text, code = reply.text.decode(), reply.code
+        text = reply.text.decode()
+        code = reply.code
         if code == STORAGE_FULL:
             raise StorageFull(text)
         if code in NOT_APPLIED:

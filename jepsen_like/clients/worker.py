@@ -96,7 +96,8 @@ class Worker:
 
     async def run(self) -> None:
         """Execute requests until ``stopped`` is set."""
-        shared, clock = self._shared, self._shared.clock
+        shared = self._shared
+        clock = self._shared.clock
         due_s = clock()
         try:
             while not self.stopped:
@@ -124,7 +125,8 @@ class Worker:
 
     async def _execute_next(self, due_s: float | None) -> None:
         """Execute the workload's next request, and measure it if it has a due time."""
-        clock, measurements = self._shared.clock, self._shared.measurements
+        clock = self._shared.clock
+        measurements = self._shared.measurements
         sent_s = clock()
         request = self._workload.next(sent_s)
         if request is None:
@@ -143,7 +145,8 @@ class Worker:
         The operations of an unordered batch are concurrent, so each gets its own process ID.
         """
         requests = request.parts if isinstance(request, WorkloadBatch) else (request,)
-        parts, batched = [_Part(each) for each in requests], isinstance(request, WorkloadBatch)
+        parts = [_Part(each) for each in requests]
+        batched = isinstance(request, WorkloadBatch)
         start = self._shared.now()
         for part in parts:
             self._shared.keys.start(part.request.key)
@@ -163,7 +166,8 @@ class Worker:
         shared = self._shared
         deadline = shared.clock() + shared.pace.operation_timeout_s
         ordered = batched and shared.target.supports(self._protocol, "order")
-        remaining, attempts = parts, 0
+        remaining = parts
+        attempts = 0
         while True:
             node, client = self._select_client()
             calls = tuple((x.request.op, x.request.key.name, x.request.args) for x in remaining)
@@ -200,7 +204,8 @@ class Worker:
             await asyncio.sleep(self._backoff_s(attempts))
 
     def _record(self, part: _Part, start: int, batched: bool) -> None:
-        request, measurements = part.request, self._shared.measurements
+        request = part.request
+        measurements = self._shared.measurements
         end = self._shared.now() if part.end is None else part.end
         operation = Operation(
             process=self._process,
@@ -229,7 +234,8 @@ class Worker:
         return self._rng.uniform(limit * low / high, limit)
 
     def _select_client(self) -> tuple[str, Client]:
-        now, nodes = self._shared.clock(), self._shared.target.nodes
+        now = self._shared.clock()
+        nodes = self._shared.target.nodes
         healthy = [node for node in nodes if self._avoided_until.get(node, 0.0) <= now]
         node = self._rng.choice(healthy or list(nodes))
         if node not in self._clients:
@@ -251,13 +257,15 @@ class _Part:
     pipeline: int | None = None
 
     def record_attempt(self, result: Any, end: int, pipeline: int | None) -> None:
-        self.end, self.pipeline = end, pipeline
+        self.end = end
+        self.pipeline = pipeline
         self.storage_full = isinstance(result, StorageFull)
         if isinstance(result, Rejected | OutcomeUnknown):
             maybe_applied = isinstance(result, OutcomeUnknown) and not self.request.is_read_only
             self.ok = None if maybe_applied else False
         else:
-            self.ok, self.result = True, result
+            self.ok = True
+            self.result = result
 
 
 def remember_value(key: Key, operation: Operation) -> None:

@@ -149,7 +149,8 @@ class Workload:
         # memcached TTLs are whole seconds, and its counters cannot be negative.
         self._ttls_ms = [x for x in TTLS_MS if protocol != "memcached" or x % 1000 == 0]
         self._deltas = [x for x in COUNTER_DELTAS if protocol != "memcached" or x > 0]
-        names, supports = tuple(names), self._supports
+        names = tuple(names)
+        supports = self._supports
         self._stale = "stale" in names and supports("stale")
         self._collections = collections.CommandGenerator(rng, self._next_value)
         self._unsupported_kinds = [
@@ -232,7 +233,8 @@ class Workload:
 
     def _batch(self, key: Key) -> WorkloadBatch:
         """Generate a batch that starts with ``key`` and often repeats keys, to test the order."""
-        rng, parts = self._rng, [self._part(key)]
+        rng = self._rng
+        parts = [self._part(key)]
         for _ in range(rng.randrange(MAX_BATCH_SIZE)):
             if rng.random() < 0.5:
                 key = self._choose_idle_key(self._keys.in_use[rng.choice(WORKLOADS["batch"])])

@@ -71,7 +71,8 @@ class SentinelClient:
             if self._primary is not None:
                 await self._primary.close()
             address = self._system.network.client(node, "redis")
-            self._primary, self._node = RespClient(address, ifeq=False), node
+            self._primary = RespClient(address, ifeq=False)
+            self._node = node
         return self._primary
 
     async def close(self) -> None:

@@ -93,7 +93,8 @@ class StockPySyncObj(ProcessSystem):
         self._compaction_entries = None if entries is None else int(entries)
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
-        net, journal = self.network, self.data_dir(node) / "journal"
+        net = self.network
+        journal = self.data_dir(node) / "journal"
         config = StockNodeConfig(
             node=node,
             addresses={x: "{}:{}".format(*net.listen(x, "peer")) for x in self.nodes},

@@ -68,7 +68,8 @@ def one_way(node: str, names: Sequence[str], rng: random.Random) -> Partition:
 
 def _halves(names: Sequence[str], rng: random.Random) -> Partition:
     names = _shuffled(names, rng)
-    one, other = names[: len(names) // 2], names[len(names) // 2 :]
+    one = names[: len(names) // 2]
+    other = names[len(names) // 2 :]
     return Partition(bidirectional_links(one, other), f"{' '.join(one)} | {' '.join(other)}")
 
 

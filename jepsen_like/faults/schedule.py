@@ -175,7 +175,8 @@ def schedule(rng: random.Random, seconds: float, families: Sequence[str]) -> lis
     faults = []
     start = rng.choice((0.0, 0.5, 0.5, 0.5)) + rng.expovariate(1.0 / mean_gap)
     while start < seconds:
-        family, length = rng.choice(chosen), rng.uniform(0.02, max_duration)
+        family = rng.choice(chosen)
+        length = rng.uniform(0.02, max_duration)
         length = min(max(length, MIN_DURATION_S.get(family, 0.0)), seconds - start)
         faults.append(Fault(start, length, family, rng.getrandbits(32)))
         start += rng.expovariate(1.0 / mean_gap)

@@ -45,7 +45,9 @@ def _claim_unchecked(self: DataDirectory, identity: DirectoryIdentity) -> Identi
 
     All WALs get the same checksum seed, so that another node's WAL is readable.
     """
-    cluster, node, layout = identity.cluster, identity.node, identity.layout
+    cluster = identity.cluster
+    node = identity.node
+    layout = identity.layout
     return IdentityFile(cluster, node, layout, MAGIC, DATA_FORMAT, layout.digest, (0, 0))
 
 

@@ -21,7 +21,8 @@ def _commit_on_chunk(self: SnapshotTransfer, node: str, message: wire.SnapshotCh
 
 def _acknowledge_failure(self: SnapshotTransfer, incoming: _Incoming) -> None:
     self._incoming = None
-    term, last = self._log.term, self._log.last_index
+    term = self._log.term
+    last = self._log.last_index
     self._replication._acknowledge(incoming.leader, term, last + 1)
     self._reply(incoming.leader, incoming.first, 0, done=True)
 

@@ -59,10 +59,13 @@ def _fail_when_deposed(self: RaftGroup) -> None:
 
 
 def _sync_keeping_local_lead(self: GroupClock, term: int, reading_ms: int) -> None:
-    now, reading = self._now(), float(reading_ms)
+    now = self._now()
+    reading = float(reading_ms)
     if term == self._term:
         reading = max(reading, self._base_ms + (now - self._base_at) * self._min_ms_per_s)
-    self._base_ms, self._base_at, self._term = reading, now, term
+    self._base_ms = reading
+    self._base_at = now
+    self._term = term
 
 
 def _read_at_last_entry_time(self: Machine, key: bytes, now_ms: int = 0) -> Any:

@@ -82,7 +82,8 @@ def _check_keys(
 ) -> Iterator[KeyVerdict]:
     """Check the keys in worker processes, yield the results in order, and show progress."""
     pending: list[Future[KeyVerdict]] = []
-    line, done = ProgressLine(), 0
+    line = ProgressLine()
+    done = 0
     with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
         for first, lines in _split_by_key(history):
             pending.append(pool.submit(check_history, lines, first, tolerance, seconds))

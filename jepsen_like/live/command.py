@@ -405,7 +405,8 @@ def build_plan(
     families = select_families(arguments.faults, system, arguments.durable)
     faults: Sequence[Fault] = schedule_for_seed(arguments.seed, arguments.seconds, families)
     if scheduled is not None:
-        faults, families = scheduled, tuple({fault.family for fault in scheduled})
+        faults = scheduled
+        families = tuple({fault.family for fault in scheduled})
         supported = nemeses.supported_families(system, durable=arguments.durable)
         for fault in faults:
             if fault.family not in supported:
@@ -508,7 +509,8 @@ def _announcement(system: System, plan: RunPlan) -> str:
 
 async def _execute(run: LiveRun, verbose: bool) -> RunOutcome:
     # Without a handler, the Python client prints a warning for every node that a fault hits.
-    client_log, silence = logging.getLogger("raftcache.client"), logging.NullHandler()
+    client_log = logging.getLogger("raftcache.client")
+    silence = logging.NullHandler()
     client_log.addHandler(silence)
     loop = asyncio.get_running_loop()
     for signum in (signal.SIGINT, signal.SIGTERM):
@@ -538,7 +540,8 @@ async def show_progress(run: LiveRun, verbose: bool) -> None:
     """Print events and progress, unless they would interleave with the output of ``--command``."""
     if run.plan.command is not None:
         return
-    line, printed = ProgressLine(PROGRESS_LOG_INTERVAL_S), 0
+    line = ProgressLine(PROGRESS_LOG_INTERVAL_S)
+    printed = 0
     events = run.trace if verbose else []
     try:
         while True:
@@ -556,7 +559,8 @@ async def show_progress(run: LiveRun, verbose: bool) -> None:
 def format_progress(run: LiveRun) -> str:
     if run.phase == "starting":
         return f"waiting for the nodes ({run.clock():.0f} s)"
-    requests, total_s = run.measurements.total, run.plan.seconds
+    requests = run.measurements.total
+    total_s = run.plan.seconds
     parts = [f"{min(run.clock(), total_s):3.0f}/{total_s:.0f} s  {run.phase}"]
     if operations := run.measurements.by_op.total():
         parts.append(f"{operations:,} operations")

@@ -80,8 +80,10 @@ class FailoverRun:
             await self._system.stop()
 
     async def _fail_over(self, number: int, fault: str) -> None:
-        system, group = self._system, self._rng.randrange(NODES)
-        victim, slots = await self._leader(group), SlotMap(NODES)
+        system = self._system
+        group = self._rng.randrange(NODES)
+        victim = await self._leader(group)
+        slots = SlotMap(NODES)
         print(f"{time.strftime('%X')} {fault} {victim}, the leader of group {group}", flush=True)
         groups = (group, (group + self._rng.randrange(1, NODES)) % NODES)
         clients = [

@@ -61,11 +61,14 @@ class LiveHost(ClientHost):
         counts: Counter[str],
         duty_cycle: float,
     ) -> None:
-        self._faults, self._now, self._seed = faults, now, seed
+        self._faults = faults
+        self._now = now
+        self._seed = seed
         self._report = report
         self._active_s = duty_cycle * CYCLE_S
         self._featured = cast(Featured, faults.system)
-        self.counts, self.namespace = counts, f"~{number}~"
+        self.counts = counts
+        self.namespace = f"~{number}~"
         self._tasks: dict[asyncio.Task[None], bool] = {}
         """The running tasks, and whether each sends requests."""
 
@@ -152,10 +155,14 @@ class FeatureRounds:
         names: Sequence[str],
         duty_cycle: float = 1.0,
     ) -> None:
-        self._faults, self._now, self._seed, self._names = faults, now, seed, names
+        self._faults = faults
+        self._now = now
+        self._seed = seed
+        self._names = names
         self._report = report
         self._counts: Counter[str] = Counter()
-        self._rounds, self._duty_cycle = 0, duty_cycle
+        self._rounds = 0
+        self._duty_cycle = duty_cycle
         self._host: LiveHost | None = None
         self._workloads: list[tuple[str, FeatureWorkload]] = []
 
@@ -200,7 +207,8 @@ class FeatureRounds:
         # The next round deletes whatever a failure leaves behind.
         with suppress(Rejected, OutcomeUnknown):
             await _delete_data(host)
-        self._host, self._workloads = None, []
+        self._host = None
+        self._workloads = []
 
     async def cancel(self) -> None:
         """Cancel the current round, if any, without checking it."""

@@ -44,11 +44,13 @@ class Filler:
         self._system = system
         self._context = context
         self._rng = random.Random(f"run/{seed}/filler")
-        disk_keys, memory_keys = _keys(DISK_KEYS, lambda key: True), None
+        disk_keys = _keys(DISK_KEYS, lambda key: True)
+        memory_keys = None
         if any(map(system.evicts, disk_keys)):
             memory_keys = cycle(_keys(MEMORY_KEYS, system.evicts))
             disk_keys = _keys(DISK_KEYS, system.evicts)  # other groups must stay small
-        self._disk_keys, self._memory_keys = cycle(disk_keys), memory_keys
+        self._disk_keys = cycle(disk_keys)
+        self._memory_keys = memory_keys
 
     async def run(self) -> None:
         """Write until canceled."""
@@ -57,16 +59,25 @@ class Filler:
                 group.create_task(self._write())
 
     async def _write(self) -> None:
-        system, context, rng = self._system, self._context, self._rng
+        system = self._system
+        context = self._context
+        rng = self._rng
         clients: dict[tuple[str, str], Client] = {}
-        small, large = "x" * MEMORY_BYTES, "x" * DISK_BYTES
+        small = "x" * MEMORY_BYTES
+        large = "x" * DISK_BYTES
         try:
             while True:
-                keys, value, pause_s = self._memory_keys, small, PRESSURE_PAUSE_S
+                keys = self._memory_keys
+                value = small
+                pause_s = PRESSURE_PAUSE_S
                 if context.some_disks_full:
-                    keys, value, pause_s = self._disk_keys, large, DISK_PAUSE_S
+                    keys = self._disk_keys
+                    value = large
+                    pause_s = DISK_PAUSE_S
                 elif self._warming_up():
-                    keys, value, pause_s = self._disk_keys, "x", WARM_UP_PAUSE_S
+                    keys = self._disk_keys
+                    value = "x"
+                    pause_s = WARM_UP_PAUSE_S
                 elif not context.pressure:
                     keys = None
                 if keys is None:

@@ -167,7 +167,8 @@ def command(arguments: argparse.Namespace) -> int:
 
 
 def _test(fault: str, arguments: argparse.Namespace) -> int:
-    directory, started = Path(tempfile.mkdtemp(prefix=f"raftcache-{fault}-")), time.time()
+    directory = Path(tempfile.mkdtemp(prefix=f"raftcache-{fault}-"))
+    started = time.time()
     plan = RunPlan(
         arguments.seconds,
         arguments.seed,
@@ -204,7 +205,9 @@ class FullCluster(RaftcacheSystem):
     """A cluster with default settings, whose workers use only protected keys."""
 
     def __init__(self, fault: str, arguments: argparse.Namespace) -> None:
-        seconds, size, checkout = arguments.seconds, arguments.size, arguments.checkout
+        seconds = arguments.seconds
+        size = arguments.size
+        checkout = arguments.checkout
         nodes, spares = (3, 3) if fault == SOAK else (FAULTS[fault], 0)
         options = SystemOptions(
             nodes=nodes,
@@ -217,8 +220,10 @@ class FullCluster(RaftcacheSystem):
         super().__init__(options, ProxyNetwork(0, identify_sender if spares else None))
         if options.small_disks and FaultKind.FULL_DISK not in self.faults:
             raise StartError("mounting a tmpfs requires root")
-        self.fault, self._overrides = fault, arguments.settings
-        self._seconds, self._max_memory = seconds, format_size(size)
+        self.fault = fault
+        self._overrides = arguments.settings
+        self._seconds = seconds
+        self._max_memory = format_size(size)
         self.scale = math.ceil(capacity_bytes(size) / capacity_bytes(SOAK_SIZE))
         """Factor for ``WAIT_LIMIT_S`` and for the writes that replace the cache's contents."""
         self.zones = {node: f"z{i % ZONES}" for i, node in enumerate(self.machines)}
@@ -310,8 +315,10 @@ class LastingRun(LiveRun):
 
     async def _episode(self, fault: str, seconds: float) -> None:
         """Require service during ``fault``, and print the measurements."""
-        self._observing, self._impaired = True, None
-        self._unready_s, self._slowest_s = -math.inf, 0.0
+        self._observing = True
+        self._impaired = None
+        self._unready_s = -math.inf
+        self._slowest_s = 0.0
         requests = {node: self._requests(node) for node in self.system.nodes}
         self._latencies = {node: [] for node in requests}
         for request in (request for each in requests.values() for request in each.values()):
@@ -338,7 +345,9 @@ class LastingRun(LiveRun):
 
     async def _break(self, fault: str, ends: tuple[str, str], tasks: asyncio.TaskGroup) -> str:
         """Start the fault, and return the nodes or links that it affects."""
-        system, faults, victim = self.system, self.faults, ends[0]
+        system = self.system
+        faults = self.faults
+        victim = ends[0]
         if fault.startswith("dead"):
             zone = [x for x in system.nodes if system.zones[x] == system.zones[victim]]
             dead = zone if fault == "dead-zone" else [victim]
@@ -444,7 +453,8 @@ class LastingRun(LiveRun):
         return all(len(replicas) >= status["replication"] for replicas in live)
 
     def _requests(self, node: str) -> dict[str, Callable[[], Awaitable[None]]]:
-        system, slots = self.system, SlotMap(self.system.groups)
+        system = self.system
+        slots = SlotMap(self.system.groups)
         connection = HttpConnection(system.address(node, "http"))
         self._cleanup.callback(connection.abort)
         requests: dict[str, Callable[[], Awaitable[None]]] = {
@@ -472,7 +482,8 @@ class LastingRun(LiveRun):
 
     async def _probe(self, node: str, name: str, request: Callable[[], Awaitable[None]]) -> float:
         """Repeat ``request``, and return the time of its first success after its last failure."""
-        resumed_s, failure = math.inf, "no response"
+        resumed_s = math.inf
+        failure = "no response"
         while self._observing:
             sent_s = self._elapsed_s()
             try:
@@ -502,7 +513,9 @@ class SoakRun(LastingRun):
     def __init__(self, system: FullCluster, plan: RunPlan, directory: Path, reads: int) -> None:
         super().__init__(system, plan, directory)
         self.usage = UsageLog(plan.seconds, expands=True)
-        self._reads, self._served_reads, self._hits = reads, 0, 0
+        self._reads = reads
+        self._served_reads = 0
+        self._hits = 0
         invalid = partial(self.violation, "invalid response")
         self._pool = PooledClients(self._http_addresses, self._recent, self._rng, invalid)
 
@@ -522,7 +535,8 @@ class SoakRun(LastingRun):
         if not self._pool.hits:
             self.violation("no service during the fault", "no pooled client found its key")
         if self._reads:
-            served, hits = self._served_reads / self.clock(), self._hits / self.clock()
+            served = self._served_reads / self.clock()
+            hits = self._hits / self.clock()
             print(f"pipelined reads: {served:,.0f} served per second, {hits:,.0f} of them hits")
             if not hits:
                 self.violation("no service during the fault", "no pipelined read found its key")
@@ -561,7 +575,8 @@ class SoakRun(LastingRun):
         return await super()._break(fault, ends, tasks)
 
     async def _observe(self, fault: str, seconds: float, probes: list[asyncio.Task[float]]) -> str:
-        pool, seconds = self._pool, max(seconds, MIN_EPISODE_S)
+        pool = self._pool
+        seconds = max(seconds, MIN_EPISODE_S)
         observed = asyncio.create_task(super()._observe(fault, seconds, probes))
         await asyncio.wait([observed], timeout=RESUME_LIMIT_S)
         pool.succeeded = pool.failed = 0
@@ -594,7 +609,8 @@ class SoakRun(LastingRun):
             await asyncio.sleep(0 if self._is_warming_up() else CHURN_PAUSE_S)
 
     async def _read(self, client: Client) -> None:
-        started_s, interval_s = self.clock(), READERS * READ_PIPELINE / self._reads
+        started_s = self.clock()
+        interval_s = READERS * READ_PIPELINE / self._reads
         for sent in range(1, 101):
             await self._read_recent(client)
             await asyncio.sleep(started_s + sent * interval_s - self.clock())

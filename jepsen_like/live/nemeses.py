@@ -241,7 +241,8 @@ async def _lag(context: FaultContext, rng: random.Random, seconds: float) -> Non
 
 
 async def _slow_disk(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    node, slow_s = rng.choice(context.nodes), rng.choice((0.02, 0.1, 0.5))
+    node = rng.choice(context.nodes)
+    slow_s = rng.choice((0.02, 0.1, 0.5))
     async with context.fault("disk-slow", f"{node}: {slow_s * 1000:g} ms"):
         await context.system.slow_disk(node, slow_s)
         try:

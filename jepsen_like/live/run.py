@@ -287,7 +287,8 @@ class LiveRun:
         """Record the resource usage of each node and of this process at regular intervals."""
         while True:
             await asyncio.sleep(log.interval_s - (self.clock() - 1.0) % log.interval_s)
-            at_s, nodes = self.clock(), self.system.nodes
+            at_s = self.clock()
+            nodes = self.system.nodes
             found = await asyncio.gather(*map(cast(Measurable, self.system).usage, nodes))
             for node, usage in zip((*nodes, HARNESS), (*found, _own_usage()), strict=True):
                 if usage is not None:
@@ -329,11 +330,13 @@ class LiveRun:
     async def _read_all(self) -> None:
         """Wait until the workers have read and deleted every key."""
         self.keys.end()
-        pending, deadline = self.keys.open_count, self.clock() + FINAL_READS_TIMEOUT_S
+        pending = self.keys.open_count
+        deadline = self.clock() + FINAL_READS_TIMEOUT_S
         while pending and self.clock() < deadline:
             await asyncio.sleep(POLL_INTERVAL_S)
             if self.keys.open_count < pending:
-                pending, deadline = self.keys.open_count, self.clock() + FINAL_READS_TIMEOUT_S
+                pending = self.keys.open_count
+                deadline = self.clock() + FINAL_READS_TIMEOUT_S
         if pending:
             self.violation(
                 "no recovery after faults ended",
@@ -342,7 +345,8 @@ class LiveRun:
             )
 
     def _make_workers(self) -> list[Worker]:
-        plan, system = self.plan, self.system
+        plan = self.plan
+        system = self.system
         graceful = {fault.family for fault in plan.faults} == {"upgrade"}
         self._worker_context = shared = WorkerContext(
             target=system,

@@ -38,7 +38,8 @@ def command(arguments: argparse.Namespace) -> int:
 
 
 def _select(names: list[str]) -> list[Mutant]:
-    known, selected = [*load_mutants().values()], list[Mutant]()
+    known = [*load_mutants().values()]
+    selected = list[Mutant]()
     for name in names:
         if name.endswith(".patch"):
             selected.append(read_patch(Path(name)))
@@ -51,7 +52,8 @@ def _select(names: list[str]) -> list[Mutant]:
 
 
 def _run(mutants: list[Mutant], jobs: int) -> int:
-    pool, kills = ThreadPoolExecutor(jobs), 0
+    pool = ThreadPoolExecutor(jobs)
+    kills = 0
     try:
         results = zip(mutants, pool.map(is_killed, mutants), strict=True)
         for number, (mutant, killed) in enumerate(results, 1):

@@ -150,7 +150,8 @@ def _rows(rows: Mapping[str, Sequence[ChartSpan]], scale: float, top: int) -> li
 
 def render_figure(panels: Sequence[tuple[str, Mapping[str, str], str]]) -> str:
     """Stack charts, given as (heading, style by label, SVG), into a standalone SVG file."""
-    parts, y = [], 0
+    parts = []
+    y = 0
     for heading, legend, chart in panels:
         y += HEADING_HEIGHT
         parts.append(f"<text class='heading' x='{LEFT}' y='{y - 4}'>{html.escape(heading)}</text>")
@@ -235,7 +236,8 @@ def _curve(
 
 
 def _shade(span: ChartSpan, to_x: Callable[[float], float], plot_top: int, plot_bottom: int) -> str:
-    x, width = to_x(span.start_s), (span.end_s - span.start_s) * (to_x(1) - to_x(0))
+    x = to_x(span.start_s)
+    width = (span.end_s - span.start_s) * (to_x(1) - to_x(0))
     return (
         f"<rect class='shade {span.kind}' x='{x:.1f}' y='{plot_top}' width='{max(1.0, width):.1f}'"
         f" height='{plot_bottom - plot_top}'/>"

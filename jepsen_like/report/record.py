@@ -54,7 +54,8 @@ class Record:
     """A record file, opened for appending. ``flags`` are the options that affect the results."""
 
     def __init__(self, path: Path, flags: str) -> None:
-        self._path, self._context = path, {"commit": current_commit(), "flags": flags}
+        self._path = path
+        self._context = {"commit": current_commit(), "flags": flags}
         with path.open("a", encoding="utf-8") as file:
             if path.read_bytes()[-1:] not in (b"", b"\n"):
                 file.write("\n")  # the previous command was killed during a write

@@ -80,7 +80,8 @@ def _render_timeline(evidence: Evidence) -> str:
     culprit = evidence[0][0]
     times = sorted({at for x, _ in evidence for at in (x.start, x.end) if at is not None})
     percent: dict[int | None, float] = {at: 100 * i / len(times) for i, at in enumerate(times)}
-    rows, records = [], []
+    rows = []
+    records = []
     for x, role in sorted(evidence, key=lambda x: (x[0].start, x[0].index, x[0] is culprit)):
         style = "culprit" if x is culprit else {True: "", False: "rejected", None: "unknown"}[x.ok]
         left, right = percent[x.start], percent.get(x.end, 100)

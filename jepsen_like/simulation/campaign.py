@@ -25,7 +25,8 @@ MAX_CPU_S: Final = 600.0
 
 def run_seeds(seeds: Iterable[tuple[int, Options]], jobs: int) -> Generator[RunResult]:
     """Run up to ``jobs`` seeds at a time, and yield each result without its history."""
-    waiting, running = iter(seeds), list[_SeedProcess]()
+    waiting = iter(seeds)
+    running = list[_SeedProcess]()
     try:
         while True:
             running.extend(_SeedProcess(*each) for each in islice(waiting, jobs - len(running)))
@@ -44,7 +45,8 @@ def run_seeds(seeds: Iterable[tuple[int, Options]], jobs: int) -> Generator[RunR
 
 class _SeedProcess:
     def __init__(self, seed: int, options: Options) -> None:
-        self._seed, self._options = seed, options
+        self._seed = seed
+        self._options = options
         context = multiprocessing.get_context("fork")
         self.reader, writer = context.Pipe(duplex=False)
         arguments = writer, kill_on_parent_exit()

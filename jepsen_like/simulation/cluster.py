@@ -271,10 +271,12 @@ class SimReplica(Replica):
         report = self.demand.report
 
         def with_claim() -> Demand:
-            demand, size = report(), claimed()
+            demand = report()
+            size = claimed()
             if not size:
                 return demand
-            used, needed = max(size, demand.used), max(size, demand.needed)
+            used = max(size, demand.used)
+            needed = max(size, demand.needed)
             return Demand(used, used, needed, needed, max(size, demand.peak))
 
         self.demand.report = with_claim  # type: ignore[method-assign]
@@ -292,7 +294,8 @@ class SimReplica(Replica):
             assert not (self.raft.fail_stop.stop or self.applying), "an unusable state was read"
             if kind is BatchKind.READ:
                 found = (self.machine.cache.table.find(x) for op in ops for x in all_keys(op))
-                committed_ms, now_ms = self.machine.time_ms, self.clock.now_ms()
+                committed_ms = self.machine.time_ms
+                now_ms = self.clock.now_ms()
                 expired = [x for x in found if x and committed_ms < x.deadline <= now_ms]
                 assert not expired, "a lease read revealed an uncommitted expiration"
             batch = Batch(self.id, kind, lambda *_: None, ops=ops, max_staleness_s=max_staleness_s)
@@ -388,7 +391,8 @@ class SimNode(Node):
     def make_replica(self, group: int) -> Replica:
         replica = super().make_replica(group)
         assert isinstance(replica, SimReplica)
-        replica.node, replica.observer = self, self._sim.observer
+        replica.node = self
+        replica.observer = self._sim.observer
         if self._sim.small_memory:
             replica.claim_memory(partial(self._sim.claimed_bytes, group))
         self.peers.groups[group] = self._with_faults(replica.raft)
@@ -428,7 +432,8 @@ class SimNode(Node):
             started_at = scheduler.now
             yield message
             if message is not head and batch.extensible_until and not batch.finished:
-                key, totals = (self.name, batch.extensible_until), self._sim.forwarding_s
+                key = (self.name, batch.extensible_until)
+                totals = self._sim.forwarding_s
                 first_at, total_s = totals.get(key, (started_at, 0.0))
                 totals[key] = first_at, total_s + scheduler.now - started_at
 
@@ -453,7 +458,8 @@ class SimNode(Node):
         A jump by more than a group can apply in one tick is taken for a snapshot and not counted.
         """
         for group, replica in self.hosted.items():
-            before, now = self._applied.get(group, 0), replica.raft.applied_index
+            before = self._applied.get(group, 0)
+            now = replica.raft.applied_index
             self._applied[group] = now
             if before < now <= before + self._sim.apply_entries:
                 self._entries += now - before
@@ -461,11 +467,16 @@ class SimNode(Node):
 
     def _instrument_raft(self, group: int, raft: RaftGroup) -> None:
         """Wrap the methods of ``raft`` to record proposal times and notify the ``Observer``."""
-        propose, commit, raft_log = raft.propose, raft.commit, self.raft_logs[group]
-        reconfigure, applied = raft.replication.reconfigure, raft_log.configurations.on_applied
-        append, transfer = raft_log.append, raft.transfers.begin
+        propose = raft.propose
+        commit = raft.commit
+        raft_log = self.raft_logs[group]
+        reconfigure = raft.replication.reconfigure
+        applied = raft_log.configurations.on_applied
+        append = raft_log.append
+        transfer = raft.transfers.begin
 
-        clock, skip = raft.machine.clock, raft.machine.clock.skip
+        clock = raft.machine.clock
+        skip = raft.machine.clock.skip
 
         def traced_skip(lost_ms: int) -> None:
             if self._sim.observer.may_count_downtime():
@@ -505,7 +516,8 @@ class SimNode(Node):
             reconfigure(learner)
 
         def traced_propose(payload: bytes, decoded: Any, done: ProposalCallback) -> None:
-            before, position = raft_log.last_index, (0, 0)
+            before = raft_log.last_index
+            position = (0, 0)
 
             def on_done(outcome: ProposalOutcome, result: Any) -> None:
                 if outcome is ProposalOutcome.NOT_APPLIED and position[0]:
@@ -589,7 +601,8 @@ class SimNode(Node):
     ) -> None:
         """Keep a replica from applying entries, as a large entry would."""
         scheduler = self.process.scheduler
-        apply, until = raft._apply, scheduler.now + seconds
+        apply = raft._apply
+        until = scheduler.now + seconds
 
         def stalled() -> None:
             if ended() or scheduler.now >= until:
@@ -686,7 +699,8 @@ class Cluster:
         self.network = Network(scheduler)
         machines = tuple(f"n{i + 1}" for i in range(size + SPARE_MACHINES))
         self.names = self.initial_members = machines[:size]
-        self.initial_groups, self.initial_slots = groups, SlotMap(groups)
+        self.initial_groups = groups
+        self.initial_slots = SlotMap(groups)
         self.min_groups = groups
         """The ``groups`` setting."""
         self.replication = max(3, size) if replication is None else replication
@@ -800,7 +814,8 @@ class Cluster:
         self._settings = (*((name, _UNSET) for name in _reduced_limits()), *self._settings)
         self._snapshot_bytes, self.apply_entries, high_water_bytes = _PRODUCTION_LIMITS
         self.network.window = 4 * high_water_bytes
-        self._retention_bytes, self._segment_bytes = None, 256 * 1024
+        self._retention_bytes = None
+        self._segment_bytes = 256 * 1024
         self.small_memory, self.large_bytes = False, ReplicaOptions._field_defaults["large_bytes"]
 
     def slow_hardware(self, factor: float) -> None:
@@ -809,7 +824,8 @@ class Cluster:
         self.network.jitter *= factor
         rng = self.scheduler.make_rng("hardware")
         for disk in self.disks.values():
-            (shortest, longest), own = disk.healthy_sync_seconds, factor * rng.choice((1, 1, 0.1))
+            shortest, longest = disk.healthy_sync_seconds
+            own = factor * rng.choice((1, 1, 0.1))
             disk.healthy_sync_seconds = disk.sync_seconds = shortest * own, longest * own
 
     def start(self, name: str) -> None:
@@ -937,7 +953,8 @@ class Cluster:
 
     def join(self, name: str, settings: dict[str, Any] | None = None) -> None:
         """Add a node by starting it on an unused machine."""
-        self.names, self.membership_changed = (*self.names, name), True
+        self.names = (*self.names, name)
+        self.membership_changed = True
         self.setting_overrides[name] |= settings or {}
         self._damaged[name] = False
         self.counts["joins started"] += 1
@@ -1073,7 +1090,8 @@ class Cluster:
 
     def _update_atlas(self, name: str) -> None:
         """Record in the ``FaultAtlas`` which groups' data the running node ``name`` holds."""
-        node, groups = self.nodes[name], list[int]()
+        node = self.nodes[name]
+        groups = list[int]()
         if name not in self.unaware_of_restore:
             groups += [group for group, replica in node.hosted.items() if _has_state(replica)]
         if node.peers.membership.cluster_id:

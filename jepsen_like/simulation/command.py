@@ -272,7 +272,8 @@ def _run_range(arguments: argparse.Namespace, record: Record | None) -> int:
     """Run the requested seeds that ``record`` lacks, and return the exit status for all of them."""
     requested = range(arguments.start, arguments.start + arguments.seeds)
     recorded = {x["seed"]: x for x in record.results if x["seed"] in requested} if record else {}
-    total, progress = _Totals(len(requested)), ProgressLine(interval_s=15.0)
+    total = _Totals(len(requested))
+    progress = ProgressLine(interval_s=15.0)
     print(f"Simulating clusters under faults: seeds {requested[0]} to {requested[-1]}.", flush=True)
     if recorded:
         print(f"Skipping {len(recorded)} seeds that are already recorded.")
@@ -313,7 +314,8 @@ class _Totals:
     @property
     def progress(self) -> str:
         kinds = Counter(self.failures)
-        passed, undecided = kinds.pop("", 0), kinds.pop(UNDECIDED, 0)
+        passed = kinds.pop("", 0)
+        undecided = kinds.pop(UNDECIDED, 0)
         others = ((kinds.total(), "failed"), (undecided, UNDECIDED))
         suffix = "".join(f", {count} {label}" for count, label in others if count)
         return f"{passed} of {self.requested} seeds passed{suffix}"
@@ -332,9 +334,11 @@ class _Totals:
                 f" {total['checked operations']:,}, slow recoveries: {total[SLOW_RECOVERIES]}."
             )
         if {*self.failures} - {"", UNDECIDED}:
-            verdict, status = "FAILED", 1
+            verdict = "FAILED"
+            status = 1
         elif len(self.failures) < self.requested:
-            verdict, status = "INTERRUPTED", 128 + signal.SIGINT
+            verdict = "INTERRUPTED"
+            status = 128 + signal.SIGINT
         else:
             verdict, status = ("UNDECIDED", 2) if UNDECIDED in self.failures else ("PASSED", 0)
         print(f"{verdict}: {self.progress}.")

@@ -80,7 +80,8 @@ _VALUE_LIMIT: Final = {"max_value_bytes": (MAX_VALUE_BYTES,)}
 
 
 def _observers(run: SimRun) -> list[Any]:
-    caches, watches = near.NearWorkload(run), watch.SimWatchWorkload(run)
+    caches = near.NearWorkload(run)
+    watches = watch.SimWatchWorkload(run)
     tracking = SimTrackingWorkload(run.target, run.invariants.state_checker.timeline)
     return [run.writers, caches, watches, tracking, ApplicationWorkload(run, caches, watches)]
 
@@ -318,7 +319,8 @@ _DEAL_RUNS: Final = 4
 def select_focus(number: int) -> set[str]:
     """Return the keys of ``FOCUSES`` for the ``number``-th seed that has a fault schedule."""
     deal, position = divmod(number, _DEAL_RUNS)
-    dealer, topic = random.Random(f"{deal}/deal"), _MAIN_TOPICS[number % len(_MAIN_TOPICS)]
+    dealer = random.Random(f"{deal}/deal")
+    topic = _MAIN_TOPICS[number % len(_MAIN_TOPICS)]
     names = {topic, "reads" * (number % 7 == 0)}
     if position in dealer.sample(range(_DEAL_RUNS), 2):
         names.add("splits")
@@ -346,7 +348,8 @@ def focus_faults(
     rng: random.Random, names: Sequence[str], seconds: float, families: Sequence[str]
 ) -> list[Fault]:
     """Return the faults that test the features ``names``, using only ``families``."""
-    faults, earliest = list[Fault](), min(0.7, seconds / 2)
+    faults = list[Fault]()
+    earliest = min(0.7, seconds / 2)
 
     def add(family: str, length: float) -> None:
         length = max(length, MIN_DURATION_S.get(family, 0.0))

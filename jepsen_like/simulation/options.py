@@ -238,7 +238,8 @@ def options_for_seed(seed: int, explicit: Mapping[str, Any]) -> Options:
         return choice(name, values)
 
     nodes = explicit.get("nodes") or max(suitable("nodes", NODES), explicit.get("replication", 0))
-    load, clients = random_load(random.Random(f"{seed}/load")), suitable("clients", CLIENTS)
+    load = random_load(random.Random(f"{seed}/load"))
+    clients = suitable("clients", CLIENTS)
     rate = sum(TESTERS[name].rate for name in testers)
     rate += load.rate + BURST_RATE * bool(load.burst_s) if clients else BURST_RATE
     seconds = min(choice("seconds", SECONDS), round(MAX_OPERATIONS / rate * 3 / max(3, nodes), 1))

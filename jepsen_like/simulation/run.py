@@ -225,7 +225,8 @@ class SimRun:
         if any(fault.family in MEMBERSHIP_FAMILIES for fault in self.faults):
             zones = scheduler.make_rng("zones").choice(ZONE_LAYOUTS)
             self.cluster.zones = dict(zip(self.cluster.disks, cycle(zones), strict=False))
-        network, rng = self.cluster.network, scheduler.make_rng("network settings")
+        network = self.cluster.network
+        rng = scheduler.make_rng("network settings")
         network.window, network.quantum = rng.choice(WINDOWS), rng.choice(DELIVERY_QUANTA_S)
         scheduler.environment_first = network.quantum > 0.0
         if any(fault.family == "replay" for fault in self.faults):
@@ -271,7 +272,8 @@ class SimRun:
 
     def execute(self) -> None:
         """Execute all phases of the run except the history check."""
-        scheduler, cluster = self.scheduler, self.cluster
+        scheduler = self.scheduler
+        cluster = self.cluster
         self.target.last_reached_at = self.marks.last_reached_at
         cluster.faults_end_at = self.options.seconds
         injector = Injector(cluster, self.faults, self.marks)
@@ -351,7 +353,8 @@ class SimRun:
         self, kind: str, problems: Callable[[], list[str]], since: float, expected_s: float
     ) -> None:
         """Pause the clients until there are no ``problems``, and report those that persist."""
-        scheduler, slow = self.scheduler, False
+        scheduler = self.scheduler
+        slow = False
         while (found := problems()) and scheduler.now < since + self._limit_s(expected_s):
             self.target.paused_until = max(self.target.paused_until, scheduler.now + BUSY_S)
             scheduler.run(scheduler.now + BUSY_S)
@@ -363,7 +366,8 @@ class SimRun:
 
     def _on_mark(self, name: str) -> None:
         """Send requests during the handoff of a split, which is too short for the normal load."""
-        now, network = self.scheduler.now, self.cluster.network
+        now = self.scheduler.now
+        network = self.cluster.network
         during_faults = self.options.clients and not self.marks.suspended
         if name == "split: step proposed" and during_faults and now >= self._burst_until:
             self._burst_until = now + SPLIT_LATENCIES * (network.latency + network.quantum)
@@ -371,7 +375,8 @@ class SimRun:
 
     def _settle(self) -> None:
         """Check recovery and rebalancing without the permanently lost nodes, then revive them."""
-        cluster, rng = self.cluster, self.scheduler.make_rng("back")
+        cluster = self.cluster
+        rng = self.scheduler.make_rng("back")
         if cluster.lost_nodes:
             self._check_recovery([x for x in cluster.nodes if not cluster.is_stranded(x)])
             self._wait_until_settled()
@@ -387,7 +392,8 @@ class SimRun:
 
     def _maybe_isolate_node(self) -> str | None:
         """Sometimes keep one node isolated or down, if that is tolerable, and return its name."""
-        cluster, rng = self.cluster, self.scheduler.make_rng("lost node")
+        cluster = self.cluster
+        rng = self.scheduler.make_rng("lost node")
         name = cluster.leader(rng.randrange(cluster.groups)) if rng.random() < 0.8 else None
         name = name or rng.choice(cluster.names)
         others = [other for other in cluster.names if other != name]
@@ -451,7 +457,8 @@ class SimRun:
         results: dict[tuple[str, int, str], Result] = {}
 
         def send(node: SimNode, group: int, kind: str, deadline: float) -> None:
-            key, probe = keys[group], (node.settings.node, group, kind)
+            key = keys[group]
+            probe = (node.settings.node, group, kind)
             write = kind == "write"
             future = (
                 node.write(RequestContext(deadline), Set(key, b"x"))

@@ -21,7 +21,8 @@ def _size(log: Log) -> int:
 
 def limit_log(group: RaftGroup, max_bytes: int) -> None:
     """Trim the log to ``max_bytes`` after each timer, except for the receivers of snapshots."""
-    on_timer, log = group.on_timer, group.log
+    on_timer = group.on_timer
+    log = group.log
 
     def trim_after_timer() -> None:
         on_timer()

@@ -33,7 +33,8 @@ def minimize[T](items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> Seq
         size = -(-len(items) // parts)
         for offset in range(0, len(items), size):
             if fails(candidate := [*items[:offset], *items[offset + size :]]):
-                items, parts = candidate, max(parts - 1, 2)
+                items = candidate
+                parts = max(parts - 1, 2)
                 break
         else:
             if size == 1:

@@ -25,7 +25,8 @@ def summarize(results: Iterable[dict[str, Any]]) -> str:
     for result in results:
         if "virtual_s" in result:
             campaigns.setdefault((result["commit"], result["flags"]), []).append(result)
-    rows, failures = [], []
+    rows = []
+    failures = []
     for (commit, flags), runs in campaigns.items():
         seeds = {run["seed"] for run in runs}
         failed = [run for run in runs if "failure" in run]

@@ -32,7 +32,8 @@ def _name(name: str) -> str:
 
 def command(options: argparse.Namespace) -> int:
     names = options.names or [*SCENARIOS, *CONDITIONS]
-    progress, failed = ProgressLine(), []
+    progress = ProgressLine()
+    failed = []
     for number, name in enumerate(names, 1):
         try:
             if not _check(name, f"[{number}/{len(names)}]", progress, verbose=bool(options.names)):

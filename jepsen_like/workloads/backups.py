@@ -53,7 +53,8 @@ class BackupWorkload:
 
     def _keys(self, name: str) -> list[str]:
         """Return two keys from each group in which keys are never evicted."""
-        slots, found = self._host.slots, list[str]()
+        slots = self._host.slots
+        found = list[str]()
         for group in range(slots.groups):
             keys = (f"backup{self._host.namespace}-{name}-{number}" for number in count())
             group_keys = (key for key in keys if slots.group_of(key.encode()) == group)
@@ -85,14 +86,16 @@ class BackupWorkload:
     async def _request(
         self, rng: random.Random, method: str, path: str, body: bytes = b""
     ) -> Response:
-        node, headers = rng.choice(self._host.nodes), _JSON if body else b""
+        node = rng.choice(self._host.nodes)
+        headers = _JSON if body else b""
         response = await self._host.http(node, method, path, body, headers=headers)
         if response.status in (400, 404, 500):
             self._host.violation("unexpected reply", f"{method} {path} returned {response}")
         return response
 
     async def _transfer(self, rng: random.Random) -> None:
-        amount, (source, destination) = rng.randrange(1, 10**6), rng.sample(self._accounts, 2)
+        amount = rng.randrange(1, 10**6)
+        source, destination = rng.sample(self._accounts, 2)
         operations = [
             {"op": "incr", "key": source, "by": -amount},
             {"op": "incr", "key": destination, "by": amount},
@@ -107,7 +110,8 @@ class BackupWorkload:
         return []
 
     async def _increment(self, rng: random.Random) -> None:
-        key, began = rng.choice(self._counters), self._host.now()
+        key = rng.choice(self._counters)
+        began = self._host.now()
         response = await self._request(rng, "POST", f"/v1/keys/{key}/incr")
         if response.status in (200, 201):
             value = json.loads(response.body)["value"]
@@ -120,7 +124,8 @@ class BackupWorkload:
         if response.status != 200 or rng.random() < ABANDON_PROBABILITY:
             return
         backup = json.loads(response.body)
-        path, values = f"/v1/backups/{backup['id']}", dict[bytes, list[Record]]()
+        path = f"/v1/backups/{backup['id']}"
+        values = dict[bytes, list[Record]]()
         try:
             for group, source in enumerate(backup["groups"]):
                 await self._read(rng, f"{path}?group={group}&node={source['node']}", values)

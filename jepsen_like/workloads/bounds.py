@@ -53,7 +53,8 @@ class _Sale:
 
 class BoundsWorkload:
     def __init__(self, host: ClientHost) -> None:
-        self._host, self._random = host, host.make_rng("bounds")
+        self._host = host
+        self._random = host.make_rng("bounds")
         names = (f"stock{host.namespace}-{number}" for number in count())
         self._names = (name for name in names if not host.evicts(name))
         self._clock_offset_us = 0
@@ -149,17 +150,20 @@ class BoundsWorkload:
 
     async def _send(self, sale: _Sale, purchase: _Purchase) -> dict[str, Any]:
         """Send one attempt, and return the counter's result in the form of a batch result."""
-        name, bound = "max" if sale.sign > 0 else "min", sale.sign * UNITS
+        name = "max" if sale.sign > 0 else "min"
+        bound = sale.sign * UNITS
         by = sale.sign * purchase.units
         headers = b"Idempotency-Key: %x\r\nIdempotency-Time: %d\r\n" % purchase[2:]
-        target, body = f"/v1/keys/{sale.counter}/incr?by={by}&{name}={bound}", b""
+        target = f"/v1/keys/{sale.counter}/incr?by={by}&{name}={bound}"
+        body = b""
         if purchase.atomic:
             operations = [
                 {"op": "incr", "key": sale.tally, "by": purchase.units},
                 {"op": "incr", "key": sale.counter, "by": by, name: bound},
             ]
             body = json.dumps({"atomic": True, "operations": operations}).encode()
-            target, headers = "/v1/batch", headers + _JSON
+            target = "/v1/batch"
+            headers = headers + _JSON
         response = await self._request("POST", target, body, headers)
         document: dict[str, Any] = json.loads(response.body)
         if "results" in document:

@@ -61,10 +61,12 @@ class CounterClient:
         groups: Sequence[int],
         prefix: str,
     ) -> None:
-        self.kind, self.node = kind, node
+        self.kind = kind
+        self.node = node
         self._protocol = protocol = kind.split()[0]
         self.connection = RequestConnection(address(node, protocol), _PARSERS[protocol])
-        self._slots, self._groups = slots, groups
+        self._slots = slots
+        self._groups = groups
         self._names = (f"{prefix}-{node}-{kind.replace(' ', '-')}-{x}" for x in count())
         self._keys: list[str] = []
         self._completed = 0
@@ -79,7 +81,8 @@ class CounterClient:
         """
         if not self._completed:
             self._keys = [*map(self._new_key, self._groups)]
-        expected, self._completed = self._completed + 1, 0
+        expected = self._completed + 1
+        self._completed = 0
         messages = [self._encode(each, str(expected)) for each in REQUESTS[self.kind]]
         replies = await self.connection.exchange(b"".join(messages), timeout_s, len(messages))
         if reports_unknown(replies):

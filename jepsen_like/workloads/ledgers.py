@@ -148,7 +148,9 @@ class LedgerWorkload:
 
     async def _write(self, wire: PipelinedConnection, ledger: Ledger, rng: random.Random) -> None:
         ledger.tokens += 1
-        token, log, roll = b"t%d" % ledger.tokens, ledger.prefix + b"log", rng.random()
+        token = b"t%d" % ledger.tokens
+        log = ledger.prefix + b"log"
+        roll = rng.random()
         if roll < 0.3:
             await self._execute(wire, [[b"RPUSH", log, token]])
             return
@@ -167,7 +169,8 @@ class LedgerWorkload:
             self._host.violation("unexpected reply", f"a script on {log!r} returned {reply}")
 
     async def _read(self, wire: PipelinedConnection, ledger: Ledger, rng: random.Random) -> None:
-        acknowledged, commands = len(ledger.acknowledged), [[b"MULTI"], *ledger.reads, [b"EXEC"]]
+        acknowledged = len(ledger.acknowledged)
+        commands = [[b"MULTI"], *ledger.reads, [b"EXEC"]]
         if rng.random() < 0.5:
             commands = [[b"EVAL", READ_ALL_SCRIPT, b"1", ledger.prefix + b"log", ledger.prefix]]
         replies = await self._execute(wire, commands)

@@ -171,7 +171,8 @@ class PipelineWorkload:
 
     def current_keys(self) -> KeySet:
         if not self._key_sets or self._key_sets[-1].units >= MAX_UNITS:
-            first, group_of = next(self._tags), self._host.slots.group_of
+            first = next(self._tags)
+            group_of = self._host.slots.group_of
             candidates = [*islice(self._tags, 4)]
             second = max(candidates, key=lambda tag: group_of(tag) != group_of(first))
             self._key_sets.append(KeySet([first, second]))
@@ -193,7 +194,8 @@ class PipelineClient(PooledClient):
 
     def __init__(self, number: int, workload: PipelineWorkload, host: ClientHost) -> None:
         super().__init__(f"pipelines-{number}", host, ROUND_S / 100)
-        self._number, self._workload = number, workload
+        self._number = number
+        self._workload = workload
 
     async def _run(self) -> None:
         await super()._run()
@@ -204,7 +206,8 @@ class PipelineClient(PooledClient):
         connection = await self._pick_connection()
         jitter_s = rng.uniform(0.0, 4 * self._host.latency_s)
         await self._host.think(ROUND_S - self._host.time_s % ROUND_S + jitter_s)
-        keys, wire = self._workload.current_keys(), self._pool[connection]
+        keys = self._workload.current_keys()
+        wire = self._pool[connection]
         shared = random.Random(f"{self._workload.salt} {self._host.time_s // ROUND_S}")
         tags = keys.tags
         if shared.random() < RACE_PROBABILITY:
@@ -224,7 +227,8 @@ class PipelineClient(PooledClient):
         if keys.units >= MAX_UNITS:  # reveal the order of all appends
             reads: list[MicroOp] = [("get", key) for key in keys.names]
             drawn.append((reads, rng.choice((b"MULTI", *_SCRIPT_FORMS))))
-        units, requests = [unit for unit, _ in drawn], [_encode_unit(*each) for each in drawn]
+        units = [unit for unit, _ in drawn]
+        requests = [_encode_unit(*each) for each in drawn]
         plain: list[Args] = []
         if rng.random() < PLAIN_PROBABILITY:
             value = b"%d" % next(self._workload.numbers)
@@ -233,7 +237,9 @@ class PipelineClient(PooledClient):
         scripts = (args for args in commands if args[0].startswith(b"EVAL"))
         self._workload.scripted.update(*scripts)
         # Record the units with unknown outcomes first, because the replies may never arrive.
-        start, pipeline, first = self._host.now(), next(self._workload.numbers), len(keys.history)
+        start = self._host.now()
+        pipeline = next(self._workload.numbers)
+        first = len(keys.history)
         keys.history += [
             Operation(self._number, "txn", "", (*unit,), None, start, None, None, -1, pipeline)
             for unit in units
@@ -287,7 +293,9 @@ class PipelineClient(PooledClient):
         """Return this client's part of an anomaly. ``shared`` has the same state in all clients."""
         near, far = shared.sample(keys.tags, 2)
         one, two = ((near + kind).decode() for kind in shared.sample(TYPES, 2))
-        other, append, rng = (far + shared.choice(TYPES)).decode(), self._append, self._rng
+        other = (far + shared.choice(TYPES)).decode()
+        append = self._append
+        rng = self._rng
         if shared.random() < 0.5:
             # Write skew between a cross-group unit and units that bypass the sequencer. The read
             # after it must also see its write to a key that it may not have declared.
@@ -329,11 +337,13 @@ class PipelineClient(PooledClient):
         if last is Null.ARRAY:
             return None
         if sizes[0] == _WATCHED_READ:
-            before, replies = replies[:2], replies[2:]
+            before = replies[:2]
+            replies = replies[2:]
             if isinstance(last, list):
                 if any(isinstance(each, Error) for each in before):
                     raise OutcomeUnknown("the transaction ran without its read")
-                last, sizes = [before[1], *last], [0, *sizes[1:]]
+                last = [before[1], *last]
+                sizes = [0, *sizes[1:]]
         if isinstance(last, Error):
             first = next(each for each in replies if isinstance(each, Error))
             if first.code == b"NOSCRIPT":
@@ -406,5 +416,7 @@ def _script_call(accesses: Sequence[MicroOp], form: bytes) -> Args:
         b"EVALSHA": hashlib.sha1(DECLARING_SCRIPT).hexdigest().encode(),
     }.get(form)
     if script is None:
-        script, form, keys = UNDECLARING_SCRIPT, b"EVAL", keys[:1]
+        script = UNDECLARING_SCRIPT
+        form = b"EVAL"
+        keys = keys[:1]
     return (form, script, b"%d" % len(keys), *keys, *args)

@@ -120,7 +120,8 @@ class PubSubWorkload(PushClient):
         for _ in range(self._random.randint(1, 12)):
             if self._stopped:
                 return
-            first, sent_at = self._written[key] + 1, self._host.time_s
+            first = self._written[key] + 1
+            sent_at = self._host.time_s
             numbers = range(first, first + self._random.choice((1, 1, 4)))
             self._written[key] += len(numbers)
             pipeline = {number: self._commands(key, number) for number in numbers}
@@ -138,7 +139,8 @@ class PubSubWorkload(PushClient):
         return not scripted
 
     def _commands(self, key: bytes, number: int) -> list[Args]:
-        write, roll = (b"set", key, b"%d" % number), self._random.random()
+        write = (b"set", key, b"%d" % number)
+        roll = self._random.random()
         if number == 1 and self._random.random() < 0.25:
             self._sharded.add(key)
         verb = b"spublish" if key in self._sharded else b"publish"
@@ -160,7 +162,8 @@ class PubSubWorkload(PushClient):
         return [write, (b"multi",), aborted_publish, (b"discard",), publish]
 
     def _on_message(self, connection: PushConnection, push: list[Any]) -> None:
-        received, (channel, data) = self._received[connection], push[-2:]
+        received = self._received[connection]
+        channel, data = push[-2:]
         if channel != self._channel:
             key = channel.partition(b":")[2]
             received.events[key] += 1
@@ -226,7 +229,8 @@ class PubSubWorkload(PushClient):
         await connection.execute(
             *commands, *[(b"psubscribe", b"__keyspace@0__:published%b*" % namespace)] * events
         )
-        since, received.subscribed = self._host.time_s, True
+        since = self._host.time_s
+        received.subscribed = True
         missing = partial(self._missing, received, since, events)
         try:
             while not self._stopped:

@@ -200,16 +200,15 @@ class QueueWorkload(SelfCheckingClient):
                 await self._block_and_wake()
 
     async def _block_and_wake(self) -> None:
-        key, node = next(self._names), self._random.choice(self._host.nodes)
+        key = next(self._names)
+        node = self._random.choice(self._host.nodes)
         self._kind = self._random.choice(("stream", *COUNTERS))
         if self._stopped:
             return
         if self._kind == "stream":
             await self._create_group(key)
-        since, consumer = (
-            self._host.time_s,
-            asyncio.ensure_future(self._block_indefinitely(node, key)),
-        )
+        since = self._host.time_s
+        consumer = asyncio.ensure_future(self._block_indefinitely(node, key))
         try:
             await asyncio.sleep(self._random.choice((0, 10, 30)) * self._host.latency_s)
             await self._check_wakeup(consumer, node, key, since)
@@ -218,7 +217,8 @@ class QueueWorkload(SelfCheckingClient):
 
     async def _run_round(self) -> None:
         first, second, arrivals, blocking_key = (next(self._names) for _ in range(4))
-        keys, history = (first, second), QueueRound()
+        keys = (first, second)
+        history = QueueRound()
         self._kind = kind = self._random.choice(("list", *COUNTERS))
         try:
             for key in (*keys, blocking_key) if kind == "stream" else ():
@@ -288,7 +288,8 @@ class QueueWorkload(SelfCheckingClient):
         rng = self._random
         for _ in range(rng.randint(4, 12)):
             await asyncio.sleep(rng.choice((0.0, 0.002, 0.02, 0.05)))
-            key, start = rng.choice(keys), self._host.time_s
+            key = rng.choice(keys)
+            start = self._host.time_s
             size = 1 if self._kind == "stream" else rng.choice((1, 1, 3))
             elements = [next(self._elements) for _ in range(size)]
             try:
@@ -308,8 +309,10 @@ class QueueWorkload(SelfCheckingClient):
         rng = self._random
         client = self._host.resp(node := rng.choice(self._host.nodes))
         for _ in range(rng.randint(3, 8)):
-            timeout_s, start = rng.choice(TIMEOUTS_S), self._host.time_s
-            selected, roll = rng.sample(keys, rng.randint(1, 2)), rng.random()
+            timeout_s = rng.choice(TIMEOUTS_S)
+            start = self._host.time_s
+            selected = rng.sample(keys, rng.randint(1, 2))
+            roll = rng.random()
             if is_move := roll < 0.25 and self._kind == "list":
                 selected = selected[:1]
                 command = ["BLMOVE", *selected, arrivals, "LEFT", "RIGHT", str(timeout_s)]
@@ -344,11 +347,13 @@ class QueueWorkload(SelfCheckingClient):
 
     async def _follow(self, keys: Sequence[str], history: QueueRound) -> None:
         """Read the streams ``keys`` from their beginning with ``XREAD``."""
-        rng, ids = self._random, dict.fromkeys(keys, "0")
+        rng = self._random
+        ids = dict.fromkeys(keys, "0")
         client = self._host.resp(rng.choice(self._host.nodes))
         with suppress(Rejected, OutcomeUnknown):
             for _ in range(rng.randint(3, 8)):
-                timeout_s, start = rng.choice(TIMEOUTS_S), self._host.time_s
+                timeout_s = rng.choice(TIMEOUTS_S)
+                start = self._host.time_s
                 block = "BLOCK", str(round(timeout_s * 1000))
                 command = "XREAD", *block, "STREAMS", *ids, *ids.values()
                 reply = await self._call(client, timeout_s + REPLY_MARGIN_S, *command)
@@ -417,7 +422,8 @@ class QueueWorkload(SelfCheckingClient):
 
     async def _wake(self, key: str) -> None:
         """Make a random change to ``key`` that must unblock the two clients blocked on it."""
-        rng, roll = self._random, self._random.random()
+        rng = self._random
+        roll = self._random.random()
         commands: list[tuple[str, ...]]
         if self._kind == "stream" and key not in self._plain_readers and roll < 0.5:
             commands = [rng.choice((("XGROUP", "DESTROY", key, "g"),) * 2 + (("DEL", key),))]

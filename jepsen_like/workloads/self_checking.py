@@ -116,9 +116,12 @@ class ScanClient(SelfCheckingClient):
         self._known: set[str] = set()
 
     async def _step(self) -> None:
-        known, found, cursor = set(self._known), set[str](), "0"
+        known = set(self._known)
+        found = set[str]()
+        cursor = "0"
         size = self._random.choice((1 + len(known) // self._random.randint(1, 6), LARGE_PAGE))
-        pages, pages_per_size = 0, min(max(1, len(known)), MAX_PAGES_PER_SIZE)
+        pages = 0
+        pages_per_size = min(max(1, len(known)), MAX_PAGES_PER_SIZE)
         while not self._stopped:
             try:
                 cursor, page = await self._execute("SCAN", cursor, "COUNT", str(size))
@@ -160,8 +163,10 @@ class TtlClient(SelfCheckingClient):
         return ELECTION_LAG_MS * (1 + age_s // RESTART_INTERVAL_S)
 
     async def _step(self) -> None:
-        key, ttl_ms = next(self._names), self._random.randint(*TTL_MS)
-        began, term = self._host.time_s, self._term(key)
+        key = next(self._names)
+        ttl_ms = self._random.randint(*TTL_MS)
+        began = self._host.time_s
+        term = self._term(key)
         with suppress(Rejected, OutcomeUnknown):
             await self._execute("SET", key, "v", "PX", str(ttl_ms))
             set_at = self._host.time_s

@@ -145,14 +145,16 @@ class AclWorkload:
         self._host.spawn(self._probe(grant, node))
 
     async def _probe(self, grant: Grant, node: str) -> None:
-        sent_at, key = self._host.time_s, self._rng.choice(KEYS)
+        sent_at = self._host.time_s
+        key = self._rng.choice(KEYS)
         use_http = grant.user != "default" and self._rng.random() < 0.3
         request = self._http_request if use_http else self._resp_request
         permitted = False
         with suppress(Rejected, OutcomeUnknown):
             permitted = await request(grant, node, key)
         self._host.log(f"{node} {grant.user}, sent at {sent_at:.6f}: permitted {permitted}")
-        counts, overdue = self._host.counts, sent_at > grant.revoked_at + LEASE_S * CLOCK_MARGIN
+        counts = self._host.counts
+        overdue = sent_at > grant.revoked_at + LEASE_S * CLOCK_MARGIN
         counts["requests after a revocation"] += overdue and grant.enforced
         counts["requests permitted by an ACL"] += permitted and not overdue
         if not permitted or sent_at <= grant.revoked_at:

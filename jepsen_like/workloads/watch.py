@@ -63,7 +63,8 @@ class WatchStream:
 
     def __init__(self, parameter: str, name: bytes) -> None:
         self.target = f"/v1/watch?{parameter}={name.decode()}"
-        self.name, self.is_prefix = name, parameter == "prefix"
+        self.name = name
+        self.is_prefix = parameter == "prefix"
         self.cursor = ""
         self.earlier_cursors: deque[str] = deque(maxlen=EARLIER_CURSORS)
         self.received_at = self.resynced_at = 0.0
@@ -189,7 +190,8 @@ class WatchWorkload(SelfCheckingClient):
         if (roll := self._random.random()) < 0.05:
             stream.cursor = ""
         elif roll < 0.4 and stream.earlier_cursors:
-            stream.cursor, stream.reported = self._random.choice(stream.earlier_cursors), {}
+            stream.cursor = self._random.choice(stream.earlier_cursors)
+            stream.reported = {}
             stream.received_at, stream.resynced_at = -RECENT_CURSOR_S, self._host.time_s
         committed = {group: self._committed(group) for group in range(self._host.slots.groups)}
         recent = stream.cursor and self._host.time_s - stream.received_at < RECENT_CURSOR_S
@@ -219,7 +221,8 @@ class WatchWorkload(SelfCheckingClient):
         stream.earlier_cursors.append(event.cursor)
         stream.reported |= event.changes
         if event.kind == "resync":
-            stream.reported, stream.resynced_at = {}, stream.received_at
+            stream.reported = {}
+            stream.resynced_at = stream.received_at
 
     def _mismatch(self, stream: WatchStream, event: StreamEvent) -> str:
         """Describe how ``event`` contradicts the earlier events or the writes, if at all."""
@@ -248,14 +251,16 @@ class WatchWorkload(SelfCheckingClient):
     async def _read_blocking(self) -> None:
         while not self._stopped:
             await self._pause()
-            key, node = next(self._names), self._random.choice(self._host.nodes)
+            key = next(self._names)
+            node = self._random.choice(self._host.nodes)
             with suppress(Rejected, OutcomeUnknown):
                 await self._race(key, node)
 
     async def _race(self, key: str, node: str) -> None:
         """Check a blocking read of the new ``key``, which is usually changed concurrently."""
         action = self._random.choice(self._actions)
-        path, headers = f"/v1/keys/{key}", b""
+        path = f"/v1/keys/{key}"
+        headers = b""
         if action not in ("create", "none"):
             ttl = "?ttl=100ms" * (action == "expire")
             created = await self._host.http(node, "PUT", path + ttl, b"old")
@@ -263,8 +268,10 @@ class WatchWorkload(SelfCheckingClient):
                 return
             any_version = action != "replace" and self._random.random() < 0.5
             headers = b"If-None-Match: %b\r\n" % (b"*" if any_version else created.headers[b"etag"])
-        wait_s, began = SHORT_WAIT_S if action == "none" else 600, self._host.time_s
-        kept_serving, target = self._track_node(node), f"{path}?wait={wait_s}s"
+        wait_s = SHORT_WAIT_S if action == "none" else 600
+        began = self._host.time_s
+        kept_serving = self._track_node(node)
+        target = f"{path}?wait={wait_s}s"
 
         async def read() -> Response | None:
             with suppress(Rejected, OutcomeUnknown):

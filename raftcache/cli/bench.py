@@ -96,7 +96,8 @@ def bench(
         print(f"{'':<8}{'ops/s':>12}{'p50 ms':>10}{'p99 ms':>10}{'p99.9 ms':>10}{'errors':>8}")
     for name in names:
         load = Workload(name, keys, value_size, zipf, pipeline)
-        dialect, progress = DIALECTS[protocol], _progress_printer(name)
+        dialect = DIALECTS[protocol]
+        progress = _progress_printer(name)
         report = uvloop.run(measure(dialect, servers, load, clients, seconds, warm_up, progress))
         _clear_progress()
         results[name] = summary = report.summary()

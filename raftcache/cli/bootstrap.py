@@ -35,10 +35,12 @@ def bootstrap(
 
     Exit status: 0 if the cluster is bootstrapped; 1 if the request is rejected; 3 on timeout.
     """
-    urls, deadline = http_client.base_urls(url), time.monotonic() + wait_s
+    urls = http_client.base_urls(url)
+    deadline = time.monotonic() + wait_s
     shown: list[str] = []
     while True:
-        reasons, rejections = [], 0
+        reasons = []
+        rejections = 0
         for each in urls:
             try:
                 response = http_client.request_node(

@@ -39,7 +39,8 @@ class Defragmenter:
     """A background task that keeps resident memory close to allocated memory."""
 
     def __init__(self, node: Node) -> None:
-        self._node, self._runtime = node, node.runtime
+        self._node = node
+        self._runtime = node.runtime
         self._threshold = max(MIN_WASTE_BYTES, node.settings.max_memory // WASTE_DIVISOR)
         self._capacity = node.settings.capacity_bytes
         self._pending: list[AnyTable] = []
@@ -51,7 +52,8 @@ class Defragmenter:
 
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
-        background, now = self._runtime.background, self._runtime.now()
+        background = self._runtime.background
+        now = self._runtime.now()
         waste = core.fragmented_bytes()
         if waste >= self._threshold and now >= self._retry_at and not self._pending:
             for replica in self._node.replica_manager.replicas.values():

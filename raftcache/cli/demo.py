@@ -288,7 +288,9 @@ def _print_banner(cluster: LocalCluster) -> None:
     join = shell_line([*PYTHON, "-m", "raftcache", *cluster.join_arguments()])
     script.write_text(f"exec {join}\n")
     tls = _tls_flags(cluster)
-    curl, redis_cli, hint = f"curl{tls}", f"redis-cli{tls and ' --tls'}{tls}", ", try"
+    curl = f"curl{tls}"
+    redis_cli = f"redis-cli{tls and ' --tls'}{tls}"
+    hint = ", try"
     if configured_password() is not None:
         password = "$RAFTCACHE_PASSWORD"
         if not os.environ.get("RAFTCACHE_PASSWORD"):

@@ -45,9 +45,11 @@ def _owns_terminal() -> bool:
 
 class _Screen:
     def __init__(self, cluster: LocalCluster, *, workload: bool) -> None:
-        self._cluster, self._workload = cluster, workload
+        self._cluster = cluster
+        self._workload = workload
         self._observer = Observer(cluster.urls, cluster.context, self._report)
-        self._console, self._plain = Console(highlight=False), PlainOutput()
+        self._console = Console(highlight=False)
+        self._plain = PlainOutput()
         self._live: Live | None = None
         self._events = deque[str](maxlen=SHOWN_EVENTS)
         self._signals: list[int] = []
@@ -98,7 +100,8 @@ class _Screen:
     @contextlib.contextmanager
     def _terminal(self) -> Iterator[None]:
         """Read single keys, and redraw the output if the terminal can."""
-        original, modes = termios.tcgetattr(0), termios.tcgetattr(0)
+        original = termios.tcgetattr(0)
+        modes = termios.tcgetattr(0)
         modes[tty.LFLAG] &= ~(termios.ECHO | termios.ICANON)
         modes[tty.CC][termios.VMIN] = 1
         # Ctrl-Z would stop make at once, so the shell would get the terminal before it is restored.
@@ -193,12 +196,15 @@ class _Screen:
         for name in own | self._observer.members:
             node = own.get(name)
             member = self._member(node) if node else self._observer.members[name]
-            state, leads, cells = member.state, len(member.leads), ["", "", ""]
+            state = member.state
+            leads = len(member.leads)
+            cells = ["", "", ""]
             if node is not None:
                 pid = "" if node.exit_reason else str(node.process.pid)
                 cells = [node.resp.rpartition(":")[2], node.memcached.rpartition(":")[2], pid]
                 if node is self._paused and pid:
-                    state, leads = "paused", 0
+                    state = "paused"
+                    leads = 0
                 elif state == "unreachable" and not pid:
                     state = "down"
             status = (

@@ -122,7 +122,9 @@ def _tokens_to_recover(url: str) -> str:
     election. A group is skipped if this node has lost its data and another node has not.
     """
     queried, survivors = _collect_status(url, None)
-    tokens, unreachable_voters, holders = [], [], []
+    tokens = []
+    unreachable_voters = []
+    holders = []
     for group, token in _tokens(queried).items():
         local_replica = replica_of(queried, group)
         if (
@@ -299,7 +301,8 @@ def plan_recovery(survivors: Mapping[str, ClusterView], lost: Sequence[str]) -> 
         else:
             node = min(hosted, key=hosted.__getitem__)
             hosted[node] += 1
-            replica, others = None, [*lost]
+            replica = None
+            others = [*lost]
         if (token := _tokens(survivors[node]).get(group)) is None:
             raise RejectedError(f"{node} still reports a leader for group {group}; try again")
         plan.append(GroupRecovery(group, node, replica, others, token))

@@ -186,7 +186,8 @@ class ClusterLayout:
 
     def next_steps(self) -> str:
         """Return instructions for starting the cluster and connecting to it."""
-        first, s = self.nodes[0], "s" * self.tls
+        first = self.nodes[0]
+        s = "s" * self.tls
         lines = [
             f"Wrote the configuration for {', '.join(x.id for x in self.nodes)} to"
             f" {self.directory}.",
@@ -196,7 +197,8 @@ class ClusterLayout:
             configs = [shlex.quote(str(self.config(node))) for node in self.nodes]
             lines += ["Start each node in a separate terminal:", ""]
             lines += [f"    raftcache serve --config {each}" for each in configs]
-            program, config = "raftcache", f" --config {configs[0]}"
+            program = "raftcache"
+            config = f" --config {configs[0]}"
         else:
             lines += [f"Copy {UNIT.name} and each node's directory to its host:", ""]
             lines += [f"    {', '.join(ids)} to {host}" for host, ids in self.hosts.items()]
@@ -207,7 +209,8 @@ class ClusterLayout:
                 "",
             ]
             lines += [f"    {command}" for command in install_commands(*self.hosts[first.host])]
-            program, config = "/opt/raftcache/bin/raftcache", ""
+            program = "/opt/raftcache/bin/raftcache"
+            config = ""
         lines += ["", "Then bootstrap the cluster. Run this once, on any node:", ""]
         lines += [f"    {program} {x}{config}" for x in ("bootstrap", "status --wait 60")] + [""]
         lines += [

@@ -79,7 +79,8 @@ def get(
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """Print the value of KEY. Strings are escaped only on a terminal. Other types are JSON."""
-    name, deadline = os.fsencode(key), time.monotonic() + _duration(timeout, "--timeout")
+    name = os.fsencode(key)
+    deadline = time.monotonic() + _duration(timeout, "--timeout")
     with _connect(url, timeout) as client:
         for attempt in count(1):
             try:
@@ -170,7 +171,8 @@ def set_(
     """Set KEY to VALUE and print the new version."""
     if if_absent and if_version is not None:
         raise typer.BadParameter("--if-absent and --if-version are mutually exclusive")
-    seconds, data = None if ttl is None else _duration(ttl, "--ttl"), _read_value(value)
+    seconds = None if ttl is None else _duration(ttl, "--ttl")
+    data = _read_value(value)
     with _connect(url, timeout) as client:
         version = 0 if if_absent else if_version
         echo(client.set(os.fsencode(key), data, ttl=seconds, if_version=version))
@@ -281,7 +283,8 @@ def keys(
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
 ) -> None:
     """List keys, one per line, in ascending byte order. On a terminal, they are escaped."""
-    found, start = False, os.fsencode(prefix)
+    found = False
+    start = os.fsencode(prefix)
     with _connect(url, timeout) as client:
         escape = printable_key if sys.stdout.isatty() else str
         for line in _entries(client, start) if values else map(escape, client.keys(start)):
@@ -346,7 +349,8 @@ def _duration(text: str, name: str, zero_hint: str = "") -> float:
 @contextmanager
 def _connect(addresses: list[str] | None, timeout: str) -> Iterator[raftcache.Client]:
     """Provide a client, and turn its errors into a message and an exit status."""
-    seconds, urls = _duration(timeout, "--timeout"), http_client.base_urls(addresses)
+    seconds = _duration(timeout, "--timeout")
+    urls = http_client.base_urls(addresses)
     logging.getLogger("raftcache.client").addHandler(logging.NullHandler())  # ``_fail`` reports
     secure = any(url.startswith("https:") for url in urls)
     try:

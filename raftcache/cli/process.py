@@ -39,7 +39,8 @@ class ResidentMemory:
     """A monitor of resident memory and its bound, which ``CONFIG SET maxmemory`` can change."""
 
     def __init__(self, settings: Settings, node: Node) -> None:
-        self._settings, self._node = settings, node
+        self._settings = settings
+        self._node = node
 
     def measure(self) -> tuple[int, int]:
         """Return the resident bytes (0 if unknown) and their bound."""
@@ -52,7 +53,8 @@ class ResidentMemory:
 
 async def _wait_for_dns(settings: Settings, runtime: Runtime, stop: asyncio.Event) -> None:
     """Wait for the node's own DNS records, which Kubernetes creates after the pod has started."""
-    deadline, logged_reason = runtime.now() + DNS_TIMEOUT_S, ""
+    deadline = runtime.now() + DNS_TIMEOUT_S
+    logged_reason = ""
     addresses = {
         (bind.host, bind.port): settings.listen_setting(protocol, bind)
         for protocol in PROTOCOLS

@@ -103,7 +103,8 @@ def _wrap_tls(connection: socket.socket, settings: _Settings) -> socket.socket:
     import ssl
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     if settings.get("tls_auth_clients") == "yes":
         context.load_cert_chain(settings.get("tls_cert_file"), settings.get("tls_key_file") or None)
     return context.wrap_socket(connection)
@@ -125,7 +126,8 @@ def check(alive: bool = False, config: str | None = None, replicated: bool = Fal
         configs = [config] if config else _local_configs()
         ok, message = min(_probe(_Settings(each), path) for each in configs)
     except (OSError, ValueError, LookupError, TypeError) as error:
-        ok, message = False, f"cannot determine the node's address from its configuration: {error}"
+        ok = False
+        message = f"cannot determine the node's address from its configuration: {error}"
     echo(message)
     sys.exit(0 if ok else 1)
 

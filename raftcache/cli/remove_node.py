@@ -147,7 +147,8 @@ class Removal:
         query = f"allow_under_replication={allow_under_replication}".lower()
         path = f"/v1/cluster/members/{quote(','.join(self.names), safe=',')}?{query}"
         were_members = {*self.names} <= {member["id"] for member in before["members"]}
-        deadline, in_doubt = time.monotonic() + RETRY_TIMEOUT_S, False
+        deadline = time.monotonic() + RETRY_TIMEOUT_S
+        in_doubt = False
         while True:
             try:
                 response = http_client.request(self._urls, "DELETE", path)
@@ -225,7 +226,9 @@ class RemovalProgress:
         should_log = subject != self._subject or time.monotonic() >= self._shown_at + LOG_INTERVAL_S
         if line == self._line or not (should_log or self._terminal):
             return
-        self._subject, self._line, self._shown_at = subject, line, time.monotonic()
+        self._subject = subject
+        self._line = line
+        self._shown_at = time.monotonic()
         if self._terminal and isinstance(subject, int):
             print(f"\r{printable(line)}\x1b[K", end="", flush=True)
         else:

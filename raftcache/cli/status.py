@@ -74,7 +74,8 @@ def status(
     Exit status: 0 if the cluster is healthy; 1 if it is not; 3 if no node is reachable.
     """
     started = time.monotonic()
-    urls, settled_since = http_client.base_urls(url), math.inf
+    urls = http_client.base_urls(url)
+    settled_since = math.inf
     while True:
         try:
             queried_url, queried = http_client.fetch_cluster_status(urls)
@@ -208,7 +209,8 @@ def memory_notes(memory: ClusterView, nodes: Views) -> list[str]:
     if not ((groups := memory["groups"]) and views):
         return []
     fullest = max(views, key=lambda view: _used_bytes(view) / max(1, view["capacity_bytes"]))
-    hosted, capacity = {group["id"] for group in _hosted(fullest)}, fullest["capacity_bytes"]
+    hosted = {group["id"] for group in _hosted(fullest)}
+    capacity = fullest["capacity_bytes"]
     pinned = sum(group["pinned_bytes"] for group in groups if group["id"] in hosted)
     evicted, rejected = (
         sum(each[field] for each in groups)
@@ -294,7 +296,8 @@ def members_table(queried: ClusterView, nodes: Views, *, wide: bool = True) -> T
     table = new_table("Members", left, ("replicas", "keys", *memory_columns))
     for member in queried["members"]:
         name = member["id"]
-        view, http = nodes[name], escape(member["http"])
+        view = nodes[name]
+        http = escape(member["http"])
         led_groups = [str(each["group"]) for each in queried["placement"] if each["leader"] == name]
         leads = ", ".join(led_groups)
         if len(led_groups) > 4:
@@ -353,14 +356,17 @@ def groups_table(queried: ClusterView, nodes: Views, *, wide: bool) -> Table:
         f"Groups (eviction policy: {policies})", ("group", "leader", "replicas (lag)"), right
     )
     for placement in queried["placement"]:
-        number, leader, replicas = placement["group"], placement["leader"], placement["replicas"]
+        number = placement["group"]
+        leader = placement["leader"]
+        replicas = placement["replicas"]
         lags = ", ".join(_format_lag(nodes.get(name), number, name) for name in replicas)
         leading_cells = str(number), leader or "[red]none[/red]", lags
         candidates = (replica_of(nodes.get(name), number) for name in (leader, *replicas))
         if (group := next(filter(None, candidates), None)) is None:
             table.add_row(*leading_cells)
             continue
-        reads, usage = group["hits"] + group["misses"], memory[number]
+        reads = group["hits"] + group["misses"]
+        usage = memory[number]
         table.add_row(
             *leading_cells,
             *([f"{group['commit_index']:,}", f"{group['slots']:,}"] if wide else ()),

@@ -36,7 +36,9 @@ class SystemdNotifier:
         not_ready: Callable[[], str | None],
         is_progressing: Callable[[], bool],
     ) -> None:
-        self._runtime, self._not_ready, self._is_progressing = runtime, not_ready, is_progressing
+        self._runtime = runtime
+        self._not_ready = not_ready
+        self._is_progressing = is_progressing
         path = os.environ.get("NOTIFY_SOCKET", "")
         self._address = "\0" + path[1:] if path.startswith("@") else path
         self._timer: Cancellable | None = None
@@ -60,7 +62,8 @@ class SystemdNotifier:
             self._timer.cancel()
 
     def _poll(self) -> None:
-        reason, now = self._not_ready(), self._runtime.now()
+        reason = self._not_ready()
+        now = self._runtime.now()
         status = "ready" if reason is None else f"not ready: {' '.join(reason.split())}"
         lines = ["WATCHDOG=1", f"STATUS={status[:MAX_STATUS_CHARS]}"]
         if self._is_progressing():

@@ -49,7 +49,8 @@ def top(
     Exit status: 0 on success; 1 if the report is partial; 2 on a usage error; 3 if no node is
     reachable or the request is denied.
     """
-    urls, console = http_client.base_urls(url), new_console(markup=False)
+    urls = http_client.base_urls(url)
+    console = new_console(markup=False)
     name = _ESCAPE.sub(lambda x: bytes([int(x[1], 16)]) if x[1] else b"\\", os.fsencode(prefix))
     path = f"/v1/usage?{urlencode({'prefix': name, 'limit': limit})}"
     for report in _reports(urls, path):

@@ -83,7 +83,9 @@ def parse_urls(urls: str | Iterable[str] | None, options: Options) -> tuple[list
     texts = [text.strip() for text in (urls.split(",") if isinstance(urls, str) else urls)]
     has_tls_options = any(map(options.get, ("tls", "ca_file", "cert_file", "key_file")))
     secure = has_tls_options or any(map(getenv, ("TLS_CA_FILE", "TLS_CERT_FILE")))
-    user, password, token = options.get("user"), options.get("password"), options.get("token")
+    user = options.get("user")
+    password = options.get("password")
+    token = options.get("token")
     if token is not None and (user is not None or password is not None):
         raise ValueError("token cannot be combined with user or password.")
     found = []

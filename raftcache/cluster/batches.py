@@ -276,7 +276,8 @@ class Batch(msgspec.Struct, eq=False):
 
     def mark_resolved(self) -> None:
         """Forget the forwarded attempt, whose outcome is known or no longer needed."""
-        self.attempt, self.maybe_applied = None, False
+        self.attempt = None
+        self.maybe_applied = False
 
     # -- operations and requests
 
@@ -377,7 +378,8 @@ def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LO
     part = Batch(batch.group, batch.kind, on_end, batch.deadline)
     batch.mark_in_flight()
     part.ops = CommandBatch([batch.ops[index] for index in indexes])
-    part.size, part.needs_leader = sum(map(size_of, part.ops)), batch.needs_leader
+    part.size = sum(map(size_of, part.ops))
+    part.needs_leader = batch.needs_leader
     part.parent, part.max_staleness_s, part.arc = batch, batch.max_staleness_s, batch.arc
     part.receipts = tuple(
         WriteReceipt(each.attempt, each.select(indexes)) for each in batch.receipts
@@ -406,10 +408,13 @@ def _on_sub_batch_ended(
 
 def split_pipelines(batch: Batch) -> list[Batch]:
     """Return a new batch for each pipeline of ``batch``, which must have a single request."""
-    ((request, indexes, _),), ops = batch.parts, [*batch.ops]
-    batches, start = [], 0
+    ((request, indexes, _),) = batch.parts
+    ops = [*batch.ops]
+    batches = []
+    start = 0
     for length in batch.pipelines:
-        span, start = slice(start, start + length), start + length
+        span = slice(start, start + length)
+        start = start + length
         part = Batch(
             batch.group, batch.kind, batch.attempt_ended, batch.deadline, batch.extensible_until
         )

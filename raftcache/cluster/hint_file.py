@@ -49,8 +49,10 @@ class HintFile:
     def _write(self) -> None:
         self._busy = self._pending is not None
         if self._pending is not None:
-            data, self._pending = MAGIC + msgspec.msgpack.encode(self._pending), None
-            disk, path = self._runtime.disk, self._path
+            data = MAGIC + msgspec.msgpack.encode(self._pending)
+            self._pending = None
+            disk = self._runtime.disk
+            path = self._path
             future = self._runtime.in_thread(lambda: disk.replace(path, data))
             future.add_done_callback(self._on_written)
 

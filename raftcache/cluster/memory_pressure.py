@@ -56,10 +56,13 @@ class MemoryPressure:
         replicas: Mapping[int, Replica],
         metrics: Mapping[int, GroupMetrics],
     ) -> None:
-        self._now, self._replicas, self._metrics = now, replicas, metrics
+        self._now = now
+        self._replicas = replicas
+        self._metrics = metrics
         self.resident: Callable[[], tuple[int, int]] = lambda: (0, 0)
         """Returns the process's resident bytes and their upper bound, each 0 if unknown."""
-        self._evictions, self._rejections = _Window(from_zero=False), _Window(from_zero=True)
+        self._evictions = _Window(from_zero=False)
+        self._rejections = _Window(from_zero=True)
         self._rejections.add(now(), {})
         self._peers: dict[str, MemoryStatistics] = {}
         self._reported_evictions: dict[int, EventCount] = {}
@@ -68,7 +71,8 @@ class MemoryPressure:
 
     def measure(self) -> MemoryStatistics:
         """Sample this node's counters, and return its statistics for the other nodes."""
-        now, replicas = self._now(), self._replicas.items()
+        now = self._now()
+        replicas = self._replicas.items()
         self._evictions.add(now, {group: x.machine.cache.table.evictions for group, x in replicas})
         self._rejections.add(now, {group: x.rejected_writes for group, x in self._metrics.items()})
         evictions = {group: self._evictions_of(group) for group, x in replicas if x.raft.is_leader}
@@ -147,7 +151,8 @@ def _is_nearly_full(group: Placement, placement: Sequence[Placement]) -> bool:
 
     They can fill a node without filling any group, so the group with the most counts all of them.
     """
-    pinned, free = group.pinned_bytes, group.limit_bytes - group.pinned_bytes
+    pinned = group.pinned_bytes
+    free = group.limit_bytes - group.pinned_bytes
     if not (pinned and group.limit_bytes):
         return False
     on_node = [x.pinned_bytes for x in placement if group.limiting_node in x.replicas]

@@ -38,7 +38,9 @@ def quantile_ms(latencies: Sequence[int], fraction: float) -> float | None:
 
 def _increase(old: NodeStatistics, new: NodeStatistics) -> tuple[int, int, int]:
     """Return the hits, misses and evictions between two reports of a node."""
-    hits, misses, before = new.hits - old.hits, new.misses - old.misses, old.memory.evictions
+    hits = new.hits - old.hits
+    misses = new.misses - old.misses
+    before = old.memory.evictions
     # A new leader's total includes the evictions that its predecessor has reported.
     led = new.memory.evictions.items()
     evictions = sum(max(0, count.total - before.get(group, count).total) for group, count in led)
@@ -60,8 +62,10 @@ class OverviewCollector:
         self._now = node.runtime.now
         self._peers = node.peers
         self._topology = node.topology
-        self._replicas, self._reports = node.replicas, node.reports
-        self._status, self._memory = status, memory
+        self._replicas = node.replicas
+        self._reports = node.reports
+        self._status = status
+        self._memory = memory
         self._problems = problems
         self._traffic = traffic
         self._next_report_at = next_multiple(self._now(), STEP_S)
@@ -84,7 +88,8 @@ class OverviewCollector:
         self.on_load(self._topology.node, load)
         histograms = (load.latencies for load in self._loads.values())
         latencies = [sum(each) for each in zip(*histograms, strict=False)]
-        rate, quantiles = sum(latencies) / STEP_S, (quantile_ms(latencies, x) for x in (0.5, 0.99))
+        rate = sum(latencies) / STEP_S
+        quantiles = (quantile_ms(latencies, x) for x in (0.5, 0.99))
         hits, misses, evictions = map(sum, zip(*self._increases.values(), strict=True))
         hit_ratio = round(hits / (hits + misses), 4) if hits or misses else None
         failures = sum(load.failures for load in self._loads.values())
@@ -123,7 +128,8 @@ class OverviewCollector:
 
     def overview(self) -> Overview:
         """Return the response body of ``GET /v1/cluster/overview``."""
-        topology, status = self._topology, self._problems.status()
+        topology = self._topology
+        status = self._problems.status()
         series = zip(*self._history, strict=True) if self._history else ((),) * 6
         return Overview(
             cluster=self._peers.options.cluster,
@@ -141,7 +147,9 @@ class OverviewCollector:
         )
 
     def _node_overview(self, member: MemberStatus) -> NodeOverview:
-        name, connected, load = member.id, member.connected, self._loads.get(member.id)
+        name = member.id
+        connected = member.connected
+        load = self._loads.get(member.id)
         unreported = "no status report received yet" if connected else None
         not_ready_reason = load.not_ready_reason if load else unreported
         return NodeOverview(

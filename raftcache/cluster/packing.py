@@ -55,12 +55,14 @@ _decode_stage: Final = msgspec.msgpack.Decoder(Stage).decode
 
 def in_chunks[T](items: Iterable[T], size: Callable[[T], int], max_size: int) -> Iterator[list[T]]:
     """Yield ``items`` in non-empty lists of at most ``max_size``, or of one larger item."""
-    chunk, total = list[T](), 0
+    chunk = list[T]()
+    total = 0
     for item in items:
         total += (own := size(item))
         if chunk and total > max_size:
             yield chunk
-            chunk, total = [], own
+            chunk = []
+            total = own
         chunk.append(item)
     if chunk:
         yield chunk
@@ -98,7 +100,9 @@ class Packer:
     def extend(self, op: Simple) -> Iterator[None]:
         """Append the arguments or key-value pairs of ``op`` to those of the last operation."""
         self._flush()
-        items, start, count = _items_of(op), 0, CHUNK_ITEMS
+        items = _items_of(op)
+        start = 0
+        count = CHUNK_ITEMS
         while run := items[start : start + count]:
             size = size_of(SetMany(run)) if type(op) is SetMany else sum(map(len, run))
             if size > CHUNK_BYTES and len(run) > 1:
@@ -106,7 +110,8 @@ class Packer:
                 continue
             self._chunks.append(_encode((run, ())))
             self._flushed_size = self.size = self.size + size
-            start, count = start + len(run), min(CHUNK_ITEMS, 2 * count)
+            start = start + len(run)
+            count = min(CHUNK_ITEMS, 2 * count)
             yield
 
     def _flush(self) -> None:

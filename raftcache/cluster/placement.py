@@ -22,7 +22,10 @@ def place_groups(
     numbered and in the order of ``members``.
     """
     zone_of = {x: zones[n] if n < len(zones) else n for n, x in enumerate(members)}
-    weight, load, zone_load, placement = weights(groups), Counter[str](), Counter[int](), {}
+    weight = weights(groups)
+    load = Counter[str]()
+    zone_load = Counter[int]()
+    placement = {}
     for group in range(groups):
         load[members[group % len(members)]] += weight[group]
     for group in sorted(range(groups), key=weight.__getitem__, reverse=True):
@@ -76,7 +79,8 @@ def _assign(candidates: dict[tuple[int, ...], tuple[str, ...]], share: int) -> d
 
     A breadth-first search finds chains in which bundles of the same size make room for each other.
     """
-    load, leaders = Counter[str](), dict[tuple[int, ...], str]()
+    load = Counter[str]()
+    leaders = dict[tuple[int, ...], str]()
     for bundle in sorted(candidates, key=len, reverse=True):
         chains = {node: {bundle: node} for node in candidates[bundle]}
         reached = [*chains]

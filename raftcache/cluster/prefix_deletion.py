@@ -60,7 +60,9 @@ class PrefixDeletion:
         prefix: bytes,
         before_step: Callable[[], None],
     ) -> None:
-        self._service, self._prefix, self._before_step = service, prefix, before_step
+        self._service = service
+        self._prefix = prefix
+        self._before_step = before_step
         self._context = context
         self.deleted = 0
         """Number of keys known to be deleted. After a failure, the actual number may be higher."""

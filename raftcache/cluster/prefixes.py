@@ -33,7 +33,8 @@ class PrefixIndex[Member]:
 
     def prefixes_of(self, name: bytes) -> list[bytes]:
         """Return the stored prefixes that ``name`` starts with, longest first."""
-        found, end = [], len(self._sorted)
+        found = []
+        end = len(self._sorted)
         while end := bisect_right(self._sorted, name, 0, end):
             end -= 1
             candidate = self._sorted[end]

@@ -257,7 +257,8 @@ class Problems:
         return all(report_of(each).degraded == DISK_UNRESPONSIVE for each in self._topology.members)
 
     def _local_problems(self) -> Iterator[HealthProblem]:
-        node, name = self._node, self._name
+        node = self._node
+        name = self._name
         yield from self._replica_problems()
         yield from self._speed_problems()
         if conflict := node.peers.handshake.conflicts.warning:
@@ -292,10 +293,12 @@ class Problems:
                 yield self._problem("diverged", message, self._name, [group])
 
     def _speed_problems(self) -> Iterator[HealthProblem]:
-        name, health = self._name, self._node.health
+        name = self._name
+        health = self._node.health
         if health.degraded:
             return  # that delays both measurements, and is listed itself
-        oldest, newest = self._sync_counts[0], self._sync_counts[-1]
+        oldest = self._sync_counts[0]
+        newest = self._sync_counts[-1]
         counts = [new - old for old, new in zip(oldest, newest, strict=True)]
         if sum(counts) >= MIN_SYNCS and (sync_s := quantile(SECONDS, counts, 0.5)) > SLOW_SYNC_S:
             message = f"The disk of {name} is slow: a sync takes about {sync_s:.1f} s"
@@ -308,7 +311,8 @@ class Problems:
     # -- groups
 
     def _group_problems(self) -> Iterator[HealthProblem]:
-        reports, topology = self._node.reports, self._topology
+        reports = self._node.reports
+        topology = self._topology
         usable_disks = {node for node in reports.nodes if self._has_usable_disk(node)}
         leaderless: list[int] = []
         unwritable: list[int] = []

@@ -115,7 +115,9 @@ class StatusReporter:
                 self._last_serving[group] = last[0], min(last[1], previous_tick)
 
     def _log_leader(self, replica: Replica) -> None:
-        group, raft, term = replica.id, replica.raft, replica.raft.log.term
+        group = replica.id
+        raft = replica.raft
+        term = replica.raft.log.term
         if raft.has_leader and self._logged_terms.get(group) != term:
             self._logged_terms[group] = term
             _log.info("leader elected", group=group, leader=raft.leader, term=term)
@@ -191,7 +193,8 @@ class StatusReporter:
 
     def unavailable_reason(self, ignored: Container[int] = ()) -> str | None:
         """Describe a group outside ``ignored`` that this node cannot serve, if there is one."""
-        reports, topology = self._node.reports, self._topology
+        reports = self._node.reports
+        topology = self._topology
         for group, replica in self._node.replica_manager.replicas.items():
             stop = replica.raft.fail_stop.stop
             is_arriving = self._was_ready and topology.node not in topology.placement[group]
@@ -217,7 +220,9 @@ class StatusReporter:
         return None
 
     def _replica_reason(self, replica: Replica) -> str | None:
-        group, raft, nodes = replica.id, replica.raft, self._topology.placement[replica.id]
+        group = replica.id
+        raft = replica.raft
+        nodes = self._topology.placement[replica.id]
         if raft.recovery.active:
             return (
                 f"group {group} is recovering its state from other replicas: it"
@@ -280,7 +285,8 @@ class StatusReporter:
 
     def _awaits_this_node(self, group: int) -> bool:
         """Return whether this node's replica is not live yet, or it may get a missing one."""
-        this_node, voters = self._topology.node, self._topology.placement[group]
+        this_node = self._topology.node
+        voters = self._topology.placement[group]
         if this_node in voters:
             return this_node not in self._node.reports.live(group)
         reports_received = self._node.runtime.now() > self._started_at + REPORT_TTL_S
@@ -294,7 +300,8 @@ class StatusReporter:
 
     def _incomplete_groups(self) -> tuple[int, ...]:
         """Return the groups that have too few live, caught-up replicas."""
-        live, replication = self._node.reports.live, self.effective_replication()
+        live = self._node.reports.live
+        replication = self.effective_replication()
         return tuple(x for x in range(self._topology.groups) if len(live(x)) < replication)
 
     def _describe_replicas(self, group: int) -> str:
@@ -351,7 +358,8 @@ class StatusReporter:
 
     def status(self) -> ClusterStatus:
         """Return the status, to which ``Problems.status`` adds what derives from the problems."""
-        node, connected = self._topology.node, self._peers.connected
+        node = self._topology.node
+        connected = self._peers.connected
         members = tuple(
             MemberStatus(
                 member.id,
@@ -368,7 +376,8 @@ class StatusReporter:
             )
             for member in self._topology.members.values()
         )
-        reason, move = self.not_ready_reason(), self._node.controller.plan.move
+        reason = self.not_ready_reason()
+        move = self._node.controller.plan.move
         placement = tuple(map(self._placement, range(self._topology.groups)))
         return ClusterStatus(
             cluster=self._peers.options.cluster,
@@ -409,17 +418,21 @@ class StatusReporter:
         return self._node.budgets.capacity(node)
 
     def _placement(self, group: int) -> Placement:
-        topology, reports = self._topology, self._node.reports
-        voters, leader_report = topology.placement[group], reports.leader_report(group)
+        topology = self._topology
+        reports = self._node.reports
+        voters = topology.placement[group]
+        leader_report = reports.leader_report(group)
         zones = (topology.members[node].zone for node in voters if node in topology.members)
         leader = None if leader_report is None else leader_report.leader
         found = Placement(group, voters, leader, reports.size_of(group), any(zone_conflicts(zones)))
         known: Configure | GroupReport
         if (replica := self._replicas.get(group)) is not None:
-            known, table = replica.machine.settings, replica.machine.cache.table
+            known = replica.machine.settings
+            table = replica.machine.cache.table
             pinned = usage(replica.machine)[1] - table.unclassified_bytes
         elif (report := reports.last(group)) is not None:
-            known, pinned = report, report.demand.pinned - report.demand.unclassified
+            known = report
+            pinned = report.demand.pinned - report.demand.unclassified
         else:
             return found
         limit_bytes, limiting_node = self._node.budgets.limit(group)
@@ -434,7 +447,8 @@ class StatusReporter:
 
     def _group_status(self, group: int) -> GroupStatus:
         replica = self._node.replica_manager.replicas[group]
-        raft, machine = replica.raft, replica.machine
+        raft = replica.raft
+        machine = replica.machine
         if raft.fail_stop.stop is not None and (raft.is_leader or not raft.fail_stop.routine):
             role = "stopped"
         elif raft.is_leader:

@@ -38,7 +38,8 @@ class Topology:
     def __init__(
         self, me: NodeProfile, seeds: Sequence[Member], bootstrap: BootstrapConfig
     ) -> None:
-        self.node, self.me = me.id, me
+        self.node = me.id
+        self.me = me
         self._bootstrap = bootstrap
         self.joined = False
         self.groups = 1
@@ -75,14 +76,16 @@ class Topology:
 
     def join(self, member_list: MemberList) -> None:
         """Adopt the first list of this process, and assume the initial placement of its groups."""
-        members, replication = self._bootstrap.members, self._bootstrap.replication
+        members = self._bootstrap.members
+        replication = self._bootstrap.replication
         placement = place_groups(
             member_list.groups, members, replication, member_list.initial_zones
         )
         self.joined = True
         self.grow(member_list.groups)
         for group, voters in enumerate(placement):
-            self.configurations[group], self.placement[group] = Configuration(0, voters), voters
+            self.configurations[group] = Configuration(0, voters)
+            self.placement[group] = voters
         self.set_member_list(member_list if member_list.revision else self._with_seeds(member_list))
 
     def _with_seeds(self, member_list: MemberList) -> MemberList:
@@ -254,7 +257,8 @@ class Topology:
     def set_leader(self, group: int, leader: str | None) -> None:
         """Record the leader of ``group`` and notify the listeners if it changed."""
         if self.leaders[group] != leader:
-            self.leaders[group], self.changing = leader, True
+            self.leaders[group] = leader
+            self.changing = True
             for listener in self._listeners:
                 listener(group)
 

@@ -32,7 +32,9 @@ class Warnings:
     """The warnings of this node and its connected peers."""
 
     def __init__(self, peers: Peers, topology: Topology, credentials: NodeCredentials) -> None:
-        self._peers, self._topology, self.credentials = peers, topology, credentials
+        self._peers = peers
+        self._topology = topology
+        self.credentials = credentials
         self.sources: list[Callable[[], Iterable[Problem]]] = [credentials.problems]
         self.fingerprints: dict[str, bytes] = {}
         """Values that all members should share, by setting. Empty means that it is not set."""
@@ -65,7 +67,8 @@ class Warnings:
         for setting in [name for name, future in self._hashes.items() if future.done()]:
             with contextlib.suppress(ValueError, MemoryError):  # scrypt lacked memory
                 self.fingerprints[setting] = self._hashes.pop(setting).result()
-        own, members = self.fingerprints | self.credentials.fingerprints(), self._topology.members
+        own = self.fingerprints | self.credentials.fingerprints()
+        members = self._topology.members
         others = {x: self._reports[x].fingerprints for x in members if x in self._reports}
         found = [*(each for source in self.sources for each in source()), *differences(own, others)]
         report = CredentialReport([*found], own)

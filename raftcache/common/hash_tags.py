@@ -29,7 +29,8 @@ def colocating(patterns: Sequence[str]) -> Callable[[bytes], bytes]:
     match = re.compile(any_of, re.DOTALL).match
 
     def hashed_part(key: bytes) -> bytes:
-        tag, found = hash_tag(key), match(key)
+        tag = hash_tag(key)
+        found = match(key)
         return tag if found is None or len(tag) < len(key) else found[0]
 
     return hashed_part

@@ -16,7 +16,9 @@ def install(node: Node, front_ends: FrontEnds) -> RedisComponents:
     A node needs them even without such listeners, because as a leader it evaluates the commands
     that other nodes forward.
     """
-    context, settings, metrics = front_ends.context, node.settings, node.metrics
+    context = front_ends.context
+    settings = node.settings
+    metrics = node.metrics
     redis = RedisComponents(node)
     context.servers["resp"] = RespServer(
         context, redis, metrics.resp, settings.readonly_staleness, settings.resp_timeout

@@ -51,7 +51,8 @@ class GroupClock:
     def __init__(self, now: Callable[[], float], max_drift: float) -> None:
         self._now = now
         self._min_ms_per_s = 1000.0 * (1.0 - max_drift)
-        self._base_ms, self._base_at = 0.0, now()
+        self._base_ms = 0.0
+        self._base_at = now()
         self._term = _NO_TERM
         self._applied_ms = 0
         self.stopped = False
@@ -80,11 +81,15 @@ class GroupClock:
         """
         if not reading_ms:
             return
-        now, reading = self._now(), float(min(reading_ms, MAX_READING_MS))
+        now = self._now()
+        reading = float(min(reading_ms, MAX_READING_MS))
         if term == self._term:
             reading = max(reading, self._synced_ms + (now - self._synced_at) * self._min_ms_per_s)
-        self._base_ms, self._base_at, self._term = max(reading, self._applied_ms), now, term
-        self._synced_ms, self._synced_at = reading, now
+        self._base_ms = max(reading, self._applied_ms)
+        self._base_at = now
+        self._term = term
+        self._synced_ms = reading
+        self._synced_at = now
 
     def advance_to(self, time_ms: int) -> None:
         """Advance the clock to at least ``time_ms``, the state machine time."""
@@ -93,7 +98,8 @@ class GroupClock:
             return
         now = self._now()
         if time_ms > self.at_ms(now):
-            self._base_ms, self._base_at = float(time_ms), now
+            self._base_ms = float(time_ms)
+            self._base_at = now
 
     def skip(self, lost_ms: int) -> None:
         """Add time that has certainly passed without being counted."""
@@ -106,8 +112,10 @@ class GroupClock:
 
     def reset(self, time_ms: int, elapsed_ms: int = 0) -> None:
         """Discard all readings, and run from ``elapsed_ms`` after the state machine time."""
-        self._base_ms, self._base_at = float(time_ms + elapsed_ms), self._now()
-        self._applied_ms, self._term = time_ms, _NO_TERM
+        self._base_ms = float(time_ms + elapsed_ms)
+        self._base_at = self._now()
+        self._applied_ms = time_ms
+        self._term = _NO_TERM
 
     def rewind(self) -> None:
         self.reset(self._applied_ms)

@@ -194,7 +194,8 @@ class RaftGroup:
 
     def on_leader(self, leader: str | None) -> None:
         """Record the leader of the current term, or None if it is unknown. Called by the engine."""
-        self.leader, self.is_leader = leader, leader == self.node
+        self.leader = leader
+        self.is_leader = leader == self.node
         self.reconfiguration.stop()
         if self.is_leader:
             self.term_start_index = self.log.last_index + 1  # the engine appends its no-op next
@@ -487,7 +488,9 @@ class RaftGroup:
         if self.apply_throttled and self._may_pause:
             mark("applying paused for the memory reserve")
             return  # the timer tries again
-        log, now, max_entries = self.log, self.runtime.now, MAX_APPLY_ENTRIES
+        log = self.log
+        now = self.runtime.now
+        max_entries = MAX_APPLY_ENTRIES
         if buggify("entries applied later"):
             self._store_snapshot_if_due()  # the timer could do this during the delay
             self.runtime.call_later(0.02, self.schedule)
@@ -497,7 +500,8 @@ class RaftGroup:
         last_index = min(self.commit_index, self.applied_index + max_entries)
         bytes_left = MAX_APPLY_BYTES
         cpu_time = self.runtime.cpu_time  # a busy machine would inflate the elapsed time
-        deadline, fail_stop = now() + MAX_APPLY_S, self.fail_stop
+        deadline = now() + MAX_APPLY_S
+        fail_stop = self.fail_stop
         while self.applied_index < last_index and bytes_left > 0 and now() < deadline:
             entry = log.entry_at(self.applied_index + 1)
             assert entry is not None
@@ -615,7 +619,9 @@ class RaftGroup:
         """Close the replica. Pending proposals complete as unknown, and pending reads fail."""
         if self.closed:
             return
-        self.closed, self.is_leader, self.leader = True, False, None
+        self.closed = True
+        self.is_leader = False
+        self.leader = None
         self.proposals.complete_all()
         self.reads.close()
         self.snapshots.close()

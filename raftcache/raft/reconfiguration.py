@@ -60,7 +60,9 @@ class Reconfiguration:
         group = self._group
         if not self.can_change or not group.accepts_proposals:
             return
-        voters, target_changed, self._target = group.voters, target != self._target, target
+        voters = group.voters
+        target_changed = target != self._target
+        self._target = target
         if target is None or target == voters:
             self.stop()
             return
@@ -85,7 +87,8 @@ class Reconfiguration:
 
     def _set_learner(self, node: str | None) -> None:
         self.stop()
-        self._round_index, self._round_started_at = 0, NEVER
+        self._round_index = 0
+        self._round_started_at = NEVER
         if node is not None and self._group.network.connected(node):
             mark("learner starts catching up")
             self.learner = node

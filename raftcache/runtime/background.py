@@ -31,7 +31,8 @@ class Background:
     def __init__(
         self, now: Callable[[], float], call_later: Callable[[float, Callable[[], None]], object]
     ) -> None:
-        self._now, self._call_later = now, call_later
+        self._now = now
+        self._call_later = call_later
         self.activity: Callable[[], int] = lambda: 0
         """Returns a number that changes while the node works for clients."""
         self._last_activity = 0
@@ -67,10 +68,13 @@ class Background:
 
     def _settle(self) -> None:
         """Credit the share of the time since the last step. Only waiting jobs can save it up."""
-        now, activity = self._now(), self.activity()
-        elapsed_s, self._settled_at = now - self._settled_at, now
+        now = self._now()
+        activity = self.activity()
+        elapsed_s = now - self._settled_at
+        self._settled_at = now
         if activity != self._last_activity:
-            self._last_activity, self._active_until = activity, now + LINGER_S
+            self._last_activity = activity
+            self._active_until = now + LINGER_S
         if self._urgent_until <= now < self._active_until:
             balance_s = self._balance_s + elapsed_s * SHARE / (1 - SHARE)
         else:
@@ -95,7 +99,8 @@ class Background:
                 self._schedule()
 
     def _run_step(self) -> None:
-        step, started_at = next(iter(self._jobs)), self._settled_at
+        step = next(iter(self._jobs))
+        started_at = self._settled_at
         del self._jobs[step]
         if step():
             self._jobs[step] = None

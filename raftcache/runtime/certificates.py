@@ -115,7 +115,8 @@ def revocation_list(
     The list expires only when the CA does, because verifiers reject every certificate once its
     revocation list has expired.
     """
-    revoked, number = {}, 1
+    revoked = {}
+    number = 1
     if previous is not None:
         previous_list = x509.load_pem_x509_crl(previous)
         revoked = {each.serial_number: each for each in previous_list}

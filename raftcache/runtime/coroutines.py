@@ -25,7 +25,9 @@ class Reply[T]:
 
     def __call__(self, value: Any = None) -> None:
         self._value: T = value
-        self._called, waiter, self.waiter = True, self.waiter, None
+        self._called = True
+        waiter = self.waiter
+        self.waiter = None
         if waiter is not None:
             start(waiter)
 

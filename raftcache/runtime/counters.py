@@ -42,11 +42,14 @@ def is_failure(code: int) -> bool:
 
 def quantile(bounds: Sequence[float], counts: Sequence[int], fraction: float) -> float:
     """Interpolate the quantile ``fraction``. The overflow bucket counts as its lower bound."""
-    rank, below, lower = fraction * sum(counts), 0, 0.0
+    rank = fraction * sum(counts)
+    below = 0
+    lower = 0.0
     for bound, count in zip(bounds, counts, strict=False):
         if count and below + count >= rank:
             return lower + (bound - lower) * (rank - below) / count
-        below, lower = below + count, bound
+        below = below + count
+        lower = bound
     return lower
 
 

@@ -167,7 +167,8 @@ class DataFile:
         view = memoryview(data)
         while view:
             count = self._calls.pwrite(self._descriptor, view, offset)
-            view, offset = view[count:], offset + count
+            view = view[count:]
+            offset = offset + count
 
     def sync(self) -> None:
         self._calls.fdatasync(self._descriptor)
@@ -264,9 +265,11 @@ class Disk:
                 space. This makes later syncs of small writes faster.
         """
         try:
-            file, new = self.open(path), None
+            file = self.open(path)
+            new = None
         except FileNotFoundError:
-            file, new = self._create_exclusive(path), path
+            file = self._create_exclusive(path)
+            new = path
         with self._cleanup_on_error(file, new):
             # After a failed ``rename``, an existing file may still have its old name on disk.
             self._sync_entry(path)

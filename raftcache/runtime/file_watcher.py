@@ -74,13 +74,18 @@ class WatchedFiles[T]:
         owner: WatchedFiles[Any] | None = None,
         confidential: bool = False,
     ) -> None:
-        self._check_change, self._check_value = check_change, check_value
-        self._parts, self._confidential = parts, confidential
+        self._check_change = check_change
+        self._check_value = check_value
+        self._parts = parts
+        self._confidential = confidential
         self._paths: Sequence[Path | None] = paths
         self._owner = owner if owner and {*paths} & {*owner._paths} - {None} else None
         self._dependent: WatchedFiles[Any] | None = None
-        self._runtime, self._name = runtime, name
-        self._load, self._on_change, self._interval_s = load, on_change, interval_s
+        self._runtime = runtime
+        self._name = name
+        self._load = load
+        self._on_change = on_change
+        self._interval_s = interval_s
         self._task: Cancellable | None = None
         self.error: ValueError | None = None
         """Why the files on disk are not all in effect."""
@@ -117,7 +122,9 @@ class WatchedFiles[T]:
 
     def _read(self) -> tuple[Contents, str]:
         """Return the contents and any error. A file that cannot be read counts as unchanged."""
-        contents, unreadable, owner = [*self._contents], "", self._owner
+        contents = [*self._contents]
+        unreadable = ""
+        owner = self._owner
         for index, path in enumerate(self._paths):
             if owner is not None and path in owner._paths:
                 contents[index] = owner._contents[owner._paths.index(path)]
@@ -140,7 +147,8 @@ class WatchedFiles[T]:
             raise self.error
 
     async def poll(self) -> None:
-        in_thread, seen = self._runtime.in_thread, (self._contents, "")
+        in_thread = self._runtime.in_thread
+        seen = (self._contents, "")
         while (read := await in_thread(self._read)) != seen:
             seen = read
             await self._sleep(min(SETTLE_DELAY_S, self._interval_s))

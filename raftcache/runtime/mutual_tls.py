@@ -190,8 +190,11 @@ class _Session:
     ) -> None:
         self.peer: CertificateInfo | None = None
         self.rest: bytes | None = None
-        self._method, self._write, self._revoked = method, write, revoked
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._method = method
+        self._write = write
+        self._revoked = revoked
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         server = context.protocol == ssl.PROTOCOL_TLS_SERVER
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
         self._unverified_bytes = 0
@@ -300,7 +303,8 @@ def read_certificate(pem: bytes) -> CertificateInfo:
         extensions = [each.value for each in certificate.extensions]
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
         raise ValueError(f"the certificate is malformed: {error}") from None
-    names, for_nodes = [str(each.value) for each in common], False
+    names = [str(each.value) for each in common]
+    for_nodes = False
     for extension in extensions:
         if isinstance(extension, x509.SubjectAlternativeName):
             names += extension.get_values_for_type(x509.DNSName)

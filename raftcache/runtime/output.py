@@ -37,7 +37,8 @@ _outputs: Final[list[_Output]] = []
 
 class _Output:
     def __init__(self, name: str, descriptor: int) -> None:
-        self._name, self._descriptor = name, descriptor
+        self._name = name
+        self._descriptor = descriptor
         self._buffer = bytearray()
         self._reported = dropped_lines[name]
         self._wakeups: SimpleQueue[bool] = SimpleQueue()
@@ -102,7 +103,8 @@ class LogFile(_Output):
     """
 
     def __init__(self, path: Path, max_bytes: int) -> None:
-        self._path, self._max_bytes = path, max_bytes
+        self._path = path
+        self._max_bytes = max_bytes
         self._opened: Future[None] = Future()
         super().__init__("audit", -1)
         try:

@@ -80,9 +80,11 @@ def _cgroup_limits(root: Path, controller: str, *v1_names: str) -> Iterator[list
         return
     for _, controllers, path in (line.split(":", 2) for line in lines):
         if controller in controllers.split(","):
-            mount, names = f"sys/fs/cgroup/{controller}", v1_names
+            mount = f"sys/fs/cgroup/{controller}"
+            names = v1_names
         elif not controllers:
-            mount, names = "sys/fs/cgroup", ("max",)
+            mount = "sys/fs/cgroup"
+            names = ("max",)
         else:
             continue
         cgroup = Path(path.lstrip("/"))

@@ -74,7 +74,8 @@ class ProcessWorker:
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._command = (sys.executable, "-I", program, *arguments)
-        self._max_s, self._max_bytes = max_s, max_bytes
+        self._max_s = max_s
+        self._max_bytes = max_bytes
         self._request: bytes | None = None
         """The current request while it waits for the child process to become ready, otherwise None.
         """
@@ -98,7 +99,8 @@ class ProcessWorker:
 
     def start(self, request: bytes, on_message: MessageHandler) -> None:
         assert self._on_message is None
-        self._request, self._on_message = request, on_message
+        self._request = request
+        self._on_message = on_message
         self._dispatch()
 
     def reply(self, message: bytes) -> None:
@@ -134,11 +136,15 @@ class ProcessWorker:
             except OSError as error:
                 self._finish(WorkerError(f"cannot start the worker process: {error}"))
         elif self._ready:
-            request, self._request, self._ready = self._request, None, False
+            request = self._request
+            self._request = None
+            self._ready = False
             self._send(request)
 
     def _finish(self, outcome: bytes | WorkerError) -> None:
-        on_message, self._on_message, self._request = self._on_message, None, None
+        on_message = self._on_message
+        self._on_message = None
+        self._request = None
         if on_message is not None:
             on_message(outcome)
 
@@ -195,7 +201,9 @@ class ProcessWorker:
     def _kill(self, reason: str, kind: type[WorkerError] = WorkerError) -> None:
         """Kill the child process. ``_read`` detects the exit."""
         assert self.process is not None
-        self._failure, self._ready, self._deadline = kind(reason), False, None
+        self._failure = kind(reason)
+        self._ready = False
+        self._deadline = None
         self.process.kill()
 
     def _send(self, message: bytes) -> None:
@@ -240,7 +248,8 @@ class ProcessWorker:
             self._handle_message(message)
 
     def _handle_message(self, message: bytes) -> None:
-        expected, self._deadline = self._deadline is not None, None
+        expected = self._deadline is not None
+        self._deadline = None
         self._idle_since = time.monotonic()
         if not expected:
             self._kill("the worker sent an unexpected message")

@@ -94,7 +94,8 @@ class ThreadPool:
             self._calls.put(None)
 
     def _work(self) -> None:
-        take, completed = self._calls.get, self._completed
+        take = self._calls.get
+        completed = self._completed
         while (call := take()) is not None:
             function, future = call
             completed.append((future, attempt(function)))

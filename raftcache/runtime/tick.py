@@ -70,7 +70,9 @@ class Tick:
         call_soon: Callable[[Callable[[], None]], object],
         future: Callable[[], asyncio.Future[Any]],
     ) -> None:
-        self._now, self._call_soon, self._future = now, call_soon, future
+        self._now = now
+        self._call_soon = call_soon
+        self._future = future
         self._deadline: float | None = None
         """End of this tick's budget, or None until the tick starts to use it."""
         self._waiting: deque[Callable[[], object]] = deque()

@@ -48,7 +48,8 @@ class TlsFiles:
                 tls.context(server=True, cert=leaf, key=key),
             ]
             self._contexts[0].check_hostname = False
-        self._chain, self._cas = parse(cert), parse(ca)
+        self._chain = parse(cert)
+        self._cas = parse(ca)
         self.dns_names = self._alternative_names(x509.DNSName)
         self.hosts = {x.lower() for x in self._alternative_names(x509.DNSName, x509.IPAddress)}
         self._lists = parse_lists(crl)
@@ -68,7 +69,8 @@ class TlsFiles:
             why := mutual_tls.read_certificate(self._checked[0]).rejection(self._peer)
         ):
             return "".join(why)
-        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        to_server = ssl.MemoryBIO()
+        to_client = ssl.MemoryBIO()
         client = self._contexts[0].wrap_bio(to_client, to_server)
         server = self._contexts[1].wrap_bio(to_server, to_client, server_side=True)
         try:

@@ -70,7 +70,8 @@ class FrontEnds:
             warnings.sources.append(self._tls.problems)
             self._watched.append(self._tls.watched)
         if settings.password_file is not None:
-            file, interval_s = settings.password_file, settings.reload_interval
+            file = settings.password_file
+            interval_s = settings.reload_interval
             watched = WatchedFiles(
                 service.runtime,
                 "password_file",

@@ -50,7 +50,8 @@ class Traces:
         exporter = OTLPSpanExporter(url, timeout=EXPORT_TIMEOUT_S)
         self._provider.add_span_processor(BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer("raftcache", __version__)
-        self._second, self._slow_spans = 0, 0
+        self._second = 0
+        self._slow_spans = 0
 
     def _now_ns(self) -> int:
         return int(self._wall() * 1e9)
@@ -100,7 +101,8 @@ class Traces:
     def slow_command(self, name: str, commands: int, client: str, seconds: float) -> None:
         """Record a slow pipeline that has just completed. ``name`` is its first command."""
         if (second := int(self._wall())) != self._second:
-            self._second, self._slow_spans = second, 0
+            self._second = second
+            self._slow_spans = 0
         self._slow_spans += 1
         if self._slow_spans <= SLOW_SPANS_PER_S:
             attributes: dict[str, str | int] = {
@@ -110,7 +112,8 @@ class Traces:
             }
             if commands > 1:
                 attributes["db.operation.batch.size"] = commands
-            end_ns, kind = self._now_ns(), trace.SpanKind.SERVER
+            end_ns = self._now_ns()
+            kind = trace.SpanKind.SERVER
             start_ns = end_ns - int(seconds * 1e9)
             self._tracer.start_span(name, None, kind, attributes, start_time=start_ns).end(end_ns)
 

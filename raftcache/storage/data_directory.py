@@ -137,7 +137,8 @@ class DataDirectory:
 
     def _read_identity(self) -> IdentityFile | None:
         """Read ``identity.json`` without modifying anything. Return None for a new directory."""
-        disk, name = self._runtime.disk, f"{self._path}/{_IDENTITY}"
+        disk = self._runtime.disk
+        name = f"{self._path}/{_IDENTITY}"
         names = disk.list(self._path)
         if _IDENTITY not in names:
             if _GROUPS.numbers(names) or any(each in names for each in _DATA_FILES):
@@ -169,7 +170,8 @@ class DataDirectory:
         )
 
     def _check_cluster_version(self, node: str) -> None:
-        disk, path = self._runtime.disk, f"{self._path}/members"
+        disk = self._runtime.disk
+        path = f"{self._path}/members"
         if "members" not in disk.list(self._path):
             return
         listed = decode_members(path, disk.read(path))[1].member_list
@@ -189,7 +191,8 @@ class DataDirectory:
         if found is None:
             return self._write_identity(identity, self._runtime.random.getrandbits(32))
         for field in ("cluster", "node"):
-            actual, expected = getattr(found, field), getattr(identity, field)
+            actual = getattr(found, field)
+            expected = getattr(identity, field)
             if actual != expected:
                 raise self._ownership_error(field, f"{actual!r}, not {expected!r}")
         if found.layout.digest != found.topology or found.seeds[0] != found.seeds[1]:
@@ -269,7 +272,8 @@ class DataDirectory:
 
     def remove(self, group: int) -> None:
         """Delete a group's log and snapshots in the background. The log must be closed."""
-        directory, old_log = self._directory(group), self._logs.pop(group, None)
+        directory = self._directory(group)
+        old_log = self._logs.pop(group, None)
         self._removed[group] = RemovedLog(self._runtime, self.wal, group, directory, old_log)
 
     def close(self) -> None:

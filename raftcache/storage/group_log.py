@@ -137,7 +137,8 @@ class GroupLog(Log):
         log.may_have_lost_state = is_new or state is LogState.OUTDATED
         recovered = wal.register(log)
         if recovered is not None:
-            log.durable, log._replaces_old_log = recovered.durable, is_new
+            log.durable = recovered.durable
+            log._replaces_old_log = is_new
         if recovered is None or is_new:
             wal.request_write(log)  # ``end_recovery`` needs a durable record
         else:
@@ -193,11 +194,14 @@ class GroupLog(Log):
                 self.configurations.on_appended(index, command)
             elif command[:1] == SKIP:
                 self.skips[index] = decode_skip(command)
-        self.term, self.voted_for, self._snapshot_index = end.term, end.vote, end.snapshot
+        self.term = end.term
+        self.voted_for = end.vote
+        self._snapshot_index = end.snapshot
         self.last_index = self._writing_index = end.last
         self.durable_index, self.inherited_index = recovered.durable_index, end.last
         self.vote_durable = self._has_current_vote(self.durable)
-        self._writing, self._in_wal = recovered.unsynced, recovered.unsynced is None
+        self._writing = recovered.unsynced
+        self._in_wal = recovered.unsynced is None
         self._bytes_through_snapshot = self.bytes_through(end.snapshot)
         self._count_backlog()
 
@@ -364,7 +368,8 @@ class GroupLog(Log):
             self._rewrite_entries = False
             if self._is_resident_after(self._snapshot_index):
                 # Put all entries in one record, so that the log on disk is complete at all times.
-                prev_index, max_bytes = self._snapshot_index, sys.maxsize
+                prev_index = self._snapshot_index
+                max_bytes = sys.maxsize
         entries = self.entries_after(prev_index)
         while len(entries) > 1 and log_bytes(entries) > max_bytes:
             del entries[(len(entries) + 1) // 2 :]
@@ -405,7 +410,8 @@ class GroupLog(Log):
         self.durable = record.end
         self.vote_durable = self._has_current_vote(record)
         if record is self._writing:
-            self._writing, self._in_wal = None, True
+            self._writing = None
+            self._in_wal = True
             self.durable_index = max(self.durable_index, self._writing_index)
         self._count_backlog()
         if self._snapshots.storing and self._bytes_since_snapshot > 1.5 * self.snapshot_after_bytes:
@@ -439,7 +445,8 @@ class GroupLog(Log):
             return False
         if self._snapshots.storing or self._snapshot_index > self.durable.snapshot:
             return False
-        now, threshold = self._runtime.now(), self.snapshot_after_bytes
+        now = self._runtime.now()
+        threshold = self.snapshot_after_bytes
         if now - self._stored_at >= SNAPSHOT_INTERVAL_S:
             threshold = max(SNAPSHOT_AFTER_BYTES // 4, 2 * self._snapshot_bytes)
         loading_s = self._snapshot_bytes / SNAPSHOT_LOAD_BYTES_PER_S
@@ -519,7 +526,8 @@ class GroupLog(Log):
         elif self._snapshot_requested and snapshot_index == self._snapshot_index:
             # No newer snapshot is possible, because the later entries are not committed yet.
             # Rewrite them at the end of the WAL so that the old segments can be deleted.
-            self._snapshot_requested, self._rewrite_entries = False, True
+            self._snapshot_requested = False
+            self._rewrite_entries = True
             self._wal.request_write(self)
         else:
             # A newer snapshot from the leader was installed in the meantime.

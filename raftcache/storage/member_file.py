@@ -37,7 +37,8 @@ _log = structlog.get_logger()
 
 def decode_members(path: str, data: bytes) -> tuple[int, MembershipState]:
     """Return the newest intact version and its content, or raise ``CorruptDataError``."""
-    newest, content = 0, b""
+    newest = 0
+    content = b""
     for half in (data[:HALF_BYTES], data[HALF_BYTES:]):
         if len(half) < HALF_BYTES or not half.startswith(MAGIC):
             continue
@@ -46,7 +47,8 @@ def decode_members(path: str, data: bytes) -> tuple[int, MembershipState]:
         version, length = _HEADER.unpack_from(rest)
         rest = rest[: _HEADER.size + length]
         if version > newest and crc32(rest) == checksum:
-            newest, content = version, rest[_HEADER.size :]
+            newest = version
+            content = rest[_HEADER.size :]
     if not newest:
         raise CorruptDataError(f"{path}: corrupt; {CORRUPTION_REMEDY}")
     return newest, msgspec.msgpack.decode(content, type=MembershipState)
@@ -62,7 +64,8 @@ class MemberFile:
 
     def __init__(self, runtime: Runtime, directory: str) -> None:
         self._runtime = runtime
-        path, disk = f"{directory}/members", runtime.disk
+        path = f"{directory}/members"
+        disk = runtime.disk
         self.state = MembershipState()
         """Latest cluster membership state, which may not be durable yet."""
         self._version = 0

@@ -63,7 +63,8 @@ class RemovedLog:
 
     async def _remove(self, old_log: GroupLog | None) -> None:
         if old_log is not None:
-            disk, directory = self._runtime.disk, self._directory
+            disk = self._runtime.disk
+            directory = self._directory
             await self._retry(
                 lambda: write_state(disk, directory, LogState.REMOVED, Configuration())
             )
@@ -115,7 +116,8 @@ class RemovedLog:
         return None if self._emptied else self._empty
 
     def on_written(self, record: LogRecord) -> None:
-        self.durable, self._emptied = record.end, record is self._empty
+        self.durable = record.end
+        self._emptied = record is self._empty
 
     def request_snapshot(self) -> None:
         pass

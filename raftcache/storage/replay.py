@@ -83,7 +83,8 @@ class RecoveredLog:
     @property
     def durable_index(self) -> int:
         """Highest index that the unsynced record neither adds nor replaces."""
-        synced_end, unsynced = self.synced_end, self.unsynced
+        synced_end = self.synced_end
+        unsynced = self.unsynced
         if synced_end is None or unsynced is None:
             return self.end.last
         if unsynced.snapshot == unsynced.prev_index != synced_end.snapshot:
@@ -92,7 +93,9 @@ class RecoveredLog:
 
     def apply(self, record: LogRecord, *, resident: bool) -> bool:
         """Apply a record, paged out unless ``resident``. Return False if it leaves a gap."""
-        entries, prev_index, new_entries = self.entries, record.prev_index, record.entries
+        entries = self.entries
+        prev_index = record.prev_index
+        new_entries = record.entries
         if prev_index > self.end.last:
             if prev_index > record.snapshot:
                 return False
@@ -200,7 +203,8 @@ class _Replay:
 
     def replay_segment(self, number: int, next_start: SegmentStart | None) -> None:
         """Replay a segment up to the end that the next header, if there is one, records."""
-        data, path = self._read(number), segment_path(self._directory, number)
+        data = self._read(number)
+        path = segment_path(self._directory, number)
         segment = Segment(path, number, len(data))
         last_payload: memoryview | None = None
         last_offset = 0
@@ -209,7 +213,8 @@ class _Replay:
                 break
             if last_payload is not None:
                 self._apply(segment, last_payload, last_offset)
-            last_payload, last_offset = payload, segment.end
+            last_payload = payload
+            last_offset = segment.end
             segment.blocks += 1
             segment.end = end
         assert last_payload is not None
@@ -233,7 +238,8 @@ class _Replay:
             self._check_start(segment.path, content.start)
         for record in content.records:
             log = self._group(record.group)
-            log.synced_end, log.unsynced = log.end, record
+            log.synced_end = log.end
+            log.unsynced = record
             self._apply_record(segment.path, log, record, resident=True)
         self._result.unsynced_tail = UnsyncedTail(
             segment, offset, data[offset : segment.end], content.records

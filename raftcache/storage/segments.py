@@ -132,7 +132,8 @@ class Segments:
         if any(spare.size >= size for spare in self.spares):
             return
         self._allocating = True
-        number, disk = self.next_number, self._runtime.disk
+        number = self.next_number
+        disk = self._runtime.disk
         path = segment_path(self._directory, number)
 
         def on_allocated(future: asyncio.Future[DataFile]) -> None:
@@ -283,7 +284,8 @@ class Segments:
 
     def _take_surplus(self, *, urgent: bool) -> list[str]:
         """Return the paths of old segments that should be deleted instead of recycled."""
-        cutoff, paths = self._runtime.now() - REUSE_WITHIN_S, []
+        cutoff = self._runtime.now() - REUSE_WITHIN_S
+        paths = []
         while self.has_surplus and (urgent or self._reusable[0][0] <= cutoff):
             paths.append(self._reusable.pop(0)[1])
         return paths

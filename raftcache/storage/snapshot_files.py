@@ -32,11 +32,13 @@ class _Chunks(AsyncIterator[bytes]):
     """Reads ``chunks`` as background work. Unlike a generator, it needs no finalization."""
 
     def __init__(self, runtime: Runtime, chunks: Iterable[bytes]) -> None:
-        self._runtime, self._chunks = runtime, iter(chunks)
+        self._runtime = runtime
+        self._chunks = iter(chunks)
         self._filled: asyncio.Future[None] | None = None
 
     async def __anext__(self) -> bytes:
-        data, self._filled = bytearray(), self._runtime.future()
+        data = bytearray()
+        self._filled = self._runtime.future()
         self._runtime.background.run(functools.partial(self._fill, data))
         try:
             await self._filled
@@ -75,7 +77,8 @@ class SnapshotFiles:
 
     def load(self, index: int) -> tuple[StoredSnapshot, int]:
         """Return a referenced snapshot and its file size, or raise ``CorruptDataError``."""
-        path, disk = self._path(index), self._runtime.disk
+        path = self._path(index)
+        disk = self._runtime.disk
         try:
             size = disk.size(path)
         except FileNotFoundError:
@@ -104,7 +107,8 @@ class SnapshotFiles:
             self.storing.discard(header.index)
 
     async def _write(self, path: str, header: SnapshotHeader, chunks: AsyncIterable[bytes]) -> int:
-        in_thread, disk = self._runtime.in_thread, self._runtime.disk
+        in_thread = self._runtime.in_thread
+        disk = self._runtime.disk
         file = await in_thread(lambda: disk.create(path))
         try:
             head = encode_block(0, 0, 0, msgspec.msgpack.encode(header))

@@ -167,7 +167,8 @@ class WriteAheadLog:
             CorruptDataError: The WAL is corrupt.
             OSError: The WAL cannot be read.
         """
-        log, disk = cls(runtime, directory, seed), runtime.disk
+        log = cls(runtime, directory, seed)
+        disk = runtime.disk
         disk.make_directory(directory)
         names = disk.list(directory)
         # A crash can interrupt the replacement of a segment whose first write failed.
@@ -187,10 +188,12 @@ class WriteAheadLog:
 
     def _resume_at(self, tail: UnsyncedTail) -> None:
         """Resume writing in the last segment, starting with a rewrite of its last block."""
-        segments, last = self.segments, tail.segment
+        segments = self.segments
+        last = tail.segment
         last.file = self._runtime.disk.open(last.path)
         segments.next_number = last.number + 1
-        last.blocks, last.end = last.blocks - 1, tail.offset
+        last.blocks = last.blocks - 1
+        last.end = tail.offset
         if last.blocks:
             segments.current = last
         else:
@@ -358,8 +361,10 @@ class WriteAheadLog:
             self._on_success(block)
 
     def _on_success(self, block: _Block) -> None:
-        self._failures, self._unsynced_tail = 0, None
-        segments, segment = self.segments, block.segment
+        self._failures = 0
+        self._unsynced_tail = None
+        segments = self.segments
+        segment = block.segment
         # Do not count this block yet, because replay must succeed without the last block.
         if skipped := segments.take_skipped():
             self._delete(skipped)
@@ -420,7 +425,8 @@ class WriteAheadLog:
 
     def _release(self) -> None:
         """Recycle or delete the segments that no group needs."""
-        segments, disk = self.segments, self._runtime.disk
+        segments = self.segments
+        disk = self._runtime.disk
         groups = self._groups
         low_on_space = False
         if any(group.released_index < group.durable.snapshot for group in groups.values()):

@@ -132,7 +132,8 @@ class Cluster:
         )
         self.directory = self._local.directory
         balancer = self._addresses(*self._balancer)
-        self.redis_url, self.http_url = balancer.redis_url, balancer.http_url
+        self.redis_url = balancer.redis_url
+        self.http_url = balancer.http_url
         self.memcached_address = balancer.memcached_address
 
     def __enter__(self) -> Cluster:

@@ -77,7 +77,8 @@ class ServerProcess(subprocess.Popen[bytes]):
 
 def kill_on_parent_exit() -> Callable[[], None]:
     """Return a ``preexec_fn`` that makes the kernel kill the child when this process exits."""
-    parent, prctl = os.getpid(), ctypes.CDLL(None).prctl
+    parent = os.getpid()
+    prctl = ctypes.CDLL(None).prctl
 
     def prepare() -> None:
         prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)

@@ -290,7 +290,9 @@ class LocalCluster:
         If possible, the new node's client ports continue the sequence of the existing nodes' ports.
         Otherwise it gets arbitrary free ports.
         """
-        name, count, spec = self.next_name, len(self.nodes), self._spec
+        name = self.next_name
+        count = len(self.nodes)
+        spec = self._spec
         ports = free_ports(1)
         for first in (spec.port, spec.resp_port or REDIS_PORT, MEMCACHED_PORT):
             ports += self._preferred_ports(first + count, 1)
@@ -397,7 +399,8 @@ class LocalCluster:
         Raises:
             LocalClusterError: A node exited or rejected the request, or ``timeout_s`` elapsed.
         """
-        wait, path = self._waiter(timeout_s, on_delay), "/v1/cluster/bootstrap?timeout=500ms"
+        wait = self._waiter(timeout_s, on_delay)
+        path = "/v1/cluster/bootstrap?timeout=500ms"
         while True:
             try:
                 response = http_client.request_node(
@@ -432,7 +435,8 @@ class LocalCluster:
         """
         if not self._bootstrapped.exists():
             self.bootstrap(timeout_s, on_delay)
-        deadline, wait = time.monotonic() + timeout_s, self._waiter(timeout_s, on_delay)
+        deadline = time.monotonic() + timeout_s
+        wait = self._waiter(timeout_s, on_delay)
         for node in self.nodes:
             while (reason := not_ready_reason(node.url, self.context)) != "ready":
                 wait(f"{node.id} to become ready ({reason})")
@@ -443,7 +447,8 @@ class LocalCluster:
             if not (status and all(_leaders(status))):
                 wait(f"{self.names[0]} to report a leader for every group")
             elif self._is_settled(status) or time.monotonic() > settled_by:
-                self.keep_directory, self._was_ready = False, True
+                self.keep_directory = False
+                self._was_ready = True
                 return status
             else:
                 wait("the leaders to move to their preferred nodes")

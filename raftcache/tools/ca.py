@@ -36,7 +36,8 @@ class CaDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.ca, self.crl = path / "ca.crt", path / "ca.crl"
+        self.ca = path / "ca.crt"
+        self.crl = path / "ca.crl"
 
     def files(self, name: str) -> tuple[Path, Path]:
         """Return the paths of the certificate and the private key for ``name``."""

@@ -125,7 +125,8 @@ def configured_password() -> str | None:
 
 def describe_auth_failure() -> str:
     """Return the message for status 401."""
-    path, user = _getenv("PASSWORD_FILE"), configured_user()
+    path = _getenv("PASSWORD_FILE")
+    user = configured_user()
     if configured_password() is None:
         cause = f"{path} is empty; correct it, or " if path else ""
         return f"authentication required: {cause}set RAFTCACHE_PASSWORD"
@@ -135,7 +136,8 @@ def describe_auth_failure() -> str:
 
 def auth_headers() -> dict[str, str]:
     """Return the ``Authorization`` header for the configured user and password, if any."""
-    user, password = configured_user(), configured_password()
+    user = configured_user()
+    password = configured_password()
     if user is None and password is None:
         return {}
     token = base64.b64encode(os.fsencode(f"{user or 'default'}:{password or ''}")).decode()
@@ -257,7 +259,8 @@ def _apply_tls_settings(settings: Mapping[str, Any]) -> None:
         x for x in (ca, cert) if os.access(x, os.R_OK)
     )
     if _get_setting(settings, "tls_auth_clients") == "yes" and not _getenv("TLS_CERT_FILE"):
-        os.environ["RAFTCACHE_TLS_CERT_FILE"], os.environ["RAFTCACHE_TLS_KEY_FILE"] = cert, key
+        os.environ["RAFTCACHE_TLS_CERT_FILE"] = cert
+        os.environ["RAFTCACHE_TLS_KEY_FILE"] = key
 
 
 def _split_addresses(text: str) -> dict[str, str]:

@@ -110,7 +110,9 @@ class Observer:
     ) -> None:
         self.members: dict[str, Member] = {}
         self.tally = Tally()
-        self._urls, self._context, self._report = urls, context, report
+        self._urls = urls
+        self._context = context
+        self._report = report
         self._listed: set[str] = set()
         """The members according to the latest status of a ready node."""
         self._keys = {name: _Key(name) for name in KEYS}
@@ -179,7 +181,9 @@ class Observer:
         member = self.members[name]
         while name in self._listed or member.state == "ready":
             response = await self._request("GET", f"{member.url}/v1/cluster", STATUS_TIMEOUT_S)
-            state, reason, leads = "unreachable", None, tuple[int, ...]()
+            state = "unreachable"
+            reason = None
+            leads = tuple[int, ...]()
             if response.status == 200:
                 status = response.json
                 state = "ready" if status["ready"] else "not ready"
@@ -191,7 +195,9 @@ class Observer:
                 self._report(f"{name} is {state}" + (f": {reason}" if reason else ""))
             if {*leads} - {*member.leads}:
                 self._report(f"{name} leads group{'s' * (len(leads) > 1)} {format_list(leads)}")
-            member.state, member.leads, member.takes_writes = state, leads, state == "ready"
+            member.state = state
+            member.leads = leads
+            member.takes_writes = state == "ready"
             await asyncio.sleep(STATUS_INTERVAL_S)
         del self.members[name]
         self._report(f"{name} has left the cluster")
@@ -204,7 +210,8 @@ class Observer:
 
     async def _write_forever(self, key: _Key) -> None:
         for number in itertools.count(1):
-            member, sent_at = self._pick(), time.monotonic()
+            member = self._pick()
+            sent_at = time.monotonic()
             condition = {"If-Match": f'"{key.version}"'} if key.version else {"If-None-Match": "*"}
             url = f"{member.url}/v1/keys/{key.name}"
             response = await self._request(
@@ -237,7 +244,8 @@ class Observer:
         if response.status == 412:
             version = response.json.get("version", 0)
         else:
-            version, key.overtaken = _version(response), range(number - key.failed, number)
+            version = _version(response)
+            key.overtaken = range(number - key.failed, number)
             self.tally.acknowledged += 1
         if version < key.version or (
             response.status == 412 and await self._has_older_value(key, response.url, version)
@@ -248,7 +256,9 @@ class Observer:
                 key.losses += 1
                 self.tally.lost += 1
                 self._report(f"LOST WRITE: {key.name} {_describe(version)}")
-        key.version, key.written_at, key.failed = version, sent_at, 0
+        key.version = version
+        key.written_at = sent_at
+        key.failed = 0
         key.results += 1
 
     async def _has_older_value(self, key: _Key, url: str, version: int) -> bool:
@@ -293,7 +303,8 @@ class Observer:
                 key.removed_at, key.was_flushed = time.monotonic(), key.name not in removed
 
     async def _catch_up(self, events: int, done: Callable[[], bool] = lambda: False) -> None:
-        target, report_at = self._progress + events, time.monotonic() + REPORTED_STALL_S
+        target = self._progress + events
+        report_at = time.monotonic() + REPORTED_STALL_S
         while self._progress < target and not done():
             if time.monotonic() > report_at and not self._is_stalled:
                 self._is_stalled = True
@@ -349,7 +360,8 @@ class PlainOutput:
 
 
 async def _main() -> None:
-    output, urls = PlainOutput(), http_client.base_urls(None)
+    output = PlainOutput()
+    urls = http_client.base_urls(None)
     observer = Observer(urls, http_client.ssl_context(), output.report)
     running = asyncio.create_task(observer.run(workload=True))
     for signum in (signal.SIGINT, signal.SIGTERM):

@@ -29,7 +29,8 @@ def allocated_bytes() -> int:
 
 @pytest.mark.parametrize("shape", [name for name in SHAPES if "0,000" not in name])
 def test_charge_is_within_20_percent_of_allocated_memory(shape: str) -> None:
-    commands, machine = SHAPES[shape](), Machine()
+    commands = SHAPES[shape]()
+    machine = Machine()
     keys = 1 + min(700, 200_000 // charged_bytes(commands), 8000 // len(commands))
     live_blocks()
     slab_bytes = core.slab_block_bytes()

@@ -77,7 +77,8 @@ def test_page_warns_about_a_defective_section(changes: dict[str, Any], reason: s
 
 
 def test_ratios_pair_the_rounds_and_skip_failed_ones() -> None:
-    own, other = [{"x": 2}, {"errors": 1}, {"x": 40}], [{"x": 1}, {"x": 5}, {"x": 10}]
+    own = [{"x": 2}, {"errors": 1}, {"x": 40}]
+    other = [{"x": 1}, {"x": 5}, {"x": 10}]
     table = metric_table({"load": {"a": own, "b": other}}, "x", "", ratios=True)
     assert table.endswith("| 3.00 (2.00 to 4.00) |")
 

@@ -38,7 +38,8 @@ pickle.dump((snapshot, backup, [result.status for result in results]), sys.stdou
 def test_machine_without_compat_stores_collections_and_rejects_commands() -> None:
     calls = [each.encode().split() for each in CALLS]
     ops = tuple(Execute(name.decode(), key, tuple(args)) for name, key, *args in calls)
-    machine, keys = Machine(), [op.key for op in ops]
+    machine = Machine()
+    keys = [op.key for op in ops]
     entry = overlay.evaluate(machine, LogCommand(1, (), ops))[0]
     machine.apply(entry)
     output = subprocess.check_output(

@@ -31,7 +31,10 @@ def to_python(reply: Reply) -> Any:
 
 def test_collections_model_matches_valkey_for_every_command() -> None:
     """Commands that depend on the time are compared with the server instead, in the simulator."""
-    values, covered, state, rng = count(), set(), None, random.Random(1)
+    values = count()
+    covered = set()
+    state = None
+    rng = random.Random(1)
     generator = CommandGenerator(rng, lambda: f"v{next(values)}")
     with run_server() as valkey:
         for kind in COLLECTIONS:
@@ -77,7 +80,8 @@ def test_lost_or_duplicated_element_is_detected(
     """Replies of None stand for an unknown outcome."""
     history = []
     for number, (text, replies) in enumerate([first, *concurrent]):
-        start, args = 10 * bool(number), [command.split() for command in text.split(";")]
+        start = 10 * bool(number)
+        args = [command.split() for command in text.split(";")]
         fields = {"process": number, "op": "commands", "key": "k", "args": args, "result": replies}
         times = {"start": start, "end": replies and start + 5, "ok": replies and True}
         history.append(parse(json.dumps(fields | times), number))

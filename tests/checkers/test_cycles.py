@@ -136,9 +136,11 @@ class Execution:
 
     def record(self, micro_ops: MicroOps, results: list[Any], ok: bool | None = True) -> None:
         """Append a transaction to the history, as its client observed it."""
-        now, index = len(self.history) * 10, len(self.history)
+        now = len(self.history) * 10
+        index = len(self.history)
         start, end = now - self.rng.randint(0, 50), now + self.rng.randint(0, 50)
-        args, result = tuple(micro_ops), tuple(results) if ok else None
+        args = tuple(micro_ops)
+        result = tuple(results) if ok else None
         self.history.append(
             Operation(index, "txn", "", args, result, start, end if ok else None, ok, index)
         )

@@ -14,8 +14,11 @@ from jepsen_like.checkers.models import CacheModel, Tolerance
 
 SECOND = 10**9
 Step = tuple[str, tuple[Any, ...], Any]
-SET_A, SET_B = ("set", ("a",), None), ("set", ("b",), None)
-GET_A, GET_B, GET_NONE = ("get", (), "a"), ("get", (), "b"), ("get", (), None)
+SET_A = ("set", ("a",), None)
+SET_B = ("set", ("b",), None)
+GET_A = ("get", (), "a")
+GET_B = ("get", (), "b")
+GET_NONE = ("get", (), None)
 
 
 def serial(*steps: Step) -> list[Operation]:
@@ -121,7 +124,8 @@ def test_culprit_is_found_within_a_pipeline() -> None:
     ],
 )
 def test_evidence_has_only_the_relevant_operations(steps: list[Step], ends: list[int]) -> None:
-    history, tolerance = serial(*steps), Tolerance(strict_expiry_from=0)
+    history = serial(*steps)
+    tolerance = Tolerance(strict_expiry_from=0)
     invalid = check(history, model=CacheModel(tolerance)).invalid_keys
     evidence = (invalid or staleness.check(history, tolerance))[0].evidence
     assert [x.end for x, _ in evidence] == [end * SECOND for end in ends]

@@ -152,7 +152,8 @@ def test_html_report_covers_every_checker(
     expected: str,
     tmp_path: Path,
 ) -> None:
-    history, page = tmp_path / "history", tmp_path / "page"
+    history = tmp_path / "history"
+    page = tmp_path / "page"
     dump(
         [Operation(0, "append", "k", ("a ",), None, 0, 1, True), Operation(1, *read, 2, 3, True)],
         history,

@@ -79,7 +79,8 @@ def serial_histories(draw: st.DrawFn) -> list[Operation]:
 
     Some outcomes are unknown, and some results may be wrong.
     """
-    model, state = CacheModel(), State()
+    model = CacheModel()
+    state = State()
     history: list[Operation] = []
     for position in range(draw(st.integers(2, 6))):
         seen = state.value if draw(st.booleans()) else draw(st.sampled_from([None, "v0", "v1"]))
@@ -97,7 +98,9 @@ def serial_histories(draw: st.DrawFn) -> list[Operation]:
         after = model.step(state, op(position, name, args, None, start, None))
         assert after is not None
         if draw(st.integers(0, 3)) == 0:
-            end, result, after = None, None, draw(st.sampled_from([state, after]))
+            end = None
+            result = None
+            after = draw(st.sampled_from([state, after]))
         history.append(replace(op(position, name, args, result, start, end), index=position))
         state = after
     return history
@@ -147,7 +150,8 @@ def test_pruning_keeps_value_until_its_readers_are_linearized() -> None:
     """
     history: list[Operation] = []
     for batch in range(4):
-        start, order = 1000 * batch, [i * 7 % 16 for i in range(16)]
+        start = 1000 * batch
+        order = [i * 7 % 16 for i in range(16)]
         history += [op(i, "set", [f"{batch}.{i}"], None, start, start + 900) for i in range(16)]
         for position, i in enumerate(order):
             read_start = start + 100 + 10 * position
@@ -199,7 +203,8 @@ def test_pipeline_is_ordered_but_not_atomic() -> None:
     def pipelined(name: str, args: Sequence[Any], result: Any, pipeline: int | None) -> Operation:
         return replace(op(1, name, args, result, 0, 10), pipeline=pipeline)
 
-    write, read = ("set", ["x"], None), ("get", [], None)
+    write = ("set", ["x"], None)
+    read = ("get", [], None)
     assert verdict(pipelined(*write, None), pipelined(*read, None)) == 0
     assert verdict(pipelined(*read, 7), pipelined(*write, 7)) == 0
     assert verdict(pipelined(*write, 7), pipelined(*read, 7)) == 1
@@ -233,7 +238,8 @@ def test_lost_acknowledged_write_is_a_violation() -> None:
 
 def test_unknown_write_may_take_effect_late_or_never() -> None:
     unknown = op(1, "set", ["late"], None, 0, None)
-    absent, seen = op(2, "get", [], None, 10, 20), op(2, "get", [], "late", 1000, 1010)
+    absent = op(2, "get", [], None, 10, 20)
+    seen = op(2, "get", [], "late", 1000, 1010)
     absent_again = op(2, "get", [], None, 1020, 1030)
     assert verdict(unknown, absent) == 0
     assert verdict(unknown, absent, seen) == 0

@@ -29,7 +29,8 @@ def has_violation(*history: Operation, **options: Any) -> bool:
     return bool(check(history, Tolerance(**options)))
 
 
-OLD, NEW = op("set", ["old"], None, 0, 10), op("set", ["new"], None, 20, 30)
+OLD = op("set", ["old"], None, 0, 10)
+NEW = op("set", ["new"], None, 20, 30)
 
 
 def test_value_overwritten_before_window_is_a_violation() -> None:
@@ -123,9 +124,11 @@ def test_staleness_check_has_no_false_positives(seed: int, count: int, few_value
         kind = rng.choice(("set", "del", "get", "cas"))
         known = rng.random() < 0.7
         before = states[-1][1]
-        args, result = [], None
+        args = []
+        result = None
         if kind == "set":
-            args, after = [value], value
+            args = [value]
+            after = value
         elif kind == "del":
             after = None
         elif kind == "cas":
@@ -133,7 +136,8 @@ def test_staleness_check_has_no_false_positives(seed: int, count: int, few_value
             result = args[0] == before
             after = value if result else before
         else:
-            after, result = before, before
+            after = before
+            result = before
         happens = known or rng.random() < 0.5
         if happens and after != before:
             states.append((point, after))
@@ -142,7 +146,8 @@ def test_staleness_check_has_no_false_positives(seed: int, count: int, few_value
         now = max(now, point)
     for _ in range(10):
         start = rng.randint(0, now + 50)
-        end, bound = start + rng.randint(0, 20), rng.choice((0, 5, 20, 100))
+        end = start + rng.randint(0, 20)
+        bound = rng.choice((0, 5, 20, 100))
         seen = rng.randint(start - bound, end)
         value = next(value for since, value in reversed(states) if since <= max(seen, -1))
         history.append(op("stale", [bound], value, start, end))

@@ -144,7 +144,8 @@ def histories(draw: st.DrawFn) -> list[Operation]:
         start = 100 + 10 * position - draw(st.integers(0, 25))
         end: int | None = 100 + 10 * position + draw(st.integers(0, 25))
         if draw(st.integers(0, 3)) == 0:
-            end, after = None, draw(st.sampled_from([state, after]))
+            end = None
+            after = draw(st.sampled_from([state, after]))
         elif draw(st.integers(0, 9)) == 0:
             results = [draw(st.sampled_from([None, "00 ", "10 ", "00 10 "])) for _ in results]
         state = after

@@ -115,7 +115,9 @@ class NodeKillingProgress(BackupProgress):
 
     def __init__(self, cluster: LocalCluster, step: str, pages: int) -> None:
         super().__init__(quiet=True)
-        self._process, self._kill_step, self._pages_left = cluster.nodes[0].process, step, pages
+        self._process = cluster.nodes[0].process
+        self._kill_step = step
+        self._pages_left = pages
         self.messages: list[str] = []
 
     def show(self, step: str, keys: int, size: int, total: int | None = None) -> None:
@@ -173,7 +175,8 @@ def test_backup_round_trip_survives_failure_of_contacted_node(
 def test_restore_into_nonempty_cluster_requires_replace_or_merge(
     one: LocalCluster, tmp_path: Path
 ) -> None:
-    keys, path = resp(one), tmp_path / "backup"
+    keys = resp(one)
+    path = tmp_path / "backup"
     keys.set("both", "old")
     keys.set("brief", "1", px=1000)
     back_up(one, path)
@@ -193,7 +196,8 @@ def test_restore_into_nonempty_cluster_requires_replace_or_merge(
 def test_restore_deletes_nothing_if_backup_is_corrupt_or_too_large(
     one: LocalCluster, tmp_path: Path
 ) -> None:
-    keys, path = resp(one), tmp_path / "backup"
+    keys = resp(one)
+    path = tmp_path / "backup"
     keys.mset({f"old-{number}": bytes(100_000) for number in range(30)})
     back_up(one, path)
     keys.flushall()
@@ -267,7 +271,8 @@ def test_restore_raises_versions_above_the_backup(
 
 @pytest.mark.integration
 def test_restore_includes_users_only_on_request(one: LocalCluster, tmp_path: Path) -> None:
-    keys, path = resp(one), tmp_path / "backup"
+    keys = resp(one)
+    path = tmp_path / "backup"
     keys.execute_command("ACL SETUSER ann on >secret cert=ann ~a:* +get", "(~b:* +set)")
     keys.execute_command("ACL SETUSER default cert=old")
     before = keys.acl_list()
@@ -301,7 +306,8 @@ def test_restore_includes_users_only_on_request(one: LocalCluster, tmp_path: Pat
 def test_restore_of_users_does_not_disable_authentication(
     one: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keys, path = resp(one), tmp_path / "backup"
+    keys = resp(one)
+    path = tmp_path / "backup"
     keys.execute_command("ACL SETUSER default nopass")
     back_up(one, path)
     keys.execute_command("ACL SETUSER default >secret")
@@ -318,7 +324,8 @@ def test_restore_of_users_does_not_disable_authentication(
 def test_backup_and_restore_enforce_acl_permissions(
     one: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keys, path = resp(one), tmp_path / "backup"
+    keys = resp(one)
+    path = tmp_path / "backup"
     keys.execute_command("ACL SETUSER ann on >secret %R~* %W~* +backup +restore-backup")
     keys.set("old", "1")
     monkeypatch.setenv("RAFTCACHE_USER", "ann")
@@ -378,7 +385,8 @@ def test_backup_round_trip_through_s3(
         monkeypatch.setenv("AWS_ENDPOINT_URL", "http://{}:{}".format(*server.get_host_and_port()))
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
-        bucket, url = s3fs.S3FileSystem(use_listings_cache=False), "s3://backups/cache.backup"
+        bucket = s3fs.S3FileSystem(use_listings_cache=False)
+        url = "s3://backups/cache.backup"
         missing = raftcache("backup", url, "--url", one.urls[0])
         assert (missing.returncode, b"Traceback" in missing.stderr) == (1, False)
         bucket.mkdir("backups")

@@ -163,7 +163,8 @@ def test_init_output_starts_working_cluster(tls: bool, tmp_path: Path) -> None:
 @pytest.mark.e2e
 @pytest.mark.parametrize("tls", [True, False])
 def test_init_cluster_serves_while_a_host_restarts(tls: bool, tmp_path: Path) -> None:
-    hosts, ports = [f"127.0.0.{x}" for x in (11, 12, 13)], free_ports(4)
+    hosts = [f"127.0.0.{x}" for x in (11, 12, 13)]
+    ports = free_ports(4)
     layout = [*hosts, "--nodes-per-host=2", "--tls"] if tls else sorted(hosts * 2)
     run_init(tmp_path, *layout, "--ports", "/".join(map(str, ports)))
     zones = {str(x): load({}, x).zone for x in tmp_path.glob("*/node.toml")}
@@ -189,14 +190,16 @@ def test_init_cluster_serves_while_a_host_restarts(tls: bool, tmp_path: Path) ->
     with contextlib.ExitStack() as stack:
         running = {host: start(host) for host in hosts}
         assert raftcache("bootstrap", "--config", min(zones)).returncode == 0
-        before, count = placement(), 0
+        before = placement()
+        count = 0
         for number, host in enumerate(hosts):
             for node in running[host]:
                 node.terminate()
             with redis.Redis(hosts[number - 1], ports[2] + 1, **options) as client:
                 statuses: set[int | None] = {None}
                 while None in statuses:
-                    statuses, count = {node.poll() for node in running[host]}, count + 1
+                    statuses = {node.poll() for node in running[host]}
+                    count = count + 1
                     assert {*map(client.incr, keys)} == {count}
             assert statuses == {0}
             start(host)

@@ -39,7 +39,9 @@ def test_get_missing_key_exits_1_silently(stub: StubFactory) -> None:
 
 
 def test_get_ends_if_type_keeps_changing(stub: StubFactory) -> None:
-    node, hash_, string = stub(), problem("", "wrong-type"), b'{"result":"string"}'
+    node = stub()
+    hash_ = problem("", "wrong-type")
+    string = b'{"result":"string"}'
 
     def change_type(target: str) -> None:
         node.status, node.body = (409, hash_) if KEYS in target else (200, string)
@@ -114,7 +116,8 @@ def test_incr_beyond_bound_reports_the_counter(stub: StubFactory) -> None:
 
 
 def test_ttl_output_is_valid_expire_input(stub: StubFactory) -> None:
-    persistent, expiring = stub(200, **ETAG), stub(200, **ETAG, **{"Raftcache-TTL-Ms": "29874"})
+    persistent = stub(200, **ETAG)
+    expiring = stub(200, **ETAG, **{"Raftcache-TTL-Ms": "29874"})
     assert raftcache("ttl", "k", "--url", persistent.url).stdout == b"never\n"
     assert raftcache("ttl", "k", "--url", expiring.url).stdout == b"29.874s\n"
     assert raftcache("ttl", "k", "--url", stub(404, MISS).url).returncode == 1
@@ -190,7 +193,8 @@ def test_unapplied_write_is_retried_on_next_node(stub: StubFactory) -> None:
 def test_write_without_response_is_retried_with_same_idempotency_key(stub: StubFactory) -> None:
     first, second = stub(0), stub(200, b'{"value":1,"version":9}')
     assert raftcache("incr", "k", "--url", first.url, "--url", second.url).stdout == b"1\n"
-    (lost,), (retry,) = first.requests, second.requests
+    (lost,) = first.requests
+    (retry,) = second.requests
     assert lost.headers["Idempotency-Key"] == retry.headers["Idempotency-Key"]
 
 

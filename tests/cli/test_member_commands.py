@@ -171,7 +171,8 @@ def survivors() -> Callable[[str], dict[str, Any]]:
 
 
 def test_force_recovery_uses_most_up_to_date_replica(nodes: FakeNodes) -> None:
-    view, too_early = survivors(), (409, {"detail": "group 0 has lost its majority"})
+    view = survivors()
+    too_early = (409, {"detail": "group 0 has lost its majority"})
     result = nodes.run(
         "force-recovery n3:1 --without n1,n2",
         "y\n",
@@ -239,7 +240,8 @@ def test_force_recovery_requires_tokens_if_majority_is_unreachable(nodes: FakeNo
 
 def test_force_recovery_skips_empty_replica_if_another_has_data(nodes: FakeNodes) -> None:
     """The node has restarted without data since an earlier run of the command succeeded."""
-    n1, n2 = [restarted("n1", recovering=True)], [restarted("n2", last_term=7)]
+    n1 = [restarted("n1", recovering=True)]
+    n2 = [restarted("n2", last_term=7)]
     result = nodes.run("force-recovery n1:1 --yes", n1=n1, n2=n2)
     assert (result.exit_code, nodes.changes) == (1, []) and "(n2)" in result.stderr
 

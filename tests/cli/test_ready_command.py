@@ -37,7 +37,8 @@ def run_check(capsys: pytest.CaptureFixture[str], **options: object) -> tuple[ob
 def test_ready_finds_listen_address(
     settings: str, stub: StubFactory, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    node, config = stub(200, b"ready\n"), tmp_path / "node.toml"
+    node = stub(200, b"ready\n")
+    config = tmp_path / "node.toml"
     config.write_text(settings.replace("PORT", str(node.server.server_port)))
     for alive in (False, True):
         assert run_check(capsys, alive=alive, config=str(config)) == (0, "ready")

@@ -51,7 +51,9 @@ PHASES = {
 
 class Command:
     def __init__(self, process: subprocess.Popen[bytes], log: Path, in_container: bool) -> None:
-        self._process, self._log, self.pid = process, log, process.pid
+        self._process = process
+        self._log = log
+        self.pid = process.pid
         if in_container:
             wait_until(self.children, "the container")
             (self.pid,) = self.children()

@@ -93,7 +93,8 @@ def test_status_prefers_the_reporter_to_a_relayed_problem() -> None:
 
 
 def test_status_ignores_other_node_at_member_address(stub: StubFactory) -> None:
-    queried, url = view_of("n1"), stub(200, msgspec.json.encode(view_of("n2"))).url
+    queried = view_of("n1")
+    url = stub(200, msgspec.json.encode(view_of("n2"))).url
     for member in queried["members"]:
         member["url"] = url
     views, errors = status_command.fetch_member_views(queried, url)

@@ -33,7 +33,9 @@ class NotifierHarness:
     """A notifier with a scripted node state and a manually advanced clock."""
 
     def __init__(self, manager: socket.socket, reason: str | None, has_leaders: bool) -> None:
-        self.manager, self.reason, self.has_leaders = manager, reason, has_leaders
+        self.manager = manager
+        self.reason = reason
+        self.has_leaders = has_leaders
         self._now = 0.0
         self.notifier = SystemdNotifier(self, lambda: self.reason, lambda: self.has_leaders)  # type: ignore[arg-type]
         self.notifier.start()
@@ -46,7 +48,8 @@ class NotifierHarness:
         return self._timer
 
     def advance(self, seconds: float, *, listening: bool = True) -> list[str]:
-        end, lines = self._now + seconds, []
+        end = self._now + seconds
+        lines = []
         while True:
             with contextlib.suppress(BlockingIOError):
                 while listening:

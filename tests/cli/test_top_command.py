@@ -23,7 +23,8 @@ def test_top_shows_hot_key_and_escapes_names(
     monkeypatch: pytest.MonkeyPatch, stub: StubFactory
 ) -> None:
     with Cluster(1, password="a long enough password") as cluster:
-        cache, url = cluster.client(), cluster.node(1).http_url
+        cache = cluster.client()
+        url = cluster.node(1).http_url
         for key in "item:0", "item:1", "x" + "é" * 150, HOSTILE + b"1":
             cache.set(key, "v")
         for _ in range(9):

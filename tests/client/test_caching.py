@@ -92,8 +92,10 @@ async def test_unstored_result_is_not_shared(
 
 @pytest.mark.parametrize("separate", [False, True], ids=["threads", "clients"])
 def test_callers_of_uncached_function_do_not_queue(connect: Any, keys: Any, separate: bool) -> None:
-    callers, running = range(4 * MAX_WAITS), []
-    overlap, start = threading.Event(), threading.Barrier(len(callers))
+    callers = range(4 * MAX_WAITS)
+    running = []
+    overlap = threading.Event()
+    start = threading.Barrier(len(callers))
 
     def compute(number: int) -> Uncached[int]:
         running.append(number)
@@ -197,7 +199,8 @@ def test_repeated_request_leaves_lease_of_another_caller(shared: Cluster, keys: 
 def test_failed_request_leaves_lease_of_another_caller(
     connect: Any, keys: Any, monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
 ) -> None:
-    send, released = Dispatcher.send, threading.Event()
+    send = Dispatcher.send
+    released = threading.Event()
 
     async def fail(dispatcher: Dispatcher, driver: Any, request: Any) -> Any:
         response = await send(dispatcher, driver, request)

@@ -55,7 +55,8 @@ class Point:
 
 class Plain:
     def __init__(self) -> None:
-        self.name, self.cycle = "a", {self}
+        self.name = "a"
+        self.cycle = {self}
 
     def __repr__(self) -> str:
         return self.name
@@ -133,7 +134,8 @@ def test_invalidate_accepts_the_same_value_in_another_type(keys: Any) -> None:
         if not b:
             cached.invalidate(invalidated, "0")
 
-    uuid, day = UUID(int=1), date(2026, 1, 2)
+    uuid = UUID(int=1)
+    day = date(2026, 1, 2)
     for annotation, *values in [
         *((kind, x, str(x)) for x in (7, 1.5, uuid, day) for kind in (Any, str)),
         *((kind, HTTPMethod.GET, "GET") for kind in (HTTPMethod, str)),
@@ -216,7 +218,8 @@ def test_undecodable_value_is_replaced(keys: Any, refresh: int | None) -> None:
 
 
 def test_compression_keeps_counters_and_existing_values(keys: Any) -> None:
-    packed, text = keys.namespace(compress=True), b"tea " * 1000
+    packed = keys.namespace(compress=True)
+    text = b"tea " * 1000
     values = {
         "text": text,
         "n": b"1",

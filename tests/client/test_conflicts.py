@@ -32,14 +32,16 @@ class Race:
     def __init__(self, client: Client, name: str, loop: str, is_async: bool) -> None:
         self.rival = client.namespace(f"{name}:")
         self._keys: Any = self.rival.aio if is_async else self.rival
-        self._loop, self._is_async = loop, is_async
+        self._loop = loop
+        self._is_async = is_async
         self.attempts = self.version = self.losses = self.attempt_s = 0
 
     def monotonic(self) -> float:
         return time.monotonic() + self.attempts * self.attempt_s
 
     def run(self, *, losses: int, attempt_s: int) -> Any:
-        self.losses, self.attempt_s = losses, attempt_s
+        self.losses = losses
+        self.attempt_s = attempt_s
         if self._loop == "update":
             return finish(self._keys.update("k", self._compute))
         return finish(self._keys.transaction(self._read_async if self._is_async else self._read)())

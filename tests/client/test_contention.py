@@ -18,7 +18,8 @@ def test_few_attempts_per_commit_reach_the_sequencer() -> None:
     """With a fixed delay of 50 ms, nearly every client has an attempt in the sequencer's queue."""
     stage = Stage(groups=2, native=True)
     target = SimTarget(stage.cluster)
-    source, destination = stage.key_of(0), stage.key_of(1)
+    source = stage.key_of(0)
+    destination = stage.key_of(1)
     attempts = 0
     commits = 0
 

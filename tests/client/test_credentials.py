@@ -46,7 +46,8 @@ def test_configuration_error_is_named_and_is_not_an_outage(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    url, foreign = shared.node(1).http_url, CaDirectory(tmp_path)
+    url = shared.node(1).http_url
+    foreign = CaDirectory(tmp_path)
     foreign.init()
     cert, key = foreign.issue("app", node=False)
     with monkeypatch.context() as patch:
@@ -76,8 +77,10 @@ def test_configuration_error_is_named_and_is_not_an_outage(
 def test_lock_watch_and_near_cache_survive_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    accepted, own = tmp_path / "accepted", tmp_path / "own"
-    old_password, new_password = f"{PASSWORD}-1\n".encode(), f"{PASSWORD}-2\n".encode()
+    accepted = tmp_path / "accepted"
+    own = tmp_path / "own"
+    old_password = f"{PASSWORD}-1\n".encode()
+    new_password = f"{PASSWORD}-2\n".encode()
     accepted.write_bytes(old_password)
     own.write_bytes(old_password)
     monkeypatch.setenv("RAFTCACHE_PASSWORD_FILE", str(own))
@@ -97,7 +100,9 @@ def test_lock_watch_and_near_cache_survive_rotation(
         cluster.wait_until_ready()
         for name, value in cluster.tls_environment.items():
             monkeypatch.setenv(name, value)
-        node, certs, new = cluster.nodes[0], cluster.certs, CaDirectory(tmp_path / "new")
+        node = cluster.nodes[0]
+        certs = cluster.certs
+        new = CaDirectory(tmp_path / "new")
         assert certs is not None
         new.init()
         trust = {certs.ca: new.ca.read_bytes(), certs.crl: new.crl.read_bytes()}

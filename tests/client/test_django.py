@@ -68,7 +68,8 @@ def test_get_or_set_does_not_store_after_invalidation(method: Any, name: str) ->
 
 
 def test_compression_keeps_counters_and_existing_values(shared: Cluster, cache: Cache) -> None:
-    compressing, text = backend(shared, cache.key_prefix, compress=True), "tea " * 1000
+    compressing = backend(shared, cache.key_prefix, compress=True)
+    text = "tea " * 1000
     cache.set("old", text)
     compressing.set_many({"new": text, "count": 1})
     assert compressing.incr("count") == 2
@@ -226,7 +227,8 @@ def test_cached_db_session_reports_failed_write(
     monkeypatch.setattr(db.SessionStore, "save", Mock())
     monkeypatch.setattr(db.SessionStore, "asave", AsyncMock())
     session = object.__new__(cached_db.SessionStore)  # the constructor needs settings
-    session._cache, session._session_key = Cache(dead_url, {}), "a" * 32
+    session._cache = Cache(dead_url, {})
+    session._session_key = "a" * 32
     session.clear()
     session.get_expiry_age = lambda: 60
     for save in session.save, async_to_sync(session.asave):

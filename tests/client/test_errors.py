@@ -63,7 +63,8 @@ def test_batch_with_rejected_date_gets_a_new_key_only_if_nothing_was_applied(
 ) -> None:
     monkeypatch.setattr("raftcache.client.routing.call.HEDGE_AFTER_S", WAIT_TIMEOUT_S)
     failed = [{"code": 409, "time_us": 2**60}, {"code": code, "status": status}]
-    node, deleted = stub(200), [{"code": 200, "status": "ok"}] * 2
+    node = stub(200)
+    deleted = [{"code": 200, "status": "ok"}] * 2
 
     def fail_once(target: str) -> None:
         node.body = json.dumps({"results": deleted if node.body else failed}).encode()
@@ -127,7 +128,8 @@ def test_batch_rejection_after_attempt_in_doubt_is_outcome_unknown(
 
 @pytest.mark.parametrize("status", [507, 520, 524])
 def test_any_5xx_of_a_proxy_is_retried(stub: StubFactory, status: int) -> None:
-    proxy, node = stub(status, b"<html>"), stub(200, b"v", ETag='"1"')
+    proxy = stub(status, b"<html>")
+    node = stub(200, b"v", ETag='"1"')
     assert connect(proxy, node).get("k") == b"v"
     connect(proxy, node).set("k", "v")
     with pytest.raises(raftcache.OutcomeUnknown):

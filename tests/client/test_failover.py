@@ -145,7 +145,8 @@ def test_django_outage_signs_nobody_out(shared: Cluster, dead_url: str) -> None:
 
 
 def test_django_users_stay_signed_in_when_their_node_is_killed(shared: Cluster) -> None:
-    command, pipe = django_command(shared, DJANGO_USERS), subprocess.PIPE
+    command = django_command(shared, DJANGO_USERS)
+    pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as process:
         assert process.stdout is not None and process.stdout.readline() == "busy\n"
         shared.kill(1)
@@ -157,7 +158,8 @@ def test_django_users_stay_signed_in_when_their_node_is_killed(shared: Cluster) 
 def test_fault_of_only_seed_is_invisible(shared: Cluster, fault: str) -> None:
     """The client knows the other nodes only through discovery."""
     keys = Client(shared.node(1).http_url, timeout=WAIT_TIMEOUT_S).namespace(f"{fault}:")
-    stop, results = threading.Event(), []
+    stop = threading.Event()
+    results = []
 
     def count() -> None:
         while not stop.wait(0.005):

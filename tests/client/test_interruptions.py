@@ -151,7 +151,8 @@ def test_timeout_error_of_signal_handler_is_not_retried(client: raftcache.Client
 @pytest.mark.integration
 async def test_request_slot_survives_any_interruption(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcache.client.transport.asyncio_driver.RECHECK_INTERVAL_S", 0.01)
-    driver, running = AsyncioDriver(1), set()
+    driver = AsyncioDriver(1)
+    running = set()
 
     async def request() -> None:
         with contextlib.suppress(TimeLimitError):

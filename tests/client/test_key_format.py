@@ -116,7 +116,8 @@ def test_ordinary_keys_keep_their_spelling(template: str, annotation: Any, value
 
 
 def test_equal_values_have_the_same_key() -> None:
-    key, used = key_of("{a}"), Hidden({8, 0})
+    key = key_of("{a}")
+    used = Hidden({8, 0})
     assert used.derived and key(used) == key(Hidden({0, 8}))
     assert key(Query(tags=[0, 8])) == key(Query(page=1, tags=[8, 0]))
     assert "hunter" not in key(SecretStr("hunter"))

@@ -50,7 +50,8 @@ def stored(client: Client, request: pytest.FixtureRequest) -> Any:
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[Request]:
-    requests, send = [], Dispatcher.send
+    requests = []
+    send = Dispatcher.send
 
     def record(dispatcher: Dispatcher, driver: Any, request: Request) -> Any:
         requests.append(request)
@@ -166,7 +167,8 @@ async def test_lock_outlives_its_thread_or_task(keys: Any, stored: Any) -> None:
         stack.push_async_callback(of_task.release)
         await stack.enter_async_context(keys.aio.lock("stack"))
 
-    of_thread, of_task = keys.lock("thread"), keys.aio.lock("task")
+    of_thread = keys.lock("thread")
+    of_task = keys.aio.lock("task")
     async with contextlib.AsyncExitStack() as stack:
         in_thread(lambda: (of_thread.__exit__, of_thread.acquire()))
         stack.callback(of_thread.release)
@@ -226,7 +228,8 @@ def test_lock_renewal_counts_despite_unavailable_group(
 
     with keys.lock("healthy") as healthy, keys.lock("slow") as slow:
         monkeypatch.setattr(Response, "json", fail_second)
-        renewed, failed = healthy._own_hold(), slow._own_hold()
+        renewed = healthy._own_hold()
+        failed = slow._own_hold()
         wait_until(lambda: renewed.renewed_at > failed.renewed_at + 0.3, "one lock is renewed")
         assert 0 < sent[-1].node_timeout <= renewed.ttl / 4
 
@@ -259,7 +262,9 @@ def interrupt_once(visited: set[object], errors: list[BaseException]) -> Iterato
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 def test_lock_interrupted_anywhere_expires_and_stays_usable(keys: Any, stored: Any) -> None:
-    visited, errors, used = set(), [], []
+    visited = set()
+    errors = []
+    used = []
     for number in itertools.count():
         used.append(lock := keys.lock(str(number), ttl=0.5, timeout=WAIT_TIMEOUT_S))
         with contextlib.suppress(raftcache.LockLost), interrupt_once(visited, errors), lock:
@@ -288,7 +293,9 @@ def test_lock_in_signal_handler_overtakes_interrupted_waiter(
         wait_until(lambda: any(request.wait for request in sent), "the main thread waits")
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
-    blocker, lock, tokens = keys.lock("l"), keys.lock("l"), []
+    blocker = keys.lock("l")
+    lock = keys.lock("l")
+    tokens = []
     blocker.acquire()
     with signal_handler(signal.SIGUSR1, handle):
         threading.Thread(target=signal_waiter).start()
@@ -310,7 +317,8 @@ def test_locks_share_renewals_that_survive_a_denied_key(client: Client, shared: 
     rules = ("on", ">sesame", "~acl:*", "+get", "+set", "+expire", "+del")
     client.command("ACL", "SETUSER", "locker", *rules)
     with shared.client(user="locker", password="sesame", near=None) as user:
-        keys, threads = user.namespace("acl:"), len(sys._current_frames())
+        keys = user.namespace("acl:")
+        threads = len(sys._current_frames())
         with pytest.raises(raftcache.Forbidden, match=r"~lock:acl:\*"):
             keys.lock("l").acquire()
         client.command("ACL", "SETUSER", "locker", "~lock:acl:*")

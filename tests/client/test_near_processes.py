@@ -176,7 +176,8 @@ def test_user_without_lease_permission_reads_without_caching(
 
 
 async def test_leases_endpoint_rejects_abuse(cluster: Cluster) -> None:
-    url, connector = cluster.node(1).http_url, aiohttp.TCPConnector(ssl=ssl_context())
+    url = cluster.node(1).http_url
+    connector = aiohttp.TCPConnector(ssl=ssl_context())
     async with aiohttp.ClientSession(url, connector=connector, headers=auth_headers()) as session:
         for target in ("/v1/leases", "/v1/keys/a?holder=x"):
             assert (await session.get(target)).status == 400

@@ -272,7 +272,8 @@ async def test_canceled_computation_ends_its_lease(
 
 
 def test_cached_function_is_computed_by_one_of_several_clients(shared: Cluster) -> None:
-    calls, start = [], threading.Barrier(6)
+    calls = []
+    start = threading.Barrier(6)
 
     def compute(year: int) -> list[int]:
         calls.append(year)

@@ -42,7 +42,8 @@ def test_adoption_needs_another_cluster_and_no_own_node(cluster: str, own_status
     client = connect(model := Model())
     foreign, dead, own = model.servers
     foreign.replace(cluster)
-    dead.status, own.status = 0, own_status
+    dead.status = 0
+    own.status = own_status
     for _ in range(3):
         model.run(ADOPTION_WAIT_S)
         assert "ok" not in model.finish(client.get("k"))
@@ -57,7 +58,8 @@ def test_replaced_cluster_is_adopted_with_one_warning(
     new, *old = model.servers
     new.replace("other")
     for node in old:
-        node.is_frozen, node.status = is_silent, 200 if is_silent else 0
+        node.is_frozen = is_silent
+        node.status = 200 if is_silent else 0
     for pause_s in (1, 1, ADOPTION_WAIT_S) if is_silent else ():
         model.run(pause_s)
         assert "ok" not in model.finish(client.get("k"))
@@ -65,7 +67,8 @@ def test_replaced_cluster_is_adopted_with_one_warning(
     assert caplog.text.count("cluster replaced") == 1
     new.status = 503
     for node in old:
-        node.is_frozen, node.status = False, 200
+        node.is_frozen = False
+        node.status = 200
     assert model.finish(client.get("k")) == {"Unavailable": 1}
 
 
@@ -88,7 +91,8 @@ def test_write_in_doubt_is_not_repeated_in_other_cluster(has_connection: bool) -
 def test_near_cache_moves_to_other_cluster() -> None:
     """The address changes its target, but the listener's connection stays open."""
     settings = {"near_cache_prefixes": "k", "near_cache_lease": 2, "memory": True, "groups": 1}
-    (port,), near = free_ports(1), LRUCache[Any, Any](10)
+    (port,) = free_ports(1)
+    near = LRUCache[Any, Any](10)
     with (
         Cluster(1, **settings) as old,
         Cluster(1, **settings) as new,

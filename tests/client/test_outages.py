@@ -77,7 +77,8 @@ def events(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_slow_response_is_used_after_another_attempt_has_started(
     stub: StubFactory, frozen: Stub, invoke: Invoke
 ) -> None:
-    slow, first = stub(200, ETag='"7"'), iter([True])
+    slow = stub(200, ETag='"7"')
+    first = iter([True])
 
     def respond_only_to_first_attempt(target: str) -> None:
         if not next(first, False):
@@ -93,7 +94,8 @@ def test_slow_response_is_used_after_another_attempt_has_started(
 def test_silent_dns_server_does_not_prevent_failover(
     stub: StubFactory, thawed: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node, resolve = stub(200, b"v", ETag='"1"'), socket.getaddrinfo
+    node = stub(200, b"v", ETag='"1"')
+    resolve = socket.getaddrinfo
 
     def hang_for_name(host: str, *args: Any, **kwargs: Any) -> Any:
         return thawed.wait() if host == "silent" else resolve(host, *args, **kwargs)
@@ -148,7 +150,8 @@ def test_outage_ends_retries_until_recovery_and_is_logged_once(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    client, cause = connect(frozen, timeout=0.4), "timed out"
+    client = connect(frozen, timeout=0.4)
+    cause = "timed out"
     if fault != "silence":
         thawed.set()
         frozen.status, frozen.body, cause = {
@@ -170,7 +173,8 @@ def test_outage_ends_retries_until_recovery_and_is_logged_once(
             invoke(client, *arguments)
     assert len(attempts(frozen, "k")) == (2 if fault == "quorum" else 0)
     monkeypatch.setattr(call, "PROBE_WAIT_S", WAIT_TIMEOUT_S)
-    frozen.status, frozen.body = 200, b"v"
+    frozen.status = 200
+    frozen.body = b"v"
     thawed.set()
     assert invoke(client, "delete", "k")
     assert invoke(client, "get", "k") == b"v"
@@ -189,7 +193,8 @@ def test_write_waits_for_election_after_node_returns(
     def elect_at_third_attempt(target: str) -> None:
         frozen.status = 503 if len(attempts(frozen, "k")) < 3 else 200
 
-    frozen.body, frozen.before_response = problem("unavailable"), elect_at_third_attempt
+    frozen.body = problem("unavailable")
+    frozen.before_response = elect_at_third_attempt
     thawed.set()
     assert client.delete("k")
 
@@ -305,7 +310,8 @@ def test_canceled_discovery_is_completed(frozen: Stub, thawed: threading.Event) 
 def test_interruptions_of_fast_path_share_one_new_connection(
     frozen: Stub, thawed: threading.Event, invoke: Invoke, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, idle = connect(frozen), Mock(Connection)
+    client = connect(frozen)
+    idle = Mock(Connection)
     client._keys._dispatcher.process().idle[frozen.url] = pool = [idle]
     interrupted = Mock(**{"socket.fileno.side_effect": TimeLimitError})
     monkeypatch.setattr(fast_path, "_send", lambda *_: interrupted)

@@ -18,7 +18,8 @@ CALLS = 50
 
 def warm_up(model: Model, urls: int = 3, timeout: float = 10) -> AsyncClient:
     """Return a client with a connection for each of ``CALLS``."""
-    client, node = model.client(timeout, urls=urls), model.servers[0]
+    client = model.client(timeout, urls=urls)
+    node = model.servers[0]
     node.delay_s = timeout / 20
     model.finish(*(client.get("k") for _ in range(CALLS)))
     node.delay_s = 0
@@ -99,7 +100,8 @@ def test_calls_do_not_wait_for_a_connection_to_the_frozen_leader(timeout: float)
         model.begin(client.set("k", b""))
     for step in range(40):
         for node in model.servers:
-            node.status, node.delay_s = 503 if step < 9 else 200, 0.01
+            node.status = 503 if step < 9 else 200
+            node.delay_s = 0.01
         model.begin(client.set("k", b""))
         model.run(timeout / 20)
     assert model.finish() == {"ok": CALLS + 40}
@@ -171,7 +173,8 @@ def test_slow_tls_handshakes_are_awaited_instead_of_repeated() -> None:
     client = (model := Model()).client(timeout=1, scheme="https")  # no handshake ever ends
 
     def count_connections(seconds: float) -> int:
-        before, end = model.connections, model.scheduler.now + seconds
+        before = model.connections
+        end = model.scheduler.now + seconds
         while model.scheduler.now < end:
             model.finish(client.set("k", b""))
             model.run(0.1)
@@ -186,13 +189,15 @@ def test_optional_reads_wait_once_and_briefly(fault: str) -> None:
     client = warm_up(model := Model())._optional()
     model.finish(client.get("k"))
     for node in model.servers:
-        node.is_frozen, node.status = fault == "frozen", 0 if fault == "closing" else 503
+        node.is_frozen = fault == "frozen"
+        node.status = 0 if fault == "closing" else 503
     for limit_s in [2.1] + [0.5] * 40:
         assert model.finish(client.get("k")) == {"Unavailable": 1}
         assert model.outcomes[0].seconds < limit_s
         model.run(0.5)
     for node in model.servers:
-        node.is_frozen, node.status = False, 200
+        node.is_frozen = False
+        node.status = 200
     model.run(2)
     assert model.finish(client.get("k")) == {"ok": 1}
 

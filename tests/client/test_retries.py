@@ -120,7 +120,8 @@ def test_write_in_doubt_is_not_redated(stub: StubFactory) -> None:
         "detail": "",
         "time_us": 2**60,
     }
-    silent, rejecting = stub(0), stub(409, json.dumps(rejection).encode())
+    silent = stub(0)
+    rejecting = stub(409, json.dumps(rejection).encode())
     with pytest.raises(OutcomeUnknown):
         Client([silent.url, rejecting.url], discover=False).incr("n")
     assert len({x.headers["Idempotency-Time"] for x in silent.requests + rejecting.requests}) == 1

@@ -23,7 +23,8 @@ pytestmark = pytest.mark.integration
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Return a list that receives the requests for keys."""
-    requests, send = [], Dispatcher.send
+    requests = []
+    send = Dispatcher.send
 
     def record(dispatcher: Dispatcher, driver: Any, request: Any) -> Any:
         if driver is not dispatcher.background:
@@ -64,7 +65,8 @@ def test_values_beyond_the_response_limit_are_read_in_a_batch(
         for name in names:
             client.command("SETRANGE", name, size - len(name), name)
         sent.clear()
-        found, requests = client.get_many(names), len(sent)
+        found = client.get_many(names)
+        requests = len(sent)
         client.delete_many(names)
     assert [(len(x), x.lstrip(b"\0").decode()) for x in found.values()] == [
         (size, x) for x in names
@@ -99,7 +101,8 @@ def test_get_many_caches_permitted_keys_with_versions_and_ttls(shared: Cluster) 
 def test_get_many_keeps_no_copy_that_was_revoked_in_transit(
     shared: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send, copies = Dispatcher.send, LRUCache[Any, Any](8)
+    send = Dispatcher.send
+    copies = LRUCache[Any, Any](8)
 
     async def revoke(dispatcher: Any, driver: Any, request: Any) -> Any:
         response = await send(dispatcher, driver, request)

@@ -30,8 +30,10 @@ class Application:
     """A client of modeled nodes, which starts at the first one."""
 
     def __init__(self, rate: int = 20) -> None:
-        self.model, self._rate = Model(), rate
-        self.client, self.servers = self.model.client(), self.model.servers
+        self.model = Model()
+        self._rate = rate
+        self.client = self.model.client()
+        self.servers = self.model.servers
 
     def slow_down(self, fault: str, *nodes: int) -> None:
         for node in nodes:
@@ -78,7 +80,8 @@ def test_common_delay_moves_no_client_and_adds_few_reads(cause: str) -> None:
 
 
 def test_user_who_may_not_read_leaves_a_slow_node() -> None:
-    application, denied = Application(), list[bytes]()
+    application = Application()
+    denied = list[bytes]()
     for node in application.servers:
 
         def deny_reads(request: bytes, status: int) -> int:
@@ -94,21 +97,24 @@ def test_user_who_may_not_read_leaves_a_slow_node() -> None:
 
 
 def test_equally_lossy_nodes_keep_their_clients() -> None:
-    application, rng = Application(rate=5), random.Random(1)
+    application = Application(rate=5)
+    rng = random.Random(1)
     for node in application.servers:
         node.delay_of = lambda _: 0.2 * (rng.random() < 0.2)
     assert [application.run(2) for _ in range(100)].count({0}) >= 90
 
 
 def test_client_leaves_after_two_long_stalls() -> None:
-    application, delays = Application(rate=1), iter([0.7, 0.7])
+    application = Application(rate=1)
+    delays = iter([0.7, 0.7])
     application.servers[0].delay_of = lambda _: next(delays, 0)
     application.run(3)
     assert 0 not in application.run(3)
 
 
 def test_single_stall_moves_no_client() -> None:
-    application, delays = Application(rate=1), iter([0.3, 0.3])
+    application = Application(rate=1)
+    delays = iter([0.3, 0.3])
     application.servers[0].delay_of = lambda _: next(delays, 0)
     assert application.run(8) == {0}
 
@@ -130,13 +136,15 @@ def test_client_returns_if_the_others_become_slow_or_fail(status: int) -> None:
     application.run(3)
     assert 0 not in application.run(1)
     for node in application.servers[1:]:
-        node.status, node.delay_s = status, 0.3
+        node.status = status
+        node.delay_s = 0.3
     application.run(2 * SLOW_INTERVAL_S)
     assert application.run(3) == {0}
 
 
 def test_clients_of_a_slow_node_spread_over_the_others() -> None:
-    application, used = Application(rate=2), Counter[int]()
+    application = Application(rate=2)
+    used = Counter[int]()
     application.slow_down("delay", 0)
     for _ in range(20):
         application.client = application.model.client()
@@ -164,7 +172,8 @@ CALLS: dict[str, Callable[[AsyncClient], Any]] = {
 def test_client_uses_the_shortest_path_to_the_leader(call: str, is_beside: bool) -> None:
     """A follower is far from its peers. The client is beside them, and perhaps also beside it."""
     stage = Stage(groups=1)
-    network, names = stage.cluster.network, stage.cluster.names
+    network = stage.cluster.network
+    names = stage.cluster.names
     distant = next(name for name in names if name != stage.leader(0))
     network.attach(process := Process(stage.scheduler, "application"))
     for other in names if is_beside else [*names, "application"]:
@@ -176,7 +185,8 @@ def test_client_uses_the_shortest_path_to_the_leader(call: str, is_beside: bool)
     client = AsyncClient._sharing(dispatcher, driver)
 
     def worst_latency(seconds: float) -> float:
-        end, latencies = stage.scheduler.now + seconds, []
+        end = stage.scheduler.now + seconds
+        latencies = []
         while stage.scheduler.now < end:
             task = process.loop.create_task(CALLS[call](client))
             latencies.append(stage.until(task.done))

@@ -77,7 +77,8 @@ def test_stats_count_near_cache_reads(shared: Cluster) -> None:
 
 
 def test_stats_lose_no_hits_between_threads(shared: Cluster) -> None:
-    key, interval = "near:stats:threads", sys.getswitchinterval()
+    key = "near:stats:threads"
+    interval = sys.getswitchinterval()
     with shared.client(timeout=WAIT_TIMEOUT_S, near=LRUCache(9)) as client:
         client.set(key, b"")
         hold_copy(client, key)

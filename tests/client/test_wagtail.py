@@ -50,7 +50,9 @@ class Site:
     """An editor and anonymous visitors."""
 
     def __init__(self, database: Path, editor: httpx.Client, visitor: httpx.Client) -> None:
-        self._database, self._editor, self._visitor = database, editor, visitor
+        self._database = database
+        self._editor = editor
+        self._visitor = visitor
         self._started_posts = self._ended_posts = 0
         self._loads: set[str] = set()
         self.reads: list[str] = []
@@ -100,7 +102,8 @@ class Site:
 
     def read(self) -> str:
         """Request the listing, and record and return the verdict."""
-        ended_posts, expected = self._ended_posts, self.query(PUBLIC_ARTICLES)
+        ended_posts = self._ended_posts
+        expected = self.query(PUBLIC_ARTICLES)
         page = self._visitor.get("/").raise_for_status().json()
         if page["articles"] != expected:
             verdict = "stale" if self._started_posts == ended_posts else "concurrent"

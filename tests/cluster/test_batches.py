@@ -33,7 +33,8 @@ def add(target: Batch, size: int = 1, finish: Callable[[Sequence[Result]], None]
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_batch_writes_of_one_tick_share_a_log_entry(stage: Stage, where: str) -> None:
     via = stage.leader(0) if where == "leader" else stage.followers(0)[0]
-    node, keys = stage.node(via), [stage.key_of(0, i) for i in range(20)]
+    node = stage.node(via)
+    keys = [stage.key_of(0, i) for i in range(20)]
     before = entries(stage, 0)
     writes = [node.write(RequestContext(node.now() + 5.0), Set(key, b"v" + key)) for key in keys]
     writes.append(node.write(RequestContext(node.now() + 5.0), Incr(stage.key_of(0, 30), 7)))
@@ -60,7 +61,8 @@ def test_log_entry_work_is_bounded(stage: Stage, where: str) -> None:
     order.
     """
     via = stage.leader(0) if where == "leader" else stage.followers(0)[0]
-    node, keys = stage.node(via), [stage.key_of(0, i) for i in range(20)]
+    node = stage.node(via)
+    keys = [stage.key_of(0, i) for i in range(20)]
     for key in keys:
         stage.set(key, bytes(2**21))
     before = entries(stage, 0)
@@ -96,7 +98,8 @@ def test_batch_accepts_only_compatible_requests() -> None:
 
 def test_batch_past_its_deadline_accepts_no_requests(stage: Stage) -> None:
     """The batch has already completed, so a request that joined it would never get a result."""
-    node, key = stage.node(), stage.key_of(0)
+    node = stage.node()
+    key = stage.key_of(0)
     late = node.read(RequestContext(node.now()), key)
     node.router.on_timer()
     assert late.result().status is Status.UNAVAILABLE
@@ -112,7 +115,9 @@ def test_batch_is_shared_by_multi_group_requests(
     stage: Stage, op: Callable[[bytes, int], Set | Get]
 ) -> None:
     """Each request gets its results in order, and writes to the same key take effect in order."""
-    node, first_key, second_key = stage.node(), stage.key_of(0), stage.key_of(1)
+    node = stage.node()
+    first_key = stage.key_of(0)
+    second_key = stage.key_of(1)
     before = entries(stage, 0), entries(stage, 1)
     batches = [
         node.batch(
@@ -173,7 +178,8 @@ def test_router_close_fails_open_batches(stage: Stage) -> None:
 
 
 def test_isolated_leader_ends_writes_as_unknown_at_deadline(stage: Stage) -> None:
-    leader, keys = stage.leader(0), [stage.key_of(0, i) for i in range(3)]
+    leader = stage.leader(0)
+    keys = [stage.key_of(0, i) for i in range(3)]
     node = stage.node(leader)
     stage.isolate(leader)
     writes = [node.write(RequestContext(node.now() + 0.1), Set(key, b"v")) for key in keys]
@@ -185,7 +191,8 @@ def test_isolated_leader_ends_writes_as_unknown_at_deadline(stage: Stage) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_full_disk_fails_only_reads_of_expired_keys(stage: Stage, where: str) -> None:
-    expiring, others = stage.key_of(0, 100), [stage.key_of(0, 200 + i) for i in range(3)]
+    expiring = stage.key_of(0, 100)
+    others = [stage.key_of(0, 200 + i) for i in range(3)]
     stage.set(expiring, b"x", ttl_ms=10_000)
     for key in others:
         stage.set(key, b"stays")
@@ -207,7 +214,8 @@ def test_read_of_expired_key_waits_for_log_entry(stage: Stage, where: str) -> No
     """The read arrives after the key expires but before the leader's next expiration check."""
     leader = stage.leader(0)
     node = stage.node(leader if where == "leader" else stage.followers(0)[0])
-    expiring, other = stage.key_of(0, 1), stage.key_of(0, 2)
+    expiring = stage.key_of(0, 1)
+    other = stage.key_of(0, 2)
     stage.set(other, b"stays")
     for each in stage.cluster.nodes.values():
         each.replicas[0].on_timer = lambda: None  # type: ignore[method-assign]
@@ -236,7 +244,8 @@ def test_small_writes_interleave_with_large_ones(stage: Stage) -> None:
     """A log entry replicates as slowly as its largest value."""
     leader = stage.leader(0)
     stage.set(stage.key_of(0), b"small", leader)
-    node, before = stage.node(leader), entries(stage, 0)
+    node = stage.node(leader)
+    before = entries(stage, 0)
     ended: list[str] = []
 
     def write(name: str, number: int, size: int) -> asyncio.Future[Result]:
@@ -259,7 +268,8 @@ def test_small_writes_interleave_with_large_ones(stage: Stage) -> None:
 def test_moderately_large_writes_share_entry_with_small_ones(stage: Stage) -> None:
     leader = stage.leader(0)
     stage.set(stage.key_of(0), b"small", leader)
-    node, before = stage.node(leader), entries(stage, 0)
+    node = stage.node(leader)
+    before = entries(stage, 0)
     writes = [
         node.write(RequestContext(node.now() + 5.0), Set(stage.key_of(0, number), bytes(size)))
         for number, size in enumerate([100_000, 10, 100_000, 50_000, 100_000], 1)
@@ -269,7 +279,8 @@ def test_moderately_large_writes_share_entry_with_small_ones(stage: Stage) -> No
 
 
 def test_log_entry_size_is_bounded(stage: Stage) -> None:
-    node, before = stage.node(stage.leader(0)), entries(stage, 0)
+    node = stage.node(stage.leader(0))
+    before = entries(stage, 0)
     size = MAX_SHARED_BATCH_BYTES // 2
     count = 2 * MAX_ENTRY_BYTES // size
     writes = [
@@ -283,7 +294,8 @@ def test_log_entry_size_is_bounded(stage: Stage) -> None:
 
 def test_scan_gets_its_own_batch(stage: Stage) -> None:
     stage.set(stage.key_of(0), b"v")
-    node, results = stage.node(), list[Result]()
+    node = stage.node()
+    results = list[Result]()
     for _ in range(3):
         node.submit(RequestContext(node.now() + 5.0), (Scan(0, 10),), results.extend, group=0)
     stage.until(lambda: len(results) == 3)

@@ -44,7 +44,8 @@ def names() -> Iterator[bytes]:
 def test_key_hash_equals_its_specification() -> None:
     rng = random.Random(0)
     for length in range(300):
-        key, seed = rng.randbytes(length), rng.getrandbits(63)
+        key = rng.randbytes(length)
+        seed = rng.getrandbits(63)
         assert hash_of(key, seed) == hash_in_python(key, seed)
 
 
@@ -85,7 +86,8 @@ def test_watch_is_aborted_only_by_keys_in_its_secret_bucket() -> None:
 
 
 def test_members_are_scanned_in_the_order_of_a_cryptographic_hash() -> None:
-    client, members = Client(Stage(), "n1"), [b"x" * length for length in range(300)]
+    client = Client(Stage(), "n1")
+    members = [b"x" * length for length in range(300)]
     client.pipeline(*(("SADD", "k", member) for member in members))
     cursors = {x: b"%d" % int.from_bytes(blake2b(x).digest()[:6]) for x in members}
     replies = client.pipeline(*(("SSCAN", "k", cursors[x], "COUNT", "1") for x in members))

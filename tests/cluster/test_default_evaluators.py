@@ -17,7 +17,8 @@ def test_default_evaluator_rejects_only_commands(stage: Stage) -> None:
 
 
 def test_default_cross_group_evaluator_rejects_and_releases_keys(stage: Stage) -> None:
-    node, results = stage.node(stage.leader(0)), list[Result]()
+    node = stage.node(stage.leader(0))
+    results = list[Result]()
     node.sequencer.evaluator = CrossGroupEvaluator()
     stage.write(Set(stage.key_of(0), b"v"))
     node.sequence(

@@ -24,7 +24,8 @@ def test_dispatcher_has_one_handler_for_each_message_type(stage: Stage) -> None:
 
 
 def test_dispatcher_emits_in_order_of_registration() -> None:
-    dispatcher, calls = Dispatcher(), list[object]()
+    dispatcher = Dispatcher()
+    calls = list[object]()
     first, second = Component(calls), Component(calls)
     dispatcher.register(second, first)
     dispatcher.emit(NodeEvent.PEER_UP, "n2")

@@ -74,7 +74,8 @@ def test_history_counts_evictions_once_despite_a_restart_of_the_leader() -> None
     for number in range(40):
         stage.set(stage.key_of(1, number), VALUE)
     stage.wait(2 * STEP_S)
-    leader, followers = stage.leader(1), stage.followers(1)
+    leader = stage.leader(1)
+    followers = stage.followers(1)
     stage.cluster.crash(leader, power=False)
     stage.wait(2 * STEP_S)
     stage.cluster.start(leader)

@@ -17,7 +17,8 @@ def restart_at(
     stage: Stage, hosts: dict[str, str], seeds: list[str], *, explicit: bool, old: str = "refuses"
 ) -> None:
     """Restart each node at its address in ``hosts``. All other addresses lead to ``old``."""
-    cluster, network = stage.cluster, stage.cluster.network
+    cluster = stage.cluster
+    network = stage.cluster.network
     machines = {host: name for name, host in hosts.items()}
     texts = {name: f"{x}:7000/{x}:8000/{x}:6379/{x}:11211" for name, x in hosts.items()}
     members = tuple(Member(id=name, **split_addresses(texts[name])) for name in seeds)
@@ -42,7 +43,8 @@ def restart_at(
     for name in hosts:
         cluster.crash(name, power=False)
         network.block(name, "drops")
-    vars(cluster)["settings"], vars(network)["connect"] = settings, connect
+    vars(cluster)["settings"] = settings
+    vars(network)["connect"] = connect
     cluster.start_all()
     stage.until(lambda: stage.ready() and is_advertised(), 20.0)
 
@@ -53,7 +55,8 @@ def restart_at(
 )
 @pytest.mark.parametrize("wiped", [False, True])
 def test_cluster_returns_at_new_addresses(old: str, explicit: bool, wiped: bool) -> None:
-    stage, names = Stage(fixed_membership=old == "refuses"), ["n1", "n2", "n3"]
+    stage = Stage(fixed_membership=old == "refuses")
+    names = ["n1", "n2", "n3"]
     restart_at(stage, dict(zip(names, "abc", strict=True)), names, explicit=True)
     stage.set(b"k", b"v")
     stage.wait(0.5)

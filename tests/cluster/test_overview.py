@@ -77,7 +77,8 @@ def test_history_has_the_hit_ratio_of_each_step(stage: Stage) -> None:
 
 @pytest.mark.parametrize("at_leader", [True, False])
 def test_read_that_waits_for_expiration_counts_once(stage: Stage, at_leader: bool) -> None:
-    expiring, lasting = stage.key_of(0), stage.key_of(0, 1)
+    expiring = stage.key_of(0)
+    lasting = stage.key_of(0, 1)
     stage.set(lasting, b"value")
     stage.set(expiring, b"value", ttl_ms=500)
     via = stage.leader(0) if at_leader else stage.followers(0)[0]

@@ -76,7 +76,8 @@ def commands(a: str, b: str) -> list[tuple[str, ...]]:
 
 def replies_of(client: Client, a: str, b: str) -> list[bytes]:
     """Run ``commands`` alone, in one transaction and in a transaction each."""
-    sent, flush = commands(a, b), ("FLUSHALL",)
+    sent = commands(a, b)
+    flush = ("FLUSHALL",)
     each = [part for command in sent for part in (("MULTI",), command, ("EXEC",))]
     stale = ("WATCH", b), ("SET", b, "1"), ("MULTI",), *sent, ("EXEC",), ("DBSIZE",), flush
     return client.pipeline(*sent, flush, ("MULTI",), *sent, ("EXEC",), flush, *each, flush, *stale)
@@ -151,7 +152,8 @@ def test_blocked_client_pops_many_elements_itself(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wait_queues, "MAX_SERVED_ELEMENTS", 5)
-    key, blocked = stage.key_of(0), Client(stage, stage.followers(0)[0])
+    key = stage.key_of(0)
+    blocked = Client(stage, stage.followers(0)[0])
     blocked.send(("BLMPOP", "0", "1", key, "LEFT", "COUNT", "100"))
     stage.wait(0.1)
     router = stage.node(stage.followers(0)[0]).router
@@ -163,7 +165,8 @@ def test_blocked_client_pops_many_elements_itself(
 
 def results_with(parts: st.SearchStrategy[list[Result]]) -> st.SearchStrategy[list[Result]]:
     values = st.sampled_from([None, b"", b"a" * 300, b"b" * (2**16 - 1), b"c" * 2**16])
-    status, version = st.sampled_from(Status), st.integers(0, 2**40)
+    status = st.sampled_from(Status)
+    version = st.integers(0, 2**40)
     return st.lists(st.builds(Result, status, version, values, parts=parts.map(tuple)), max_size=20)
 
 

@@ -78,7 +78,8 @@ def test_both_ends_detect_a_one_way_link_together(is_leader_deaf: bool) -> None:
 def test_flapping_link_moves_leaders_once() -> None:
     stage = Stage()
     stage.until(lambda: (stage.leader(0), stage.leader(1)) == ("n1", "n2"))
-    ends, before = (stage.leader(0), stage.leader(1)), terms(stage)
+    ends = (stage.leader(0), stage.leader(1))
+    before = terms(stage)
     for _ in range(3):
         cut(stage, *ends, CutMode.REFUSE)
         stage.wait(5)
@@ -122,7 +123,8 @@ def test_node_joins_despite_broken_link_to_controller() -> None:
 
 
 def test_in_memory_node_that_bridges_broken_link_delays_its_stop() -> None:
-    stage, exited = Stage(durable=False), list[str]()
+    stage = Stage(durable=False)
+    exited = list[str]()
     cut(stage, "n1", "n2", CutMode.REFUSE)
     stage.wait(5)
     stage.cluster.stop("n3", 30, exited.append)
@@ -301,7 +303,8 @@ def test_backup_begins_over_slow_links() -> None:
 def test_transaction_outlasts_slow_failover() -> None:
     stage = Stage(election_timeout=6, real_retention=True)
     delay(stage, 0.6)
-    node, writes = stage.node(stage.leader(0)), [Set(stage.key_of(x), b"v") for x in range(2)]
+    node = stage.node(stage.leader(0))
+    writes = [Set(stage.key_of(x), b"v") for x in range(2)]
     stage.wait(1)
     results = node.batch(RequestContext(node.now() + 60), writes, atomic=True)
     stage.wait(0.72)
@@ -342,7 +345,8 @@ def test_elections_and_readiness_are_logged(logs: list[dict[str, Any]]) -> None:
 @pytest.mark.parametrize("fault", ["full", "hung"])
 def test_replicas_leave_failed_disk_until_it_works(fault: str) -> None:
     stage = Stage(size=4, groups=4, replication=3, dead_node_timeout=5)
-    cluster, disk = stage.cluster, stage.cluster.disks["n1"]
+    cluster = stage.cluster
+    disk = stage.cluster.disks["n1"]
 
     def hosts_replica() -> bool:
         return any("n1" in cluster.committed(group).voters for group in range(4))
@@ -358,7 +362,8 @@ def test_replicas_leave_failed_disk_until_it_works(fault: str) -> None:
     stage.wait(15)
     assert not hosts_replica()
     assert "n1" in cluster.member_list() and serves_all_groups(stage, "n1")
-    disk.free_bytes, disk.sync_seconds = None, disk.healthy_sync_seconds
+    disk.free_bytes = None
+    disk.sync_seconds = disk.healthy_sync_seconds
     stage.wait(30)
     assert hosts_replica()
 

@@ -44,7 +44,8 @@ def existing(stage: Stage, via: str) -> list[bytes]:
 
 
 def test_prefix_deletion_counts_each_key_once_across_failover(stage: Stage) -> None:
-    leader, via = stage.leader(0), stage.followers(0)[0]
+    leader = stage.leader(0)
+    via = stage.followers(0)[0]
     deletion, done = start(stage, via)
     stage.until(lambda: deletion.deleted > 5)
     # The leader has applied a chunk whose result has not reached the coordinating node.
@@ -96,7 +97,8 @@ def test_prefix_deletion_reports_not_applied_only_without_progress(stage: Stage)
 def test_prefix_deletion_retries_blocked_step_once(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, failures: list[Result], status: Status
 ) -> None:
-    submit, remaining = prefix_deletion.results_from_arcs, [*failures]
+    submit = prefix_deletion.results_from_arcs
+    remaining = [*failures]
 
     async def fail_first(
         service: object, context: object, op: object, *args: object, **options: bool

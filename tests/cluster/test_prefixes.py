@@ -8,7 +8,9 @@ from raftcache.cluster.prefixes import PrefixIndex
 
 
 def test_prefix_index_finds_exactly_the_prefixes_of_a_name() -> None:
-    rng, index, present = random.Random(1), PrefixIndex[int](), set[bytes]()
+    rng = random.Random(1)
+    index = PrefixIndex[int]()
+    present = set[bytes]()
     for _ in range(2000):
         prefix, name = (bytes(rng.choices(b"\0a\xff", k=rng.randrange(6))) for _ in range(2))
         (index.remove if prefix in present else index.add)(prefix, 0)

@@ -38,7 +38,8 @@ def test_capacity_check_predicts_the_restore(
     target = json.loads(request.data.partition(b"\r\n\r\n")[2])
     cache = stage.node().replicas[0].machine.cache
     value = bytes(cache.table.budget // 100 - cache.cost(b"00", 0))
-    requirements, statuses = RestoreRequirements(target), set()
+    requirements = RestoreRequirements(target)
+    statuses = set()
     for number in range(percent):
         record = StringRecord(b"%02d" % number, 0, value)
         requirements.add(page := encode_page([record]), [record])

@@ -42,7 +42,8 @@ def split_during(
     stage: Stage, begin: Callable[[], object], owner: type = scans.Scans, method: str = "_resume"
 ) -> None:
     """Begin a request, and delay the fourth call of a method until the group has split."""
-    original, calls = getattr(owner, method), list[Callable[[], None]]()
+    original = getattr(owner, method)
+    calls = list[Callable[[], None]]()
 
     def delay(*args: object) -> None:
         calls.append(partial(original, *args))
@@ -59,7 +60,8 @@ def split_during(
 
 
 def http_across_split(stage: Stage, method: str, query: str, *delayed: Any) -> Any:
-    client, data = Client(stage, port=HTTP_PORT), request(method, f"/v1/keys?{query}", None, {})
+    client = Client(stage, port=HTTP_PORT)
+    data = request(method, f"/v1/keys?{query}", None, {})
     begin = partial(stage.node().process.call_soon, client.connection.data_received, data)
     split_during(stage, begin, *delayed)
     return body(client.data)
@@ -117,7 +119,8 @@ def test_keys_reads_both_tables_during_sweep(stage: Stage, monkeypatch: pytest.M
     monkeypatch.setattr("raftcache.cache.keyspace.scan.FETCHED_KEYS", 3)
     monkeypatch.setattr("raftcache.cache.keyspace.scan.FEW_KEYS", 3)
     monkeypatch.setattr("raftcache.cache.keyspace.store.SWEEP_KEYS", 1)
-    cache, replica = stage.node().replicas[0].machine.cache, stage.node().replicas[0]
+    cache = stage.node().replicas[0].machine.cache
+    replica = stage.node().replicas[0]
     stage.cluster.raise_groups(2)
     stage.until(lambda: len(cache.tables) == 2)
     monkeypatch.setattr(replica.proposer, "reserve_split_step", lambda: None)

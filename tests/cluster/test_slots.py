@@ -58,7 +58,9 @@ def test_slot_map_assigns_key_to_group_of_its_slot(key: bytes, groups: int) -> N
 
 def test_ring_gives_new_group_half_of_a_largest_group() -> None:
     for new in range(1, POINTS):
-        before, after, parent = slot_table(new), slot_table(new + 1), parent_of(new)
+        before = slot_table(new)
+        after = slot_table(new + 1)
+        parent = parent_of(new)
         assert after.replace(bytes([new]), bytes([parent])) == before
         assert 2 * after.count(new) == before.count(parent) == max(map(before.count, range(new)))
 

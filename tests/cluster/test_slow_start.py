@@ -11,7 +11,9 @@ from tests.support.cluster.stage import Stage
 
 
 def test_startup_grace_begins_after_loading(monkeypatch: pytest.MonkeyPatch) -> None:
-    stage, start, waits = Stage(groups=1), Node.start, []
+    stage = Stage(groups=1)
+    start = Node.start
+    waits = []
 
     async def start_late(node: Node) -> None:
         await asyncio.sleep(4)

@@ -23,7 +23,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("close_requests")]
 KEYS = [b"key-%d" % number for number in range(20)]
 KEPT, MOVED = (next(key for key in KEYS if SlotMap(2).group_of(key) == x) for x in (0, 1))
 LEADER, FOLLOWER, LATE = NODES = "n1", "n2", "n4"
-ALL, OK = "prefix=", b"+OK\r\n"
+ALL = "prefix="
+OK = b"+OK\r\n"
 
 
 def start(**settings: Any) -> Stage:
@@ -83,7 +84,8 @@ def http(stage: Stage, method: str, target: str, body: bytes = b"", via: str = L
 
 
 def test_stream_resyncs_only_if_its_groups_change() -> None:
-    stage, queries = start(), (ALL, f"key={MOVED.decode()}", f"key={KEPT.decode()}")
+    stage = start()
+    queries = (ALL, f"key={MOVED.decode()}", f"key={KEPT.decode()}")
     fill(stage)
     streams = [[watch(stage, name, query) for query in queries] for name in NODES]
     cursors = [each.cursor for each in streams[0]]
@@ -129,7 +131,8 @@ def test_lagging_parent_does_not_report_older_changes_after_its_child() -> None:
         stage.until(lambda: stage.node(FOLLOWER).topology.slots.groups == 2)
         stage.wait(3.0)
         watch_kept = PendingRequest(stage, FOLLOWER, f"/v1/watch?key={KEPT.decode()}")
-        stream, client = watch(stage, FOLLOWER, f"key={MOVED.decode()}"), Client(stage, FOLLOWER)
+        stream = watch(stage, FOLLOWER, f"key={MOVED.decode()}")
+        client = Client(stage, FOLLOWER)
         client.pipeline(("PSUBSCRIBE", "__keyspace@0__:*"))
         Client(stage, LEADER).pipeline(("DEL", MOVED))
         assert b"del" in client.replies(1)[0]
@@ -156,7 +159,8 @@ def test_tracking_invalidates_keys_that_have_moved() -> None:
 @pytest.mark.parametrize("events", ["KA", ""])
 def test_split_disconnects_only_subscribers_that_may_miss_notifications(events: str) -> None:
     stage = start(notify_keyspace_events=events)
-    clients, sharded = [Client(stage, name) for name in NODES], Client(stage, LATE)
+    clients = [Client(stage, name) for name in NODES]
+    sharded = Client(stage, LATE)
     sharded.pipeline(("SSUBSCRIBE", MOVED))
     for client in clients:
         client.pipeline(("PSUBSCRIBE", "__keyspace@0__:*"))
@@ -180,7 +184,8 @@ def test_near_cache_lease_delays_writes_and_is_not_renewed(key: bytes) -> None:
     stage = start(near_cache_prefixes=("key",))
 
     def acquire(key: bytes) -> Result:
-        node, results = stage.node(LATE), list[Result]()
+        node = stage.node(LATE)
+        results = list[Result]()
         op = AcquireLease(key, "0" * 32 + ".n1", "n1", "ann")
         node.submit(RequestContext(node.now() + 5), (op,), results.extend)
         stage.until(lambda: bool(results))
@@ -191,7 +196,8 @@ def test_near_cache_lease_delays_writes_and_is_not_renewed(key: bytes) -> None:
         stage.until(lambda: stage.node().topology.groups == 2)
         patch.setattr(stage.node().replicas[0].proposer, "reserve_split_step", lambda: None)
         stage.wait(2.0)  # until the elections of both groups are more than one lease ago
-        requested_at, grant = stage.scheduler.now, acquire(key)
+        requested_at = stage.scheduler.now
+        grant = acquire(key)
     split(stage)
     assert acquire(MOVED if key == KEPT else KEPT).version != grant.version
     expires_at = requested_at + grant.number / 1000
@@ -240,7 +246,9 @@ def test_client_blocks_on_node_with_older_map() -> None:
 
 def test_blocked_moves_deliver_each_element_once_during_splits() -> None:
     stage = start()
-    clients, writer, count = [Client(stage, name) for name in NODES], Client(stage, LEADER), 0
+    clients = [Client(stage, name) for name in NODES]
+    writer = Client(stage, LEADER)
+    count = 0
     for client in clients:
         client.send(*[("BLMOVE", MOVED, KEPT, "LEFT", "RIGHT", "0")] * 1000)
     stage.cluster.raise_groups(2)
@@ -282,7 +290,8 @@ def test_backup_has_every_key_once(step: str, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("is_retry", [False, True])
 def test_restore_stores_page_once(is_retry: bool) -> None:
-    stage, target = start(), "/v1/restore?session=a&time=1"
+    stage = start()
+    target = "/v1/restore?session=a&time=1"
     page = encode_page([ListRecord(key, 0, 0, 0, [b"x"]) for key in KEYS])
     client = Client(stage, LEADER)
     if is_retry:

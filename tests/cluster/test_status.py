@@ -12,7 +12,8 @@ from tests.support.cluster.stage import Stage
 def test_readiness_is_unaffected_by_leadership_transfer() -> None:
     stage = Stage(groups=1)
     stage.wait(0.5)
-    nodes, reasons = stage.cluster.nodes.values(), set[str | None]()
+    nodes = stage.cluster.nodes.values()
+    reasons = set[str | None]()
     target = stage.followers(0)[0]
     stage.node(stage.leader(0)).replicas[0].raft.transfers.begin(target)
 

@@ -6,7 +6,8 @@ from tests.support.cluster.stage import topology_of
 
 
 def test_topology_notifies_listeners_once_per_leader_change() -> None:
-    topology, notified = topology_of(("n1", "n2", "n3"), groups=2), list[int]()
+    topology = topology_of(("n1", "n2", "n3"), groups=2)
+    notified = list[int]()
     topology.listen(notified.append)
     for leader in ("n1", "n1", None, "n2"):
         topology.set_leader(1, leader)

@@ -46,7 +46,9 @@ def test_version_increases_after_empty_restart(whole_cluster: bool) -> None:
 def test_version_ignores_wall_clock_of_leader_without_cluster_time() -> None:
     """The leader proposes an entry to expire a key before any other node has started."""
     stage = Stage(groups=3, replication=1)
-    cluster, home, key = stage.cluster, stage.leader(1), stage.key_of(1)
+    cluster = stage.cluster
+    home = stage.leader(1)
+    key = stage.key_of(1)
     stage.set(key, b"", ttl_ms=500)
     for name in cluster.names:
         cluster.crash(name, power=False)
@@ -82,7 +84,8 @@ def test_version_increases_after_lossy_forced_recovery(durable: bool) -> None:
 def test_cross_group_read_discards_version_of_lost_log() -> None:
     """The raised version lies in the future, as it would after the system clock moved back."""
     stage = Stage(durable=False, groups=3, replication=1)
-    reader, reads = stage.leader(0), [Get(stage.key_of(1)), Get(stage.key_of(2))]
+    reader = stage.leader(0)
+    reads = [Get(stage.key_of(1)), Get(stage.key_of(2))]
     stage.submit(RaiseVersion(2**52), 1)
     stage.batch(reads, reader, atomic=True)
     assert stage.node(reader).known_versions()[1] == 2**52

@@ -21,7 +21,8 @@ from raftcache.server.acl.passwords import digest_of
 from raftcache.tools.http_client import auth_headers
 from tests.support.raft.peers import Net
 
-FIRST, SECOND = b" first \xff\xe2\x80\xa8 credential ", b"second credential"
+FIRST = b" first \xff\xe2\x80\xa8 credential "
+SECOND = b"second credential"
 FLAGS = {"node": "n1", "members": "n1=127.0.0.1:1/127.0.0.1:2", "memory": True}
 contents = pytest.mark.parametrize(
     "content", [FIRST, FIRST + b"\n", FIRST + b"\r\n", b" \n%b\n\n%b\n" % (FIRST, SECOND)]
@@ -34,7 +35,8 @@ def authorization(options: Options, url: str = "n1:1") -> bytes:
 
 @contents
 def test_clients_send_first_line(content: bytes, tmp_path: Path) -> None:
-    text, expected = os.fsdecode(content), b"Basic " + b64encode(b"app:" + FIRST)
+    text = os.fsdecode(content)
+    expected = b"Basic " + b64encode(b"app:" + FIRST)
     (file := tmp_path / "password").write_bytes(content)
     for source in ({"RAFTCACHE_PASSWORD": text}, {"RAFTCACHE_PASSWORD_FILE": str(file)}):
         with patch.dict(os.environ, source, RAFTCACHE_USER="app\n"):
@@ -50,7 +52,8 @@ def test_token_may_end_with_newline() -> None:
 
 @contents
 def test_node_accepts_every_line(content: bytes) -> None:
-    text, expected = os.fsdecode(content), [x for x in (FIRST, SECOND) if x in content]
+    text = os.fsdecode(content)
+    expected = [x for x in (FIRST, SECOND) if x in content]
     with patch.dict(os.environ, RAFTCACHE_PASSWORD=text, RAFTCACHE_SECRET=text):
         settings = load(FLAGS)
     peer = NodeCredentials(Net().runtime("n1"), settings, lambda tls: None)

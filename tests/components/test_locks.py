@@ -40,10 +40,12 @@ class Node:
     """The part of the HTTP API that a single lock uses."""
 
     def __init__(self, rng: Random, world: World) -> None:
-        self.rng, self.scheduler = rng, world.scheduler
+        self.rng = rng
+        self.scheduler = world.scheduler
         self.fault_rate = 0.0
         self.has_leader = True
-        self.last_token, self.expires_at = 0, 0.0
+        self.last_token = 0
+        self.expires_at = 0.0
         self.released: set[int] = set()
         self.recorded: dict[tuple[str, str], bytes] = {}
 
@@ -102,7 +104,8 @@ class Node:
 
 class Connection(asyncio.Protocol):
     def __init__(self, node: Node) -> None:
-        self.node, self.received = node, ""
+        self.node = node
+        self.received = ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -130,7 +133,8 @@ class Connection(asyncio.Protocol):
 
 class Fuzzer:
     def __init__(self, rng: Random) -> None:
-        self.rng, self.world = rng, World(rng.getrandbits(32))
+        self.rng = rng
+        self.world = World(rng.getrandbits(32))
         self.node = Node(rng, self.world)
         server = self.world.start("node").process
         self.world.network.listen(server, "node", 80, lambda: Connection(self.node))
@@ -171,7 +175,8 @@ class Fuzzer:
                 self.tokens.add(token)
                 for _ in range(polls):
                     await asyncio.sleep(POLL_INTERVAL_S)
-                    held, owned = lock.held, token == self.node.token
+                    held = lock.held
+                    owned = token == self.node.token
                     assert owned or not held, "an expired lock is held"
         except LockLost:
             assert not (held and token in self.node.released), "a released lock is reported as lost"
@@ -179,7 +184,9 @@ class Fuzzer:
         assert owned, "the loss of a lock was not reported"
 
     def run(self) -> None:
-        rng, world, node = self.rng, self.world, self.node
+        rng = self.rng
+        world = self.world
+        node = self.node
         for _ in range(10):
             node.fault_rate, node.has_leader = rng.choice((0.0, 0.1, 0.3)), rng.random() < 0.8
             client = rng.choice(self.clients)
@@ -191,7 +198,9 @@ class Fuzzer:
             world.run(rng.uniform(0, 2 * TTL_S))
             client.resume()
             world.network.heal()
-        self.faulty, node.fault_rate, node.has_leader = False, 0.0, True
+        self.faulty = False
+        node.fault_rate = 0.0
+        node.has_leader = True
         world.run(100 * TTL_S)
         assert_no_violation(world.scheduler)
         assert all(task.done() for task in self.tasks), "a task never acquired the lock"
@@ -204,7 +213,8 @@ def test_lock_is_held_only_while_its_key_exists() -> None:
 
 def test_slow_renewal_counts_from_its_request() -> None:
     world = World(0)
-    node, runtime = Node(Random(0), world), world.start("client")
+    node = Node(Random(0), world)
+    runtime = world.start("client")
 
     class SlowConnection(Connection):
         def serve(self, method: str, target: str, headers: dict[str, str], body: str) -> None:

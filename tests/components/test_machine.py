@@ -43,8 +43,10 @@ def observe(machine: Machine, entry: ops.LogCommand, keys: list[bytes]) -> dict[
     """Apply ``entry``, and return all that a replica can observe of it."""
     cache = machine.cache
     reads = CommandBatch([ops.ReadUnchanged((key,), cache.table.version) for key in keys])
-    evicted, changed = list[bytes](), list[bytes]()
-    cache.table.evicted, cache.table.changed = evicted, changed
+    evicted = list[bytes]()
+    changed = list[bytes]()
+    cache.table.evicted = evicted
+    cache.table.changed = changed
     results = apply(machine, entry, encoded=True)
     values, expiry_pending = machine.query(CommandBatch([*map(ops.Get, keys)]), entry.now_ms + 3)
     return {
@@ -64,7 +66,8 @@ def observe(machine: Machine, entry: ops.LogCommand, keys: list[bytes]) -> dict[
 def replicas_agree(rng: Random) -> None:
     """One replica is pure Python. The other uses C if available, and is restored from snapshots."""
     with tiny_limits(rng):
-        plain, other = Machine(table_type=Table), Machine()
+        plain = Machine(table_type=Table)
+        other = Machine()
         workload = Workload(rng, plain)
 
         def apply_to_both(entry: ops.LogCommand) -> None:
@@ -74,7 +77,9 @@ def replicas_agree(rng: Random) -> None:
         apply_to_both(workload.settings(evicts=rng.random() < 0.7))
         apply_to_both(workload.fill())
         for _ in range(4):
-            expected, unread, chunks = snapshot_of(plain), other.snapshot(), list[bytes]()
+            expected = snapshot_of(plain)
+            unread = other.snapshot()
+            chunks = list[bytes]()
             for _ in range(ENTRIES // 4):
                 apply_to_both(workload.entry())
                 chunks += islice(unread, 1)
@@ -97,7 +102,8 @@ def scanned(machine: Machine, op: ops.Scan) -> list[bytes]:
 def split_agrees_with_whole(rng: Random) -> None:
     """One group stays whole. The other is split, and continues as either half."""
     with tiny_limits(rng):
-        whole, split = Machine(), Machine()
+        whole = Machine()
+        split = Machine()
         workload = Workload(rng, whole)
 
         def apply_to_both(entry: ops.LogCommand) -> None:
@@ -118,7 +124,8 @@ def split_agrees_with_whole(rng: Random) -> None:
                 whole.apply(ops.LogCommand(0, (), ()))
                 split.apply(ops.LogCommand(0, (), (step,)))
             if isinstance(split.arc_change, ops.Detach):
-                child, split.arc_change = split.detach(split.arc_change), None
+                child = split.detach(split.arc_change)
+                split.arc_change = None
                 split = child if is_within(workload.keys[0], child.cache.arc) else split
                 workload.keys = [key for key in workload.keys if is_within(key, split.cache.arc)]
 

@@ -70,7 +70,8 @@ ENTRIES = 30
 def machine_matches_model(rng: Random) -> None:
     """Apply operations of every kind, with snapshot restores and perhaps a split in between."""
     with randomized_knobs(rng.getrandbits(32), 0.25), patch.object(sessions, "CLIENT_TTL_MS", 1000):
-        pair, policy = Comparison(encoded=True), rng.choice(("cache-lru", rng.choice(RULES)))
+        pair = Comparison(encoded=True)
+        policy = rng.choice(("cache-lru", rng.choice(RULES)))
         first = Configure(
             rng.choice((0, 6000, 10**6)),
             policy,
@@ -136,7 +137,8 @@ def test_invalid_operations_are_rejected_as_in_the_model(log: list[LogCommand]) 
 
 @pytest.mark.parametrize("encoded", [False, True])
 def test_every_condition_matches_the_model(encoded: bool) -> None:
-    pair, key = Comparison(encoded=encoded), b"k"
+    pair = Comparison(encoded=encoded)
+    key = b"k"
     states: list[Op] = [Delete(key), Set(key, b"1"), Set(key, b"2", 5), Set(key, b"1", 9)]
     for state, match, get in product(states, Match, (False, True)):
         for write in (Set(key, b"3", 5), Expire(key, 5), Delete(key)):
@@ -155,7 +157,8 @@ def test_every_condition_matches_the_model(encoded: bool) -> None:
     ],
 )
 def test_commit_after_a_change_matches_the_model(change: LogCommand, events: str) -> None:
-    pair, writes = Comparison(encoded=True), Atomic(tuple(Set(key, b"", 5) for key in KEYS[:30]))
+    pair = Comparison(encoded=True)
+    writes = Atomic(tuple(Set(key, b"", 5) for key in KEYS[:30]))
     for op in (Configure(0, "cache-lru", 50, 3, events=events), Prepare(b"txn", (), 100, writes)):
         pair.apply(LogCommand(0, (), (op,)))
     pair.apply(change)
@@ -198,8 +201,10 @@ def test_retry_is_not_applied_again_if_its_stored_result_was_evicted_earlier() -
 @pytest.mark.parametrize("delay", [0, 1])
 def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None:
     """With a delay, the effects are outdated by one log entry, so that some fail validation."""
-    pair, statuses = Comparison(), Counter[Status]()
-    model, machine = pair.model, pair.machine
+    pair = Comparison()
+    statuses = Counter[Status]()
+    model = pair.model
+    machine = pair.machine
     drawing = EntryGenerator(Random(2), model)
     for _ in range(120):
         command = drawing.command()
@@ -221,7 +226,8 @@ def test_effects_are_validated_and_installed_as_in_the_model(delay: int) -> None
 
 
 def test_prepared_transaction_locks_the_keys_that_it_reads() -> None:
-    pair, write = Comparison(), Set(b"read", b"v")
+    pair = Comparison()
+    write = Set(b"read", b"v")
     prepare = Prepare(b"txn", (), 100, Atomic((Get(b"read"), Set(b"written", b"v"))))
     for op in (prepare, write):
         pair.apply(LogCommand(1, (), (op,)))
@@ -250,7 +256,8 @@ def test_prepare_is_replayed_with_the_settings_of_its_evaluation(budget: int, vo
 
 @pytest.mark.parametrize("half", [0, 1])
 def test_sweep_must_evict_the_oldest_key_of_a_half(half: int) -> None:
-    model, write = ReferenceModel(), LogCommand(0, (), (Set(b"new", b""),))
+    model = ReferenceModel()
+    write = LogCommand(0, (), (Set(b"new", b""),))
     model.apply(LogCommand(0, (), (*FILL, Divide())))
     oldest, second, *_ = (key for key in KEYS if SlotMap(2).group_of(key) == half)
     model.copy().apply(write, [oldest])
@@ -275,7 +282,9 @@ def test_key_condemned_ahead_of_the_sweep_ends_in_its_own_half(
 
 def test_model_accepts_the_evictions_of_a_slow_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcache.cache.keyspace.store.SWEEP_KEYS", 1)
-    machine, model, rng = Machine(), ReferenceModel(), Random(1)
+    machine = Machine()
+    model = ReferenceModel()
+    rng = Random(1)
     for ops in (FILL, (Divide(),), *((Set(key, b""),) for key in rng.sample(KEYS, 200))):
         command = LogCommand(0, (rng.choice(KEYS),), ops)
         machine.cache.table.evicted = evicted = list[bytes]()

@@ -42,7 +42,8 @@ class Session:
 
 class Fuzzer:
     def __init__(self, rng: Random) -> None:
-        self.rng, self.ids = rng, count(1)
+        self.rng = rng
+        self.ids = count(1)
         self.now_ms = self.suspended_ms = 0
         caches: list[Cache[bytes, Copy]] = [
             LRUCache(3),
@@ -67,7 +68,9 @@ class Fuzzer:
         self.in_transit.append(partial(self.serve, self.cache.begin_read(self.rng.choice(KEYS))))
 
     def serve(self, copy: Copy) -> None:
-        key, session, grant = copy.key, self.session_of(copy.key), None
+        key = copy.key
+        session = self.session_of(copy.key)
+        grant = None
         copy.version = self.versions[key]
         if not session.is_revoking(key):
             lease_ms = 0 if session.revocations else LEASE_MS
@@ -78,7 +81,8 @@ class Fuzzer:
         self.in_transit.append(partial(self.cache.end_read, copy, grant))
 
     def revoke(self) -> None:
-        keys, number = self.rng.sample(KEYS, self.rng.choice((1, 1, 2, len(KEYS)))), next(self.ids)
+        keys = self.rng.sample(KEYS, self.rng.choice((1, 1, 2, len(KEYS))))
+        number = next(self.ids)
         session = self.session_of(keys[0])
         session.revocations[number] = {*keys}
         listed = None if len(keys) == len(KEYS) else [b64encode(key).decode() for key in keys]
@@ -105,7 +109,8 @@ class Fuzzer:
     def fork(self) -> None:
         """Continue as a child process, whose parent releases its leases."""
         self.cache.after_fork()
-        self.sessions, self.dropped = {}, []
+        self.sessions = {}
+        self.dropped = []
 
     def may_write(self, key: bytes) -> bool:
         session = self.session_of(key)

@@ -37,7 +37,8 @@ def empty_cluster(rng: Random, *, equal_nodes: bool = False) -> ClusterState:
         )
         for name in names(rng.randint(1, 9))
     }
-    replication, deviations = rng.choice((1, 2, 3, 3, 3, 5)), rng.choice(((0,), (-1, 0, 1)))
+    replication = rng.choice((1, 2, 3, 3, 3, 5))
+    deviations = rng.choice(((0,), (-1, 0, 1)))
     counts = [max(1, replication + rng.choice(deviations)) for _ in range(rng.randint(1, 12))]
     placement = [(*rng.sample([*nodes], min(len(nodes), count)),) for count in counts]
     return ClusterState(placement, nodes, replication, [0] * len(placement))
@@ -97,7 +98,9 @@ def loses_distinct_zones(cluster: ClusterState, old: Iterable[str], new: Iterabl
 
 
 def check_move(cluster: ClusterState, move: ReplicaMove) -> None:
-    nodes, before, after = cluster.nodes, cluster.placement[move.group], move.voters
+    nodes = cluster.nodes
+    before = cluster.placement[move.group]
+    after = move.voters
     assert move.group not in cluster.leaderless
     assert {*before} - {*after} == {move.source} - {None}
     assert {*after} - {*before} == {move.target} - {None}
@@ -107,7 +110,8 @@ def check_move(cluster: ClusterState, move: ReplicaMove) -> None:
     if move.target is None:
         return
 
-    target, source = nodes[move.target], nodes[move.source] if move.source else None
+    target = nodes[move.target]
+    source = nodes[move.source] if move.source else None
     groups = [move.group, *(i for i, x in enumerate(cluster.placement) if move.target in x)]
     assert target.up and not (target.leaving or target.draining)
     assert sum(cluster.pinned[group] for group in groups) <= target.memory_bytes
@@ -145,7 +149,8 @@ def test_plan_is_safe_and_ends_complete_or_with_a_reason() -> None:
 def test_replica_stays_on_dead_node_only_for_protected_keys_or_distinct_zones() -> None:
     def case(rng: Random) -> None:
         cluster = apply_plan(degraded_cluster(rng))[0]
-        nodes, placement = cluster.nodes, cluster.placement
+        nodes = cluster.nodes
+        placement = cluster.placement
         eligible = {x for x in staying(cluster) if nodes[x].up and not nodes[x].draining}
         for group, voters in enumerate(placement):
             for old, name in product(voters, eligible.difference(voters)):

@@ -42,15 +42,19 @@ class Group:
     """A group's whole log, and the bounded history that its leader serves."""
 
     def __init__(self, number: int, rng: Random, max_bytes: int) -> None:
-        self.rng, self.max_bytes = rng, max_bytes
+        self.rng = rng
+        self.max_bytes = max_bytes
         self.keys = [key for key in KEYS if SLOTS.group_of(key) == number]
         self.log: list[Versions | None] = []
         """The changes of each entry, starting at index 1. None stands for a flush."""
         self.history = ChangeHistory(LogPosition(0, 1, 0))
 
     def commit(self) -> None:
-        rng, end = self.rng, self.history.end
-        index, term, flush = end.index + 1, end.term + (rng.random() < 0.1), rng.random() < 0.02
+        rng = self.rng
+        end = self.history.end
+        index = end.index + 1
+        term = end.term + (rng.random() < 0.1)
+        flush = rng.random() < 0.02
         keys = [key for key in self.keys if not flush and rng.random() < 0.4]
         versions = {key: rng.choice((0, index, index)) for key in keys}
         version = max([end.last_version, *versions.values()])
@@ -61,7 +65,8 @@ class Group:
         assert self.history.bytes <= self.max_bytes
 
     def page(self, request: HistoryRequest) -> HistoryPage:
-        history, after = self.history, request.after
+        history = self.history
+        after = request.after
         start = after if after is not None and after in history else history.start
         records = history.page(start.index, RECORD_BYTES * self.rng.randint(1, 8))
         complete = not records or records[-1].position == history.end
@@ -98,14 +103,16 @@ class Node:
 
 class Client:
     def __init__(self, scope: Scope, groups: list[Group]) -> None:
-        self.scope, self.groups = scope, groups
+        self.scope = scope
+        self.groups = groups
         self.cursor: str | None = None
         self.seen: dict[int, int] = {}
         """The log index up to which the client knows each watched group."""
 
     def unseen(self, group: int) -> tuple[int, Versions | None] | None:
         """Return the index and the changes of the next entry that the client must learn of."""
-        (name, is_prefix), seen = self.scope, self.seen[group]
+        name, is_prefix = self.scope
+        seen = self.seen[group]
         watched = [key for key in KEYS if key.startswith(name)] if is_prefix else [name]
         for index, versions in enumerate(self.groups[group].log[seen:], seen + 1):
             if versions is None:
@@ -133,7 +140,8 @@ class Client:
 
 class Fuzzer:
     def __init__(self, rng: Random) -> None:
-        self.rng, self.world = rng, World()
+        self.rng = rng
+        self.world = World()
         self.runtime = self.world.start("nodes")
         source, history, buffer = (rng.choice((x, AMPLE_BYTES)) for x in (800, 3000, 1500))
         self.reasons = {None, ResyncReason.START, ResyncReason.FLUSH}

@@ -192,7 +192,8 @@ def test_policy_alias_keeps_its_scope(
     scope: str, alias: str, algorithm: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFTCACHE_POLICY", scope + alias)
-    aliased, plain = load_settings(), load_settings(policy=scope + algorithm)
+    aliased = load_settings()
+    plain = load_settings(policy=scope + algorithm)
     assert aliased.model_dump() == plain.model_dump()
     assert (aliased.policy_alias, plain.policy_alias) == (scope + alias, None)
 

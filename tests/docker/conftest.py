@@ -16,6 +16,7 @@ def cluster(
 ) -> Iterator[clusters.ComposeCluster]:
     """Start five nodes as described in the Docker tutorial. Every test must leave them healthy."""
     assert pytestconfig.cache is not None
-    directory, cache = tmp_path_factory.mktemp("docker"), pytestconfig.cache.mkdir("docker")
+    directory = tmp_path_factory.mktemp("docker")
+    cache = pytestconfig.cache.mkdir("docker")
     with engine(cache) as docker, clusters.cluster(docker, directory, cache) as running:
         yield running

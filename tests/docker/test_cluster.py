@@ -77,7 +77,8 @@ def test_image_is_small_and_excludes_development_packages(cluster: ComposeCluste
     def size(image: str) -> int:
         return int(json.loads(cluster.engine.docker("image", "inspect", image))[0]["Size"])
 
-    image, base = cluster.environment["RAFTCACHE_IMAGE"], cluster.environment["RAFTCACHE_BASE"]
+    image = cluster.environment["RAFTCACHE_IMAGE"]
+    base = cluster.environment["RAFTCACHE_BASE"]
     assert size(image) - size(base) < 80 * MIB
     run = ["docker", "run", "--rm", "--network", "none", "--entrypoint", "python3", image]
     for module in ("pip", "setuptools", "jepsen_like"):
@@ -102,7 +103,8 @@ def test_health_check_passes_with_client_certificates_required(
     settings |= {"FIXED_MEMBERSHIP": "true"}
     settings |= {"TLS_CERT_FILE": "/tls/a.crt", "TLS_KEY_FILE": "/tls/a.key"}
     settings |= {"TLS_CA_FILE": "/tls/ca.crt", "TLS_AUTH_CLIENTS": "yes"}
-    docker, image = cluster.engine.docker, cluster.environment["RAFTCACHE_IMAGE"]
+    docker = cluster.engine.docker
+    image = cluster.environment["RAFTCACHE_IMAGE"]
     flags = [f"--env=RAFTCACHE_{name}={value}" for name, value in settings.items()]
     node = docker("run", "--detach", "--network=none", f"--volume={tmp_path}:/tls", *flags, image)
     try:
@@ -128,7 +130,8 @@ def test_history_is_linearizable_when_node_is_killed(cluster: ComposeCluster) ->
 
 @pytest.mark.e2e
 def test_history_is_linearizable_when_node_is_partitioned(cluster: ComposeCluster) -> None:
-    network, node = f"{cluster.project}_peers", cluster.container("n3")
+    network = f"{cluster.project}_peers"
+    node = cluster.container("n3")
     others = [each for each in NODES if each != "n3"]
     key = f"%7B{key_led_by(cluster, 'n3')}%7D-cut"
     assert cluster.put("n3", key, "old") == 201

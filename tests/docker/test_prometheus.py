@@ -35,7 +35,8 @@ def test_prometheus_discovers_all_nodes_and_authenticates(
     shutil.copy(program("prometheus", "prometheus"), tmp_path / "prometheus")
     (tmp_path / "data").mkdir()
     (tmp_path / "Dockerfile").write_text(IMAGE.format(base=cluster.environment["RAFTCACHE_BASE"]))
-    image, (port,) = f"{cluster.project}-prometheus", free_ports(1)
+    image = f"{cluster.project}-prometheus"
+    (port,) = free_ports(1)
     cluster.engine.docker("build", "--tag", image, str(tmp_path))
     override = tmp_path / "image.yaml"
     override.write_text(f"services: {{prometheus: {{image: {image}, pull_policy: never}}}}\n")

@@ -158,7 +158,9 @@ def document(title: str, height: float, elements: list[str]) -> str:
 
 def architecture() -> str:
     """Return the overview of a three-node cluster."""
-    columns, middle, span = (225, 455, 685), 455, 650
+    columns = (225, 455, 685)
+    middle = 455
+    span = 650
     elements = []
     for number, (x, protocol) in enumerate(
         zip(columns, ("HTTP", "Redis", "memcached"), strict=True), 1

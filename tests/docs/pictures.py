@@ -66,7 +66,8 @@ def fault_report(directory: Path) -> bytes:
 
 def capture_checks(page: Path) -> bytes:
     page.write_text(page.read_text().partition("<h2>Latency")[0])
-    image, output = Image.open(io.BytesIO(capture(page, 2500))).convert("RGB"), io.BytesIO()
+    image = Image.open(io.BytesIO(capture(page, 2500))).convert("RGB")
+    output = io.BytesIO()
     background = Image.new("RGB", image.size, image.getpixel((0, 0)))
     _, margin, _, bottom = ImageChops.difference(image, background).getbbox() or (0, 0, 0, 0)
     image.crop((0, 0, image.width, bottom + margin)).save(output, "PNG")
@@ -74,7 +75,8 @@ def capture_checks(page: Path) -> bytes:
 
 
 def capture(page: Path, height: int) -> bytes:
-    directory, picture = page.parent, page.with_suffix(".png")
+    directory = page.parent
+    picture = page.with_suffix(".png")
     flags = [
         f"--window-size=1100,{height}",
         "--force-device-scale-factor=1.5",
@@ -100,7 +102,8 @@ def failover(directory: Path) -> bytes:
     spec = ClusterSpec(port=0, settings={"max_memory": "128MB"})
     with LocalCluster(spec) as cluster, ExitStack() as stack:
         cluster.wait_until_ready()
-        (port,), rng = free_ports(1), random.Random(1)
+        (port,) = free_ports(1)
+        rng = random.Random(1)
         chromium = stack.enter_context(start_browser(cluster.urls[1], port, directory))
         stack.callback(chromium.terminate)
         clients = [stack.enter_context(Client(url, discover=False)) for url in cluster.urls[1:]]

@@ -29,7 +29,9 @@ STEPS: Final = (
 )
 """The key, the caption and the duration in seconds of each step."""
 FRAME_S: Final = 0.25
-CELL_WIDTH, CELL_HEIGHT, MARGIN = 12, 24, 16
+CELL_WIDTH = 12
+CELL_HEIGHT = 24
+MARGIN = 16
 FONTS: Final = Path(matplotlib.get_data_path()) / "fonts" / "ttf"
 
 
@@ -53,7 +55,8 @@ def record() -> list[str]:
 def draw(frame: str) -> Image.Image:
     size = COLUMNS * CELL_WIDTH + 2 * MARGIN, (LINES + 1) * CELL_HEIGHT + 2 * MARGIN
     image = Image.new("RGB", size, MONOKAI.background_color)
-    canvas, console = ImageDraw.Draw(image), Console()
+    canvas = ImageDraw.Draw(image)
+    console = Console()
     fonts = [ImageFont.truetype(FONTS / f"DejaVuSansMono{x}.ttf", 20) for x in ("", "-Bold")]
     for row, line in enumerate(Text.from_ansi(frame).split()):
         for column, character in enumerate(line.plain):

@@ -132,7 +132,9 @@ def test_go_retries_apply_each_write_once_across_killed_leader(
     go: Path, secured: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client first uses a proxy that loses responses, and then the leader."""
-    environment, leader, client = environment_of(secured), secured.leader(), secured.client()
+    environment = environment_of(secured)
+    leader = secured.leader()
+    client = secured.client()
     for name, value in secured.environment.items():
         monkeypatch.setenv(name, value)
 

@@ -53,7 +53,9 @@ class Proxy:
     def __init__(self, name: str, cluster: LocalCluster, directory: Path) -> None:
         assert cluster.certs is not None
         (block,) = (block for page in PAGES for block in blocks(page, name))
-        self.name, self.text, self.directory = name, block.text, directory
+        self.name = name
+        self.text = block.text
+        self.directory = directory
         (self.port,) = free_ports(1)
         self.tls = ssl.create_default_context(cafile=cluster.certs.ca)
         files = (*cluster.certs.files("node"), cluster.certs.ca)
@@ -155,13 +157,15 @@ def test_proxy_preserves_keys(proxy: Proxy, direct: Client) -> None:
 
 def test_proxy_forwards_the_largest_requests_uncompressed(proxy: Proxy) -> None:
     limits = Limits()
-    key, value = "%" * limits.max_key_bytes, bytes(limits.max_value_bytes)
+    key = "%" * limits.max_key_bytes
+    value = bytes(limits.max_value_bytes)
     with proxy.client() as client:
         client.set(key, value)
         assert client.get(key) == value
     response = proxy.send("GET", f"/v1/keys/{quote(key)}", Accept_Encoding="gzip")
     assert response.headers["ETag"].strip('"').isdecimal()
-    batch, target = b"[]".ljust(limits.max_batch_bytes), "/v1/batch?timeout=60s"
+    batch = b"[]".ljust(limits.max_batch_bytes)
+    target = "/v1/batch?timeout=60s"
     assert proxy.send("POST", target, batch, Content_Type="application/json").status == 200
 
 
@@ -273,7 +277,8 @@ def test_proxy_never_resends_a_request(
     arrivals: list[bool] = []
 
     class CrashingNode(BaseHTTPRequestHandler):
-        protocol_version, has_responded = "HTTP/1.1", False
+        protocol_version = "HTTP/1.1"
+        has_responded = False
 
         def do_GET(self) -> None:
             self.has_responded = True

@@ -336,7 +336,8 @@ def test_http_examples_produce_documented_results(
 
 @pytest.mark.integration
 def test_retry_loop_survives_failed_node_and_wrong_clock(cluster: LocalCluster) -> None:
-    text, clock = http_program(CLIENT_PAGE, "python"), "time.time_ns()"
+    text = http_program(CLIENT_PAGE, "python")
+    clock = "time.time_ns()"
     assert clock in text
     text = text.replace(":8001", f":{free_ports(1)[0]}").replace(clock, f"2 * {clock}")
     run_program(cluster, "python", text)

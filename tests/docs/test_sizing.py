@@ -7,7 +7,8 @@ from raftcache.common.units import parse_size
 from raftcache.config import memory
 from tests.support.docs.pages import read
 
-MB, GB = 1024**2, 1024**3
+MB = 1024**2
+GB = 1024**3
 PAYLOAD_SHARES = (0.94, 70 / 178)
 """The part of the capacity that is payload, with mixed and with small values."""
 

@@ -89,7 +89,8 @@ def _describe(path: str, name: str, kind: Any, *, nested: bool = True) -> Iterat
         case inspect.UnionType():
             yield path, name, "union"
             for each in kind.types:
-                tag, label = getattr(each, "tag", None), getattr(each, "cls", type(each)).__name__
+                tag = getattr(each, "tag", None)
+                label = getattr(each, "cls", type(each)).__name__
                 position = _form(each) if tag is None else f"tag {tag}"
                 yield from _describe(f"{path}/{position}", label, each, nested=nested)
         case inspect.StructType() if nested and kind.cls in _SHARED:
@@ -255,7 +256,8 @@ def _frames() -> Iterator[object]:
 
 def _results() -> Iterator[object]:
     """Yield the results that are built outside the state machine, and forwarded."""
-    views, read = result_views, ops.Result(ops.Status.OK, 1, b"value")
+    views = result_views
+    read = ops.Result(ops.Status.OK, 1, b"value")
     yield views.ScanPage.in_hash_order([b"k"], 2, cursor=3, seed=4)
     yield views.ScanPage.in_key_order([b"k"], 2, next_start=b"l", examined=3)
     yield views.LeaseGrant.build(read, session_id=2, lease_ms=3, copy_ttl_ms=4)
@@ -281,7 +283,8 @@ def _peer_secret() -> Iterator[object]:
 
 
 def _state_digest() -> Iterator[object]:
-    group, replica = MagicMock(id=0, other_voters=["peer"]), MagicMock(machine=cache.Machine())
+    group = MagicMock(id=0, other_voters=["peer"])
+    replica = MagicMock(machine=cache.Machine())
     replica.machine.apply(ops.LogCommand(0, (), (ops.Set(b"key", b"value"),)))
     group.options.state_check_interval_s = group.runtime.now.return_value = 1
     group.machine.derived_state.return_value = Replica.derived_state(replica)

@@ -52,7 +52,8 @@ def _replay(log: Log) -> dict[str, Any]:
     """Summarize a group's log and the state that results from replaying it."""
     assert log.stored_snapshot is not None
     state = b"".join(log.stored_snapshot.chunks)
-    header, machine = log.stored_snapshot.header, restore_machine(state)
+    header = log.stored_snapshot.header
+    machine = restore_machine(state)
     entries = log.entries_after(header.index)
     for command, _, _ in entries:
         if command.startswith(COMMAND):
@@ -87,7 +88,8 @@ def keys(node: NodeProcess) -> dict[str, list[Any]]:
         with connect(node, database) as client:
             for key in sorted(client.scan_iter()):
                 read = client.get if client.type(key) == b"string" else client.dump
-                value, expires = read(key), client.expiretime(key) > 0
+                value = read(key)
+                expires = client.expiretime(key) > 0
                 found[f"{database} {key.decode()}"] = [value.decode("latin1"), expires]
     return found
 
@@ -163,7 +165,8 @@ def _run_scenario(directory: Path) -> dict[str, list[Any]]:
 def record() -> bytes:
     content = io.BytesIO()
     with tempfile.TemporaryDirectory() as name, ZipFile(content, "w", ZIP_DEFLATED) as archive:
-        found, directory = _run_scenario(Path(name)), Path(name, NODE)
+        found = _run_scenario(Path(name))
+        directory = Path(name, NODE)
         for path in sorted(directory.rglob("*")):
             archive.write(path, path.relative_to(directory))
         expected = {"files": asyncio.run(read_directory(directory)), "keys": found}

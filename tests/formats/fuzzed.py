@@ -40,9 +40,11 @@ class _RecordedComparison(Comparison):
 
 
 def _every_operation(seed: int) -> Log:
-    rng, pair = Random(seed), _RecordedComparison(encoded=True)
+    rng = Random(seed)
+    pair = _RecordedComparison(encoded=True)
     pair.log = log = Log(f"every operation {seed}", CLOCK_ORIGIN_MS)
-    budget, events = rng.choice((0, 6000, 10**6)), rng.choice(("", "", "KEAn"))
+    budget = rng.choice((0, 6000, 10**6))
+    events = rng.choice(("", "", "KEAn"))
     first = ops.Configure(budget, "cache-lru", 500, rng.choice((4, 100)), events=events)
     pair.apply(log.entry(first))
     generator = EntryGenerator(rng, pair.model)
@@ -80,7 +82,8 @@ def _full_cache(policy: str, near: bool) -> Log:
 
 def _long_strings(seed: int) -> Log:
     """Mix edits of strings that are too long to copy with other writes, on a full cache."""
-    rng, keys = Random(seed), (b"a", b"b", b"c", b"d", b"lock:")
+    rng = Random(seed)
+    keys = (b"a", b"b", b"c", b"d", b"lock:")
     log = Log(f"long strings {seed}", policy=[*RULES][seed // 2], budget_bytes=60_000)
 
     def write() -> Any:
@@ -101,12 +104,16 @@ def _long_strings(seed: int) -> Log:
 
 def _delayed(seed: int) -> Log:
     """Log operations late or twice, and reuse the names of records that expire out of order."""
-    rng, delayed = Random(seed), list[Any]()
+    rng = Random(seed)
+    delayed = list[Any]()
     log = Log(f"delayed operations {seed}", CLOCK_ORIGIN_MS, idempotency_key_ttl_ms=20)
     for _ in range(80):
-        key, name = b"k%d" % rng.randrange(6), b"%d" % rng.randrange(6)
-        ms, stamp = rng.choice((2, 10, 60)), len(log.steps)
-        until_ms, date = log.machine.time_ms + ms, log.now_us // 1000 + ms
+        key = b"k%d" % rng.randrange(6)
+        name = b"%d" % rng.randrange(6)
+        ms = rng.choice((2, 10, 60))
+        stamp = len(log.steps)
+        until_ms = log.machine.time_ms + ms
+        date = log.now_us // 1000 + ms
         writes = ops.Set(key, b"1", ms), ops.Set(key, b"1", at_ms=date), ops.Expire(key, ms)
         write = rng.choice((*writes, ops.Incr(key)))
         part = ops.Atomic((write, *[call("llen", b"list")] * rng.randrange(2)))
@@ -129,7 +136,8 @@ def _delayed(seed: int) -> Log:
 def _backlog(policy: str, change: str, budget: int) -> Log:
     """Write while expiration, eviction and a ``change`` all exceed their limits per log entry."""
     log = Log(f"backlog, {policy}, {change}, {budget} bytes", CLOCK_ORIGIN_MS, policy=policy)
-    rng, keys = Random(log.name), [b"k%d" % number for number in range(3000)]
+    rng = Random(log.name)
+    keys = [b"k%d" % number for number in range(3000)]
     log.write(*(ops.Set(key, b"0", (0, 1, 1, 2, 99)[n % 5]) for n, key in enumerate(keys)))
     near = (b"k1",) * policy.startswith("cache")
     reduced = replace(log.machine.settings, budget_bytes=budget, near_cache_prefixes=near)
@@ -158,7 +166,8 @@ def _drawn(name: str, strategy: Any) -> list[Log]:
     )
     @given(strategy)
     def record(entries: list[ops.LogCommand]) -> None:
-        policy, budget = [*RULES][len(logs) % len(RULES)], (0, 600, 1200)[len(logs) % 3]
+        policy = [*RULES][len(logs) % len(RULES)]
+        budget = (0, 600, 1200)[len(logs) % 3]
         logs.append(log := Log(f"{name} {len(logs)}", 0, policy=policy, budget_bytes=budget))
         for entry in entries:
             log.append(as_logged(log.machine, entry)[0])

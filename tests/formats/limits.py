@@ -57,7 +57,8 @@ def _on_every_path(log: Log, op: Any) -> Iterator[tuple[Any, ...]]:
 
 def _single_keys() -> Iterator[Log]:
     """Apply each form of each operation to each kind of entry."""
-    key, log = b"k", Log("single keys", idempotency_key_ttl_ms=0)
+    key = b"k"
+    log = Log("single keys", idempotency_key_ttl_ms=0)
     setups: list[tuple[Any, ...]] = [
         (),
         (ops.TakeRefreshLease(key, 0, 50),),
@@ -115,7 +116,9 @@ def _single_keys() -> Iterator[Log]:
 
 
 def _metadata() -> Iterator[Log]:
-    log, known, rng = Log("users, settings and clocks"), b"", Random(0)
+    log = Log("users, settings and clocks")
+    known = b""
+    rng = Random(0)
     for length in 65, 64:
         log.configure(cluster_id="c" * length)
     for version in 2, 3:
@@ -125,7 +128,8 @@ def _metadata() -> Iterator[Log]:
         known = table.digest
     log.snapshot()
     for _ in range(150):
-        policy, events = rng.choice([*RULES][:3]), rng.choice(("", "KA", "Eg"))
+        policy = rng.choice([*RULES][:3])
+        events = rng.choice(("", "KA", "Eg"))
         memory = rng.randrange(3) * MB
         configured = ops.Configure(
             MB, policy, 9, 9, rng.choice("ab"), events=events, configured_memory=memory
@@ -186,7 +190,8 @@ def _eviction() -> Iterator[Log]:
     for policy in "allkeys-lru", "allkeys-s3fifo":
         # Entries of 120 bytes fill S3-FIFO's small queue exactly.
         log = Log(f"popular keys, {policy}", policy=policy, budget_bytes=6000)
-        rng, keys = Random(policy), _keys(150)
+        rng = Random(policy)
+        keys = _keys(150)
         for step in range(150):
             drawn = rng.choices(keys, [1 / (3 + rank) for rank in range(150)], k=30)
             size = 7 if step < 80 else rng.choice((1, 7, 40, 700))
@@ -195,7 +200,8 @@ def _eviction() -> Iterator[Log]:
         log.read(*keys[:20])
         yield log
 
-        log, keys = Log(f"large cache, {policy}", policy=policy, budget_bytes=300_000), _keys(4000)
+        log = Log(f"large cache, {policy}", policy=policy, budget_bytes=300_000)
+        keys = _keys(4000)
         log.write(*(Set(key, b"", 50) for key in keys))
         log.snapshot()
         writes = [Set(key, bytes(40), 60) for key in keys[::400]]
@@ -204,7 +210,8 @@ def _eviction() -> Iterator[Log]:
             log.write(*path)
         yield log
 
-    log, keys = Log("policy changes", budget_bytes=500_000), _keys(4000)
+    log = Log("policy changes", budget_bytes=500_000)
+    keys = _keys(4000)
     log.write(*(Set(key, b"", index % 3 * 50) for index, key in enumerate(keys)))
     for policy in "volatile-lru", "allkeys-s3fifo":
         change = replace(log.machine.settings, policy=policy)
@@ -248,7 +255,8 @@ def _eviction() -> Iterator[Log]:
 
 
 def _expiration() -> Iterator[Log]:
-    log, keys = Log("mass expiration"), _keys(4000)
+    log = Log("mass expiration")
+    keys = _keys(4000)
     Random(0).shuffle(keys)
     log.write(*(Set(key, b"1", 9 + (key[-1] % 8 > 0)) for key in keys))
     log.wait_around(9)
@@ -325,7 +333,8 @@ def _sessions() -> Iterator[Log]:
             for offset in _around(0, ahead_us, oldest_us, spare_us + ahead_us):
                 log.write(Idempotent(prefix + b"%d" % offset, log.now_us + offset, write))
         log.wait_around(sessions.CLIENT_TTL_MS)
-        sent, date = list[Idempotent](), log.now_us
+        sent = list[Idempotent]()
+        date = log.now_us
         for gap_us in (
             *_around(horizons.MIN_GAP_US),
             *(10**8 * n for n in (1, 5, 2, 2, 9, 1, 3) * 2),
@@ -404,7 +413,8 @@ def _sessions() -> Iterator[Log]:
 
 
 def _leases() -> Iterator[Log]:
-    log, take = Log("refresh leases"), ops.TakeRefreshLease
+    log = Log("refresh leases")
+    take = ops.TakeRefreshLease
     for owner, other in product(range(3), repeat=2):
         token = log.machine.cache.table.version + 1
         log.write(take(b"k", 0, 5, owner), take(b"k", 0, 9, other))
@@ -443,7 +453,8 @@ def _transactions() -> Iterator[Log]:
         log.write(Set(b"e", b"old"), vote, ops.Forget((name,)), ops.QueryVote(name, 0))
         log.write(ops.Decide(name, 0, True), ops.Decide(name, 0, False), after_ms=after_ms)
     for used in _around(4, 10):
-        name, part = b"l%d" % used, Atomic((Get(b"v"), Get(b"v")), max_reply_bytes=10)
+        name = b"l%d" % used
+        part = Atomic((Get(b"v"), Get(b"v")), max_reply_bytes=10)
         vote = _prepare(log, name, part=part, reply_bytes=used)
         log.write(Set(b"v", b"abc"), vote, ops.Decide(name, 0, False))
     log.write(_prepare(log, b"r", Get(b"u")), _prepare(log, b"w", Incr(b"u"), unlocks=(b"r",)))
@@ -467,7 +478,8 @@ def _transactions() -> Iterator[Log]:
 
 
 def _work() -> Iterator[Log]:
-    log, append = Log("work and replies"), ops.Append(b"k", b"", 64 * MB)
+    log = Log("work and replies")
+    append = ops.Append(b"k", b"", 64 * MB)
     for size in _around(4 * KB, state_machine.MIN_EDIT_BYTES, reply_limit.SMALL_REPLY_BYTES):
         edit = replace(append, value=b"a")
         log.write(Set(b"k", bytes(size - store.ENTRY_BYTES)), Set(b"k", bytes(size)), edit)
@@ -539,7 +551,8 @@ def conversions() -> Iterator[list[Any]]:
 
 
 def _collections() -> Iterator[Log]:
-    log, names = Log("large collections"), _keys(1500)
+    log = Log("large collections")
+    names = _keys(1500)
     log.write_effects(
         call("hset", b"hash", *chain(*zip(names, names, strict=True))),
         call("sadd", b"set", *names),
@@ -590,15 +603,18 @@ def _effects() -> Iterator[Log]:
             log.write(ops.Clear(), Set(b"p", b""), after_ms=2000)
             log.write(Set(b"old", b"", 1), Set(b"k", b"value", 50, 1))
             log.write(ops.TakeRefreshLease(b"k", log.machine.read(b"k").version, 9))
-            op, txn = _varied_effects(log)[index], b"%d" % index
+            op = _varied_effects(log)[index]
+            txn = b"%d" % index
             steps = _prepare(log, txn, part=op), ops.Decide(txn, 0, True), ops.Forget((txn,))
             log.write(*(steps if prepared else (op,)), after_ms=3)
     yield log
 
 
 def _varied_effects(log: Log) -> list[ops.Effects]:
-    version, time_ms = log.machine.cache.table.version, log.machine.time_ms + 1
-    unix_ms, change = time_ms + log.origin_ms, ops.Change(b"k", version - 1, 1, b"new", 5)
+    version = log.machine.cache.table.version
+    time_ms = log.machine.time_ms + 1
+    unix_ms = time_ms + log.origin_ms
+    change = ops.Change(b"k", version - 1, 1, b"new", 5)
     changes = [
         *(replace(change, before=x, source=b"k") for x in (0, *_around(version - 1))),
         *(replace(change, step=x) for x in range(4)),

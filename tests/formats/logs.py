@@ -71,7 +71,9 @@ class Player:
 
     def apply(self, payload: bytes) -> object:
         """Apply a log entry, and return the counters that decide when a limit is reached."""
-        machine, cache, entry = self.machine, self.machine.cache, decode_entry(payload)
+        machine = self.machine
+        cache = self.machine.cache
+        entry = decode_entry(payload)
         cache.table.events = [] if self.leads and cache.notifies else None  # None allows C
         batches = machine.apply_entry(entry, len(payload), [entry[2]] if self.leads else None)
         results = [each for batch in batches for each in decode_results(batch.encode())]
@@ -87,7 +89,8 @@ class Player:
             self.machine = self.handoff
         elif change is not None:
             machine.start_empty(change)
-        table, participant = cache.table, machine.participant
+        table = cache.table
+        participant = machine.participant
         return (
             (len(table), table.version, table.used, table.pinned_bytes, table.unclassified),
             (cache.meter.work, machine.postponed, machine.sessions.used),
@@ -132,7 +135,9 @@ class Log:
     """A log that is being recorded. ``settings`` are fields of ``Configure``."""
 
     def __init__(self, name: str, origin_ms: int = CLOCK_ORIGIN_MS, **settings: Any) -> None:
-        self.name, self.origin_ms, self.steps = name, origin_ms, list[Step]()
+        self.name = name
+        self.origin_ms = origin_ms
+        self.steps = list[Step]()
         self._player = Player(leads=True)
         self.write(ops.Adopt(FULL_ARC, seed=SEED))
         self.configure(**settings)
@@ -224,7 +229,8 @@ def _describe(step: Step) -> str:
 def replay(path: Path, *, leads: bool) -> None:
     """Raise an error at the first step whose outcome differs from the recorded one."""
     for name, steps in load(path).items():
-        player, last = Player(leads=leads), steps[0]
+        player = Player(leads=leads)
+        last = steps[0]
         for index, step in enumerate(steps):
             last = step if step.action in ("apply", "evaluate", "read") else last
             try:

@@ -25,7 +25,8 @@ def lines_of(name: str) -> list[str]:
 
 def send(lines: Iterable[str]) -> dict[str, str]:
     """Return the reply to each numbered line. An error is reduced to its code."""
-    client, replies = Client(Stage(durable=False, size=1, groups=1, native=True), "n1"), {}
+    client = Client(Stage(durable=False, size=1, groups=1, native=True), "n1")
+    replies = {}
     for line in lines:
         (reply,) = client.pipeline((*split_inline(line.encode())[1:],))
         replies[line] = re.sub(r"(?m)^(-[A-Z]+) [^\r]*", r"\1", reply.decode("latin-1"))

@@ -65,12 +65,14 @@ def fuzz(name: str, seconds: float, seed: int) -> int:
     Raises:
         FuzzFailureError: An input exposed a bug.
     """
-    rng, run = random.Random(seed), target(name)
+    rng = random.Random(seed)
+    run = target(name)
     pool = [path.read_bytes() for path in corpus(name)] or [b""]
     coverage = CoverageTracker()
     for data in pool:
         coverage.run_and_record(run, data)
-    tried, end = 0, time.monotonic() + seconds
+    tried = 0
+    end = time.monotonic() + seconds
     while time.monotonic() < end:
         data = mutate(rng, pool)
         tried += 1

@@ -82,7 +82,8 @@ def test_acknowledgment_delayed_by_disk_is_dropped_in_later_term(
     for i in range(8):
         c["a"].propose(b"x%d" % i)
         c.run_for(0.006)
-    first_term, last = c["a"].term, c["e"].raft_log.last_index
+    first_term = c["a"].term
+    last = c["e"].raft_log.last_index
     assert c["e"].log[-1][1] == b"x7" and c["e"].raft_log.durable_index < last
 
     # Elect another leader that reaches all nodes except e, and then reelect a.
@@ -99,7 +100,8 @@ def test_acknowledgment_delayed_by_disk_is_dropped_in_later_term(
     for name in "bce":
         c["a"].group.on_congested(name, True)
     c.held = with_e - {("a", "e"), ("e", "a")}
-    base, proposals = c["a"].raft_log.last_index, []
+    base = c["a"].raft_log.last_index
+    proposals = []
     for i in range(last - base):
         proposals += c["a"].propose(b"y%d" % i)
     assert proposals

@@ -47,7 +47,8 @@ def test_peer_cannot_overwrite_committed_entry(guarded: bool) -> None:
     c.converge()
     c.run_for(0.1)
     b = c["b"]
-    before, index = b.log, b.commit - 1
+    before = b.log
+    index = b.commit - 1
     previous_term = b.raft_log.term_at(index - 1)
     assert previous_term is not None
     conflicting = wire.Append(

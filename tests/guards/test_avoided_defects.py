@@ -78,7 +78,8 @@ def test_pysyncobj_never_interprets_entries(
     Such entries must have no effect, even if they bypass validation and are committed.
     """
     monkeypatch.setattr(transport, "check_commands", lambda entries: None)
-    c, marker = RaftCluster("abc"), str(tmp_path / "exploded")
+    c = RaftCluster("abc")
+    marker = str(tmp_path / "exploded")
     leader = c.elect("a")
     log = leader.raft_log
     log.append(b"\x00" + pickle.dumps((0, (PickleBomb(marker),))), log.term)
@@ -166,7 +167,8 @@ def test_heartbeat_does_not_commit_divergent_tail() -> None:
     c = RaftCluster("abc")
     a = c.elect("a")
     c.isolate("a")
-    index, term = a.raft_log.last_index, a.term
+    index = a.raft_log.last_index
+    term = a.term
     a.propose(b"lost")
     a.group.on_message("b", wire.Append(GROUP, term + 1, index, term, index + 1, [], 0))
     c.run_pending()
@@ -194,8 +196,10 @@ def test_pysyncobj_membership_never_changes() -> None:
     """
     c = RaftCluster("abc", options=TINY_LOG)
     c.elect("a")
-    b, before = c["b"], c["b"].log
-    last, term = b.raft_log.last_index, b.term
+    b = c["b"]
+    before = c["b"].log
+    last = b.raft_log.last_index
+    term = b.term
     for kind in (b"", b"\x00", b"\x02", b"\x03", b"\x41", b"\x01more"):
         append = wire.Append(GROUP, term, last, term, 0, [(kind + b"...", term)], 0)
         with pytest.raises(wire.WireError, match=r"unexpected entry type|malformed configuration"):

@@ -70,7 +70,8 @@ def test_follower_that_replayed_first_does_not_stay_ahead(
 def test_remaining_ttl_decreases_without_writes(guarded: bool) -> None:
     """A client that extends a lock by 5 s adds that to the reported TTL, which must be current."""
     stage = Stage()
-    key, other = stage.key_of(0), stage.key_of(1)
+    key = stage.key_of(0)
+    other = stage.key_of(1)
     for each in (key, other):
         stage.set(each, b"v", ttl_ms=600_000)
     stage.wait(IDLE_S)

@@ -154,7 +154,8 @@ def test_crash_during_compaction_loses_nothing(guarded: bool) -> None:
     written = [COMMAND + b"%d" % i for i in range(12)]
     fill(log, *written)
     machine.run()
-    entry, before = log.entry_at(8), log.entry_at(7)
+    entry = log.entry_at(8)
+    before = log.entry_at(7)
     assert entry is not None and before is not None and log.durable_index == 12
     header = SnapshotHeader(8, entry[2], before[2], entry[0], Configuration(0, ("n1",)).encode())
     machine.store(log, header, b"state", on_done=machine.runtime.process.crash)

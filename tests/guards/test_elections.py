@@ -45,7 +45,8 @@ def partition_node(c: RaftCluster, name: str, kind: str) -> None:
             if other != name:
                 c.disconnect(name, other)
     else:
-        outward, inward = kind != "in", kind != "out"
+        outward = kind != "in"
+        inward = kind != "out"
         c.held |= {(x, y) for x, y in c.queues if (outward and x == name) or (inward and y == name)}
 
 

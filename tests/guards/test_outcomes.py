@@ -144,7 +144,8 @@ def test_exception_does_not_apply_entry_twice(monkeypatch: pytest.MonkeyPatch) -
     """
     c = RaftCluster("abc", allow_violations=True)
     c.elect("a")
-    apply, calls = ListMachine.apply, list[bytes]()
+    apply = ListMachine.apply
+    calls = list[bytes]()
 
     def failing_apply(self: ListMachine, index: int, payload: memoryview, decoded: Any) -> Any:
         calls.append(bytes(payload))

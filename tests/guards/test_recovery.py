@@ -185,7 +185,8 @@ def test_vote_from_dead_incarnation_does_not_count(guarded: bool) -> None:
     assert c["e"].is_leader
 
     # The request from a finally reaches b.
-    last, last_term = c["a"].raft_log.last_index, c["a"].raft_log.last_term
+    last = c["a"].raft_log.last_index
+    last_term = c["a"].raft_log.last_term
     c["b"].group.on_message("a", wire.RequestVote(GROUP, term, last, last_term, False))
     c.run_pending()
     assert c.pending("b", "a", wire.Vote)
@@ -437,7 +438,8 @@ def test_recovering_node_does_not_vote_campaign_or_acknowledge() -> None:
     c.isolate("b")
     c.sent.clear()
     c.run_for(0.3)
-    last, term = c["a"].raft_log.last_index, c["a"].term
+    last = c["a"].raft_log.last_index
+    term = c["a"].term
     for message in (
         wire.RequestVote(GROUP, term + 1, last, term, False),
         wire.RequestVote(GROUP, term + 1, last, term, True),

@@ -135,7 +135,8 @@ def test_majority_never_discards_its_state(monkeypatch: pytest.MonkeyPatch) -> N
     Node a lacks those entries and is offered a snapshot too. If a also discarded its state, the
     crash of the leader alone would lose all data.
     """
-    c, post = RaftCluster(), RaftCluster.post
+    c = RaftCluster()
+    post = RaftCluster.post
 
     def post_only_first_chunks(self: RaftCluster, source: str, target: str, message: Any) -> bool:
         stalled = isinstance(message, wire.SnapshotChunk) and message.offset > 0
@@ -168,7 +169,8 @@ def test_majority_never_discards_its_state(monkeypatch: pytest.MonkeyPatch) -> N
 def test_permission_to_discard_state_expires(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A snapshot from an earlier term is never installed, and a crashed voter has no state."""
     c = RaftCluster(options=RaftOptions(snapshot_window_bytes=64))
-    post, held = RaftCluster.post, list[wire.SnapshotChunk]()
+    post = RaftCluster.post
+    held = list[wire.SnapshotChunk]()
 
     def hold_chunks(self: RaftCluster, source: str, target: str, message: Any) -> bool:
         if not isinstance(message, wire.SnapshotChunk):

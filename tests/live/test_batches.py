@@ -69,7 +69,9 @@ async def run_batch(
     system: ScriptedSystem, *parts: tuple[str, tuple[Any, ...]]
 ) -> tuple[list[Operation], Measurements, list[str]]:
     """Run one batch on a single key and return its history, measurements and invalid responses."""
-    key, invalid, measurements = Key("b1", KeyKind.BATCH_REGISTER, 0.0), list[str](), Measurements()
+    key = Key("b1", KeyKind.BATCH_REGISTER, 0.0)
+    invalid = list[str]()
+    measurements = Measurements()
     workload = SingleBatchWorkload(
         WorkloadBatch(tuple(WorkloadRequest(key, op, args) for op, args in parts))
     )

@@ -71,7 +71,8 @@ async def test_clients_distinguish_storage_full_from_other_errors(
 
 
 async def test_resp_pipeline_parts_have_individual_outcomes() -> None:
-    full, unknown = resp_failure(Status.STORAGE_FULL), resp_failure(Status.UNKNOWN)
+    full = resp_failure(Status.STORAGE_FULL)
+    unknown = resp_failure(Status.UNKNOWN)
     async with stub_server(lambda _: full + b"$1\r\n7\r\n" + unknown + b":1\r\n") as address:
         results = await outcome(RespClient(address, ifeq=True), "batch", PARTS)
     assert isinstance(results[0], StorageFull) and isinstance(results[2], OutcomeUnknown)

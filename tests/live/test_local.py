@@ -169,11 +169,13 @@ async def test_clients_return_same_results_on_all_protocols(system: RaftcacheSys
             continue
         assert await invoke("incr", -7) == -2
         tag = f"t-{protocol}"
-        a, n = f"{{{tag}}}a", f"{{{tag}}}n"
+        a = f"{{{tag}}}a"
+        n = f"{{{tag}}}n"
         parts = (("get", a), ("set", a, "x"), ("incr", n, 3), ("get", a), ("del", a), ("get", a))
         assert await invoke("txn", *parts, key=tag) == [None, None, 3, "x", None, None]
         assert await invoke("txn", ("incr", n, 3), key=tag) == [6]
-        b, c = f"b-{protocol}", f"c-{protocol}"
+        b = f"b-{protocol}"
+        c = f"c-{protocol}"
         parts = (("set", b, ("1",)), ("incr", c, (5,)), ("get", c, ()), ("del", "nowhere", ()))
         written, *others = await invoke("batch", *parts)
         assert written in (True, None) and others == [5, "5", False]
@@ -256,7 +258,8 @@ async def test_wiped_node_recovers_all_data(system: RaftcacheSystem) -> None:
 
 
 def test_supported_faults_depend_on_storage_mode() -> None:
-    durable, memory = local(SystemOptions(nodes=5)), local(SystemOptions(nodes=5, durable=False))
+    durable = local(SystemOptions(nodes=5))
+    memory = local(SystemOptions(nodes=5, durable=False))
     assert set(FAMILIES) - set(supported_families(durable, durable=True)) >= {"pressure"}
     assert "pressure" in supported_families(local(SystemOptions(small_memory=True)), durable=True)
     single_group = local(SystemOptions(groups=1, small_memory=True))

@@ -90,7 +90,8 @@ def no_poll_delay(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_membership_faults_keep_enough_members_and_only_members_run() -> None:
-    system, rng = ElasticFake(), random.Random(1)
+    system = ElasticFake()
+    rng = random.Random(1)
     context, violations = context_of(system)
     for _ in range(100):
         families = rng.choices([*FAMILIES, "kill-one"], k=2)
@@ -129,7 +130,8 @@ async def test_unsettled_cluster_is_a_violation(
 
 
 async def test_upgrade_rolls_back_only_until_cluster_version_increases() -> None:
-    system, rng = ElasticFake(), random.Random(1)
+    system = ElasticFake()
+    rng = random.Random(1)
     context, _ = context_of(system)
     old = []
     for _ in range(200):

@@ -198,7 +198,8 @@ def test_report_starts_with_a_timeline_of_leaders(tmp_path: Path) -> None:
 
 def test_reports_name_skipped_faults_and_checks_with_too_few_cases(tmp_path: Path) -> None:
     run, outcome = idle_run(tmp_path, "client", "eviction", "no-evict", "stale", "register")
-    outcome.faults, outcome.skipped = [InjectedFault("wipe", "", 2, 5)], Counter(wipe=2, lag=1)
+    outcome.faults = [InjectedFault("wipe", "", 2, 5)]
+    outcome.skipped = Counter(wipe=2, lag=1)
     outcome.cases.operations.update(dict.fromkeys(KeyKind, 100))
     outcome.feature_checks = {"scan": checks.MIN_CASES, "backups": checks.MIN_CASES - 1}
     outcome.usage = UsageLog(20.0)

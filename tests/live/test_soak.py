@@ -70,7 +70,8 @@ def test_feature_workloads_are_rejected_for_other_systems(name: str) -> None:
 
 def sampled(memory_mib: Callable[[float], float], seconds: int = HOUR_S) -> UsageLog:
     """Return the samples of one node whose memory is a function of the time in minutes."""
-    log, rng = UsageLog(seconds), random.Random(0)
+    log = UsageLog(seconds)
+    rng = random.Random(0)
     for at_s in range(1, seconds, int(log.interval_s)):
         memory = int((memory_mib(at_s / 60) + rng.uniform(-1, 1)) * MIB)
         log.add(at_s, "n1", Usage(memory, rng.randint(50, 90), rng.randint(8, 40) * MIB))
@@ -156,7 +157,8 @@ async def test_duty_cycle_delays_requests_until_the_next_cycle(
 
 
 async def test_container_is_not_paused_during_a_usage_probe() -> None:
-    system, events = raftcache_containers.DockerRaftcache(SystemOptions()), []
+    system = raftcache_containers.DockerRaftcache(SystemOptions())
+    events = []
 
     async def docker(command: str, *_: str) -> str:
         events.append(f"{command} started")
@@ -170,7 +172,8 @@ async def test_container_is_not_paused_during_a_usage_probe() -> None:
 
 
 def test_soak_report_of_an_hour_is_small_and_names_the_leak(tmp_path: Path) -> None:
-    system, measurements = FakeSystem(), Measurements()
+    system = FakeSystem()
+    measurements = Measurements()
     for second in range(HOUR_S):
         measurements.add(second, second + 0.01, second % 60 > 0)
     faults = [InjectedFault("kill-one", "n1", at, at + 3.0) for at in range(0, HOUR_S, 60)]
@@ -179,7 +182,8 @@ def test_soak_report_of_an_hour_is_small_and_names_the_leak(tmp_path: Path) -> N
     outcome.usage = sampled(lambda t: 100 + max(0, t - 40))
     plan = RunPlan(HOUR_S, 0, True, ("register",), (), soak=True)
     soak_report.write(tmp_path, results.summarize("fake", system, plan, outcome, 0.0), outcome, [])
-    report, image = (tmp_path / "soak.md").read_text(), (tmp_path / "soak.svg").read_text()
+    report = (tmp_path / "soak.md").read_text()
+    image = (tmp_path / "soak.svg").read_text()
     assert "| Resource usage | keeps growing |" in report
     assert "| Too few cases | protocol |" in report
     assert report.count("**Keeps growing**") == 1 and "| `kill-one` | 60 |" in report

@@ -67,7 +67,8 @@ class VirtualRun(FakeSystem):
         self.worker.stopped = self.now_s >= SECONDS + 10
 
     def summarize(self, workload: str = "register", rate: float = RATE) -> results.RunSummary:
-        rng, measurements = random.Random(1), Measurements(load_end_s=SECONDS)
+        rng = random.Random(1)
+        measurements = Measurements(load_end_s=SECONDS)
         self.measurements = measurements
         self.pool = keys.BoundedKeyPool(
             kinds_of([workload]), lambda key: self.histories.append(key.operations)
@@ -156,7 +157,8 @@ def test_reused_names_allow_for_late_writes_and_failed_deletions(
 ) -> None:
     monkeypatch.setattr(keys, "MAX_ELEMENT_NAMES", 50)
     run = VirtualRun()
-    run.late_writes, run.outage = {}, (55.0, 75.0)
+    run.late_writes = {}
+    run.outage = (55.0, 75.0)
     run.summarize("set")
     assert len({history[0].key for history in run.histories}) == 50
     assert len(run.histories) > 100

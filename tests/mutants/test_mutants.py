@@ -66,7 +66,8 @@ def test_mutant_is_killed_only_if_it_makes_a_passing_test_fail(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    test, patch = tmp_path / "test_quorum.py", tmp_path / "quorum.patch"
+    test = tmp_path / "test_quorum.py"
+    patch = tmp_path / "quorum.patch"
     test.write_text(f"QUORUM = 2\ndef test_quorum(): assert {assertion}\n")
     patch.write_text(
         f"Harm: h\nBreaks: b\nTest: {test.name}\n\n--- {test.name}\n@@\n-QUORUM = 2\n+{line}\n"

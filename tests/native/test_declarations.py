@@ -89,7 +89,8 @@ def test_middlewares_declare_their_shortcuts() -> None:
 
 def test_redis_commands_in_c_are_declared() -> None:
     parsed = [name for name, row in c_table("RESP_COMMANDS").items() if "ARGS_SCRIPT" not in row]
-    calls, moves = c_table("CALLS"), find_in_c(r'strcmp\(command, "(\w+)"\)')
+    calls = c_table("CALLS")
+    moves = find_in_c(r'strcmp\(command, "(\w+)"\)')
     native = {name: spec.native for name, spec in COMMANDS_BY_NAME.items() if spec.native}
     assert native.keys() == {*parsed, *calls, *moves}
     assert not {name: row for name, row in calls.items() if native[name] not in row}

@@ -27,28 +27,35 @@ def released_by(step: Callable[[], object]) -> int:
     start = resident = resident_bytes() or 0
     more: object = True
     while more:
-        before, more, resident = resident, step(), resident_bytes() or 0
+        before = resident
+        more = step()
+        resident = resident_bytes() or 0
         assert before - resident < 8 * MB
     return start - resident
 
 
 def preserves_contents_across_threads() -> None:
-    python, pointer, size_t = ctypes.CDLL(None), ctypes.c_void_p, ctypes.c_size_t
+    python = ctypes.CDLL(None)
+    pointer = ctypes.c_void_p
+    size_t = ctypes.c_size_t
     calloc = ctypes.CFUNCTYPE(pointer, size_t, size_t)(("PyMem_RawCalloc", python))
     realloc = ctypes.CFUNCTYPE(pointer, pointer, size_t)(("PyMem_RawRealloc", python))
     free = ctypes.CFUNCTYPE(None, pointer)(("PyMem_RawFree", python))
 
     def churn(seed: int) -> None:
-        random, blocks = Random(seed), [(None, b"")] * 200
+        random = Random(seed)
+        blocks = [(None, b"")] * 200
         for step in range(5000):
             number = random.randrange(len(blocks))
             size = random.getrandbits(random.randrange(18)) if step % 2000 else 9 * MB
             block, content = blocks[number]
             if random.getrandbits(1):
-                block, content = realloc(block, size), content[:size]
+                block = realloc(block, size)
+                content = content[:size]
             else:
                 free(block)
-                block, content = calloc(1, size), bytes(size)
+                block = calloc(1, size)
+                content = bytes(size)
             assert block and block % 16 == 0 and ctypes.string_at(block, len(content)) == content
             blocks[number] = block, random.randbytes(1) * size
             ctypes.memmove(block, blocks[number][1], size)
@@ -117,7 +124,8 @@ def releases_extents_as_the_slabs_grow() -> None:
 def frees_a_partial_snapshot_in_steps() -> None:
     machine = Machine()
     machine.apply(LogCommand(1, (), tuple(Set(b"%d" % n, b"v", 1000) for n in range(10_000))))
-    blocks, restorer = core.count_blocks(), SnapshotRestorer()
+    blocks = core.count_blocks()
+    restorer = SnapshotRestorer()
     restorer.add(b"".join(islice(machine.snapshot(), 10)))
     del restorer
     assert len([*iter(lambda: core.free_dropped(1000), False)]) > 5

@@ -198,7 +198,8 @@ def test_max_memory_within_the_limit_is_kept(size: Any) -> None:
 
 @pytest.mark.e2e
 def test_explicit_resources_and_affinity_replace_the_defaults() -> None:
-    limits, affinity = {"limits": {"cpu": "100m", "memory": "1Gi"}}, {"podAntiAffinity": {}}
+    limits = {"limits": {"cpu": "100m", "memory": "1Gi"}}
+    affinity = {"podAntiAffinity": {}}
     objects = render({"resources": limits, "affinity": affinity})
     pod = only(objects, "StatefulSet")["spec"]["template"]["spec"]
     assert pod["containers"][0]["resources"] == limits | {"requests": {"memory": "1Gi"}}

@@ -40,7 +40,8 @@ def cluster(
 ) -> Iterator[Kubernetes]:
     """Start Kubernetes with the image preloaded, so that no registry is needed."""
     assert pytestconfig.cache is not None
-    directory, cache = tmp_path_factory.mktemp("kubernetes"), pytestconfig.cache.mkdir("docker")
+    directory = tmp_path_factory.mktemp("kubernetes")
+    cache = pytestconfig.cache.mkdir("docker")
     image = PUSH.split()[-1]
     with engine(cache) as docker:
         arguments = pip_settings() | {"BASE": ensure_base_image(docker, cache)}
@@ -262,7 +263,8 @@ def upgrade_with_typo(release: Release) -> None:
 
 def add_memory_while_a_pod_is_down(release: Release) -> None:
     """The pod has also lost its volume."""
-    cluster, before = release.cluster, release.uids()
+    cluster = release.cluster
+    before = release.uids()
     enlarge, upgrade = shell_examples(PAGE, "Add memory")
     with release.available(), ThreadPoolExecutor() as pool:
         # Without a free volume, the pod stays pending.
@@ -324,7 +326,8 @@ def test_procedures_work_on_a_full_cache_under_load(cluster: Kubernetes, tmp_pat
     cluster.add_volumes(4)
     notes = cluster.output(f"{INSTALL} --set settings.max_memory=32mb")
     assert "redis://default:PASSWORD@raftcache.default.svc" in notes
-    release, credentials = Release(cluster), cluster.get("secret raftcache")
+    release = Release(cluster)
+    credentials = cluster.get("secret raftcache")
     with release.checked(tmp_path):
         for step in STEPS:
             print(time.strftime("%X"), step.__name__)

@@ -72,7 +72,8 @@ def plan_make(checkout: Path, *arguments: str) -> subprocess.CompletedProcess[st
         (checkout / name).symlink_to(ROOT / name)
     (checkout / ".venv/bin").mkdir(parents=True)
     (checkout / ".venv/bin/python").symlink_to(sys.executable)
-    command, environment = ["make", "--dry-run", *arguments], {"PATH": os.environ["PATH"]}
+    command = ["make", "--dry-run", *arguments]
+    environment = {"PATH": os.environ["PATH"]}
     return subprocess.run(command, cwd=checkout, env=environment, capture_output=True, text=True)
 
 
@@ -122,7 +123,8 @@ def test_distribution_is_complete_and_has_sbom(dist: Path) -> None:
 
 @pytest.mark.nightly
 def test_pipx_runs_demo_without_compiler(dist: Path, tmp_path: Path) -> None:
-    tools, work = tmp_path / "tools", tmp_path / "work"
+    tools = tmp_path / "tools"
+    work = tmp_path / "work"
     shutil.copytree(dist, work / "dist")
     subprocess.run([sys.executable, "-m", "venv", tools], check=True)
     subprocess.run([tools / "bin/pip", "install", "--quiet", "pipx"], check=True)

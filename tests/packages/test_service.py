@@ -40,7 +40,8 @@ def analyze(*arguments: str | Path) -> str:
 
 @pytest.mark.e2e
 def test_systemd_unit_is_valid_and_hardened(tmp_path: Path) -> None:
-    unit, text = tmp_path / "raftcache@n1.service", init.UNIT.read_text()
+    unit = tmp_path / "raftcache@n1.service"
+    text = init.UNIT.read_text()
     unit.write_text(text.replace("/opt/raftcache/bin/raftcache", shlex.quote(sys.executable)))
     assert unit.name not in analyze("verify", unit)
     analyze("security", "--offline=true", "--threshold=15", unit)  # exposure level 1.5 out of 10

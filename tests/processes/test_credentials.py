@@ -30,7 +30,8 @@ from tests.support.cli.runner import raftcache
 from tests.support.processes.cluster import Writer, missing
 from tests.support.waiting import wait_until
 
-OLD, NEW = b"the old secret of the nodes\n", b"the new secret of the nodes\n"
+OLD = b"the old secret of the nodes\n"
+NEW = b"the new secret of the nodes\n"
 PEER_FILES = ("peer_cert_file", "peer_key_file", "peer_ca_file", "peer_crl_file")
 
 
@@ -192,7 +193,8 @@ def test_credentials_replaced_outright_exclude_only_nodes_without_them(
 async def test_migration_from_secret_to_certificates_fails_no_request(
     tmp_path: Path, http: aiohttp.ClientSession
 ) -> None:
-    ca, names = create_ca(tmp_path / "ca"), ("n1", "n2", "n3")
+    ca = create_ca(tmp_path / "ca")
+    names = ("n1", "n2", "n3")
     with Nodes(tmp_path / "nodes", {node: {"secret_file": OLD} for node in names}) as nodes:
         nodes.wait_until_ready()
         for secret in ({"secret_file": OLD}, {}):

@@ -104,7 +104,8 @@ def extract_pre_release(directory: Path, pattern: str, build: str = "pre-release
 def test_serve_rejects_a_pre_release_directory_without_modifying_it(
     build: str, cause: str, tmp_path: Path
 ) -> None:
-    directory, config = tmp_path / "data", tmp_path / "node.toml"
+    directory = tmp_path / "data"
+    config = tmp_path / "node.toml"
     extract_pre_release(directory, "(?!lock)", build)
     config.write_text(
         f'node = "n2"\ngroups = 2\ndata_dir = "{directory}"\n'

@@ -45,7 +45,8 @@ N1, N2, N3, N4, N5, N6 = range(6)
 
 
 def in_every_group(name: str) -> list[str]:
-    slots, keys = SlotMap(GROUPS), (f"{name}-{number}" for number in range(100))
+    slots = SlotMap(GROUPS)
+    keys = (f"{name}-{number}" for number in range(100))
     found = {slots.group_of(key.encode()): key for key in keys}
     return [found[group] for group in range(GROUPS)]
 
@@ -90,7 +91,8 @@ class Clients:
     """Factory of clients that never retry, by node index."""
 
     def __init__(self, cluster: LocalCluster, stack: contextlib.ExitStack) -> None:
-        self._cluster, self._stack = cluster, stack
+        self._cluster = cluster
+        self._stack = stack
 
     def redis(self, node: int, database: int = 0) -> Any:
         host, port = split_address(self._cluster.resp[node])
@@ -105,7 +107,8 @@ class Clients:
     def http(
         self, node: int, method: str, key: str, headers: dict[str, str] | None = None
     ) -> http_client.HttpResponse:
-        url, body = self._cluster.urls[node], b"value" if method == "PUT" else None
+        url = self._cluster.urls[node]
+        body = b"value" if method == "PUT" else None
         return http_client.request_node(
             url, method, f"/v1/keys/{key}", body, headers=headers, timeout_s=20
         )
@@ -128,7 +131,8 @@ def lock_keeps_owner(clients: Clients) -> Iterator[None]:
 
 
 def unchanged_watch_commits(clients: Clients) -> Iterator[None]:
-    keys, pipeline = in_every_group("watched"), clients.redis(N2).pipeline()
+    keys = in_every_group("watched")
+    pipeline = clients.redis(N2).pipeline()
     clients.redis(N1).mset(dict.fromkeys(keys, 1))
     pipeline.watch(*keys, *in_every_group("absent"))
     yield
@@ -178,7 +182,8 @@ def idempotent_retry_applies_once(clients: Clients) -> Iterator[None]:
 
 
 def scan_resumes_from_cursor(clients: Clients) -> Iterator[None]:
-    keys, first = [f"scanned-{number}" for number in range(600)], clients.redis(N1)
+    keys = [f"scanned-{number}" for number in range(600)]
+    first = clients.redis(N1)
     first.mset(dict.fromkeys(keys, 1))
     cursor, found = first.scan(0, "scanned-*", 30)
     assert cursor and 0 < len(found) < len(keys) // GROUPS
@@ -191,7 +196,8 @@ def scan_resumes_from_cursor(clients: Clients) -> Iterator[None]:
 
 
 def cas_token_is_valid_once(clients: Clients) -> Iterator[None]:
-    keys, first = in_every_group("cas"), clients.memcached(N1)
+    keys = in_every_group("cas")
+    first = clients.memcached(N1)
     first.set_many(dict.fromkeys(keys, "old"))
     read = first.gets_many(keys)
     yield
@@ -219,13 +225,15 @@ def databases_keep_keys(clients: Clients) -> Iterator[None]:
 
 def expirations_are_preserved(clients: Clients) -> Iterator[None]:
     dated, long, short, deleted = map(in_every_group, ("dated", "long", "short", "deleted"))
-    first, date = clients.redis(N3), int(time.time() + 3600) * 1000
+    first = clients.redis(N3)
+    date = int(time.time() + 3600) * 1000
     for key in dated:
         first.set(key, 1, pxat=date)
     for keys, milliseconds in ((long, 3_600_000), (short, 1000), (deleted, None)):
         for key in keys:
             first.set(key, 1, px=milliseconds)
-    dates, expired_at = [first.pexpiretime(key) for key in long], time.time() + 1
+    dates = [first.pexpiretime(key) for key in long]
+    expired_at = time.time() + 1
     first.delete(*deleted)
     yield
     other = clients.redis(N6)
@@ -266,7 +274,8 @@ Writer = Callable[[], list[int]]
 
 
 def transaction_writer(clients: Clients, node: int) -> Writer:
-    keys, client = in_every_group(f"multi-{node}"), clients.redis(node)
+    keys = in_every_group(f"multi-{node}")
+    client = clients.redis(node)
 
     def count() -> list[int]:
         pipeline = client.pipeline()
@@ -278,7 +287,8 @@ def transaction_writer(clients: Clients, node: int) -> Writer:
 
 
 def memcached_writer(clients: Clients, node: int) -> Writer:
-    keys, client = in_every_group(f"memcached-{node}"), clients.memcached(node)
+    keys = in_every_group(f"memcached-{node}")
+    client = clients.memcached(node)
     client.set_many(dict.fromkeys(keys, 0))
     return lambda: [client.incr(key, 1) for key in keys]
 
@@ -293,9 +303,11 @@ def keep_writing(writer: Writer, stop: threading.Event) -> None:
     """Write until one iteration after ``stop``. Raise if a write fails, is lost or is applied
     twice.
     """
-    count, last = 0, False
+    count = 0
+    last = False
     while not last:
-        count, last = count + 1, stop.wait(0.01)
+        count = count + 1
+        last = stop.wait(0.01)
         assert writer() == [count] * GROUPS
 
 
@@ -373,7 +385,8 @@ def test_removed_node_reports_its_removal(moved: RebalancedCluster) -> None:
 def test_cluster_grows_then_recovers_from_one_survivor(tmp_path: Path) -> None:
     with LocalCluster(ClusterSpec(groups=3, port=0, directory=tmp_path)) as cluster:
         cluster.wait_until_ready()
-        expected, url = write(cluster, "kept"), cluster.urls[N3]
+        expected = write(cluster, "kept")
+        url = cluster.urls[N3]
 
         # Neither a new node nor one with data needs the number of groups in its configuration.
         guest = cluster.add_node({"groups": None, "leave_on_stop": True})

@@ -50,7 +50,9 @@ async def fill(http: aiohttp.ClientSession, urls: list[str]) -> dict[str, str]:
     acknowledged: dict[str, str] = {}
     rejecting: set[str] = set()
     for i in range(10_000):
-        url, key, value = urls[i % NODES], f"key-{i}", f"{i}" * (VALUE // len(f"{i}"))
+        url = urls[i % NODES]
+        key = f"key-{i}"
+        value = f"{i}" * (VALUE // len(f"{i}"))
         async with http.put(f"{url}/v1/keys/{key}", data=value) as response:
             if response.status == 201:
                 acknowledged[key] = value

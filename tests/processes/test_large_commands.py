@@ -232,7 +232,8 @@ def run(cluster: LocalCluster, family: str, size: int) -> None:
     other = redis.Redis.from_url(f"redis://{cluster.resp[0]}", socket_timeout=60)
     with ThreadPoolExecutor(1) as pool, closing(other):
         for number, (name, request, expected) in enumerate(FAMILIES[family](size, clients[0])):
-            started, longest_s = time.monotonic(), 0.0
+            started = time.monotonic()
+            longest_s = 0.0
             replies = pool.submit(clients[number % len(clients)].exchange, request)
             while not replies.done():
                 sent = time.monotonic()

@@ -41,7 +41,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.exclusive]
 
 PASSWORD = "correct horse battery staple"
 TARGET_CAPACITY = 8000
-TRIAL_QUOTA, MAX_QUOTA = 0.2, 0.4
+TRIAL_QUOTA = 0.2
+MAX_QUOTA = 0.4
 POOL_SIZES = {"tcp": 3900, "tls": 600}
 """More TLS handshakes per second would saturate the load generator."""
 CAPACITY_CLIENTS = 192
@@ -255,7 +256,8 @@ def test_library_resumes_after_pause(
     rate = capacity / 100
 
     def offer(seconds: float) -> list[Any]:
-        started, calls = time.monotonic(), []
+        started = time.monotonic()
+        calls = []
         for number in range(round(rate * seconds)):
             time.sleep(max(0, started + number / rate - time.monotonic()))
             calls.append(threads.submit(call))

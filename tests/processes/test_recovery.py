@@ -98,7 +98,8 @@ def test_stale_data_directory_loses_no_writes(
     At most one node is down while writes are made, so those that it acknowledged survive on one
     other node.
     """
-    cluster, copy = durable_cluster, tmp_path / "copy"
+    cluster = durable_cluster
+    copy = tmp_path / "copy"
     data = cluster.directory / "n1"
     kill(cluster, 0)
     shutil.copytree(data, copy)
@@ -126,7 +127,9 @@ def test_undetected_disk_fault_loses_no_write_if_holder_is_late(fault: str, tmp_
     spec = ClusterSpec(NODES, groups=1, port=0, directory=tmp_path / "data", settings=settings)
     with LocalCluster(spec) as cluster:
         cluster.wait_until_ready()
-        data, copy, value = cluster.directory / "n2", tmp_path / "copy", b"acknowledged"
+        data = cluster.directory / "n2"
+        copy = tmp_path / "copy"
+        value = b"acknowledged"
         kill(cluster, 2)
         write(cluster, "earlier")
         cluster.nodes[1].process.send_signal(signal.SIGSTOP)
@@ -160,7 +163,8 @@ def test_node_is_ready_only_after_peers_record_its_start(
 
     Only n1 has the writes made in between, so n2 and n3 must wait for it.
     """
-    cluster, copy = durable_cluster, tmp_path / "copy"
+    cluster = durable_cluster
+    copy = tmp_path / "copy"
     data = cluster.directory / "n3"
     kill(cluster, 2)
     shutil.copytree(data, copy)

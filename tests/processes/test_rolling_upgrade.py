@@ -33,7 +33,8 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
-OLD, NEW = raftcache.__version__, "99.1.0"
+OLD = raftcache.__version__
+NEW = "99.1.0"
 REPORTS_S = 1.0
 """Several times as long as the controller needs to raise the cluster version."""
 BASELINE = Path(__file__).with_name("upgrade_baseline.txt")
@@ -66,7 +67,8 @@ def next_release(directory: Path) -> Path:
 @pytest.fixture(scope="module")
 def baseline(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the baseline commit, with its C extension, as release ``OLD``."""
-    commit, build = BASELINE.read_text().split()[-1], tmp_path_factory.mktemp("baseline")
+    commit = BASELINE.read_text().split()[-1]
+    build = tmp_path_factory.mktemp("baseline")
     if not ((ROOT / ".git").exists() and shutil.which("git")):
         pytest.skip("building the baseline requires git and a clone of the repository")
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
@@ -149,7 +151,8 @@ class Operator:
         def write(client: redis.Redis) -> None:
             while not done.wait(0.02):
                 pipeline = client.pipeline(transaction=False)
-                name, counter = os.urandom(8).hex(), next(self._counters)
+                name = os.urandom(8).hex()
+                counter = next(self._counters)
                 pipeline.incr(counter).set(name, bytes(5000)).set(f"ttl-{name}", "", px=500)
                 pipeline.hset("hash", name[:3], name).zincrby("scores", 1.5, name[:3])
                 pipeline.lpush("list", name).ltrim("list", 0, 200).sadd(f"set-{name[0]}", name[:3])

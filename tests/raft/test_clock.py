@@ -175,7 +175,8 @@ def test_reading_is_adopted_only_if_log_is_prefix_of_leaders() -> None:
     leader = c.leader
     assert leader is not None
     before = b.clock.now_ms()
-    first_term, last_term = leader.raft_log.term_at(1), leader.raft_log.last_term
+    first_term = leader.raft_log.term_at(1)
+    last_term = leader.raft_log.last_term
     assert first_term is not None
     for previous, previous_term in ((1, first_term), (b.group.log.last_index + 1, last_term)):
         append = wire.Append(GROUP, leader.term, previous, previous_term, 0, [], 10**9)
@@ -193,7 +194,8 @@ def test_state_machine_time_never_outruns_real_time(seed: int) -> None:
     options = ShortLog(max_log_bytes=100 if short else 10**6)
     c, monitor = timestamp_cluster(durable=True, seed=seed, rates=rates, options=options)
     for _ in range(rng.randrange(5, 25)):
-        leader, names = c.leader, sorted(c.members)
+        leader = c.leader
+        names = sorted(c.members)
         action = rng.randrange(8)
         if action == 0 and len(names) == 3:
             c.crash(rng.choice(names))

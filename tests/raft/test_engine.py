@@ -109,7 +109,9 @@ class Host:
     def __init__(
         self, others: str = "bc", learner: str | None = None, log: Log | None = None
     ) -> None:
-        self.node, self.others, self.log = "a", others, log or Log()
+        self.node = "a"
+        self.others = others
+        self.log = log or Log()
         self.leaders: list[tuple[str | None, int]] = []
         """Each reported leader, with the last log index at that time."""
         self.commit_index = self.applied_index = 1
@@ -226,7 +228,8 @@ def test_defect_unsynced_votes(voters: int) -> None:
 
 
 def test_defect_duplicate_votes() -> None:
-    stock, host = Stock("bcde"), Host("bcde")
+    stock = Stock("bcde")
+    host = Host("bcde")
     stock.campaign()
     host.engine.campaign()
     for _ in range(2):
@@ -237,8 +240,10 @@ def test_defect_duplicate_votes() -> None:
 
 def test_defect_no_pre_vote(monkeypatch: pytest.MonkeyPatch) -> None:
     """PySyncObj's own timer starts an election. The engine ignores the system clock."""
-    stock, state = Stock(), random.getstate()
-    follower, leader = Host(), Host().lead(X)
+    stock = Stock()
+    state = random.getstate()
+    follower = Host()
+    leader = Host().lead(X)
     follower.engine.follow("b", 1)
     assert random.getstate() == state
     monkeypatch.setattr(base_module, "monotonicTime", lambda: 1e14)
@@ -250,7 +255,8 @@ def test_defect_no_pre_vote(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_defect_stuck_transfer() -> None:
-    stock, host = Stock(), Host()
+    stock = Stock()
+    host = Host()
     for node in "bc":
         stock._onNodeDisconnected(Node(node))
     stock.campaign()
@@ -266,7 +272,8 @@ def test_defect_stuck_transfer() -> None:
 
 def test_defect_truncating_appends() -> None:
     first, second = (X, 2, 2), (Y, 3, 2)
-    stock, host = Stock(), Host()
+    stock = Stock()
+    host = Host()
     for entries in ([first, second], [first]):
         stock.on_append(0, entries)
         host.engine.on_append("b", 2, 1, 0, 0, entries)
@@ -276,7 +283,8 @@ def test_defect_truncating_appends() -> None:
 
 
 def test_defect_repeated_appends() -> None:
-    stock, host = Stock().lead(X, Y), Host().lead(X, Y)
+    stock = Stock().lead(X, Y)
+    host = Host().lead(X, Y)
     stock.appends()
     stock.ack("b", 3)
     assert stock.appends()[0]["entries"] == [(Y, 4, 1)]
@@ -286,7 +294,8 @@ def test_defect_repeated_appends() -> None:
 
 
 def test_defect_unverified_commit() -> None:
-    stock, host = Stock(), Host()
+    stock = Stock()
+    host = Host()
     stock.on_append(0, [(X, 2, 1), (Y, 3, 1)])
     stock.deliver("b", type="append_entries", term=2, commit_index=3, serialized=None)
     assert stock.core.raftCommitIndex == 3
@@ -337,7 +346,9 @@ def test_defect_snapshot_flood() -> None:
 
 def test_defect_false_failures() -> None:
     """A follower forwards a command, and reports a failure although the leader may commit it."""
-    stock, host, errors = Stock(), Host(), list[int]()
+    stock = Stock()
+    host = Host()
+    errors = list[int]()
     stock.on_append(0, [])
     stock.core._applyCommand(X, lambda _result, error: errors.append(error))
     stock.core.doTick()
@@ -350,7 +361,8 @@ def test_defect_false_failures() -> None:
 
 def test_defect_reused_request_ids() -> None:
     """After a restart, the reply to an earlier forwarded command completes a different command."""
-    request_ids, errors = [], list[int]()
+    request_ids = []
+    errors = list[int]()
     for command in (X, Y):
         stock = Stock()
         stock.on_append(0, [])
@@ -421,7 +433,8 @@ def test_defect_unsynced_entries() -> None:
 
 
 def test_defect_amnesia() -> None:
-    stock, host = Stock("bcde").lead(), Host("bcde").lead()
+    stock = Stock("bcde").lead()
+    host = Host("bcde").lead()
     stock.ack("b", 2)
     stock._onNodeDisconnected(Node("b"))
     assert stock.commit("c", 2) == 2, "b may have restarted without the entry"
@@ -432,12 +445,14 @@ def test_defect_amnesia() -> None:
 
 def test_defect_linear_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     entries = [(NO_OP, index, 1) for index in range(2, 102)]
-    stock, host = Stock(), Host()
+    stock = Stock()
+    host = Host()
     stock.on_append(0, entries)
     host.engine.on_append("b", 2, 1, 0, 0, entries)
 
     def record_lookups(core: Any) -> list[Any]:
-        lookups, get = list[Any](), core._SyncObj__getEntries
+        lookups = list[Any]()
+        get = core._SyncObj__getEntries
 
         def recording(*args: Any) -> Any:
             lookups.append(args)
@@ -446,7 +461,8 @@ def test_defect_linear_commit(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(core, "_SyncObj__getEntries", recording)
         return lookups
 
-    stock_lookups, lookups = record_lookups(stock.lead().core), record_lookups(host.lead().engine)
+    stock_lookups = record_lookups(stock.lead().core)
+    lookups = record_lookups(host.lead().engine)
     assert stock.commit("b", 102) == host.ack("b", 102) == 102
     assert len(stock_lookups) > 100 and len(lookups) == 1
 
@@ -470,7 +486,8 @@ def test_defect_stored_commit_index(tmp_path: Path) -> None:
 
 
 def test_defect_unbounded_apply() -> None:
-    stock, host = Stock().lead(*[X] * 100), Host().lead(*[X] * 100)
+    stock = Stock().lead(*[X] * 100)
+    host = Host().lead(*[X] * 100)
     assert stock.commit("b", 102) == host.ack("b", 102) == stock.core.raftLastApplied
     assert host.executed == [], "a tick must not apply entries"
     host.engine.apply_next(host.execute)
@@ -479,7 +496,8 @@ def test_defect_unbounded_apply() -> None:
 
 def test_defect_network_pickles_and_unchecked_membership() -> None:
     removal = b"\x02" + pickle.dumps(["rem", "c", Node("c")])
-    stock, host = Stock(), Host()
+    stock = Stock()
+    host = Host()
     stock.on_append(2, [(removal, 2, 2)])
     stock.core.doTick()
     assert stock.core.otherNodes == {Node("b")}
@@ -492,7 +510,8 @@ def test_defect_callback_exceptions() -> None:
     def fail(*_args: Any) -> None:
         raise ZeroDivisionError
 
-    stock, host = Stock().lead(), Host().lead()
+    stock = Stock().lead()
+    host = Host().lead()
     stock.core._applyCommand(X, fail)
     stock.core.doTick()
     with pytest.raises(ZeroDivisionError):
@@ -513,7 +532,8 @@ def test_defect_in_place_compaction(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         raise InterruptedError
 
     path = str(tmp_path / "journal")
-    stock, host = Stock(journalFile=path).lead(X, X, X), Host().lead(X, X, X)
+    stock = Stock(journalFile=path).lead(X, X, X)
+    host = Host().lead(X, X, X)
     stock.commit("b", 4)
     for _ in range(host.ack("b", 4) - 1):
         host.engine.apply_next(host.execute)
@@ -533,7 +553,8 @@ def test_defect_in_place_compaction(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_defect_compaction_to_memory() -> None:
-    stock, host = Stock().lead(*[X] * 5000), Host().lead(*[X] * 5000)
+    stock = Stock().lead(*[X] * 5000)
+    host = Host().lead(*[X] * 5000)
     for _ in range(2):
         stock.commit("b", 5002)
         host.ack("b", 5002)

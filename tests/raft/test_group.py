@@ -300,7 +300,8 @@ def test_long_log_is_applied_over_several_ticks(payloads: list[bytes], max_per_t
 
 def test_snapshot_does_not_cover_committed_entries_that_are_not_applied() -> None:
     c = RaftCluster("a", durable=True)
-    leader, payloads = c.elect(), [b"%d" % number for number in range(3 * MAX_APPLY_ENTRIES)]
+    leader = c.elect()
+    payloads = [b"%d" % number for number in range(3 * MAX_APPLY_ENTRIES)]
 
     def store_snapshot(*_: object) -> None:
         leader.runtime.spawn(leader.group.snapshots.store(), "snapshot")

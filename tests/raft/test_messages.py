@@ -79,7 +79,8 @@ def test_messages_round_trip(messages: list[Any]) -> None:
 
 @given(instances(wire.Hello), instances(wire.Introduction))
 def test_handshake_round_trips(hello: wire.Hello, introduction: wire.Introduction) -> None:
-    hello.magic, hello.version = wire.MAGIC, wire.PROTOCOL_VERSION
+    hello.magic = wire.MAGIC
+    hello.version = wire.PROTOCOL_VERSION
     assert wire.decode_hello(wire.encode_body(hello)) == hello
     assert wire.decode_introduction(wire.encode_body(introduction)) == introduction
 

@@ -34,7 +34,8 @@ class Loop:
 
     def share(self, seconds: float = 2.0, busy_s: float = 0.0) -> float:
         """Return the jobs' share of ``seconds``, if clients use ``busy_s`` of each iteration."""
-        start, steps = self.time, self.steps.total()
+        start = self.time
+        steps = self.steps.total()
         while self.timers and self.time < start + seconds:
             ((due, call),), self.timers = self.timers, []
             self.time = before = max(self.time + busy_s, due)
@@ -81,7 +82,8 @@ def test_charged_work_delays_the_next_job_even_after_idle_time() -> None:
 
 
 def test_failed_job_ends_alone_and_no_timer_remains() -> None:
-    loop, items = Loop(), [1, 0, 1]
+    loop = Loop()
+    items = [1, 0, 1]
     loop.background.run([].pop)
     loop.background.run(items.pop)
     loop.background.run(items.pop)

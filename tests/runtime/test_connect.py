@@ -61,7 +61,8 @@ async def test_slow_dns_failures_do_not_block_other_connections(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """This happens with the names of removed nodes that remain in the ``members`` setting."""
-    lookup_fails, real = threading.Event(), socket.getaddrinfo
+    lookup_fails = threading.Event()
+    real = socket.getaddrinfo
 
     def look_up(host: str, *args: Any, **kwargs: Any) -> Any:
         if host != "gone":

@@ -13,7 +13,10 @@ async def collect(replies: list[Reply[int]], received: list[float]) -> None:
 
 
 def test_reply_resumes_its_waiter_before_it_returns() -> None:
-    first, second, third, received = Reply(), Reply(), Reply(), []
+    first = Reply()
+    second = Reply()
+    third = Reply()
+    received = []
     start(collect([first, second, third], received))
     second(2)
     assert received == []
@@ -36,7 +39,10 @@ def test_awaiting_the_event_loop_is_an_error() -> None:
 
 
 def test_start_with_reply_runs_a_coroutine_before_its_result_is_awaited() -> None:
-    first, second, order, received = Reply(), Reply(), [], []
+    first = Reply()
+    second = Reply()
+    order = []
+    received = []
 
     async def record(reply: Reply[int]) -> int:
         order.append(await reply)
@@ -49,7 +55,8 @@ def test_start_with_reply_runs_a_coroutine_before_its_result_is_awaited() -> Non
 
 
 def test_immediate_replies_do_not_deepen_the_stack() -> None:
-    replies, received = [Reply() for _ in range(5000)], []
+    replies = [Reply() for _ in range(5000)]
+    received = []
     start(collect(replies, received))
     for reply in reversed(replies):
         reply(1)

@@ -18,7 +18,9 @@ from jepsen_like.simulation.env.scheduler import Scheduler
 from raftcache.runtime.disk import DataFile, Disk, OperatingSystem
 
 Operation = Callable[[Disk, str], Any]
-NEW, OLD, SIZE = b"new content", b"old", 5000
+NEW = b"new content"
+OLD = b"old"
+SIZE = 5000
 
 
 def _write(disk: Disk, directory: str) -> DataFile:
@@ -151,7 +153,8 @@ def test_short_write_is_retried(tmp_path: Path) -> None:
 
 def machine(seed: int) -> tuple[SimDisk, Process, Disk]:
     scheduler = Scheduler(seed)
-    disk, process = SimDisk(scheduler.make_rng("disk")), Process(scheduler, "n1")
+    disk = SimDisk(scheduler.make_rng("disk"))
+    process = Process(scheduler, "n1")
     return disk, process, Disk(SimSystemCalls(disk, process))
 
 
@@ -222,7 +225,8 @@ def test_simulated_syscalls_match_real_ones(seed: int, tmp_path: Path) -> None:
                 opened.remove(descriptor)
                 call_both("close", descriptor)
             elif name == "pwrite":
-                data, offset = rng.randbytes(rng.randrange(1, 1500)), rng.randrange(3000)
+                data = rng.randbytes(rng.randrange(1, 1500))
+                offset = rng.randrange(3000)
                 for system, number in zip(systems, descriptor, strict=True):
                     DataFile(system, number).write(data, offset)
             elif name == "posix_fallocate":

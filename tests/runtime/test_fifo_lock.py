@@ -12,7 +12,8 @@ from raftcache.runtime.fifo_lock import FifoLock
 @pytest.mark.parametrize("canceled", range(3))
 @pytest.mark.parametrize("ticks", range(8))
 async def test_lock_admits_tasks_in_order_despite_cancellation(canceled: int, ticks: int) -> None:
-    lock, events = FifoLock(), list[int]()
+    lock = FifoLock()
+    events = list[int]()
 
     async def hold(number: int) -> None:
         async with lock:

@@ -53,7 +53,8 @@ class Memory:
 
     def huge(self) -> int:
         """Return the number of bytes of this mapping that are in huge pages."""
-        found, inside = 0, False
+        found = 0
+        inside = False
         for line in Path("/proc/self/smaps").read_text().splitlines():
             if area := re.match(r"([0-9a-f]+)-([0-9a-f]+) ", line):
                 inside = int(area[1], 16) < self.end and self.start < int(area[2], 16)
@@ -77,7 +78,8 @@ async def pages() -> AsyncIterator[HugePages]:
 async def test_only_mostly_resident_memory_is_collapsed(pages: HugePages) -> None:
     if "[madvise]" not in Path("/sys/kernel/mm/transparent_hugepage/enabled").read_text():
         pytest.skip("transparent huge pages are enabled for all memory")
-    full, sparse = Memory(10), Memory(9)
+    full = Memory(10)
+    sparse = Memory(9)
     before = full.huge(), sparse.huge()
     for _ in range(100):
         list(pages.collapse_pages())

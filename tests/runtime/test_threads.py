@@ -46,7 +46,8 @@ def test_exception_propagates_and_the_thread_survives() -> None:
 
 def test_concurrency_is_limited_and_excess_calls_are_queued() -> None:
     async def test(threads: ThreadPool) -> None:
-        gate, started = threading.Event(), threading.Semaphore(0)
+        gate = threading.Event()
+        started = threading.Semaphore(0)
         running: list[int] = []
 
         def call(number: int) -> None:

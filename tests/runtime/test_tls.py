@@ -19,7 +19,8 @@ from tests.support.paths import ROOT
 def connect() -> tuple[TlsSession, bytearray, TlsSession]:
     """Complete a handshake, and return the client, the buffer that it writes to, and the server."""
     factory = OpenSsl(Credentials(secrets=(b"a secret for this test",)), "cluster", "n1")
-    requests, responses = bytearray(), bytearray()
+    requests = bytearray()
+    responses = bytearray()
     client = factory.session(PeerAuthMethod.SECRET, False, requests.extend)
     server = factory.session(PeerAuthMethod.SECRET, True, responses.extend)
     for session, buffer in 2 * [(client, responses), (server, requests)]:
@@ -58,7 +59,8 @@ class MallocInfo(ctypes.Structure):
 
 def measure_heap_growth() -> int:
     """Receive small messages while leaking 240 KB in small blocks; return the growth in bytes."""
-    libc, rng = ctypes.CDLL(None), random.Random(1)
+    libc = ctypes.CDLL(None)
+    rng = random.Random(1)
     libc.mallinfo2.restype = MallocInfo
     client, wire, server = connect()
     before = libc.mallinfo2().heap_bytes

@@ -89,7 +89,8 @@ class Ports:
     """The servers of all protocols."""
 
     def __init__(self, served: Served) -> None:
-        context, counters = ServerContext(served.node, LIMITS), served.node.metrics.front_end
+        context = ServerContext(served.node, LIMITS)
+        counters = served.node.metrics.front_end
         context.access.attach(served.node, from_log=True)
         self.servers = context.servers
         self.servers["http"] = HttpServer(context, counters("http"))
@@ -211,7 +212,8 @@ async def test_blocking_command_ends_at_once_after_shutdown_has_begun(ports: Por
 
 @pytest.mark.parametrize("state", ["unread", "waiting", "waiting and unread", "websocket"])
 async def test_http_input_buffer_is_bounded(ports: Ports, state: str) -> None:
-    client, unit = Client(ports.servers["http"]), request("GET", "/v1/keys/1", None, {})
+    client = Client(ports.servers["http"])
+    unit = request("GET", "/v1/keys/1", None, {})
     if "waiting" in state:
         await client.send(request("GET", "/v1/keys/none?wait=60s", None, {}))
     elif state == "websocket":
@@ -219,7 +221,8 @@ async def test_http_input_buffer_is_bounded(ports: Ports, state: str) -> None:
         unit = b"\x89\xfd" + bytes(4 + 125)  # a ping
     if state != "waiting":
         client.connection.pause_writing()
-    sent, data = 0, unit * (SEGMENT_BYTES // len(unit))
+    sent = 0
+    data = unit * (SEGMENT_BYTES // len(unit))
     while not client.paused:
         await client.send(data)
         sent += len(data)
@@ -355,7 +358,8 @@ async def test_json_limits_ignore_the_content_of_strings(ports: Ports, padding: 
 async def test_long_op_is_rejected_before_decoding(
     ports: Ports, field: bytes, padding: int
 ) -> None:
-    text, spaces = b"a" * 2 * CHUNK_BYTES, b" " * padding
+    text = b"a" * 2 * CHUNK_BYTES
+    spaces = b" " * padding
     body = b'[{%b"%b"%b:%b"%b"}]' % (spaces, field, spaces, spaces, text)
     assert b"very long op" in await ports.exchange("http", encode(at("/v1/batch"), body))
     body = b'[{"op":"set","key":"op","value":%b"%b"}]' % (spaces, text)

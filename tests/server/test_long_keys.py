@@ -40,7 +40,8 @@ from tests.support.resp.wire import command
 
 LIMIT = Limits().max_key_bytes
 MB = 2**20
-RESPONSE_BYTES, CLIENT_BYTES = 4 * MB, 12 * MB
+RESPONSE_BYTES = 4 * MB
+CLIENT_BYTES = 12 * MB
 KEYS = [(b"%b:%03d" % (b"a" if n < 100 else b"b", n)).ljust(LIMIT, b"\1") for n in range(300)]
 """The 100 keys with the prefix ``a`` fit in ``RESPONSE_BYTES``, unless JSON escapes them."""
 
@@ -49,7 +50,9 @@ class Connection(simulated_client.Client):
     """A client of either protocol, which keeps only the first ``kept`` bytes that it receives."""
 
     def __init__(self, stage: Stage, request: bytes, kept: int = 64 * MB) -> None:
-        self.request, self.kept, self.received = request, kept, 0
+        self.request = request
+        self.kept = kept
+        self.received = 0
         super().__init__(
             stage, port=cluster.RESP_PORT if request[:1] == b"*" else cluster.HTTP_PORT
         )
@@ -142,7 +145,9 @@ def test_concurrent_listings_stay_within_the_limits(name: str) -> None:
 
 @pytest.mark.parametrize("values", ["false", "true"])
 def test_short_pages_list_every_key_once(values: str) -> None:
-    stage, cursor, found = filled(4), "", list[bytes]()
+    stage = filled(4)
+    cursor = ""
+    found = list[bytes]()
     keys = sorted([*KEYS[:100], *(b"a:%03dx" % n for n in range(0, 100, 3))])
     stage.batch([Set(key, b"") for key in keys if len(key) < LIMIT])
     while cursor is not None:
@@ -156,7 +161,9 @@ def test_short_pages_list_every_key_once(values: str) -> None:
 
 @pytest.mark.parametrize("rules", ["~* &* +@all", "~a* +scan"])
 def test_short_scan_replies_return_every_key_once(rules: str) -> None:
-    stage, cursor, found = filled(2), b"", list[bytes]()
+    stage = filled(2)
+    cursor = b""
+    found = list[bytes]()
     simulated_client.set_user(stage, "shop", rules)
     client = simulated_client.Client(stage, user="shop")
     while cursor != b"0":
@@ -168,9 +175,12 @@ def test_short_scan_replies_return_every_key_once(rules: str) -> None:
 
 
 def test_scan_waits_while_copies_fill_the_budget() -> None:
-    stage, results = filled(), list[Any]()
-    node, ballast = stage.node(), bytes(MB)
-    node.client_memory.limit, node.client_memory.has_unsent_replies = MB, lambda: True
+    stage = filled()
+    results = list[Any]()
+    node = stage.node()
+    ballast = bytes(MB)
+    node.client_memory.limit = MB
+    node.client_memory.has_unsent_replies = lambda: True
     node.client_memory.track([ballast])
     node.submit(RequestContext(node.now() + 5), (Scan(0, 2),), results.extend, group=0)
     stage.wait(0.2)
@@ -180,9 +190,11 @@ def test_scan_waits_while_copies_fill_the_budget() -> None:
 
 
 def test_forwarded_page_counts_while_the_link_is_congested(monkeypatch: pytest.MonkeyPatch) -> None:
-    stage, results = Stage(durable=False, groups=1, replication=1), list[Any]()
+    stage = Stage(durable=False, groups=1, replication=1)
+    results = list[Any]()
     stage.set(KEYS[0], b"")
-    leader, node = stage.node(stage.leader(0)), stage.node(stage.followers(0)[0])
+    leader = stage.node(stage.leader(0))
+    node = stage.node(stage.followers(0)[0])
     with monkeypatch.context() as patch:
         patch.setattr(leader.peers, "congested", lambda _: True)
         node.submit(RequestContext(node.now() + 5), (Scan(0, 2),), results.extend, group=0)
@@ -194,8 +206,10 @@ def test_forwarded_page_counts_while_the_link_is_congested(monkeypatch: pytest.M
 
 
 def test_long_targets_are_decoded_in_separate_ticks() -> None:
-    stage, request = filled(), http(f"GET /v1/keys/{quote(KEYS[0])}?wait=1s")
-    first, exhausted = Connection(stage, request), []
+    stage = filled()
+    request = http(f"GET /v1/keys/{quote(KEYS[0])}?wait=1s")
+    first = Connection(stage, request)
+    exhausted = []
     first.start()
     stage.node().process.call_soon(lambda: exhausted.append(stage.node().tick.exhausted))
     stage.until(lambda: first.done)
@@ -241,7 +255,8 @@ def test_many_notifications_of_one_key_disconnect_subscribers() -> None:
 
 
 def test_replayed_event_beyond_the_watch_buffer_becomes_a_resync() -> None:
-    stage, scope = filled(), Scope(b"", is_prefix=True)
+    stage = filled()
+    scope = Scope(b"", is_prefix=True)
     first = stage.node().watches.open(scope)
     stage.until(lambda: first.started)
     cursor = first.take()[0].cursor
@@ -253,8 +268,10 @@ def test_replayed_event_beyond_the_watch_buffer_becomes_a_resync() -> None:
 
 def test_unacknowledged_revocations_are_bounded_and_charged() -> None:
     stage = filled(near_cache_prefixes="c")
-    node, keys = stage.node(), [b"c" + key[1:] for key in KEYS[:4]]
-    holder, taken = node.holders.open(), list[Any]()
+    node = stage.node()
+    keys = [b"c" + key[1:] for key in KEYS[:4]]
+    holder = node.holders.open()
+    taken = list[Any]()
     stage.wait(1.0)
     for key in keys:
         assert stage.submit(AcquireLease(key, holder.id, "n1"), 0).parts
@@ -323,10 +340,12 @@ def test_locked_keys_count_as_prepared_bytes(kind: Any, monkeypatch: pytest.Monk
 
 
 def test_near_eviction_copies_a_bounded_size_of_keys() -> None:
-    machine, submit = Machine(), Mock()
+    machine = Machine()
+    submit = Mock()
     for key in KEYS:
         machine.cache.table.add(key, Entry(b"", 1), False, CONDEMNED, 0)
-    replica, leases = Mock(machine=machine, applying=False, id=0), Mock()
+    replica = Mock(machine=machine, applying=False, id=0)
+    leases = Mock()
     leases.held.return_value = ()
     NearEvictor(replica, leases, Mock(is_overrun=False), submit, float).advance()
     assert submit.called and sum(map(len, leases.held.call_args.args[0])) < MB

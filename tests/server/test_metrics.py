@@ -123,7 +123,9 @@ def test_leader_metric_is_absent_without_leader() -> None:
 
 def test_group_counters_and_histograms_are_exported() -> None:
     counts = GroupMetrics()
-    counts.applied, counts.unknown, counts.elections = 5, 1, 2
+    counts.applied = 5
+    counts.unknown = 1
+    counts.elections = 2
     counts.batch_operations.observe(100)
     counts.commit_seconds.observe(0.002)
     families = scrape(Metrics(cluster_status, {3: counts}))
@@ -163,7 +165,9 @@ def test_resp_commands_connections_and_errors_are_exported() -> None:
     resp.observe("get", 0.0002, 16)
     resp.observe("get", 0.3)
     resp.record_error(b"-CLUSTERDOWN No leader accepted the command\r\n")
-    resp.accepted, resp.rejected, resp.connections = 3, 1, {"a": None, "b": None}
+    resp.accepted = 3
+    resp.rejected = 1
+    resp.connections = {"a": None, "b": None}
     families = scrape(metrics)
     assert value(families, "raftcache_resp_command_duration_seconds_count", command="get") == 17
     bucket = "raftcache_resp_command_duration_seconds_bucket"

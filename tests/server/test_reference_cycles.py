@@ -47,7 +47,8 @@ def test_follower_read_leaves_no_garbage() -> None:
 def test_closed_peer_connection_is_freed() -> None:
     net = Net("ab").start_all()
     (link,) = net.peers["a"]._open_links
-    stream, transport = weakref.ref(link.stream), link._transport
+    stream = weakref.ref(link.stream)
+    transport = link._transport
     link.abort()
     net.run(2.0)
     assert transport is not None
@@ -92,7 +93,8 @@ def count_instances(kind: type) -> int:
 
 def test_blocking_commands_are_freed() -> None:
     stage = Stage(durable=False, size=1)
-    client, before = Client(stage, "n1"), count_instances(BlockedCommand)
+    client = Client(stage, "n1")
+    before = count_instances(BlockedCommand)
     client.pipeline(
         ("XGROUP", "CREATE", "s", "g", "0", "MKSTREAM"),
         ("XADD", "s", "*", "f", "v"),

@@ -95,7 +95,8 @@ def test_node_retains_no_long_input_after_a_request(stage: Stage, name: str) -> 
 
 
 def test_script_cache_limits_the_number_of_tiny_scripts(stage: Stage) -> None:
-    client, scripts = Client(stage, user="shop"), stage.node().redis.scripts
+    client = Client(stage, user="shop")
+    scripts = stage.node().redis.scripts
     sha = client.call("SCRIPT LOAD return(7)").split()[1].decode()
     for number in range(script_cache.MAX_SCRIPTS + 1):
         scripts.add(scripts.source_of(b"--%d" % number))
@@ -134,7 +135,8 @@ def test_acl_log_keeps_the_newest_entries(stage: Stage) -> None:
 
 
 def test_displaced_refresh_lease_loses_its_token() -> None:
-    leases, table = RefreshLeases(), Machine().cache.table
+    leases = RefreshLeases()
+    table = Machine().cache.table
     for number in range(MAX_LEASES + 1):
         leases.acquire(table, TakeRefreshLease(b"%d" % number, 0, 1000))
     assert len(leases.table) == MAX_LEASES

@@ -104,7 +104,8 @@ def test_trace_connects_application_node_and_leader(collector: tuple[str, list[b
         for scope in each.scope_spans
         for span in scope.spans
     }
-    names, nodes = [], []
+    names = []
+    nodes = []
     current = next(x.span_id for x in spans_in(bodies) if x.name == "forwarded write")
     while current:
         span, resource = by_id[current]
@@ -118,7 +119,8 @@ def test_trace_connects_application_node_and_leader(collector: tuple[str, list[b
 
 
 def test_close_does_not_wait_for_stalled_export(monkeypatch: pytest.MonkeyPatch) -> None:
-    resumed, exported = threading.Event(), threading.Event()
+    resumed = threading.Event()
+    exported = threading.Event()
 
     def export(*_: object) -> None:
         resumed.wait(20)

@@ -143,7 +143,8 @@ def test_ctrl_c_stops_workers_without_traceback(jobs: int) -> None:
         start_new_session=True,
     ) as process:
         assert process.stdout is not None and process.stdout.readline() == "imported\n"
-        before, deadline = total_cpu_seconds(process.pid), time.monotonic() + 120
+        before = total_cpu_seconds(process.pid)
+        deadline = time.monotonic() + 120
         while total_cpu_seconds(process.pid) < before + 1.0:  # wait until seeds are running
             assert process.poll() is None and time.monotonic() < deadline
             time.sleep(0.02)

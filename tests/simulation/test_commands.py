@@ -189,7 +189,8 @@ def test_tester_reports_bad_reply(
     monkeypatch.setitem(TABLE, b"TIME", replace(TABLE[b"TIME"], handler=lambda *_: reply))
     monkeypatch.setattr(RedisGenerator, "requests", lambda _: [(b"time",)])
     stage = Stage(durable=False, size=1, groups=1, native=False)
-    tester, scheduler = RedisTester(SimTarget(stage.cluster)), stage.scheduler
+    tester = RedisTester(SimTarget(stage.cluster))
+    scheduler = stage.scheduler
     tester.expect_success()
     tester.start()
     scheduler.run(scheduler.now + 1.0)

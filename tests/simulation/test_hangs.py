@@ -54,7 +54,8 @@ def test_restart_does_not_shorten_the_grace_period_after_packet_loss(loss: float
 @pytest.mark.parametrize(("node", "hung"), [("n1", False), ("n2", True)])
 def test_large_command_excuses_only_the_node_that_extends_a_timeout(node: str, hung: bool) -> None:
     cluster = Cluster(scheduler := Scheduler("hangs"), 3, 1, durable_mode=False)
-    target, batch = SimTarget(cluster), Batch(0, BatchKind.WRITE, lambda *_: None)
+    target = SimTarget(cluster)
+    batch = Batch(0, BatchKind.WRITE, lambda *_: None)
     cluster.start("n1")
     with target.observing():
         cluster.runtimes["n1"].call_later(1.5, batch.extend, 0.0)
@@ -70,7 +71,8 @@ def test_large_command_excuses_only_the_node_that_extends_a_timeout(node: str, h
 )
 def test_keys_hangs_unless_its_node_completes_a_step(node: str, step_at: float, hung: bool) -> None:
     cluster = Cluster(scheduler := Scheduler("hangs"), 3, 1, durable_mode=False)
-    target, scan = SimTarget(cluster), FullScan(Scan(0, 1), cluster.slots.arcs)
+    target = SimTarget(cluster)
+    scan = FullScan(Scan(0, 1), cluster.slots.arcs)
     cluster.start("n1")
     with target.observing():
         cluster.runtimes["n1"].call_later(step_at, scan.advance, ARC_SPLIT)

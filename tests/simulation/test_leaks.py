@@ -37,7 +37,8 @@ from tests.support.jepsen.census import Holding, census, reachable
 from tests.support.native.memory import live_blocks
 from tests.support.resp.simulated_client import Client
 
-NODES, GROUPS = 4, 3
+NODES = 4
+GROUPS = 3
 SETTINGS: dict[str, Any] = {
     **{name: value for each in FEATURES.values() for name, value in each.settings.items()},
     "near_cache_prefixes": ("near",),
@@ -292,7 +293,8 @@ def test_failed_snapshot_releases_memory_without_gc() -> None:
 @pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_incremental_table_free_releases_deadlines() -> None:
     gc.collect()
-    before, machine = live_blocks(), Machine()
+    before = live_blocks()
+    machine = Machine()
     ops = [Set(b"%d" % number, b"v", 100_000) for number in range(1000)]
     machine.apply(LogCommand(1, (), (*ops, Clear())))
     while machine.cache.discarded:

@@ -29,7 +29,8 @@ def test_sim_record_resumes_and_keeps_failures(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    ran, path = list[int](), tmp_path / "seeds.jsonl"
+    ran = list[int]()
+    path = tmp_path / "seeds.jsonl"
 
     def run_seeds(seeds: Iterator[tuple[int, Options]], jobs: int) -> Iterator[RunResult]:
         for seed, _ in seeds:

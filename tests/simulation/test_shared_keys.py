@@ -116,7 +116,8 @@ def vote(commits: CommitTracker, group: int, key: bytes) -> None:
 
 
 def test_commit_tracker_publishes_transaction_at_last_vote() -> None:
-    scheduler, published = Scheduler(0), list[Change]()
+    scheduler = Scheduler(0)
+    published = list[Change]()
     commits = CommitTracker(scheduler)
     commits.listeners.append(published.append)
     vote(commits, 0, b"a")

@@ -78,7 +78,8 @@ def test_shrink_prints_working_replay_command(
     flags += ["--shrink", "--shrink-runs", "6", "--out", str(out)]
     assert main(["sim", "--seed", seed, *flags]) == 1
     lines = capsys.readouterr().out.splitlines()
-    command, kind = lines[-1], lines[0].split("clients: ")[1].split(" at ")[0]
+    command = lines[-1]
+    kind = lines[0].split("clients: ")[1].split(" at ")[0]
     assert command.startswith(f"python -m jepsen_like sim --seed {seed} ")
     assert len(lines) == 2 + len(schedule_files.load(out))
     assert main(command.split()[3:]) == 1

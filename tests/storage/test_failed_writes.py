@@ -63,7 +63,8 @@ def test_repeated_write_failures_do_not_fill_the_disk(segments_per_entry: int) -
     host.run()
     size = host.wal.segments.segment_bytes
     host.disk.free_bytes = 10 * size
-    errors, entry = fail_writes(host, 40), b"entry" + bytes(segments_per_entry * size)
+    errors = fail_writes(host, 40)
+    entry = b"entry" + bytes(segments_per_entry * size)
     fill(log, entry)
     host.run(60)
     assert not errors and log.disk_writable

@@ -98,7 +98,8 @@ class Model:
         return LogImage(log.term, vote, entries, log.last_index)
 
     def do(self, step: tuple[Any, ...]) -> None:
-        kind, log = step[0], self.log
+        kind = step[0]
+        log = self.log
         if kind == "add":
             self.clock += 1
             fill(log, b"%d" % self.clock * step[1], term=log.term)
@@ -134,7 +135,8 @@ class Model:
 
     def _snapshot(self) -> None:
         log = self.log
-        entry, before = log.entry_at(log.last_index - 1), log.entry_at(log.last_index - 2)
+        entry = log.entry_at(log.last_index - 1)
+        before = log.entry_at(log.last_index - 2)
         if entry is not None and before is not None and self.storing is not log:
             self.storing = log
             header = SnapshotHeader(entry[1], entry[2], before[2], entry[0], VOTERS)
@@ -201,7 +203,8 @@ class Model:
         """Update the set of entries and votes that have been reported as durable and still
         apply.
         """
-        log, meta = self.log, (before.term, before.vote)
+        log = self.log
+        meta = (before.term, before.vote)
         old = {
             i: entry for i, entry in self.durable_entries.items() if before.entries.get(i) == entry
         }
@@ -676,8 +679,12 @@ def test_snapshot_is_written_and_deleted_incrementally(
     monkeypatch.setattr(snapshot_files, "SYNC_BYTES", 10_000)
     monkeypatch.setattr(snapshot_files, "WRITE_BYTES", 5_000)
     monkeypatch.setattr(disk, "TRUNCATE_STEP_BYTES", 10_000)
-    written, synced, freed = 0, list[int](), list[int]()
-    write, sync, resize = machine.disk.write, machine.disk.sync, machine.disk.resize
+    written = 0
+    synced = list[int]()
+    freed = list[int]()
+    write = machine.disk.write
+    sync = machine.disk.sync
+    resize = machine.disk.resize
 
     def counted_write(file: Any, data: memoryview, offset: int) -> int:
         nonlocal written
@@ -717,7 +724,8 @@ def test_snapshot_is_urgent_once_the_wal_outgrows_it(
     machine: StorageHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcache.storage.group_log.SNAPSHOT_AFTER_BYTES", 10_000)
-    log, background = machine.open(), machine.runtime.background
+    log = machine.open()
+    background = machine.runtime.background
     monkeypatch.setattr(background, "run", [].append)
     fill(log, b"x", b"x")
     machine.store(log, snapshot_at(log, 2), b"state")
@@ -784,7 +792,8 @@ def test_installed_snapshot_is_durable_only_after_wal_record(machine: StorageHos
 
 def test_unsynced_snapshot_record_is_synced_after_restart() -> None:
     """The record is only in the page cache, so a power failure would restore the previous log."""
-    leader_header, found = SnapshotHeader(20, 9, 9, b"theirs", VOTERS), set()
+    leader_header = SnapshotHeader(20, 9, 9, b"theirs", VOTERS)
+    found = set()
     for seed in range(60):
         machine = StorageHost(seed)
         log = machine.open()
@@ -1100,7 +1109,8 @@ def test_unsynced_tail_is_synced_before_it_counts_as_durable() -> None:
         log.vote(3, "n2")
         machine.run(0.0)
         log = machine.restart(power=False)
-        found, term = log.last_index, log.term
+        found = log.last_index
+        term = log.term
         assert log.durable_index == 0, f"seed {seed}"
         assert term == 0 or not log.vote_durable, f"seed {seed}"
         machine.run()
@@ -1123,7 +1133,8 @@ def test_leftover_temporary_file_is_removed(machine: StorageHost) -> None:
 def test_leftover_temporary_segment_is_removed(machine: StorageHost) -> None:
     fill(machine.open(), b"x")
     machine.run()
-    leftover, unknown = f"{machine.segments()[-1]}.tmp", f"{LOG}/journal-old.tmp"
+    leftover = f"{machine.segments()[-1]}.tmp"
+    unknown = f"{LOG}/journal-old.tmp"
     for path in leftover, unknown:
         machine.disk.put(path, b"")
     with capture_logs() as events:
@@ -1206,11 +1217,9 @@ async def until(predicate: Callable[[], bool]) -> None:
 
 
 async def test_group_log_works_on_real_files(tmp_path: Path) -> None:
-    runtime, directory, wal_directory = (
-        AsyncioRuntime(),
-        str(tmp_path / "group"),
-        str(tmp_path / "log"),
-    )
+    runtime = AsyncioRuntime()
+    directory = str(tmp_path / "group")
+    wal_directory = str(tmp_path / "log")
     wal = WriteAheadLog.open(runtime, wal_directory)
     log = GroupLog.open(runtime, wal, 1, directory)
     await until(log.end_recovery)

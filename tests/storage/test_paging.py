@@ -116,7 +116,9 @@ def test_restart_reads_the_wal_once(monkeypatch: pytest.MonkeyPatch) -> None:
     host = StorageHost()
     fill(host.open(), *VALUES)
     host.run()
-    path, read, sizes = host.wal.segments.retained[0].path, Disk.read, []
+    path = host.wal.segments.retained[0].path
+    read = Disk.read
+    sizes = []
 
     def counted(disk: Disk, name: str, *span: int) -> bytes:
         data = read(disk, name, *span)
@@ -134,7 +136,8 @@ def test_repair_drops_the_paged_entries_that_it_covers() -> None:
     for value in VALUES:
         fill(log, value)
         host.run()
-    header, log = snapshot_at(log, 30), host.restart()
+    header = snapshot_at(log, 30)
+    log = host.restart()
     assert commands(log)[28] is PAGED_OUT
     log.drop_unread(header)
     host.store(log, header, b"the state")
@@ -324,7 +327,8 @@ def test_paged_entries_are_dropped_in_steps(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_restart_pages_out_only_commands() -> None:
-    host, skip = StorageHost(), Skip(20, partial=False)
+    host = StorageHost()
+    skip = Skip(20, partial=False)
     write(host, host.open(), [*VALUES[:20], skip.encode(), VOTERS, NO_OP, *VALUES[:5]])
     log = host.restart()
     assert commands(log)[19:24] == [PAGED_OUT, skip.encode(), VOTERS, NO_OP, PAGED_OUT]
@@ -387,7 +391,8 @@ def test_paging_matches_a_list(steps: list[tuple[str, int]]) -> None:
         log = host.open()
         model = [b"no entry at index 0", *VALUES[:2]]
         write(host, log, model[1:])
-        applied, term = 2, 1
+        applied = 2
+        term = 1
         for step, count in steps:
             if step == "append":
                 for _ in range(count):

@@ -175,7 +175,8 @@ def test_crash_during_removal_leaves_old_new_or_no_replica(
             assert (logs[1].stored_snapshot is not None) is (outcome == "old"), changes
             assert outcome == "new" or not recovered, changes
         else:
-            outcome, recreated = "none", recreate_log(machine)
+            outcome = "none"
+            recreated = recreate_log(machine)
             assert recreated is not None and content(recreated) == (0, None, []), changes
             assert recreated.may_have_lost_state and machine.files() == ["state"], changes
         seen.add(outcome)

@@ -450,7 +450,8 @@ def test_stale_blocks_in_recycled_segment_are_not_corruption(machine: NodeStorag
     """The spare segment has intact blocks at valid offsets, but for another segment number."""
     open_settled_logs(machine)
     machine.runtime.process.crash(False)
-    file, offset = machine.disk.file(segment_path(LOG, 2)), 0
+    file = machine.disk.file(segment_path(LOG, 2))
+    offset = 0
     for number in range(5):
         payload = encode_payload(BlockPayload([LogRecord(0, 7, "n3", 0, 0, [])]))
         block = encode_block(1, offset, number, payload, machine.wal.seed)
@@ -548,7 +549,8 @@ class GroupWorkload:
 
     async def install(self, index: int) -> None:
         """Install a leader's snapshot that conflicts with the local log."""
-        log, command = self.log, b"installed"
+        log = self.log
+        command = b"installed"
         header = SnapshotHeader(index, log.term, 0, command, VOTERS)
         self.appended.add((index, command))
         if await log.store_snapshot(header, [b"state"]) and self.committed < index - 1:
@@ -563,7 +565,8 @@ class GroupWorkload:
 
     def check(self, expected: tuple[dict[int, bytes], int]) -> None:
         """Assert that the recovered log contains the ``expected`` durable state."""
-        log, (entries, term) = self.log, expected
+        log = self.log
+        entries, term = expected
         found = {index: command for command, index, _ in log.entries[1:]}
         for index, command in entries.items():
             assert index < log.first_index + 1 or found.get(index) == command, "acknowledged"

@@ -28,16 +28,19 @@ class LossyProxy(socketserver.ThreadingTCPServer):
 
     def __init__(self, target: str) -> None:
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
-        self.url, self.lost = f"http://127.0.0.1:{self.server_address[1]}", 0
+        self.url = f"http://127.0.0.1:{self.server_address[1]}"
+        self.lost = 0
         self.received = b""
         self._target = ("127.0.0.1", urlsplit(target).port)
         self._tls = ssl_context() if target.startswith("https:") else None
-        self._marker, self._remaining = b"", 0
+        self._marker = b""
+        self._remaining = 0
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
     def lose(self, marker: bytes, count: int = 1) -> None:
         """Disconnect instead of responding to the next ``count`` requests that have ``marker``."""
-        self._marker, self._remaining = marker, count
+        self._marker = marker
+        self._remaining = count
 
     def _connect(self) -> socket.socket:
         node = socket.create_connection(self._target)
@@ -62,7 +65,8 @@ class LossyProxy(socketserver.ThreadingTCPServer):
                     is_marked = self._remaining > 0 and self._marker in data
                     node.sendall(data)
                 elif is_marked:
-                    self._remaining, self.lost = self._remaining - 1, self.lost + 1
+                    self._remaining = self._remaining - 1
+                    self.lost = self.lost + 1
                     return
                 else:
                     request.sendall(data)

@@ -146,7 +146,9 @@ class NodeStorageHost(StorageHost):
         """
         operations: list[tuple[str, str]] = []
         disk = self.disk
-        write, sync, resize = disk.write, disk.sync, disk.resize
+        write = disk.write
+        sync = disk.sync
+        resize = disk.resize
 
         def path_of(file: object) -> str:
             return next(path for path, each in disk.entries.items() if each is file)
@@ -204,7 +206,8 @@ def commands(group_log: GroupLog) -> list[bytes]:
 
 
 def snapshot_at(group_log: GroupLog, index: int) -> SnapshotHeader:
-    entry, before = group_log.entry_at(index), group_log.entry_at(index - 1)
+    entry = group_log.entry_at(index)
+    before = group_log.entry_at(index - 1)
     assert entry is not None and before is not None
     return SnapshotHeader(index, entry[2], before[2], entry[0], VOTERS)
 
@@ -231,7 +234,8 @@ def fill_segments(host: NodeStorageHost, group_log: GroupLog, count: int) -> lis
 
 def fail_writes(host: StorageHost, count: int) -> list[OSError]:
     """Make the next ``count`` WAL writes of the process fail, and return the pending errors."""
-    write, errors = host.runtime.write_durably, [OSError("injected")] * count
+    write = host.runtime.write_durably
+    errors = [OSError("injected")] * count
 
     def fail() -> None:
         raise errors.pop()

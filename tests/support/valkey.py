@@ -46,7 +46,8 @@ class Reply(NamedTuple):
     def read(cls, stream: IO[bytes]) -> Reply:
         line = stream.readline()
         assert line.endswith(b"\r\n"), f"truncated reply: {line!r}"
-        kind, text = line[:1], line[1:-2]
+        kind = line[:1]
+        text = line[1:-2]
         if kind == b"_" or (kind in b"$*" and text == b"-1"):
             return cls(kind, None)
         if kind in b"$=":

@@ -59,7 +59,8 @@ class Client:
     """One connection per protocol to ``node``. It neither reconnects nor retries."""
 
     def __init__(self, node: str, log: Callable[[str], None]) -> None:
-        self.node, self._log = node, log
+        self.node = node
+        self._log = log
         self._connections: dict[str, PipelinedConnection] = {}
         self.failures: set[Failure] = set()
         self.on_disconnect = Failure.UNKNOWN

@@ -156,7 +156,8 @@ async def own_node_shutdown(world: World) -> None:
 
 @via("n3")
 async def revocation(world: World) -> None:
-    operator, read_all = world.operator, f"MGET {A} {B} {' '.join(KEYS)}"
+    operator = world.operator
+    read_all = f"MGET {A} {B} {' '.join(KEYS)}"
     await operator.redis("ACL SETUSER operator on nopass ~* +@all", "AUTH operator any")
     revoked = asyncio.create_task(operator.redis("ACL SETUSER default -@all"))
     await asyncio.sleep(5 * STEP_S)  # until the change is committed

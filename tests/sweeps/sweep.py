@@ -65,7 +65,8 @@ def sweep(
 
 
 def _case(disturbance: Script, *, busy: bool, regular: bool) -> object:
-    name, marks = disturbance.__name__ + "-busy" * busy, () if regular else pytest.mark.nightly
+    name = disturbance.__name__ + "-busy" * busy
+    marks = () if regular else pytest.mark.nightly
     return pytest.param(disturbance, busy, id=name, marks=marks)
 
 
@@ -88,7 +89,8 @@ def _world(busy: bool) -> World:
 
 def _run(world: World, request: Script, disturbance: Script) -> None:
     trace_logs(world.cluster)
-    scheduler, world.client = world.stage.scheduler, world.clients[DISTURBANCES[disturbance]]
+    scheduler = world.stage.scheduler
+    world.client = world.clients[DISTURBANCES[disturbance]]
 
     async def disturb() -> None:
         # Start between two deliveries, when the messages of a step are in flight.

@@ -41,7 +41,8 @@ async def test_flush_is_complete(world: World) -> None:
 
 @sweep(split)
 async def test_scan_returns_every_key(world: World) -> None:
-    cursor, found = "0", set()
+    cursor = "0"
+    found = set()
     async with world.swept() as client:
         while not failed(reply := await client.redis(f"SCAN {cursor} MATCH k:* COUNT 100")):
             cursor, keys = reply

@@ -40,7 +40,8 @@ async def test_blocked_pop_takes_one_element(world: World) -> None:
 
 @sweep(client_connection_reset)
 async def test_blocked_move_loses_no_element(world: World) -> None:
-    queue, taken = f"{{{A}}}queue", f"{{{B}}}taken"
+    queue = f"{{{A}}}queue"
+    taken = f"{{{B}}}taken"
     moved, pushed = await _push_to_blocked(
         world, f"BLMOVE {queue} {taken} LEFT LEFT 10", f"RPUSH {queue} x y"
     )
@@ -106,7 +107,8 @@ async def test_watch_stream_reports_a_change_once(world: World) -> None:
     changes = int(await world.read(f"GET {KEYS[2]}"))  # including the following one
     check_outcome(reply, changes, before=1, after=2)
     last = (await world.observer.http(f"POST /v1/keys/{KEYS[2]}/incr"))["version"]
-    cursor, versions = start.cursor, list[int]()
+    cursor = start.cursor
+    versions = list[int]()
     while last not in versions:
         await world.until(lambda: stream.replies or stream.lost or parser.ended)  # noqa: B023
         if not stream.replies:
@@ -136,7 +138,8 @@ class _WebSocket(WSConnection):
 
 @sweep(leadership_transfer, split, busy=[leadership_transfer, split, sequencer_isolation])
 async def test_write_waits_for_the_near_cache(world: World) -> None:
-    key, socket = key_of("near:", 2), _WebSocket(ConnectionType.CLIENT)
+    key = key_of("near:", 2)
+    socket = _WebSocket(ConnectionType.CLIENT)
     holder = await connect("n4", "http", socket)
     holder.write(socket.send(events.Request("localhost", "/v1/leases")))
     read = f"GET /v1/keys/{key}?holder={(await holder.reply())['holder']}"
@@ -149,7 +152,8 @@ async def test_write_waits_for_the_near_cache(world: World) -> None:
 
     dropped = asyncio.create_task(drop_copy())
     async with world.swept() as client:
-        valid_until, response = world.now, await client.response(read)
+        valid_until = world.now
+        response = await client.response(read)
         if lease := not failed(response) and response.headers.get(b"raftcache-lease"):
             valid_until += int(lease.split()[1]) / 1000
         reply = await client.redis(f"INCR {key}")

@@ -74,7 +74,8 @@ async def test_chunked_batch_reports_each_outcome(world: World) -> None:
 @patch("raftcache.cluster.routing.forwarder.FRAGMENT_BYTES", 20)
 @patch("raftcache.cache.engine.staging.STAGE_BYTES", 200)
 async def test_staged_command_over_http_applies_once(world: World) -> None:
-    key, elements = f"{{{A}}}list", [letter * 100 for letter in "abcd"]
+    key = f"{{{A}}}list"
+    elements = [letter * 100 for letter in "abcd"]
     async with world.swept() as client:
         reply = await client.http("POST /v1/commands", document=["RPUSH", key, *elements])
     assert failed(reply) or reply == {"result": len(elements)}

@@ -68,7 +68,8 @@ class World:
             near_cache_prefixes=("near:", A, "k:") if busy else ("near:",),
         )
         self.cluster, self.network = self.stage.cluster, self.stage.cluster.network
-        self.network.quantum, self.network.split_probability = STEP_S, 0.0
+        self.network.quantum = STEP_S
+        self.network.split_probability = 0.0
         self.network.rto_max = 0.02
         for disk in self.cluster.disks.values():
             disk.sync_seconds = STEP_S / 10, STEP_S / 10
@@ -108,7 +109,8 @@ class World:
     def strike(self, *permitted: Failure) -> None:
         """Mark the instant that is swept, and name the failures that the client must accept."""
         self.log("the disturbance strikes")
-        self.struck_at, self.permitted = self.now, {*permitted}
+        self.struck_at = self.now
+        self.permitted = {*permitted}
 
     async def until(self, condition: Callable[[], object], interval_s: float = 0.02) -> None:
         deadline = self.now + HANG_S
@@ -157,7 +159,8 @@ class World:
 
     async def check_serializable(self, reply: Any, effect: Effect) -> None:
         """Check that a serial order explains all replies and the final ``A`` and ``B``."""
-        others, final = self.competitors, await self.values(A, B)
+        others = self.competitors
+        final = await self.values(A, B)
         orders = [others] if failed(reply) else []
         if reply is not Failure.NOT_APPLIED:
             positions = range(len(others) + 1)

@@ -156,7 +156,8 @@ def test_certs_command_rejects_invalid_requests(
 
 def test_unusable_tls_files_are_rejected_with_reason(cert_directory: CaDirectory) -> None:
     cert, key = (file.read_bytes() for file in cert_directory.files("n1"))
-    ca, crl = cert_directory.ca.read_bytes(), cert_directory.crl.read_bytes()
+    ca = cert_directory.ca.read_bytes()
+    crl = cert_directory.crl.read_bytes()
     private = certificates.KeyPair.from_pem(cert, key).key
     locked = private.private_bytes(Encoding.PEM, Format.PKCS8, BestAvailableEncryption(b"word"))
     good: dict[str, Any] = {"server": True, "cert": cert, "key": key, "ca": ca, "crl": crl}
@@ -260,12 +261,15 @@ def test_password_rotation_needs_no_restart(secured: TlsCluster) -> None:
 
 @pytest.mark.integration
 def test_certificate_and_ca_rotation_needs_no_restart(secured: TlsCluster) -> None:
-    old, new, port = secured.certs, secured.foreign, secured.strict.ports["resp"]
+    old = secured.certs
+    new = secured.foreign
+    port = secured.strict.ports["resp"]
     both = old.ca.read_bytes() + new.ca.read_bytes()
     changes = {old.ca: both, old.crl: old.crl.read_bytes() + new.crl.read_bytes()}
     renewed = new.issue("node", node=True, hosts=["*.example.com"], days=7)
     changes |= {at: file.read_bytes() for at, file in zip(old.files("node"), renewed, strict=True)}
-    old_context, connected = secured.context(), secured.connect(port)
+    old_context = secured.context()
+    connected = secured.connect(port)
     with replaced_files(secured, changes):
         assert can_read_greeting(connected, "resp"), "existing connections must stay open"
         for files in (old.files("client"), new.issue("client", node=False)):
@@ -273,7 +277,8 @@ def test_certificate_and_ca_rotation_needs_no_restart(secured: TlsCluster) -> No
         with pytest.raises(ssl.SSLCertVerificationError):
             secured.connect(port, old_context)
         secured.strict.wait_for_log("the client does not trust the CA of this node's certificate")
-        http, host = secured.strict.plain["http"], "Host: cache.example.com"
+        http = secured.strict.plain["http"]
+        host = "Host: cache.example.com"
         sample = b'raftcache_problems{code="credentials"'
         waiting.wait_until(
             lambda: sample in http_get(connect_plain(http), "/metrics", host), "a warning"
@@ -282,7 +287,8 @@ def test_certificate_and_ca_rotation_needs_no_restart(secured: TlsCluster) -> No
 
 @pytest.mark.integration
 def test_mismatched_certificate_is_logged_and_not_loaded(secured: TlsCluster) -> None:
-    file, since = secured.certs.files("node")[0], len(secured.other.logged())
+    file = secured.certs.files("node")[0]
+    since = len(secured.other.logged())
     before = file.read_bytes()
     try:
         file.write_bytes(secured.foreign.issue("lonely", node=True)[0].read_bytes())
@@ -322,7 +328,8 @@ async def test_fast_path_serves_tls_and_unix_sockets(
     monkeypatch: pytest.MonkeyPatch,
     tmp_path_factory: Any,
 ) -> None:
-    sockets, (peer, *ports) = tmp_path_factory.mktemp("unix"), free_ports(4)
+    sockets = tmp_path_factory.mktemp("unix")
+    peer, *ports = free_ports(4)
     cert, key = cert_directory.files("n1")
     options: Any = {f"{protocol}_bind": f"unix:{sockets}/{protocol}" for protocol in PROTOCOLS}
     options["members"] = "n1=" + "/".join(f"{HOST}:{port}" for port in (peer, *ports))

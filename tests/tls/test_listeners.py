@@ -60,7 +60,8 @@ def test_tls_versions_below_1_2_are_rejected(secured: TlsCluster) -> None:
 @EVERY_PORT
 def test_plaintext_and_unix_listeners_coexist_with_tls(secured: TlsCluster, protocol: str) -> None:
     assert can_read_greeting(connect_plain(secured.strict.plain[protocol]), protocol)
-    path, connection = secured.strict.unix[protocol], socket.socket(socket.AF_UNIX)
+    path = secured.strict.unix[protocol]
+    connection = socket.socket(socket.AF_UNIX)
     connection.settimeout(WAIT_TIMEOUT_S)
     connection.connect(str(path))
     assert can_read_greeting(connection, protocol)
@@ -142,7 +143,8 @@ def test_invalid_client_certificate_is_rejected_with_reason(
     secured: TlsCluster, kind: str, client_error: str, logged: str, version: ssl.TLSVersion
 ) -> None:
     """This also holds if certificates are optional and the client has already sent a request."""
-    node, since = secured.other, len(secured.other.logged())
+    node = secured.other
+    since = len(secured.other.logged())
     if kind == "expired":
         files = secured.issue(kind, age_days=2)
     elif kind == "foreign":
@@ -181,7 +183,8 @@ def test_client_certificate_authenticates_its_user(secured: TlsCluster, protocol
 
 
 def test_tls_delivers_large_values_and_pipelines_in_order(secured: TlsCluster) -> None:
-    client, value = secured.redis(secured.strict), os.urandom(3_000_000)
+    client = secured.redis(secured.strict)
+    value = os.urandom(3_000_000)
     pipeline = client.pipeline(transaction=False).set("long", value)
     for _ in range(5):
         pipeline.get("long").get("greeting")
@@ -194,7 +197,8 @@ def resident_bytes(secured: TlsCluster) -> int:
 
 
 def test_tls_does_not_copy_unread_values_per_client(secured: TlsCluster) -> None:
-    client, node = secured.redis(secured.other), secured.other
+    client = secured.redis(secured.other)
+    node = secured.other
     client.set("long", bytes(4_000_000))
 
     before = resident_bytes(secured)
@@ -227,11 +231,13 @@ def test_half_closed_tls_client_receives_replies(secured: TlsCluster, protocol: 
 
 def test_tls_accepts_coalesced_and_fragmented_records(secured: TlsCluster) -> None:
     for step in (1, 1 << 20):
-        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        incoming = ssl.MemoryBIO()
+        outgoing = ssl.MemoryBIO()
         client = secured.context().wrap_bio(incoming, outgoing, server_hostname=HOST)
         with connect_plain(secured.strict.ports["resp"]) as connection:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            request_sent, reply = False, b""
+            request_sent = False
+            reply = b""
             while GREETING not in reply:
                 with contextlib.suppress(ssl.SSLWantReadError):
                     request_sent = request_sent or bool(client.write(HELLO["resp"]))
@@ -310,7 +316,8 @@ def test_stalled_handshakes_are_limited_and_do_not_block_clients(secured: TlsClu
 
 
 def test_silent_tls_connections_do_not_block_clients(secured: TlsCluster) -> None:
-    client, port = secured.redis(secured.other), secured.other.ports["resp"]
+    client = secured.redis(secured.other)
+    port = secured.other.ports["resp"]
     before = client.config_get("maxclients")["maxclients"]
     with contextlib.ExitStack() as stack:
         client.config_set("maxclients", 10)
@@ -323,7 +330,8 @@ def test_silent_tls_connections_do_not_block_clients(secured: TlsCluster) -> Non
 
 
 async def test_concurrent_handshakes_all_complete(secured: TlsCluster) -> None:
-    context, port = secured.context(), secured.strict.ports["resp"]
+    context = secured.context()
+    port = secured.strict.ports["resp"]
 
     async def greet() -> None:
         reader, writer = await asyncio.open_connection(HOST, port, ssl=context)
@@ -349,7 +357,8 @@ def test_handshake_timeout_does_not_affect_idle_plaintext_client(secured: TlsClu
 
 
 def test_cluster_and_sentinel_ports_match_client_transport(secured: TlsCluster) -> None:
-    strict, mixed = secured.strict, secured.mixed
+    strict = secured.strict
+    mixed = secured.mixed
     tls_ports = {node.ports["resp"] for node in (secured.other, strict, mixed)}
     plaintext_ports = {strict.plain["resp"], mixed.ports["resp"]}
     clients = [(secured.redis(node), tls_ports) for node in (strict, mixed)]
@@ -375,7 +384,8 @@ def test_moved_port_matches_client_transport(secured: TlsCluster) -> None:
             connection.sendall(f'AUTH "{PASSWORD}"\r\nASKING\r\n{gets}QUIT\r\n'.encode())
             return {*map(int, re.findall(rb"-MOVED \d+ [\d.]+:(\d+)", read(connection)))}
 
-    port, strict = secured.mixed.ports["resp"], secured.strict
+    port = secured.mixed.ports["resp"]
+    strict = secured.strict
     tls_ports = {secured.other.ports["resp"], strict.ports["resp"]}
     wait_until(
         lambda: moved_to(secured.connect(port)) == tls_ports, "both other nodes lead a group"

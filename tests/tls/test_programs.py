@@ -82,7 +82,8 @@ def test_redis_cli_over_tls(secured: TlsCluster) -> None:
         result = run(cli, *extra, "get", "greeting", REDISCLI_AUTH=PASSWORD)
         return result.stdout + result.stderr
 
-    port, (cert, key) = secured.strict.ports["resp"], secured.issue("old", age_days=2)
+    port = secured.strict.ports["resp"]
+    cert, key = secured.issue("old", age_days=2)
     assert get("-p", port, "--tls", *secured.flags, "-c").strip() == GREETING.decode()
     assert get("-s", secured.strict.unix["resp"]).strip() == GREETING.decode()
     assert "use rediss:// or --tls" in get("-p", port)
@@ -92,7 +93,8 @@ def test_redis_cli_over_tls(secured: TlsCluster) -> None:
 
 @pytest.mark.integration
 def test_redis_py_over_tls_in_cluster_and_sentinel_modes(secured: TlsCluster) -> None:
-    port, options = secured.strict.ports["resp"], secured.options
+    port = secured.strict.ports["resp"]
+    options = secured.options
     with redis.RedisCluster(HOST, port, **options) as cluster:
         assert all(cluster.set(f"key{number}", number) for number in range(20))
     sentinel = redis.Sentinel([(HOST, port)], sentinel_kwargs=options, **options)
@@ -191,7 +193,8 @@ def raftcache(environment: dict[str, str], *args: object, **extra: str) -> tuple
 def test_cli_configures_tls_from_flags_environment_or_settings(
     secured: TlsCluster, environment: dict[str, str]
 ) -> None:
-    node, get = secured.strict, ("get", "greeting")
+    node = secured.strict
+    get = ("get", "greeting")
     variables = {
         x.removeprefix("RAFTCACHE_"): y for x, y in secured.cluster.tls_environment.items()
     }
@@ -239,10 +242,12 @@ def test_bench_supports_tls(
 def test_cli_reports_tls_failure_as_unavailable_with_reason(
     secured: TlsCluster, environment: dict[str, str]
 ) -> None:
-    revoked, since = secured.certs.issue("gone", node=False), len(secured.strict.logged())
+    revoked = secured.certs.issue("gone", node=False)
+    since = len(secured.strict.logged())
     secured.certs.revoke("gone")
     secured.strict.wait_for_log("file reloaded", since)
-    url, ca = secured.strict.url, secured.flags[:2]
+    url = secured.strict.url
+    ca = secured.flags[:2]
     plain = f"https://{HOST}:{secured.strict.plain['http']}"
 
     def args_with_certificate(files: tuple[Path, Path]) -> tuple[object, ...]:

@@ -77,7 +77,8 @@ def test_rejection_of_own_certificate_names_remedy(
 def test_both_ends_of_connection_name_missing_usage(tmp_path: Path) -> None:
     cert, key, ca = issue(tmp_path, leaf=SERVER)
     contexts = [tls.context(server=x, cert=cert, key=key, ca=ca) for x in (False, True)]
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     client = contexts[0].wrap_bio(to_client, to_server, server_hostname="n1")
     server = contexts[1].wrap_bio(to_server, to_client, server_side=True)
     messages = []

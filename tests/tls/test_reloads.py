@@ -57,8 +57,10 @@ def trust(*cas: KeyPair) -> Files:
     return {"ca": b"".join(x.certificate_pem for x in cas), "crl": b"".join(map(crl, cas))}
 
 
-OLD, NEW = authority("old"), authority("new")
-GOOD, NEXT = leaf(OLD) | trust(OLD), leaf(NEW) | trust(NEW)
+OLD = authority("old")
+NEW = authority("new")
+GOOD = leaf(OLD) | trust(OLD)
+NEXT = leaf(NEW) | trust(NEW)
 DEDICATED = authority("dedicated", OLD)
 SUB = authority("sub", DEDICATED)
 EVERY_PORT = pytest.mark.parametrize("ports", ["peer", "tls", "peer tls"])
@@ -70,7 +72,8 @@ class Node:
     def __init__(
         self, runtime: Any, directory: Path, ports: str, files: Files, **more: Any
     ) -> None:
-        self.runtime, self._directory = runtime, directory
+        self.runtime = runtime
+        self._directory = directory
         self._write(files)
         more |= {f"{port}_{x}_file": directory / x for port in ports.split() for x in files}
         more["tls_auth_clients"] = "yes" if "tls" in ports else "no"
@@ -138,7 +141,8 @@ UNUSABLE_FOR_PEERS: list[tuple[Files, str]] = [
 async def test_reload_rejects_unusable_files_but_applies_revocation(
     start: Start, ports: str
 ) -> None:
-    node, revocation = start(ports), {"crl": crl(OLD, GOOD["cert"])}
+    node = start(ports)
+    revocation = {"crl": crl(OLD, GOOD["cert"])}
     for files, reason in UNUSABLE + UNUSABLE_FOR_PEERS * ("peer" in ports):
         assert await node.change(files) == GOOD
         assert node.warnings.count("reload: ") == 1 and reason in node.warnings
@@ -240,7 +244,8 @@ def client_context(files: Files) -> ssl.SSLContext:
 
 def connect(node: Node, context: ssl.SSLContext, session: Any = None) -> tuple[Any, ssl.SSLObject]:
     """Perform a handshake with the client port, and return both sides."""
-    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    incoming = ssl.MemoryBIO()
+    outgoing = ssl.MemoryBIO()
     client = context.wrap_bio(incoming, outgoing, server_hostname="a.example", session=session)
     server = node.clients.wrap(MagicMock(host="127.0.0.1"))
     server.connection_made(MagicMock(write=incoming.write, is_closing=bool))
@@ -256,7 +261,9 @@ def connect(node: Node, context: ssl.SSLContext, session: Any = None) -> tuple[A
 @pytest.mark.slow
 @pytest.mark.parametrize("cas", [[DEDICATED], [DEDICATED, OLD], [DEDICATED, NEW]])
 async def test_intermediate_ca_suffices_on_every_port(start: Start, cas: list[KeyPair]) -> None:
-    foreign, direct, indirect = leaf(authority("team", OLD)), leaf(DEDICATED), leaf(SUB)
+    foreign = leaf(authority("team", OLD))
+    direct = leaf(DEDICATED)
+    indirect = leaf(SUB)
     files = leaf(DEDICATED) | {"ca": trust(*cas)["ca"]}
 
     def accepts(other: Files) -> bool:
@@ -283,7 +290,8 @@ async def test_client_and_cli_check_revocation_under_intermediate_ca(
 ) -> None:
     node = start("tls", files := leaf(DEDICATED) | trust(DEDICATED, *roots))
     client: Any = MagicMock(_files={name: tmp_path / name for name in files})
-    build, pair = http_client._build_ssl_context, (files["cert"], files["key"])
+    build = http_client._build_ssl_context
+    pair = (files["cert"], files["key"])
     for revoked in [], [files["cert"]]:
         (tmp_path / "crl").write_bytes(lists := crl(DEDICATED, *revoked) + crl(OLD))
         for context in (

@@ -57,7 +57,8 @@ def test_job_queue_result_matches_compatibility_page(name: str, cluster: LocalCl
 def test_program_result_matches_compatibility_page(name: str, cluster: LocalCluster) -> None:
     (example,) = (example for example in find_examples() if example.name == name)
     result = run(example, cluster)
-    outcome, row = page.outcome(example, result), page.current_row(example)
+    outcome = page.outcome(example, result)
+    row = page.current_row(example)
     assert row.startswith(f"{page.description_cells(example)} {outcome}"), (
         f"{outcome}\n{result.output}"
     )

@@ -118,7 +118,8 @@ def run(state: str | None, commands: tuple[Command, ...]) -> tuple[str | None, t
     The state is ``Values`` as JSON text, or None if no key exists. The commands must not depend on
     the time.
     """
-    values, replies = json.loads(state or "{}"), []
+    values = json.loads(state or "{}")
+    replies = []
     for command in commands:
         values, reply, _ = execute(values, command)
         replies.append(normalize_reply(command, reply))

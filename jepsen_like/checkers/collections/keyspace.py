@@ -37,7 +37,8 @@ class Keyspace:
 
     def __init__(self, values: Values, now_ms: int, observed: Any) -> None:
         self.values = dict(values)
-        self.now_ms, self.observed = now_ms, observed
+        self.now_ms = now_ms
+        self.observed = observed
         self.events: list[tuple[str, str]] = []
         self._copied: set[str] = set()
 
@@ -95,9 +96,11 @@ def parse_options(args: Sequence[str], **arities: int) -> dict[str, Sequence[str
     """Parse options, given the number of arguments that each one takes."""
     options: dict[str, Sequence[str]] = {}
     while args:
-        name, end = args[0], 1 + arities[args[0]]
+        name = args[0]
+        end = 1 + arities[args[0]]
         require(name not in options and len(args) >= end)
-        options[name], args = args[1:end], args[end:]
+        options[name] = args[1:end]
+        args = args[end:]
     return options
 
 

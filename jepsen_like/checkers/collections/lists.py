@@ -36,7 +36,8 @@ def _pushx(keys: Keyspace, end: str, key: str, *new: str) -> Any:
 @command("LPOP", "LEFT")
 @command("RPOP", "RIGHT")
 def _pop(keys: Keyspace, end: str, key: str, count: str | None = None) -> Any:
-    elements, limit = keys.get(key, "list"), integer(count or "1", 0)
+    elements = keys.get(key, "list")
+    limit = integer(count or "1", 0)
     if not elements:
         return None
     popped = [elements.pop(0 if end == "LEFT" else -1) for _ in elements[:limit]]
@@ -96,7 +97,8 @@ def _lset(keys: Keyspace, key: str, index: str, element: str) -> str:
 
 @command("LINSERT")
 def _linsert(keys: Keyspace, key: str, where: str, pivot: str, element: str) -> int:
-    elements, offset = keys.get(key, "list"), ("BEFORE", "AFTER").index(where)
+    elements = keys.get(key, "list")
+    offset = ("BEFORE", "AFTER").index(where)
     if pivot not in elements:
         return -1 if elements else 0
     elements.insert(elements.index(pivot) + offset, element)
@@ -106,7 +108,8 @@ def _linsert(keys: Keyspace, key: str, where: str, pivot: str, element: str) -> 
 
 @command("LREM")
 def _lrem(keys: Keyspace, key: str, count: str, element: str) -> int:
-    elements, number = keys.get(key, "list"), integer(count)
+    elements = keys.get(key, "list")
+    number = integer(count)
     found = [index for index, each in enumerate(elements) if each == element]
     removed = found[number:] if number < 0 else found[: number or None]
     for index in reversed(removed):
@@ -120,7 +123,8 @@ def _lpos(keys: Keyspace, key: str, element: str, *args: str) -> Any:
     options = {
         name: integer(x) for name, (x,) in parse_options(args, RANK=1, COUNT=1, MAXLEN=1).items()
     }
-    rank, indexed = options.get("RANK", 1), [*enumerate(keys.get(key, "list"))]
+    rank = options.get("RANK", 1)
+    indexed = [*enumerate(keys.get(key, "list"))]
     searched = indexed[:: 1 if rank > 0 else -1][: options.get("MAXLEN") or None]
     found = [index for index, each in searched if each == element][abs(rank) - 1 :]
     return found[: options["COUNT"] or None] if "COUNT" in options else next(iter(found), None)

@@ -44,7 +44,8 @@ def _smove(keys: Keyspace, source: str, destination: str, member: str) -> int:
 
 @command("SRANDMEMBER", reads=True)
 def _srandmember(keys: Keyspace, key: str, count: str | None = None) -> Any:
-    members, number = sorted(keys.get(key, "set")), integer(count or "1", 0)
+    members = sorted(keys.get(key, "set"))
+    number = integer(count or "1", 0)
     observed = keys.observed if isinstance(keys.observed, list) else [keys.observed]
     chosen = [*dict.fromkeys([*(x for x in observed if x in members), *members])][:number]
     return next(iter(chosen), None) if count is None else chosen

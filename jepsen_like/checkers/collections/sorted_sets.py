@@ -50,17 +50,22 @@ def _in_order(scores: dict[str, float]) -> Scored:
 @command("ZADD")
 def _zadd(keys: Keyspace, key: str, *args: str) -> Any:
     first = next((index for index, arg in enumerate(args) if arg not in _ADD_FLAGS), 0)
-    flags, scores, added, changed = args[:first], keys.get(key, "zset"), 0, 0
+    flags = args[:first]
+    scores = keys.get(key, "zset")
+    added = 0
+    changed = 0
     last: float | None = None
     for text, member in pairs(args[first:]):
-        old, last = scores.get(member), None
+        old = scores.get(member)
+        last = None
         new = _score(text) + (scores.get(member, 0) if "INCR" in flags else 0)
         _format(new)
         if ("XX" if old is None else "NX") in flags:
             continue
         if old is not None and (("GT" in flags and new <= old) or ("LT" in flags and new >= old)):
             continue
-        added, changed = added + (old is None), changed + (new != old)
+        added = added + (old is None)
+        changed = changed + (new != old)
         scores[member] = last = new
     keys.notify("zincr" if "INCR" in flags else "zadd", key, changed)
     return _format(last) if "INCR" in flags else changed if "CH" in flags else added

@@ -134,7 +134,8 @@ def _parse_read(args: Sequence[str]) -> tuple[dict[str, Sequence[str]], list[tup
 
 @command("XREAD", reads=True)
 def _xread(keys: Keyspace, *args: str) -> Any:
-    (options, streams), found = _parse_read(args), []
+    options, streams = _parse_read(args)
+    found = []
     for key, after in streams:
         entries = _stored(keys, key)
         if ids := [] if after == "$" else _between(entries, f"({after}"):
@@ -166,7 +167,8 @@ def _owned(group: Any, consumer: str) -> list[str]:
 def _xgroup(keys: Keyspace, action: str, key: str, name: str, *args: str) -> Any:
     if not keys.get(key, "stream") and "MKSTREAM" not in map(str.upper, args[1:]):
         raise ErrorReplyError("ERR")
-    stream, event = _create(keys, key), f"xgroup-{action.lower()}"
+    stream = _create(keys, key)
+    event = f"xgroup-{action.lower()}"
     match action, args:
         case ("CREATE", [last] | [last, "MKSTREAM"]) | ("SETID", [last]):
             if action == "CREATE" and name in stream["groups"]:
@@ -192,10 +194,13 @@ def _xgroup(keys: Keyspace, action: str, key: str, name: str, *args: str) -> Any
 
 @command("XREADGROUP")
 def _xreadgroup(keys: Keyspace, *args: str) -> Any:
-    (options, streams), found = _parse_read(args), []
-    (name, consumer), tracked = options["GROUP"], "NOACK" not in options
+    options, streams = _parse_read(args)
+    found = []
+    name, consumer = options["GROUP"]
+    tracked = "NOACK" not in options
     for key, after in streams:
-        group, entries = _group(keys, key, name), _stored(keys, key)
+        group = _group(keys, key, name)
+        entries = _stored(keys, key)
         pending = group["pending"]
         if after == ">":
             ids = _between(entries, f"({group['last']}")[: _count(options)]
@@ -226,8 +231,10 @@ def _idle_ms(keys: Keyspace, group: Any, entry_id: str) -> int:
 def _xclaim(keys: Keyspace, key: str, name: str, consumer: str, min_idle: str, *args: str) -> Any:
     end = next((index for index, arg in enumerate(args) if arg.isalpha()), len(args))
     options = parse_options(args[end:], IDLE=1, RETRYCOUNT=1, FORCE=0, JUSTID=0)
-    group, claimed = _group(keys, key, name), []
-    pending, time_ms = group["pending"], keys.now_ms - integer(options.get("IDLE", "0")[0], 0)
+    group = _group(keys, key, name)
+    claimed = []
+    pending = group["pending"]
+    time_ms = keys.now_ms - integer(options.get("IDLE", "0")[0], 0)
     require(time_ms >= 0)
     for entry_id in (_text(_id(x)) for x in args[:end]):
         if entry_id not in _stored(keys, key):
@@ -249,8 +256,10 @@ def _xclaim(keys: Keyspace, key: str, name: str, consumer: str, min_idle: str, *
 @command("XAUTOCLAIM")
 def _xautoclaim(keys: Keyspace, key: str, name: str, consumer: str, *args: str) -> list[Any]:
     min_idle, start, *rest = args
-    options, group = parse_options(rest, COUNT=1, JUSTID=0), _group(keys, key, name)
-    ids, count = _between(group["pending"], start), _count(options) or 100
+    options = parse_options(rest, COUNT=1, JUSTID=0)
+    group = _group(keys, key, name)
+    ids = _between(group["pending"], start)
+    count = _count(options) or 100
     taken: list[str] = []
     for _ in range(10 * count):
         if not ids or len(taken) == count:
@@ -269,7 +278,8 @@ def _xpending(keys: Keyspace, key: str, name: str, *args: str) -> list[Any]:
     group = _group(keys, key, name)
     pending = group["pending"]
     if not args:
-        ids, owners = _between(pending), Counter(owner for owner, _, _ in pending.values())
+        ids = _between(pending)
+        owners = Counter(owner for owner, _, _ in pending.values())
         counts = [[owner, str(count)] for owner, count in sorted(owners.items())]
         return [len(ids), ids[0], ids[-1], counts] if ids else [0, None, None, None]
     min_idle, args = (integer(args[1]), args[2:]) if args[0] == "IDLE" else (0, args)

@@ -98,7 +98,8 @@ def _problem(arguments: argparse.Namespace) -> str | None:
 
 
 def _test(values: str, arguments: argparse.Namespace) -> int:
-    size, started = arguments.size, time.time()
+    size = arguments.size
+    started = time.time()
     rate = arguments.rate or steady_rate(values, size)
     directory = Path(tempfile.mkdtemp(prefix="raftcache-large-", dir=arguments.directory.resolve()))
     steps = _steps(arguments)

@@ -22,7 +22,8 @@ from jepsen_like.live.lasting_command import TIMEOUT_S
 KEY_BYTES: Final = 20
 MAX_VALUE_BYTES: Final = 200_000
 CONNECTIONS: Final = 4
-PIPELINE_KEYS, PIPELINE_BYTES = 1000, 400_000
+PIPELINE_KEYS = 1000
+PIPELINE_BYTES = 400_000
 INTERVAL_S: Final = 0.05
 """Time between two pipelines of the steady load, and before a retry."""
 FIXED_SIZES: Final = {"small": 50, "medium": 273}
@@ -76,7 +77,8 @@ class Load:
     """Writes through ``node``, and retries each write until it is acknowledged."""
 
     def __init__(self, node: str, address: Callable[[str, str], tuple[str, int]]) -> None:
-        self.node, self._address = node, address
+        self.node = node
+        self._address = address
         self.timeout_s = TIMEOUT_S
         self._connections: set[RequestConnection] = set()
         self.reset()
@@ -108,7 +110,8 @@ class Load:
         """Write random ``keys`` at ``rate`` until canceled, and make up for any delay."""
 
         def schedule() -> Iterator[tuple[float, list[int]]]:
-            rng, keys_per_s = random.Random(0), rate / values.mean_payload
+            rng = random.Random(0)
+            keys_per_s = rate / values.mean_payload
             while True:
                 span_s = max(INTERVAL_S, time.monotonic() - self._due)
                 count = min(values.pipeline_keys, math.ceil(span_s * keys_per_s))
@@ -134,7 +137,8 @@ class Load:
                     await asyncio.sleep(INTERVAL_S)
                 self.written_keys += len(keys)
                 self.written_bytes += len(keys) * values.mean_payload
-                self._outage_s, self._completed_at = self.outage_s, time.monotonic()
+                self._outage_s = self.outage_s
+                self._completed_at = time.monotonic()
         finally:
             self._connections.remove(connection)
             connection.abort()

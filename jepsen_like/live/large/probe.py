@@ -38,9 +38,12 @@ class Sample(NamedTuple):
 
 class _Probe:
     def __init__(self, node: Node, output: TextIO) -> None:
-        self._node, self._output = node, output
-        self._location, self._longest = "", (0.0, "")
-        self._ticked_at, self._sampled_at = time.thread_time(), 0.0
+        self._node = node
+        self._output = output
+        self._location = ""
+        self._longest = (0.0, "")
+        self._ticked_at = time.thread_time()
+        self._sampled_at = 0.0
         signal.signal(signal.SIGPROF, self._locate)
         signal.siginterrupt(signal.SIGPROF, False)
 
@@ -59,7 +62,8 @@ class _Probe:
             )
             Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM
             print(json.dumps(sample), file=self._output, flush=True)
-            self._longest, self._sampled_at = (0.0, ""), time.monotonic()
+            self._longest = (0.0, "")
+            self._sampled_at = time.monotonic()
         signal.setitimer(signal.ITIMER_PROF, LOCATE_AFTER_S)
         self._location, self._ticked_at = "", time.thread_time()
         asyncio.get_running_loop().call_later(TICK_S, self.tick)

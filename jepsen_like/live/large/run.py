@@ -23,10 +23,12 @@ from jepsen_like.report.progress import ProgressLine
 from raftcache.config.memory import capacity_bytes
 from raftcache.testing.local_cluster import PYTHON
 
-MB, GB = 2**20, 2**30
+MB = 2**20
+GB = 2**30
 STEPS: Final = ("restart", "downtime", "failover", "wipe", "shrink", "backup", "join")
 """The optional steps, which follow the fill."""
-STEP_TIMEOUT_S, STEP_TIMEOUT_S_PER_GB = 180.0, 600.0
+STEP_TIMEOUT_S = 180.0
+STEP_TIMEOUT_S_PER_GB = 600.0
 POLL_S: Final = 0.2
 LINGER_S: Final = 2.0
 """Extends each step, so that it includes late effects such as the return of leadership."""
@@ -118,10 +120,13 @@ class LargeRun(LiveRun):
                         await self._step(name, action)
 
     async def _step(self, name: str, action: Callable[[], Awaitable[None]]) -> None:
-        self.phase, self._notes, self._awaited = name, [], ""
+        self.phase = name
+        self._notes = []
+        self._awaited = ""
         self.system.figures = Figures()
         self._bulk.reset()
-        started_s, keys = self.clock(), self._stored_keys
+        started_s = self.clock()
+        keys = self._stored_keys
         timeout_s = STEP_TIMEOUT_S + STEP_TIMEOUT_S_PER_GB * self._scenario.size / GB
         try:
             async with asyncio.timeout(timeout_s):
@@ -140,7 +145,9 @@ class LargeRun(LiveRun):
     # -- steps
 
     async def _fill(self) -> None:
-        scenario, values, keys = self._scenario, self._values, count()
+        scenario = self._scenario
+        values = self._values
+        keys = count()
         capacity = capacity_bytes(scenario.size)
         if scenario.keys:
             await self._bulk.write(islice(keys, scenario.keys), values)
@@ -156,14 +163,16 @@ class LargeRun(LiveRun):
         stored, used = [sum(await self._per_group(name)) for name in ("entries", "bytes")]
         if stored < (scenario.keys or 0):
             raise _StepError(f"only {stored:,} keys fit; lower --keys")
-        payload, limit = stored * values.mean_payload, scenario.size
+        payload = stored * values.mean_payload
+        limit = scenario.size
         self._notes.append(
             f"{used / capacity:.0%} full; payload {payload / MB:,.0f} MB, which is"
             f" {payload / limit:.0%} of {limit / MB:,.0f} MB"
         )
 
     async def _restart(self, node: str) -> None:
-        system, bulk = self.system, self._bulk
+        system = self.system
+        bulk = self._bulk
         bulk.node = next(each for each in await self._leader_first() if each != node)
         started_s = self.clock()
         async with self._stopped(node):
@@ -178,7 +187,8 @@ class LargeRun(LiveRun):
 
     async def _miss_writes(self) -> None:
         """Keep a follower down for more writes than the memory reserve could hold."""
-        missed, values = self._scenario.missed, self._values
+        missed = self._scenario.missed
+        values = self._values
         keys = int(missed / values.mean_payload) if missed else self._filled_keys
         *_, node = await self._leader_first()
         async with self._stopped(node):
@@ -230,7 +240,8 @@ class LargeRun(LiveRun):
 
         This is a transfer, because a second failure would leave no majority that can vote.
         """
-        system, started_s = self.system, self.clock()
+        system = self.system
+        started_s = self.clock()
         *_, node = await self._leader_first()
         async with self._stopped(node):
             await asyncio.to_thread(shutil.rmtree, system.data_dir(node))
@@ -258,8 +269,10 @@ class LargeRun(LiveRun):
         await asyncio.sleep(DEFRAGMENT_S_PER_GB * gigabytes)
 
     async def _back_up(self) -> None:
-        system, node = self.system, self._bulk.node
-        path, url = system.data_dir("backup"), format_address(system.address(node, "http"))
+        system = self.system
+        node = self._bulk.node
+        path = system.data_dir("backup")
+        url = format_address(system.address(node, "http"))
         process = await asyncio.create_subprocess_exec(
             *(*PYTHON, "-m", "raftcache", "backup", "--quiet", f"--url=http://{url}", str(path)),
             env={**os.environ, **system.environment(node)},
@@ -276,7 +289,8 @@ class LargeRun(LiveRun):
             await asyncio.to_thread(path.unlink)
 
     async def _join(self) -> None:
-        system, (node,) = self.system, await self.faults.spares()
+        system = self.system
+        (node,) = await self.faults.spares()
         await self._launch(node)
 
         async def is_balanced() -> bool:
@@ -357,7 +371,9 @@ class LargeRun(LiveRun):
             )
 
     def _check(self, seconds: float, keys_before: int) -> None:
-        figures, bulk, bound = self.system.figures, self._bulk, self.system.resident_bound
+        figures = self.system.figures
+        bulk = self._bulk
+        bound = self.system.resident_bound
         allowed = int(self.phase in ("wipe", "join"))
         for (node, group), copies in figures.copies.items():
             if copies > allowed:
@@ -379,7 +395,8 @@ class LargeRun(LiveRun):
         self._notes.append(f"{kind.upper()}: {description}")
 
     def _report(self, seconds: float) -> None:
-        figures, bulk = self.system.figures, self._bulk
+        figures = self.system.figures
+        bulk = self._bulk
         stall_s, location = figures.stall
         if stall_s > REPORTED_STALL_S:
             self._notes.append(f"stall on {location}")

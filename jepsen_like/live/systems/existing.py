@@ -58,7 +58,8 @@ class ExistingCluster(ProcessSystem):
 
     def __init__(self, urls: Sequence[str], prefix: str) -> None:
         super().__init__(0, ProxyNetwork())
-        self.nodes, self.replicas = tuple(urls), ()
+        self.nodes = tuple(urls)
+        self.replicas = ()
         self.prefix = f"{prefix}jepsen:{secrets.token_hex(6)}:"
         self._addresses = {url: _address(url) for url in urls}
         for url in urls:
@@ -128,8 +129,10 @@ class ExistingCluster(ProcessSystem):
         """Delete all keys again, because a late write can follow a key's final deletion."""
         if self.has_unknown_outcomes:
             await asyncio.sleep(LATE_WRITES_S)
-        loop, urls = asyncio.get_running_loop(), itertools.cycle(self.nodes)
-        deadline, url = loop.time() + CLEANUP_TIMEOUT_S, next(urls)
+        loop = asyncio.get_running_loop()
+        urls = itertools.cycle(self.nodes)
+        deadline = loop.time() + CLEANUP_TIMEOUT_S
+        url = next(urls)
         remaining = sorted(self.used_keys)
         while remaining and loop.time() < deadline:
             failed = await self._delete(url, remaining[:CLEANUP_BATCH])
@@ -141,7 +144,8 @@ class ExistingCluster(ProcessSystem):
 
     async def _delete(self, url: str, keys: list[str]) -> list[str]:
         """Delete ``keys``, and return those that may still exist."""
-        client, parts = self.connect(url, "http"), tuple(("del", key, ()) for key in keys)
+        client = self.connect(url, "http")
+        parts = tuple(("del", key, ()) for key in keys)
         try:
             results = await client.invoke("batch", "", parts, CLEANUP_ATTEMPT_S)
         except Rejected, OutcomeUnknown, ValueError:

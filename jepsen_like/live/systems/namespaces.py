@@ -95,7 +95,8 @@ class NamespaceNetwork:
         reason = unavailable_reason()
         if reason is not None:
             raise StartError(reason)
-        self._names, self._services = tuple(nodes), tuple(services)
+        self._names = tuple(nodes)
+        self._services = tuple(services)
         await asyncio.to_thread(self._build)
 
     def _build(self) -> None:
@@ -157,7 +158,8 @@ class NamespaceNetwork:
     def _update_rules(self, target: str) -> None:
         """Atomically replace the nftables rules of ``target``."""
         # Resets generated for the node's own packets arrive on the loopback interface.
-        rules, output_rules = ["iif lo accept"], []
+        rules = ["iif lo accept"]
+        output_rules = []
         for (source, receiver), link in self._links.items():
             if receiver != target:
                 continue

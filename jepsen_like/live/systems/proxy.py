@@ -195,7 +195,8 @@ class ProxiedConnection:
         self.far = ProxySocket(self)
         self.near.out = Pipe(network, network.direction(source, target), self.far)
         self.far.out = Pipe(network, network.direction(target, source), self.near)
-        self.near.pair, self.far.pair = self.far, self.near
+        self.near.pair = self.far
+        self.far.pair = self.near
         self._connect_task: asyncio.Task[None] | None = None
         network.connections[self] = None
 
@@ -300,7 +301,8 @@ class ProxySocket(asyncio.Protocol):
 
     def abort(self) -> None:
         """Close the socket with an RST."""
-        transport, self.closed = self._transport, True
+        transport = self._transport
+        self.closed = True
         if transport is not None and not transport.is_closing():
             sock = transport.get_extra_info("socket")
             with suppress(OSError):
@@ -364,7 +366,8 @@ class Pipe:
         self._flush()
 
     def _delivery_time(self, size: int) -> float:
-        link, rng = self._direction.link, self._network.random
+        link = self._direction.link
+        rng = self._network.random
         now = asyncio.get_running_loop().time()
         deliver_at = now + link.delay_s
         if link.jitter_s:

@@ -344,7 +344,8 @@ class RaftcacheSystem(ProcessSystem):
 
 
 def parse_view(status: Mapping[str, Any], replication: int) -> MembershipView:
-    move, groups = status["move"], status["placement"]
+    move = status["move"]
+    groups = status["placement"]
     rebalance_blocked_reason = status["rebalance_blocked_reason"]
     unfinished = [
         rebalance_blocked_reason,

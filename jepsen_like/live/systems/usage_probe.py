@@ -24,7 +24,9 @@ def measure(pids: list[int], directory: str) -> tuple[int, int, int] | None:
                 parents[int(name)] = int(file.read().rpartition(b")")[2].split()[1])
         except OSError, IndexError:
             continue
-    tree, pages, descriptors = [*pids], 0, 0
+    tree = [*pids]
+    pages = 0
+    descriptors = 0
     for pid in tree:
         tree += [child for child, parent in parents.items() if parent == pid]
         try:

@@ -81,7 +81,8 @@ def check_history(
     verdict = Verdict.INVALID if too_stale else report.verdict
     failure_report = report if report.verdict is not Verdict.VALID else None
     stale_reads = tuple(too_stale[:MAX_STALE_READS])
-    completed, elapsed_s = sum(x.ok is True for x in history), time.monotonic() - started
+    completed = sum(x.ok is True for x in history)
+    elapsed_s = time.monotonic() - started
     return KeyVerdict(key, verdict, len(history), completed, failure_report, stale_reads, elapsed_s)
 
 

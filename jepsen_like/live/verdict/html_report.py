@@ -195,10 +195,12 @@ def _render_violations(outcome: RunOutcome, directory: Path) -> list[str]:
 
 def _context(violation: Violation, outcome: RunOutcome, directory: Path) -> str:
     """Return the time of a violation, the faults at that time, and the logs of its nodes."""
-    at_s, verb = violation.at_s, "Detected"
+    at_s = violation.at_s
+    verb = "Detected"
     if violation.evidence:
         culprit = violation.evidence[0][0]
-        at_s, verb = (culprit.end or culprit.start) / 1e9, "Occurred"
+        at_s = (culprit.end or culprit.start) / 1e9
+        verb = "Occurred"
     text = f"Check: {violation.check}. {verb} at {at_s:.1f} s"
     if past := [x for x in outcome.faults if x.start_s <= at_s]:
         active = [x for x in past if x.end_s is None or at_s <= x.end_s]
@@ -251,7 +253,8 @@ def _render_checks(checks: list[dict[str, str]]) -> list[str]:
 
 
 def _render_details(run_summary: dict[str, Any]) -> list[str]:
-    full, with_quorum = run_summary["storage_full"], run_summary["availability_with_majority"]
+    full = run_summary["storage_full"]
+    with_quorum = run_summary["availability_with_majority"]
     details = {
         "Started": run_summary["started"],
         "Storage": {True: "durable", False: "in memory"}.get(run_summary["durable"]),
@@ -297,7 +300,8 @@ def _percent(ratio: float | None) -> str:
 
 
 def _render_timeline(outcome: RunOutcome) -> list[str]:
-    spans, length = fault_spans(outcome), max(1.0, outcome.load_s[1])
+    spans = fault_spans(outcome)
+    length = max(1.0, outcome.load_s[1])
     seconds = outcome.measurements.seconds[: int(length)]
     bars = [  # each covers the lower part of the previous one
         Curve("unsent", [100 * bool(x.unsent) for x in seconds], bars=True),

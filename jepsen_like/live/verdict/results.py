@@ -38,7 +38,9 @@ def summarize(
     name: str, system: System, plan: RunPlan, outcome: RunOutcome, started: float
 ) -> RunSummary:
     """Return the contents of ``verdict.json``. ``started`` is a Unix time."""
-    measurements, checker, load = outcome.measurements, outcome.checker, outcome.load_s
+    measurements = outcome.measurements
+    checker = outcome.checker
+    load = outcome.load_s
     requests = measurements.total
     existing = _describe_existing(system) if isinstance(system, ExistingCluster) else None
     quorum_spans = [] if existing else _subtract_spans([load], outcome.no_quorum_spans)
@@ -353,7 +355,8 @@ def _explain_verdict(run_summary: RunSummary) -> str:
         return str(reason)
     if not run_summary["workloads"]:
         return "the program did not fail; the harness itself checked no reads or writes"
-    operations, existing = run_summary["operations"], run_summary["existing_cluster"]
+    operations = run_summary["operations"]
+    existing = run_summary["existing_cluster"]
     if existing and not existing["losses_checked"]:
         return (
             f"no outdated value in {operations:,} operations, but losses were not checked, because"

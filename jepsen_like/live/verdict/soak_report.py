@@ -46,7 +46,8 @@ def write(
 def render_timeline(outcome: RunOutcome, usage: UsageLog) -> str:
     """Render the faults, throughput, latency and resource usage on one time axis, as SVG."""
     seconds = outcome.measurements.seconds[: int(outcome.load_s[1])]
-    length, step = max(1.0, outcome.load_s[1]), max(1, round(len(seconds) / MAX_POINTS))
+    length = max(1.0, outcome.load_s[1])
+    step = max(1, round(len(seconds) / MAX_POINTS))
 
     def curve(
         style: str, values: list[float], combine: Callable[[list[float]], float], bars: bool = False

@@ -125,7 +125,8 @@ class UsageLog:
 
     def series(self, node: str, resource: Resource) -> list[float]:
         """Return the node's usage in each sampling interval, or NaN if it has no sample."""
-        samples, position = self.samples[node], RESOURCES.index(resource)
+        samples = self.samples[node]
+        position = RESOURCES.index(resource)
         return [
             samples[slot][position] / resource.scale if slot in samples else math.nan
             for slot in range(max(samples) + 1)

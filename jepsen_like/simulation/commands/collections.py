@@ -58,7 +58,8 @@ class CollectionGenerator:
 
     def pipeline(self, keys: Sequence[str]) -> list[tuple[bytes, ...]]:
         """Return a pipeline that populates ``keys`` and runs the next four collection commands."""
-        rng, commands = self._rng, next(self._batches)
+        rng = self._rng
+        commands = next(self._batches)
         kind = rng.choice(COLLECTIONS)
         setup = [self._base_generator.command(kind, keys) for _ in range(3)]
         calls = [*setup, *(self._generate_call(each, keys) for each in commands)]
@@ -84,7 +85,8 @@ class CollectionGenerator:
         return best
 
     def _generate_args(self, command: CommandSpec, keys: Sequence[str]) -> tuple[str, ...]:
-        rng, arity = self._rng, command.arity
+        rng = self._rng
+        arity = command.arity
         argv = [command.name]
         if command.subcommands:
             argv.append(rng.choice([*command.subcommands]))

@@ -60,9 +60,11 @@ MAX_CALLS: Final = 100
 
 class ContentionWorkload:
     def __init__(self, cluster: Cluster, target: SimTarget, commits: CommitTracker) -> None:
-        self.cluster, self.target = cluster, target
+        self.cluster = cluster
+        self.target = target
         self._rng = rng = cluster.scheduler.make_rng("rivals")
-        self._round_s, self._start_spread = rng.choice(ROUND_S), rng.choice(START_SPREADS)
+        self._round_s = rng.choice(ROUND_S)
+        self._start_spread = rng.choice(START_SPREADS)
         self._tags = (f"shared-{n}." if n % 4 else f"{{shared-{n}}}" for n in count(1))
         """New key prefixes. Every fourth is a hash tag."""
         self._key_sets: list[SharedKeys] = []
@@ -121,7 +123,9 @@ class _ContendingClient:
     """A contending client with at most one open connection."""
 
     def __init__(self, cluster: Cluster, target: SimTarget, rng: random.Random) -> None:
-        self._cluster, self._target, self._rng = cluster, target, rng
+        self._cluster = cluster
+        self._target = target
+        self._rng = rng
         self._connection: PipelinedConnection | None = None
 
     def disconnect(self) -> None:
@@ -156,12 +160,14 @@ class _ContendingClient:
 
     async def race(self, keys: SharedKeys, *, writes: bool) -> None:
         """Repeatedly write to ``keys``, or read all of them with ``MGET``."""
-        rng, names = self._rng, keys.names
+        rng = self._rng
+        names = keys.names
         await self._connect()
         for _ in range(RACE_WRITES if writes else RACE_READS):
             if self._connection is None:
                 return
-            order, value = rng.sample(names, len(names)), b"%d" % rng.randrange(1000)
+            order = rng.sample(names, len(names))
+            value = b"%d" % rng.randrange(1000)
             calls: list[list[Args]]
             if not writes:
                 calls = [[(b"mget", *order)]] * rng.choice((1, 1, 2))
@@ -209,7 +215,9 @@ class _ContendingClient:
         """Send ``calls`` in one pipeline, and record those that may have been applied."""
         assert self._connection is not None
         scheduler = self._cluster.scheduler
-        node, first, sent = self._connection.node, keys.current_index, scheduler.now
+        node = self._connection.node
+        first = keys.current_index
+        sent = scheduler.now
         replies: list[Any] = []
         with suppress(OutcomeUnknown):
             replies = await self._exchange([args for commands in calls for args in commands])

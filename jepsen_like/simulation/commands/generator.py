@@ -24,7 +24,8 @@ class RequestGenerator[Request](ABC):
 
     def __init__(self, rng: random.Random, unix: Callable[[], float]) -> None:
         """Create a generator. ``unix`` returns the current Unix time in seconds."""
-        self._rng, self._unix = rng, unix
+        self._rng = rng
+        self._unix = unix
         self._serial = count(1)
         self._versions: dict[Hashable, list[int]] = {}
         self.keys: Sequence[bytes] = ()

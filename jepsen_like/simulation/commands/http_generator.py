@@ -72,7 +72,8 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
     _unvisited: frozenset[str] = frozenset()
 
     def requests(self) -> list[HttpRequest]:
-        rng, roll = self._rng, self._rng.random()
+        rng = self._rng
+        roll = self._rng.random()
         if roll < 0.05:  # its response needs another parser
             return [self._read()._replace(method="HEAD")]
         if roll < 0.15:
@@ -104,8 +105,10 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
         return HttpRequest("GET", _path(key), query, self._headers(key), key=key)
 
     def _write(self) -> HttpRequest:
-        rng, key = self._rng, self._rng.choice(self.keys)
-        path, ttl = _path(key), rng.choice((None, f"{self._ttl_ms()}ms"))
+        rng = self._rng
+        key = self._rng.choice(self.keys)
+        path = _path(key)
+        ttl = rng.choice((None, f"{self._ttl_ms()}ms"))
         match rng.choice(("set", "set", "delete", "incr", "expire")):
             case "set":
                 query = {"ttl": ttl, "flags": rng.choice(FLAGS) or None}
@@ -130,7 +133,8 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
         return HttpRequest("POST", f"{_path(self._rng.choice(self.keys))}/release", query)
 
     def _listing(self) -> HttpRequest:
-        limit, values = self._rng.choice((1, 2, 100)), self._rng.choice((None, "true"))
+        limit = self._rng.choice((1, 2, 100))
+        values = self._rng.choice((None, "true"))
         query = {"prefix": self._prefix(), "limit": limit, "values": values}
         return HttpRequest("GET", "/v1/keys", query)
 
@@ -146,7 +150,8 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
         return self._rng.choice((self.keys[0], self.keys[0][:-1]))
 
     def _batch(self) -> HttpRequest:
-        rng, atomic = self._rng, self._rng.random() < 0.5
+        rng = self._rng
+        atomic = self._rng.random() < 0.5
         names = ["get", "set", "set", "delete", "incr", "expire"] + ["check"] * atomic
         operations = [self._operation(name) for name in rng.choices(names, k=rng.randint(1, 5))]
         body = json.dumps({"atomic": atomic, "operations": operations}).encode()
@@ -159,7 +164,8 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
         return HttpRequest("POST", "/v1/batch/get", {}, ("Content-Type: application/json",), body)
 
     def _operation(self, name: str) -> dict[str, Any]:
-        rng, key = self._rng, self._rng.choice(self.keys)
+        rng = self._rng
+        key = self._rng.choice(self.keys)
         operation: dict[str, Any] = {"op": name, "key": key.decode()}
         if name == "expire" or (name in ("set", "incr") and rng.random() < 0.5):
             operation["ttl_ms"] = self._ttl_ms()
@@ -189,7 +195,8 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
         return (*headers, rng.choice(IGNORED_HEADERS)) if rng.random() < 0.2 else headers
 
     def _tags(self, key: bytes) -> str:
-        rng, version = self._rng, self._version((key, ETAG))
+        rng = self._rng
+        version = self._version((key, ETAG))
         tags = f'"{version}"', f'W/"{version}"', f'"0{version}"', '"other"'
         if rng.random() < 0.7:
             return rng.choice(("*", tags[0]))
@@ -198,7 +205,8 @@ class HttpGenerator(RequestGenerator[HttpRequest]):
     def _idempotency(self, scope: bytes) -> tuple[str, ...]:
         """Generate idempotency headers. Some dated requests of a ``scope`` share their key."""
         number = next(self._serial)
-        unique, shared = f"Idempotency-Key: http-{number}", f"Idempotency-Key: {scope.hex()}"
+        unique = f"Idempotency-Key: http-{number}"
+        shared = f"Idempotency-Key: {scope.hex()}"
         date = int(self._unix() * 1e6)
         variants = [
             (unique,),

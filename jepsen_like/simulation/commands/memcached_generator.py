@@ -27,7 +27,8 @@ MAX_KEY_BYTES: Final = 250
 MAX_FLAGS: Final = 4294901759
 MAX_STALE_FLAGS: Final = 65534
 MONTH_S: Final = 30 * 24 * 3600
-NO_OP, GET_WITH_KEY = 0x0A, 0x0C
+NO_OP = 0x0A
+GET_WITH_KEY = 0x0C
 QUIET_OPCODES: Final = (0x09, 0x0D, *range(0x11, 0x1B), 0x1E, 0x24)
 NOT_CREATED: Final = 0xFFFFFFFF
 """The expiration time with which binary ``incr`` and ``decr`` do not create a missing key."""
@@ -58,7 +59,8 @@ def may_be_silent(request: MemcachedRequest) -> bool:
 class MemcachedGenerator(RequestGenerator[MemcachedRequest]):
     def requests(self) -> list[MemcachedRequest]:
         """Generate a few types of request, so that a pipeline often stays on the fast path."""
-        rng, requests = self._rng, list[MemcachedRequest]()
+        rng = self._rng
+        requests = list[MemcachedRequest]()
         opcodes = [code for code, verb in enumerate(VERBS) if verb and verb not in EXCLUDED]
         names = rng.sample([name for name in COMMANDS if name not in EXCLUDED], 3)
         if rng.random() < 0.3:  # meta commands are few but have many variants
@@ -96,7 +98,9 @@ class MemcachedGenerator(RequestGenerator[MemcachedRequest]):
     def _text(self, name: bytes, key: bytes) -> TextRequest:
         if name in META_FLAGS:
             return self._meta(name, key)
-        rng, kind, value = self._rng, COMMANDS[name], None
+        rng = self._rng
+        kind = COMMANDS[name]
+        value = None
         args: list[bytes | int]
         match name:
             case b"get" | b"gets" | b"gat" | b"gats":

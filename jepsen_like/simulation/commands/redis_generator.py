@@ -195,7 +195,8 @@ class RedisGenerator(RequestGenerator[Args]):
         }
 
     def requests(self) -> list[Args]:
-        rng, commands = self._rng, list[Args]()
+        rng = self._rng
+        commands = list[Args]()
         if rng.random() < 0.2:
             commands.append((b"hello", b"3"))
         if rng.random() < 0.1:
@@ -217,7 +218,8 @@ class RedisGenerator(RequestGenerator[Args]):
         return [args]
 
     def _transaction(self) -> list[Args]:
-        rng, before = self._rng, list[Args]()
+        rng = self._rng
+        before = list[Args]()
         for _ in range(rng.choice((0, 0, 1, 2))):
             before += [(b"watch", *rng.sample(self.keys, 2)), self._key_command()]
         queued = [self._key_command() for _ in range(rng.randint(0, 6))]

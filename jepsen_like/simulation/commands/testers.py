@@ -71,7 +71,8 @@ class Tester[Request](PooledClient):
             Rejected, OutcomeUnknown: A request failed in a way that a fault can cause.
         """
         depth = self._rng.choice(PIPELINE_DEPTHS) if pipelined else 1
-        wire, replies = self._pool[await self._connect(self._parser(requests))], []
+        wire = self._pool[await self._connect(self._parser(requests))]
+        replies = []
         try:
             for index, request in enumerate(requests):
                 if index % depth == 0:

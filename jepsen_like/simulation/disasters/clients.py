@@ -75,7 +75,9 @@ class DisasterWorkloads:
     must_succeed_from = None
 
     def __init__(self, cluster: Cluster, target: SimTarget, splits: int) -> None:
-        self._cluster, self._target, self._scheduler = cluster, target, cluster.scheduler
+        self._cluster = cluster
+        self._target = target
+        self._scheduler = cluster.scheduler
         self.losses: list[LossWindow] = []
         groups = range(cluster.groups + splits)
         self._registers = [CounterRegister([self._key("register", x)], {x}) for x in groups]
@@ -85,7 +87,8 @@ class DisasterWorkloads:
 
     def _key(self, prefix: str, group: int) -> str:
         """Return a key that belongs to ``group`` from its creation on."""
-        slots, keys = SlotMap(MAX_GROUPS), (f"{prefix}-{n}" for n in count())
+        slots = SlotMap(MAX_GROUPS)
+        keys = (f"{prefix}-{n}" for n in count())
         return next(key for key in keys if slots.group_of(key.encode()) == group)
 
     def _steps(self) -> list[Step]:
@@ -133,7 +136,8 @@ class DisasterWorkloads:
         """
         calls: list[tuple[float, float, str, str, int]] = []
         for register in (*self._registers, self._spanning):
-            key, observed = register.keys[0], {number for _, _, number in register.reads}
+            key = register.keys[0]
+            observed = {number for _, _, number in register.reads}
             calls += [(start, end, "get", key, number) for start, end, number in register.reads]
             calls += [
                 (write.began_at, write.acknowledged_at, "set", key, number)
@@ -158,7 +162,8 @@ class DisasterWorkloads:
         return response
 
     async def _put(self, register: CounterRegister, node: str) -> bool:
-        number, highest = len(register.writes), max(register.versions, default=0)
+        number = len(register.writes)
+        highest = max(register.versions, default=0)
         register.writes.append(write := RegisterWrite(self._scheduler.now))
         response = await self._http(node, "PUT", register.keys[0], b"%d" % number)
         if response.status not in (200, 201, 204):
@@ -173,7 +178,8 @@ class DisasterWorkloads:
         return True
 
     async def _get(self, register: CounterRegister, node: str) -> bool:
-        began_at, number = self._scheduler.now, -1
+        began_at = self._scheduler.now
+        number = -1
         response = await self._http(node, "GET", register.keys[0])
         if response.status not in (200, 404):
             return False
@@ -204,7 +210,8 @@ class DisasterWorkloads:
         return reply
 
     async def _mset(self, node: str) -> bool:
-        register, number = self._spanning, len(self._spanning.writes)
+        register = self._spanning
+        number = len(self._spanning.writes)
         register.writes.append(write := RegisterWrite(self._scheduler.now))
         pairs = [argument for key in register.keys for argument in (key, str(number))]
         if await self._resp(node, ("MSET", *pairs)) != "OK":
@@ -227,7 +234,8 @@ class DisasterWorkloads:
 
         In ``numbers``, -1 is a missing key.
         """
-        writes, counts = register.writes, self._cluster.counts
+        writes = register.writes
+        counts = self._cluster.counts
         acknowledged = (
             n for n in reversed(range(len(writes))) if writes[n].acknowledged_at < began_at
         )

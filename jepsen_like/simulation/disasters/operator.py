@@ -40,8 +40,13 @@ class Operator:
         marks: Marks,
         rng: random.Random,
     ) -> None:
-        self.cluster, self.target, self.workloads, self.users = cluster, target, workloads, users
-        self._marks, self._rng, self._scheduler = marks, rng, cluster.scheduler
+        self.cluster = cluster
+        self.target = target
+        self.workloads = workloads
+        self.users = users
+        self._marks = marks
+        self._rng = rng
+        self._scheduler = cluster.scheduler
         self.bootstraps = 1
         self._lost_groups: set[int] = set()
         """Groups that have lost a majority's data and have not been recovered yet."""
@@ -64,7 +69,8 @@ class Operator:
 
     async def begin_split(self) -> None:
         """Add a group, and return when the split has reached a random step."""
-        step, reached = self._rng.choice(STEP_MARKS), asyncio.Event()
+        step = self._rng.choice(STEP_MARKS)
+        reached = asyncio.Event()
         self._marks.on_mark.append(lambda mark: reached.set() if mark == step else None)
         self.cluster.raise_groups(self.cluster.groups + 1)
         try:
@@ -79,7 +85,8 @@ class Operator:
 
     def wipe(self, victims: Collection[str]) -> None:
         """Stop the nodes in ``victims`` and erase their data."""
-        cluster, now = self.cluster, self._scheduler.now
+        cluster = self.cluster
+        now = self._scheduler.now
         lost = {
             group
             for group in range(cluster.groups)

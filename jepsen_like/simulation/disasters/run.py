@@ -37,7 +37,8 @@ class SafetyObserver(Observer):
     """Checks cluster IDs, Log Matching (Raft paper, Figure 3) and configuration changes."""
 
     def __init__(self, scheduler: Scheduler, operator: Operator) -> None:
-        self._scheduler, self._operator = scheduler, operator
+        self._scheduler = scheduler
+        self._operator = operator
         self._cluster_ids: dict[str, None] = {}
         self._checksums: dict[tuple[str, int, int, int | None], int] = {}
 
@@ -51,7 +52,8 @@ class SafetyObserver(Observer):
                 self._scheduler.violation("unsafe configuration change", details)
 
     def on_applied(self, node: SimNode, group: int, index: int, data: bytes | memoryview) -> None:
-        cluster_id, term = node.peers.membership.cluster_id, node.raft_logs[group].term_at(index)
+        cluster_id = node.peers.membership.cluster_id
+        term = node.raft_logs[group].term_at(index)
         where = f"{node.name} applied entry {index} of group {group}"
         if not cluster_id:
             self._scheduler.violation("entry applied before node had cluster ID", where)
@@ -72,7 +74,8 @@ class SafetyObserver(Observer):
 
 class DisasterRun:
     def __init__(self, seed: int, options: Options, trace: Callable[[str], None] | None) -> None:
-        self._first_disaster, self._splits = options.disaster, "splits" in options.focus
+        self._first_disaster = options.disaster
+        self._splits = "splits" in options.focus
         self.scheduler = scheduler = Scheduler(f"sim/{seed}")
         scheduler.trace = trace
         self.marks = Marks(seed, options.buggify, lambda: scheduler.now)
@@ -98,7 +101,8 @@ class DisasterRun:
 
     def execute(self) -> None:
         """Run until the cluster has recovered from the last disaster, or until a violation."""
-        scheduler, target = self.scheduler, self._target
+        scheduler = self.scheduler
+        target = self._target
         target.spawn(self._script())
         if not scheduler.run_until(
             lambda: bool(scheduler.violations) or not target.running, MAX_RUN_S
@@ -106,7 +110,8 @@ class DisasterRun:
             scheduler.violation("request hung", "the run did not finish")
 
     async def _script(self) -> None:
-        operator, rng = self._operator, self._rng
+        operator = self._operator
+        rng = self._rng
         await operator.grow(self._shape.nodes)
         self.clients.start()
         self._users.start()

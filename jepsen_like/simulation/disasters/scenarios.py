@@ -119,9 +119,11 @@ async def _split_brain(operator: Operator, rng: random.Random) -> None:
     The others provide no guarantees until they have contacted the recovered node, so clients cannot
     reach them until then. Every write that the recovered node acknowledges must be preserved.
     """
-    cluster, now = operator.cluster, operator.cluster.scheduler.now
+    cluster = operator.cluster
+    now = operator.cluster.scheduler.now
     name = rng.choice(cluster.names)
-    survivor, excluded = cluster.nodes[name], [x for x in cluster.names if x != name]
+    survivor = cluster.nodes[name]
+    excluded = [x for x in cluster.names if x != name]
     if not excluded:
         return
     cluster.network.block_all(bidirectional_links(excluded, [name, CLIENTS]), CutMode.REFUSE)
@@ -174,7 +176,8 @@ async def _split_brain(operator: Operator, rng: random.Random) -> None:
 
 async def _frozen_node(operator: Operator, rng: random.Random) -> None:
     """Pause or isolate a node during a revocation, which it must honor once its ACL lease ends."""
-    cluster, grants = operator.cluster, operator.users.grants
+    cluster = operator.cluster
+    grants = operator.users.grants
     grant_count = len(grants)
     # The revocation can be acknowledged only if group 0 keeps its majority.
     voters = cluster.committed(0).voters
@@ -183,7 +186,8 @@ async def _frozen_node(operator: Operator, rng: random.Random) -> None:
         lambda: len(grants) > grant_count, 2 * LEASE_S
     ):
         return
-    grant, leader = grants[-1], cluster.leader(0)
+    grant = grants[-1]
+    leader = cluster.leader(0)
     name = (
         leader if leader and leader in candidates and rng.random() < 0.4 else rng.choice(candidates)
     )

@@ -25,7 +25,8 @@ class DisasterWatcher:
     """
 
     def __init__(self, cluster: Cluster, target: SimTarget) -> None:
-        self._cluster, self._target = cluster, target
+        self._cluster = cluster
+        self._target = target
         self._random = cluster.scheduler.make_rng("disaster watcher")
         self._versions: dict[str, dict[bytes, int]] = {node: {} for node in cluster.names}
         """For each watch, the reported version of each key written since the last ``resync``."""
@@ -43,7 +44,8 @@ class DisasterWatcher:
     async def _write(self) -> None:
         keys = (f"{PREFIX}{number}" for number in count())
         while not self._stopped:
-            key, node = next(keys), self._random.choice(self._cluster.names)
+            key = next(keys)
+            node = self._random.choice(self._cluster.names)
             for versions in self._versions.values():
                 versions[key.encode()] = 0
             with suppress(Rejected, OutcomeUnknown):
@@ -52,7 +54,8 @@ class DisasterWatcher:
 
     async def _follow(self, node: str, versions: dict[bytes, int]) -> None:
         client = self._target.python_client((node, *self._cluster.names), self._target.process)
-        watch, counts = client.watch(prefix=PREFIX), self._cluster.counts
+        watch = client.watch(prefix=PREFIX)
+        counts = self._cluster.counts
         while True:
             with suppress(Unavailable):  # only before the first event
                 async for event in watch:

@@ -88,7 +88,8 @@ class SimSocket(asyncio.Protocol):
 class SimDriver(AsyncioDriver):
     def __init__(self, process: Process, max_requests: int) -> None:
         super().__init__(max_requests)
-        self._process, scheduler = process, process.scheduler
+        self._process = process
+        scheduler = process.scheduler
         self._name = f"driver{scheduler.next_incarnation('driver')}"
         self.urandom = scheduler.make_rng(self._name).randbytes
         self.monotonic = self.boottime = process.clock.now  # type: ignore[method-assign]

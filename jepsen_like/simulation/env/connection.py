@@ -115,7 +115,8 @@ class Pipe:
     def _arm(self) -> None:
         if not self._armed and self._in_flight and self._stalled_since is None:
             self._armed = True
-            scheduler, timer = self._links.scheduler, self._timer
+            scheduler = self._links.scheduler
+            timer = self._timer
             timer.when = max(self._in_flight[0][0], scheduler.now)
             scheduler.push(timer)
 
@@ -127,7 +128,8 @@ class Pipe:
 
     def _arrive(self) -> None:
         self._armed = False
-        links, in_flight = self._links, self._in_flight
+        links = self._links
+        in_flight = self._in_flight
         if not links.is_reachable(*self._hosts):
             self._stall()
             return
@@ -142,7 +144,8 @@ class Pipe:
             self._target.connection.maybe_release()
 
     def _deliver(self, chunk: bytes | None) -> None:
-        links, target = self._links, self._target
+        links = self._links
+        target = self._target
         size = 0 if chunk is None else len(chunk)
         self._size -= size
         if links.scheduler.trace is not None:
@@ -183,7 +186,9 @@ class Pipe:
 
         Like TCP's backoff, the random delay grows with the length of the outage, up to ``rto_max``.
         """
-        links, source, target = self._links, self._source, self._target
+        links = self._links
+        source = self._source
+        target = self._target
         if self._unacknowledged and links.is_reachable(target.host, source.host):
             self._unacknowledged = 0
             self.pump()
@@ -300,7 +305,8 @@ class Endpoint(asyncio.Transport):
 
     def _next_read(self) -> bytes:
         """Return the data for one read: everything received, or a random prefix of it."""
-        received, links = self._received, self._links
+        received = self._received
+        links = self._links
         if len(received) == 1:
             data = received.popleft()
         else:

@@ -57,7 +57,8 @@ class _File:
     """Whether the last sync failed."""
 
     def copy(self) -> _File:
-        dirty, lost = self.dirty.copy(), self.lost.copy()
+        dirty = self.dirty.copy()
+        lost = self.lost.copy()
         return _File(self.data.copy(), self.disk.copy(), dirty, lost, self.resized)
 
     def copy_sectors(self, sectors: Collection[int], source: bytearray, target: bytearray) -> None:
@@ -173,7 +174,8 @@ class SimDisk:
 
     def crash_after(self, changes: int, crash: Callable[[], object]) -> None:
         """Call ``crash`` in place of the modification after the next ``changes``. -1 cancels."""
-        self._countdown, self._crash = changes, crash
+        self._countdown = changes
+        self._crash = crash
 
     # -- directory entries
 
@@ -251,7 +253,8 @@ class SimDisk:
 
     def sync(self, file: _File) -> None:
         """Make the data of ``file`` durable, as ``fdatasync`` does."""
-        covered, file.failed = self._covered(file), False
+        covered = self._covered(file)
+        file.failed = False
         if file.resized and (self._call_mark is None or file.resized <= self._call_mark):
             file.disk.extend(file.data[len(file.disk) :])
             del file.disk[len(file.data) :]
@@ -262,7 +265,8 @@ class SimDisk:
 
     def fail_sync(self, file: _File) -> None:
         """Mark the unsynced sectors as clean without making them durable."""
-        covered, file.failed = self._covered(file), True
+        covered = self._covered(file)
+        file.failed = True
         file.lost.update(covered)
         for sector in covered:
             del file.dirty[sector]
@@ -317,7 +321,9 @@ class SimDisk:
 
     def heal(self) -> None:
         """Clear all injected faults."""
-        self.sync_seconds, self.free_bytes, self.flaky = self.healthy_sync_seconds, None, 0.0
+        self.sync_seconds = self.healthy_sync_seconds
+        self.free_bytes = None
+        self.flaky = 0.0
         self.errors.clear()
         self.crash_after(-1, lambda: None)
 
@@ -352,7 +358,9 @@ class SimDisk:
 
     def _lose_unsynced(self, file: _File) -> None:
         """Randomly choose a file's size and surviving unsynced sectors after a power failure."""
-        rng, new, old = self.random, file.data, file.disk
+        rng = self.random
+        new = file.data
+        old = file.disk
         unsynced = sorted(file.dirty.keys() | file.lost)
         kept = self._survivors(unsynced)
         size = len(new)
@@ -369,7 +377,8 @@ class SimDisk:
                     after[offset] = rng.getrandbits(8)
         if unsynced and self.tear_next:
             self._tear(rng.choice(unsynced) * SECTOR, new, old, after)
-        file.data, file.disk = after[:size], after[:size]
+        file.data = after[:size]
+        file.disk = after[:size]
         file.dirty.clear()
         file.lost.clear()
         file.resized = 0
@@ -480,7 +489,8 @@ class SimSystemCalls:
 
     def _begin_change(self, call: str) -> bool:
         """Inject any pending error or crash, and return whether ``call`` should take effect."""
-        disk, process = self._disk, self._process
+        disk = self._disk
+        process = self._process
         if process.alive or disk.in_blocking_call:
             disk.maybe_fail(call)
             disk.change()
@@ -550,7 +560,8 @@ class SimSystemCalls:
         return len(self._file(descriptor).data)
 
     def fdatasync(self, descriptor: int, /) -> None:
-        file, disk = self._file(descriptor), self._disk
+        file = self._file(descriptor)
+        disk = self._disk
         if disk.flaky and not file.failed:
             same_file = self._last_synced == descriptor
             if disk.random.random() < disk.flaky * (0.05 if same_file else 1.0):

@@ -182,7 +182,8 @@ class Network(Links):
         deadline: float,
     ) -> None:
         """Send a SYN, retrying according to ``SYN_RETRIES_S`` if it is dropped."""
-        source, target = process.name, address[0]
+        source = process.name
+        target = address[0]
 
         def fail(error: OSError) -> None:
             if not waiter.done():
@@ -264,7 +265,8 @@ class Network(Links):
 
     def _count_late_segment(self, connection: Connection) -> None:
         """Count a segment of an orphaned connection if its hosts already have a newer one."""
-        client, server = connection.client.host, connection.server.host
+        client = connection.client.host
+        server = connection.server.host
         self.late_segments += any(
             other.number > connection.number and other.connects(client, server)
             for other in self.connections.values()

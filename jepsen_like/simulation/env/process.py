@@ -172,7 +172,8 @@ class Process:
 
     def slow(self, seconds: float, unit_seconds: float = 0.0) -> None:
         """Charge ``seconds`` per callback and ``unit_seconds`` per unit of ``progress``."""
-        self._callback_s, self._unit_s = seconds, unit_seconds
+        self._callback_s = seconds
+        self._unit_s = unit_seconds
         self._units_seen = self.progress()
         self._update_flags()
 

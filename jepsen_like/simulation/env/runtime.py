@@ -51,7 +51,8 @@ class SimWorker:
     """A ``Worker`` that runs its program in a greenlet. Each message arrives in a later tick."""
 
     def __init__(self, process: Process, command: tuple[str, ...]) -> None:
-        self._process, self._command = process, command
+        self._process = process
+        self._command = command
         self._running: greenlet | None = None
         self._on_message: MessageHandler | None = None
         self._delivery: Handle | None = None
@@ -77,7 +78,9 @@ class SimWorker:
         on_message(message)
 
     def cancel(self) -> None:
-        running, self._running, self._on_message = self._running, None, None
+        running = self._running
+        self._running = None
+        self._on_message = None
         if self._delivery is not None:
             self._delivery.cancel()
         if running:
@@ -167,7 +170,8 @@ class SimRuntime:
         if self.process.alive:
             self._last_job_id += 1
             self._jobs[self._last_job_id] = (self._sim_disk.mark(), function)
-            disk, called = self._sim_disk, getattr(function, "func", function)
+            disk = self._sim_disk
+            called = getattr(function, "func", function)
             only_computes = "acl" in (called.__module__ or "").split(".")
             buffered = disk.buffers_writes and called.__name__ == "write"
             seconds = disk.healthy_sync_seconds if only_computes or buffered else disk.sync_seconds

@@ -187,13 +187,16 @@ class Scheduler:
 
     def _run_callbacks(self, until: float, predicate: Callable[[], bool] | None) -> None:
         """Run the inner loop, which is one flat function because its overhead was 20% of a run."""
-        ready, timers = self.ready, self._timers
-        next_ready, pop = ready.popleft, heapq.heappop
+        ready = self.ready
+        timers = self._timers
+        next_ready = ready.popleft
+        pop = heapq.heappop
         set_loop = asyncio._set_running_loop
         current: CallbackOwner | None = None
         self.current = None
         set_loop(None)
-        same_instant, environment_first = 0, self.environment_first
+        same_instant = 0
+        environment_first = self.environment_first
         while True:
             if ready and not (environment_first and timers and self._environment_event_is_due()):
                 handle = next_ready()

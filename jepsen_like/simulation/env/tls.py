@@ -27,7 +27,10 @@ from raftcache.runtime.mutual_tls import (
 
 _HEADER: Final = struct.Struct("<BBI")
 """Record header: content type, version (always 3) and length."""
-_ALERT, _HANDSHAKE, _DATA, _END = 0x15, 0x16, 0x17, 0x18
+_ALERT = 0x15
+_HANDSHAKE = 0x16
+_DATA = 0x17
+_END = 0x18
 _NO_CERTIFICATE: Final = b"\x15\x03\x03\x00\x02\x02\x28"
 """The real ``handshake_failure`` alert that a node without a certificate writes by itself."""
 
@@ -75,7 +78,9 @@ class SimTls:
         rng: random.Random,
         wall: Callable[[], float],
     ) -> None:
-        self.credentials, self.rng, self.wall = credentials, rng, wall
+        self.credentials = credentials
+        self.rng = rng
+        self.wall = wall
         self.certificates: dict[PeerAuthMethod, SimCertificate] = {}
         self._cas = [b"%d" % zlib.crc32(cluster.encode() + x) for x in credentials.secrets]
         if credentials.secrets:
@@ -112,7 +117,10 @@ class SimSession:
     ) -> None:
         self.peer: CertificateInfo | None = None
         self.rest: bytes | None = None
-        self._tls, self._auth_method, self._server, self._write = tls, auth_method, server, write
+        self._tls = tls
+        self._auth_method = auth_method
+        self._server = server
+        self._write = write
         self._nonce = tls.rng.getrandbits(63)
         self._unread = b""
         self._flight_sent = not server
@@ -130,7 +138,9 @@ class SimSession:
         self._record(_END, b"")
 
     def receive(self, data: bytes) -> list[bytes]:
-        data, offset, plaintext = self._unread + data, 0, list[bytes]()
+        data = self._unread + data
+        offset = 0
+        plaintext = list[bytes]()
         if data.startswith(_NO_CERTIFICATE):
             raise TlsError("the peer has no certificate (peer_cert_file)")
         while len(data) > offset + _HEADER.size - (self.peer is not None):
@@ -139,7 +149,8 @@ class SimSession:
                 raise TlsError("the peer does not use TLS on this port")
             if len(data) < (end := offset + _HEADER.size + length):
                 break
-            body, offset = data[offset + _HEADER.size : end], end
+            body = data[offset + _HEADER.size : end]
+            offset = end
             if kind == _ALERT:
                 raise TlsError(
                     SECRET_MISMATCH

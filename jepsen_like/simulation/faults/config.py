@@ -208,7 +208,8 @@ class _MisconfiguredNode(Node):
     def __init__(
         self, settings: Settings, runtime: SimRuntime, cluster: Cluster, setting: str
     ) -> None:
-        self._scheduler, self._setting = cluster.scheduler, setting
+        self._scheduler = cluster.scheduler
+        self._setting = setting
         super().__init__(settings, runtime)
         self.open()
 
@@ -240,7 +241,9 @@ def _misconfigure(context: FaultContext, rng: random.Random, seconds: float) -> 
     A blank node is skipped, because it would persist the wrong value. So is the only replica of a
     group, which can serve without any peer that would reject the mismatch.
     """
-    cluster, name, setting = context.cluster, context.victim(rng), rng.choice(list(MUST_MATCH))
+    cluster = context.cluster
+    name = context.victim(rng)
+    setting = rng.choice(list(MUST_MATCH))
     eligible = name in cluster.nodes and name not in cluster.damaged() and context.minority > 0
     eligible = eligible and cluster.bootstrapped and not cluster.membership_changed
     no_other_misconfigured = len(cluster.runtimes) == len(

@@ -109,7 +109,8 @@ class FaultContext:
 
         Other reachable members must be able to take over its replicas and keep the cluster ID.
         """
-        cluster, node = self.cluster, self.cluster.nodes.get(name)
+        cluster = self.cluster
+        node = self.cluster.nodes.get(name)
         if (
             node is None
             or not cluster.bootstrapped

@@ -73,7 +73,8 @@ def _torn(context: FaultContext, rng: random.Random, seconds: float) -> None:
     crash = context.crash_action(victim, True, seconds * rng.uniform(0.5, 1.0))
 
     def fail() -> None:
-        disk.sync_seconds, disk.tear_next = disk.healthy_sync_seconds, True
+        disk.sync_seconds = disk.healthy_sync_seconds
+        disk.tear_next = True
         crash()
 
     context.after(rng.uniform(0.05, 0.1), fail)
@@ -84,7 +85,8 @@ def _crash_before_change(context: FaultContext, rng: random.Random, seconds: flo
 
     Unlike a timed fault, this can interrupt startup, which takes no simulated time.
     """
-    victim, power = context.victim(rng), rng.random() < 0.7
+    victim = context.victim(rng)
+    power = rng.random() < 0.7
     phase = rng.choice(("running", "restart", "first start"))
     if phase == "restart":
         context.crash_action(victim, rng.random() < 0.5, 0.0)()
@@ -99,7 +101,8 @@ def _crash_before_change(context: FaultContext, rng: random.Random, seconds: flo
 
 def _flip(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Flip bits on the disk of a crashed node, and replace the disk if it fails to start."""
-    victim, cluster = context.victim(rng), context.cluster
+    victim = context.victim(rng)
+    cluster = context.cluster
 
     def flip_tail() -> None:
         if flip_last_block(cluster.disks[victim], rng):
@@ -124,7 +127,8 @@ def _flip(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _wipe(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    victim, cluster = context.victim(rng), context.cluster
+    victim = context.victim(rng)
+    cluster = context.cluster
 
     def poll() -> None:
         """Cut power as soon as the node has recovered, to check that its data is durable."""
@@ -142,7 +146,8 @@ def _wipe(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 def _restore(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Copy a node's disk, and later restore that copy or the one from an earlier fault."""
-    victim, cluster = context.victim(rng), context.cluster
+    victim = context.victim(rng)
+    cluster = context.cluster
     node = cluster.last_incarnation.get(victim)
     if node is None or not node.peers.other_members or cluster.damaged().get(victim):
         return  # the copy would name no peer to query, or include the flipped bits
@@ -165,7 +170,8 @@ def _lose_writes(
 
     A minority may lack the last writes. It is back with the victim, before the other holders.
     """
-    cluster, delay_s = context.cluster, seconds * rng.uniform(0.2, 0.6)
+    cluster = context.cluster
+    delay_s = seconds * rng.uniform(0.2, 0.6)
     minority = rng.sample(context.others(victim), context.minority)
     lags = rng.random() < 0.6
     for name in minority if lags else ():

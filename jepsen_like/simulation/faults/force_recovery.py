@@ -41,7 +41,9 @@ class MajorityLoss:
 
     def begin(self) -> None:
         """Destroy the victims' data, unless the survivor fails to catch up in time."""
-        context, cluster, rng = self._context, self._cluster, self._rng
+        context = self._context
+        cluster = self._cluster
+        rng = self._rng
         if not self._survivor_is_current():
             if context.scheduler.now < self._deadline:
                 context.after(POLL_S, self.begin)
@@ -73,14 +75,13 @@ class MajorityLoss:
         if cluster.corrupted or cluster.apply_faults:
             return False  # the survivor may be about to stop
         for group, survivor_replica in cluster.nodes[self._survivor].replicas.items():
-            log, rafts = (
-                survivor_replica.raft.log,
-                [replica.raft for _, replica in cluster.replicas(group)],
-            )
+            log = survivor_replica.raft.log
+            rafts = [replica.raft for _, replica in cluster.replicas(group)]
             if not any(raft.leader_ready and raft.log.term == log.term for raft in rafts):
                 return False  # only a ready leader knows what was committed before earlier restarts
             for node, replica in cluster.replicas(group):
-                other, commit = replica.raft.log, replica.raft.commit_index
+                other = replica.raft.log
+                commit = replica.raft.commit_index
                 if node.name not in self._victims:
                     commit = other.last_index
                 if other.term > log.term or commit > log.durable_index or not log.vote_durable:

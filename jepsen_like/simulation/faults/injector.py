@@ -55,7 +55,8 @@ class Injector:
             cluster.scheduler.call_at(fault.start, begin, fault)
 
     def _await_command(self, fault: Fault) -> None:
-        scheduler, waiting = self._context.scheduler, self._context.cluster.on_replicated
+        scheduler = self._context.scheduler
+        waiting = self._context.cluster.on_replicated
 
         def on_replicated(leader: str) -> None:
             scheduler.call_later(0.0, self._begin, fault, leader)
@@ -79,11 +80,13 @@ class Injector:
 
     def end(self) -> None:
         """Heal the network and the disks, and restart every node that is not permanently lost."""
-        context, cluster = self._context, self._context.cluster
+        context = self._context
+        cluster = self._context.cluster
         context.ended = True
         context.log("all faults healed")
         cluster.network.heal()
-        cluster.duplication, cluster.on_snapshot_chunk = 0.0, None
+        cluster.duplication = 0.0
+        cluster.on_snapshot_chunk = None
         cluster.replaces_disks = True
         for name in cluster.names:
             cluster.disks[name].heal()

@@ -82,7 +82,8 @@ def _remove(
     context: FaultContext, rng: random.Random, victim: str, on_removed: Callable[[], object]
 ) -> None:
     """Request the removal of ``victim`` from random nodes, and then call ``on_removed``."""
-    cluster, under_replicate = context.cluster, rng.random() < 0.25
+    cluster = context.cluster
+    under_replicate = rng.random() < 0.25
     if not cluster.durable_mode and cluster.stopping:
         under_replicate = (
             False  # the group may depend on the stopping node, which is about to lose its state
@@ -200,7 +201,8 @@ def _stale(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _revive(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    cluster, revived = context.cluster, []
+    cluster = context.cluster
+    revived = []
     for name in sorted(cluster.lost_nodes):
         empty = not cluster.durable_mode or rng.random() < 0.4
         if not empty or cluster.preserves_cluster_id(name):
@@ -212,7 +214,8 @@ def _revive(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 def _change_replication(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Perform a rolling restart with a different ``replication`` setting."""
-    cluster, replication = context.cluster, rng.choice((1, 3, 5))
+    cluster = context.cluster
+    replication = rng.choice((1, 3, 5))
     if cluster.durable_mode and begin_change(context, rng, seconds):
         cluster.min_replicas = min(cluster.min_replicas, replication)
         for index, name in enumerate(cluster.names):

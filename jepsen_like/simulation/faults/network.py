@@ -87,7 +87,8 @@ def _replay(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 
 def _delay(context: FaultContext, rng: random.Random, seconds: float) -> None:
-    network, victim = context.cluster.network, context.victim(rng)
+    network = context.cluster.network
+    victim = context.victim(rng)
     extra = rng.choice((0.01, 0.1, 0.5))
     pairs = [(victim, other) for other in context.others(victim)]
     if rng.random() < 0.7:
@@ -111,7 +112,9 @@ def _loss(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 def _clients(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Reset or cut the clients' connections to a node, or pause the clients."""
-    network, host, node = context.cluster.network, CLIENTS, rng.choice(context.cluster.names)
+    network = context.cluster.network
+    host = CLIENTS
+    node = rng.choice(context.cluster.names)
     match rng.choice(("reset", "cut", "pause")):
         case "reset":
             context.log(f"client connections to {node} reset")

@@ -29,14 +29,17 @@ def _crash(
 
 def _crash_some(context: FaultContext, rng: random.Random, seconds: float, *, power: bool) -> None:
     """Crash a single node in 80% of cases, otherwise a random subset."""
-    names, single = context.cluster.names, rng.random() < 0.8
+    names = context.cluster.names
+    single = rng.random() < 0.8
     victims = [context.victim(rng)] if single else rng.sample(names, rng.randint(1, len(names)))
     _crash(context, rng, seconds, victims, power)
 
 
 def _crash_loop(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Restart a node repeatedly, so that it receives messages for an earlier incarnation."""
-    victim, at, gap = context.victim(rng), 0.0, rng.choice((0.05, 0.2, 0.6))
+    victim = context.victim(rng)
+    at = 0.0
+    gap = rng.choice((0.05, 0.2, 0.6))
     context.boost_buggify("read index reply delayed", 0.2, seconds)
     while at < seconds:
         context.after(at, context.crash_action(victim, False, rng.choice((0.0, 0.003, 0.03))))
@@ -58,10 +61,12 @@ def _stop(context: FaultContext, rng: random.Random, seconds: float) -> None:
     Sometimes two diskless nodes stop together. They must then first move the replicas of each group
     in which they are a majority.
     """
-    cluster, victim = context.cluster, context.victim(rng)
+    cluster = context.cluster
+    victim = context.victim(rng)
     if not context.may_stop(victim):
         return
-    victims, grace = [victim], rng.choice((0.1, 0.5, 2.0))
+    victims = [victim]
+    grace = rng.choice((0.1, 0.5, 2.0))
     if not cluster.durable_mode and rng.random() < 0.5 and context.may_drain(victim):
         victims.append(rng.choice([*cluster.nodes[victim].peers.other_members]))
         cluster.membership_changed = True
@@ -84,7 +89,8 @@ def _suspend(context: FaultContext, rng: random.Random, seconds: float) -> None:
     That exceeds ``max_clock_drift``, which only the users of ``boottime`` must tolerate. The clock
     therefore catches up once the read leases have been checked.
     """
-    victim, cluster = context.victim(rng), context.cluster
+    victim = context.victim(rng)
+    cluster = context.cluster
     if (process := cluster.process(victim)) is None:
         return
 
@@ -102,7 +108,8 @@ def _suspend(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 def _slow(context: FaultContext, rng: random.Random, seconds: float, victim: str = "") -> None:
     victim = victim or context.victim(rng)
-    cost, tick_cost = rng.choice((0.0001, 0.0005, 0.002)), rng.choice((0.0, 0.005, 0.03))
+    cost = rng.choice((0.0001, 0.0005, 0.002))
+    tick_cost = rng.choice((0.0, 0.005, 0.03))
     context.log(
         f"slow {victim}: {cost} s per callback, plus {tick_cost} s per event-loop iteration that"
         " applies log entries"

@@ -48,7 +48,8 @@ def transfer(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 def _storm(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Request leadership transfers repeatedly, without waiting for earlier ones to finish."""
-    at, gap = 0.0, rng.choice((0.01, 0.05, 0.2))
+    at = 0.0
+    gap = rng.choice((0.01, 0.05, 0.2))
     if gap > 0.02 and (node := context.cluster.nodes.get(context.victim(rng))):
         _delay_applying(context, node, min(seconds, MAX_REPLAY_S))
     while at < seconds:
@@ -69,8 +70,11 @@ def _depose(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
     The logs then end in unreplicated entries from different terms (Raft paper, Figures 7 and 8).
     """
-    cluster, group = context.cluster, rng.randrange(context.cluster.groups)
-    end, pairs, last = context.scheduler.now + seconds, list[Pair](), ""
+    cluster = context.cluster
+    group = rng.randrange(context.cluster.groups)
+    end = context.scheduler.now + seconds
+    pairs = list[Pair]()
+    last = ""
     if context.deposing:
         return
     context.deposing = True
@@ -90,8 +94,10 @@ def _depose(context: FaultContext, rng: random.Random, seconds: float) -> None:
         nonlocal pairs, last
         cluster.network.unblock(*pairs)
         # With five nodes, the leader may keep one follower, which receives its entries.
-        others, kept = context.others(leader), rng.randint(0, max(0, context.minority - 1))
-        pairs, last = bidirectional_links([leader], rng.sample(others, len(others) - kept)), leader
+        others = context.others(leader)
+        kept = rng.randint(0, max(0, context.minority - 1))
+        pairs = bidirectional_links([leader], rng.sample(others, len(others) - kept))
+        last = leader
         context.log(f"{leader}, leader of group {group}, is isolated")
         cluster.network.block_all(pairs, rng.choice((CutMode.STALL, CutMode.REFUSE)))
         context.inject_writes(leader, rng)
@@ -109,7 +115,8 @@ def _duplicate(context: FaultContext, rng: random.Random, seconds: float) -> Non
 
 def _snapshot(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Isolate or wipe a node so that it needs a snapshot, and then interrupt the transfer."""
-    cluster, victim = context.cluster, rng.choice(context.cluster.names)
+    cluster = context.cluster
+    victim = rng.choice(context.cluster.names)
     remaining = MAX_INTERRUPTIONS
 
     def on_chunk(receiver: SimNode, sender: str) -> None:
@@ -133,8 +140,10 @@ def _snapshot(context: FaultContext, rng: random.Random, seconds: float) -> None
 
 def _amnesia(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Wipe a follower of a new leader, and let it reach the deposed leader but not the new one."""
-    cluster, group = context.cluster, rng.randrange(context.cluster.groups)
-    end, old = context.scheduler.now + min(seconds, MAX_AMNESIA_S), cluster.leader(group)
+    cluster = context.cluster
+    group = rng.randrange(context.cluster.groups)
+    end = context.scheduler.now + min(seconds, MAX_AMNESIA_S)
+    old = cluster.leader(group)
     if old is None or context.deposing:
         return
     context.deposing = True

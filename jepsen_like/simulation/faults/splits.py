@@ -48,7 +48,8 @@ def _split(context: FaultContext, rng: random.Random, seconds: float) -> None:
 
 def _interrupt(context: FaultContext, rng: random.Random, name: str, seconds: float) -> None:
     """Inject a fault while the node ``name`` is at a step of a split."""
-    cluster, others = context.cluster, context.others(name)
+    cluster = context.cluster
+    others = context.others(name)
     cluster.counts["splits interrupted"] += 1
     if not others or rng.random() < 0.4:
         kinds = (*FAULT_KINDS, "depose", "wipe", "wipe")

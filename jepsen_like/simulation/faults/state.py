@@ -20,7 +20,8 @@ OPERATOR_INTERVAL_S: Final = 0.05
 
 def _fail_once(context: FaultContext, rng: random.Random, seconds: float) -> None:
     """Make one node fail to apply its next entry, as if it had run out of memory."""
-    cluster, victim = context.cluster, context.victim(rng)
+    cluster = context.cluster
+    victim = context.victim(rng)
     deadline = context.scheduler.now + seconds
 
     def should_fail(node: SimNode, group: int, index: int) -> bool:
@@ -44,7 +45,8 @@ def _corrupt(context: FaultContext, rng: random.Random, seconds: float) -> None:
     The fault overwrites ``Cache.users`` (the ACL user table) in a group other than
     group 0. Those groups do not use the field, so clients never read the corrupt data.
     """
-    cluster, victim = context.cluster, context.victim(rng)
+    cluster = context.cluster
+    victim = context.victim(rng)
     node = cluster.nodes.get(victim)
     groups = [] if node is None else sorted({*node.replicas} - {0} - cluster.corrupted)
     if node is not None and groups and context.may_damage(victim):

@@ -39,7 +39,8 @@ def inject_fault(
     kinds: Sequence[str] = FAULT_KINDS,
 ) -> None:
     """Inject one of ``kinds`` into the currently running node ``name``, its peer or their link."""
-    cluster, kind = context.cluster, rng.choice(kinds)
+    cluster = context.cluster
+    kind = rng.choice(kinds)
     seconds = rng.choice((0.0, 0.05, 0.3, 1.0))
     context.log(f"triggered fault on {name} (peer {other}): {kind}")
     victim = other if kind == "crash other" else name
@@ -49,7 +50,8 @@ def inject_fault(
         return
     if kind == "depose":
         context.inject_writes(name, rng)
-        kind, seconds = "isolate" if rng.random() < 0.6 else "pause", rng.choice(DEPOSED_S)
+        kind = "isolate" if rng.random() < 0.6 else "pause"
+        seconds = rng.choice(DEPOSED_S)
     if kind in ("crash", "crash other"):
         process.crash_after(rng.randint(1, rng.choice((3, 60))), crash)
     elif kind == "reset":
@@ -81,7 +83,8 @@ def arm_trigger(
 
     The marks in ``only`` are equally likely triggers. Without any, rarer marks are more likely.
     """
-    cluster, triggered = context.cluster, Counter[str]()
+    cluster = context.cluster
+    triggered = Counter[str]()
 
     def on_mark(mark: str) -> None:
         node = context.scheduler.current

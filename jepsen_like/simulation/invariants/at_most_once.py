@@ -82,7 +82,8 @@ class AtMostOnceChecker:
         return first is not versions
 
     def _check(self, op: Any) -> None:
-        submitted, rejected = self._submitted[op], self._rejected[op]
+        submitted = self._submitted[op]
+        rejected = self._rejected[op]
         applied_count = self._applied[op]
         allowed = submitted - rejected
         parts = op.ops if type(op) is Atomic else (op,)

@@ -15,10 +15,12 @@ from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 
 def check_confirmations(node: SimNode, applied_index: Callable[[int], int]) -> None:
     """Check the backup replies of ``node`` against each group's highest ``applied_index``."""
-    on_request, frozen_at = node.backups.frozen.on_request, dict[tuple[str, int], int]()
+    on_request = node.backups.frozen.on_request
+    frozen_at = dict[tuple[str, int], int]()
 
     def traced(request: BackupRequest, respond: ReplyCallback) -> None:
-        key, applied = (request.backup, request.group), applied_index(request.group)
+        key = (request.backup, request.group)
+        applied = applied_index(request.group)
 
         def check(reply: BackupReply) -> None:
             step = request.step if reply.rejection is None else None

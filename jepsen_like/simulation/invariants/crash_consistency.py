@@ -52,9 +52,11 @@ class CrashConsistencyChecker:
             disk.before_change = partial(self._before_change, name, disk)
 
     def _before_change(self, name: str, disk: SimDisk) -> None:
-        cluster, now = self._cluster, self._scheduler.now
+        cluster = self._cluster
+        now = self._scheduler.now
         if self._failures[name] != disk.failures:
-            self._failures[name], self._calls_after_error[name] = disk.failures, CALLS_AFTER_ERROR
+            self._failures[name] = disk.failures
+            self._calls_after_error[name] = CALLS_AFTER_ERROR
         if self._removals[name] != disk.removals:
             self._removals[name] = disk.removals
             restarted = len(cluster.settings_history.get(name, ())) > 1

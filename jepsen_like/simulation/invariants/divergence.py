@@ -16,7 +16,8 @@ from jepsen_like.waivers import waive
 class DivergenceChecker:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._reported, self._diverged = False, set[int]()
+        self._reported = False
+        self._diverged = set[int]()
 
     def _report(self, kind: str, details: str) -> None:
         if not self._reported:

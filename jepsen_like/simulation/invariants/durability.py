@@ -44,7 +44,9 @@ class DurabilityChecker:
             self._on_vote(node, sender, message)
 
     def _on_append_reply(self, node: SimNode, sender: str, message: wire.AppendReply) -> None:
-        group, index, key = message.group, message.next_index - 1, (sender, message.group)
+        group = message.group
+        index = message.next_index - 1
+        key = (sender, message.group)
         if not message.success or index <= self._acknowledged.get(key, 0):
             return
         raft = node.hosted[group].raft
@@ -58,7 +60,9 @@ class DurabilityChecker:
                 )
 
     def _on_vote(self, node: SimNode, sender: str, message: wire.Vote) -> None:
-        group, term, name = message.group, message.term, node.settings.node
+        group = message.group
+        term = message.term
+        name = node.settings.node
         first = self._votes.setdefault((sender, group, term), name)
         if first != name:
             self._violation(

@@ -35,7 +35,8 @@ class Evaluations:
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
         """Record the evaluations of all groups for the duration of the context."""
-        pending, finish = self._pending, CommandEvaluator.finish
+        pending = self._pending
+        finish = CommandEvaluator.finish
 
         class RecordingOverlay(Overlay):
             def __init__(self, *args: Any) -> None:

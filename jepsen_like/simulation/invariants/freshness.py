@@ -74,7 +74,8 @@ def _view(machine: Machine, keys: Iterable[bytes]) -> _View:
 
 class FreshnessChecker:
     def __init__(self, cluster: Cluster, shadows: Sequence[Shadow]) -> None:
-        self._cluster, self._shadows = cluster, shadows
+        self._cluster = cluster
+        self._shadows = shadows
         self._scheduler = cluster.scheduler
         self._rng = cluster.scheduler.make_rng("questions")
         self.probing = True
@@ -106,7 +107,8 @@ class FreshnessChecker:
         """Submit a linearizable read and a stale read, both of which may fail."""
         if not self.probing:
             return
-        replica, bound_s = node.hosted[group], self._rng.choice(STALENESS_S)
+        replica = node.hosted[group]
+        bound_s = self._rng.choice(STALENESS_S)
 
         def submit(kind: BatchKind, on_done: AttemptEnded = lambda *_: None) -> None:
             batch = Batch(group, kind, on_done, max_staleness_s=bound_s)
@@ -136,7 +138,8 @@ class FreshnessChecker:
         """Check the holders when a lease begins, and just before it would expire."""
         if type(message) is wire.LeaseGrant and message.group in node.hosted:
             self.check_holders(message.group)
-            clock, leases = node.process.clock, node.hosted[message.group].raft.leases
+            clock = node.process.clock
+            leases = node.hosted[message.group].raft.leases
             remaining_s = (leases._expires_at - clock.boottime()) / clock.rate  # noqa: SLF001
             self._scheduler.call_later(
                 max(0.0, remaining_s - 1e-6), self.check_holders, message.group
@@ -178,7 +181,8 @@ class FreshnessChecker:
     def check_holders(self, group: int) -> None:
         rafts = [replica.raft for _, replica in self._cluster.replicas(group)]
         for holder in (each for each in rafts if each.leases.valid):
-            log, (index, term) = holder.log, self._committed[group]
+            log = holder.log
+            index, term = self._committed[group]
             if index > log.first_index and log.term_at(index) != term:
                 self._report(holder, term, f"lacks the committed entry {index} of term {term}")
             for leader in rafts:
@@ -243,8 +247,10 @@ class FreshnessChecker:
 
     def on_serve_read(self, node: SimNode, group: int, batch: Batch) -> None:
         """Check that the replica has applied every entry that ``batch`` must observe."""
-        replica, expected = node.hosted[group], self._expected.pop(batch, None)
-        min_index, index = self._min_index.pop(batch, 0), replica.raft.applied_index
+        replica = node.hosted[group]
+        expected = self._expected.pop(batch, None)
+        min_index = self._min_index.pop(batch, 0)
+        index = replica.raft.applied_index
         if index < min_index and not (expected and _has_keys_of(replica, expected)):
             read_kind = batch.kind.name.lower().replace("_", " ")
             self._scheduler.violation(
@@ -256,7 +262,8 @@ class FreshnessChecker:
 
 def _has_keys_of(replica: Replica, expected: _View) -> bool:
     """Return whether each key is as ``expected``, unless a lock or its TTL delays the read."""
-    machine, now_ms = replica.machine, replica.clock.now_ms()
+    machine = replica.machine
+    now_ms = replica.clock.now_ms()
     found = _view(machine, expected.versions)
     for key, version in expected.versions.items():
         entry = machine.cache.table.get(key)

@@ -34,7 +34,8 @@ class LogAckChecker:
 
     def _end_recovery(self, node: SimNode, group: int, end: Callable[[], bool]) -> bool:
         """End a recovery, and check that every acknowledged entry is durable again."""
-        ended, raft = end(), node.hosted[group].raft
+        ended = end()
+        raft = node.hosted[group].raft
         # The child of a split skips recovery, and then relies on the restart check.
         if ended and not (raft.recovery.survivor or raft.restart_check.waiting):
             self._check_log(node, group, node.raft_logs[group].durable_index)
@@ -69,16 +70,19 @@ class LogAckChecker:
             self._on_recovery_reply(node, sender, message)
         if type(message) is not wire.AppendReply or not message.success:
             return
-        group, index = message.group, message.next_index - 1
+        group = message.group
+        index = message.next_index - 1
         raft = node.hosted[group].raft
         if raft.is_leader and raft.log.term == message.term and index <= raft.log.last_index:
-            key, term = (sender, group), node.raft_logs[group].term_at(index) or 0
+            key = (sender, group)
+            term = node.raft_logs[group].term_at(index) or 0
             ack = (message.term, term, index)
             self._acknowledged[key] = max(ack, self._acknowledged.get(key, ack))
 
     def check(self, node: SimNode, group: int) -> None:
         """Check a replica's log and, if it is the leader, its match indexes."""
-        name, raft = node.settings.node, node.hosted[group].raft
+        name = node.settings.node
+        raft = node.hosted[group].raft
         if raft.recovery.active or name in self._cluster.damaged():
             return
         self._check_log(node, group, raft.log.last_index)
@@ -87,7 +91,8 @@ class LogAckChecker:
 
     def _check_log(self, node: SimNode, group: int, last: int) -> None:
         """Check that the log up to ``last`` includes the replica's latest acknowledged entry."""
-        name, raft = node.name, node.hosted[group].raft
+        name = node.name
+        raft = node.hosted[group].raft
         term, *entry = self._acknowledged.get((name, group), (0, 0, 0))
         if raft.log.term <= term and [node.raft_logs[group].term_at(last) or 0, last] < entry:
             self._cluster.scheduler.violation(
@@ -114,7 +119,8 @@ class LogAckChecker:
                     f" the earlier term {term}",
                 )
         for node, replica in self._cluster.replicas(group):
-            name, other = node.settings.node, replica.raft
+            name = node.settings.node
+            other = replica.raft
             if other is raft or other.log.term != raft.log.term or other.recovery.active:
                 continue
             match = raft.followers[name].match if name in raft.followers else 0

@@ -58,7 +58,8 @@ class MembershipChecker:
         node.controller.splitter.advance = checked  # type: ignore[method-assign]
 
     def _list_problems(self, node: SimNode, members: MemberList) -> Iterator[str]:
-        topology, listed = node.topology, {each.profile.id: each for each in members.members}
+        topology = node.topology
+        listed = {each.profile.id: each for each in members.members}
         for name, incarnation in topology.member_list.removed:
             if name not in listed and name not in dict(members.removed):
                 yield f"the removal of {name} is no longer recorded"
@@ -95,7 +96,8 @@ class MembershipChecker:
         self, node: SimNode, group: int, index: int, configuration: Configuration
     ) -> None:
         """Record a configuration that a replica appended, and validate it if it is new."""
-        raft, log = node.hosted[group].raft, node.raft_logs[group]
+        raft = node.hosted[group].raft
+        log = node.raft_logs[group]
         position = index, log.last_term
         if position in self._appended.setdefault(group, {}):
             return
@@ -110,7 +112,8 @@ class MembershipChecker:
     def _problems(
         self, node: SimNode, group: int, before_index: int, before: Configuration
     ) -> Iterator[str]:
-        cluster, raft = self._cluster, node.hosted[group].raft
+        cluster = self._cluster
+        raft = node.hosted[group].raft
         configuration = self._appended[group][raft.log.last_index, raft.log.term]
         voters = configuration.voters
         yield from succession_problems(before, configuration)
@@ -148,7 +151,8 @@ class MembershipChecker:
         entry is beyond the end of its log. This is safe because a majority of that configuration's
         voters has the entry, and will not elect a candidate that lacks the entry.
         """
-        raft, log = node.hosted[group].raft, node.raft_logs[group]
+        raft = node.hosted[group].raft
+        log = node.raft_logs[group]
         last = self._last_in_log(node, group, log.last_index)
         if last is not None and not raft.recovery.active and raft.voters != last[1].voters:
             ahead = (
@@ -244,7 +248,8 @@ class MembershipChecker:
         controller = cluster.nodes.get(cluster.leader(0) or "")
         if controller is None or not controller.topology.member_list.revision:
             return ["no membership list exists"]
-        topology, plan = controller.topology, controller.controller.plan
+        topology = controller.topology
+        plan = controller.controller.plan
         staying = [name for name, each in topology.listed.items() if not each.remove_up_to]
         replication = min(topology.member_list.replication, len(staying))
         if plan.move is not None:
@@ -325,7 +330,9 @@ class MembershipChecker:
         If a node's memory was reduced, the old amount still applies unless
         ``confirm_max_memory`` confirms the new amount or a majority of the members has it.
         """
-        cluster, problems, weights = self._cluster, [], ring.weights(self._cluster.groups)
+        cluster = self._cluster
+        problems = []
+        weights = ring.weights(self._cluster.groups)
         shares: dict[int, list[int]] = {group: [] for group in range(cluster.groups)}
         budgets: dict[int, list[int]] = {group: [] for group in range(cluster.groups)}
         listed = cluster.member_list()
@@ -371,7 +378,8 @@ def _may_keep_share(node: SimNode, group: int, share: int) -> bool:
 
 def unfinished_splits(cluster: Cluster) -> list[str]:
     """Describe the split that is running or has yet to start, and each outdated slot map."""
-    members, controller = cluster.newest_list(), cluster.nodes.get(cluster.leader(0) or "")
+    members = cluster.newest_list()
+    controller = cluster.nodes.get(cluster.leader(0) or "")
     if controller is None:
         return ["no controller exists"]
     status = controller.controller.splitter.status(moving=False)
@@ -396,7 +404,8 @@ def succession_problems(before: Configuration, after: Configuration) -> Iterator
 
 def _early_join_problems(controller: SimNode, name: str) -> Iterator[str]:
     """Describe each unreachable voter that the new member ``name`` could certainly replace."""
-    topology, reports = controller.topology, controller.reports
+    topology = controller.topology
+    reports = controller.reports
     memory = min(topology.memory_bytes(name), topology.listed[name].profile.memory_bytes)
     if sum(map(reports.size_of, range(topology.groups))) > memory:
         return
@@ -418,7 +427,8 @@ def _may_replace(topology: Topology, voters: Sequence[str], old: str, new: str) 
 def _awaited_for_zones(topology: Topology, staying: set[str], lost: set[str]) -> set[str]:
     """Return the lost voters that no node may replace, and the spare nodes of their dead zones."""
     zones = {name: x.profile.zone for name, x in topology.listed.items()}
-    hosts, live = {x for voters in topology.placement for x in voters}, staying - lost
+    hosts = {x for voters in topology.placement for x in voters}
+    live = staying - lost
     dead_zones = {zones[x] for x in lost & hosts} - {"", *(zones[x] for x in live)}
     replaceable = {
         old

@@ -36,10 +36,14 @@ class MemoryBound:
         self._peaks = defaultdict[int, _Peaks](_Peaks)
 
     def on_entry(self, applied: AppliedEntry) -> None:
-        machine, peaks = applied.machine, self._peaks[applied.group]
-        cache, table, stored = machine.cache, machine.cache.table, machine.stats.bytes
+        machine = applied.machine
+        peaks = self._peaks[applied.group]
+        cache = machine.cache
+        table = machine.cache.table
+        stored = machine.stats.bytes
         rule = cache.rule, cache.arc, cache.evicts_near_keys, cache.changing_policy
-        pinned, space = table.pinned_bytes, table.budget
+        pinned = table.pinned_bytes
+        space = table.budget
         if stored <= space or rule != peaks.rule or cache.changing_policy or not space:
             peaks = self._peaks[applied.group] = _Peaks(rule)
             space = max(space, stored)

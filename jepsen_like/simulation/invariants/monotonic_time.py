@@ -54,7 +54,8 @@ class MonotonicTimeChecker:
         return self._majority_stepped
 
     def _lacks_correct_clocks(self, name: str) -> bool:
-        node, stepped = self._cluster.nodes[name], self._cluster.stepped_clocks
+        node = self._cluster.nodes[name]
+        stepped = self._cluster.stepped_clocks
         clocks = {name, *node.clock._samples}  # noqa: SLF001
         return (
             bool(clocks & stepped)
@@ -65,7 +66,8 @@ class MonotonicTimeChecker:
     def check(self) -> None:
         """Check that no node's cluster time is too far behind the highest value so far."""
         scheduler = self._cluster.scheduler
-        now, latest = scheduler.now, self._latest
+        now = scheduler.now
+        latest = self._latest
         expected = latest + 2 * (now - self._checked_at)
         self._checked_at = now
         if self._has_majority_stepped() or any(
@@ -95,7 +97,8 @@ class MonotonicTimeChecker:
                     f" {MAX_REGRESSION_S:.3f} s",
                 )
             if reported > self._latest:
-                self._latest, self._latest_node = reported, name
+                self._latest = reported
+                self._latest_node = name
 
     def _logged_time(self) -> float:
         """Return group 0's last timestamp, from which cluster time resumes after a full restart."""

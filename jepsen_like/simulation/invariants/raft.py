@@ -255,7 +255,8 @@ class InvariantChecker(Observer):
 
     def _check_leader_completeness(self, node: SimNode, group: int) -> None:
         """Check that a new leader's log contains the latest entry that any replica has applied."""
-        (index, term), journal = self._applied[group], node.raft_logs[group]
+        index, term = self._applied[group]
+        journal = node.raft_logs[group]
         if index > journal.first_index and journal.term_at(index) != term:
             self._scheduler.violation(
                 "leader lacks an applied entry",
@@ -354,7 +355,8 @@ class InvariantChecker(Observer):
 
     def _check_deadlines(self, node: SimNode) -> None:
         """Check that no request is outstanding past its deadline."""
-        name, now = node.settings.node, self._scheduler.now
+        name = node.settings.node
+        now = self._scheduler.now
         if node.process.is_degraded:
             self._degraded_at[name] = now
         if now - self._degraded_at.get(name, 0.0) < DEADLINE_SLACK_S:
@@ -441,7 +443,8 @@ class GroupClockChecker:
         running = list(replicas)
         entries: dict[int, tuple[bytes, int]] = {}
         for node, replica in running:
-            journal, raft = node.raft_logs[self._group], replica.raft
+            journal = node.raft_logs[self._group]
+            raft = replica.raft
             commit = min(raft.commit_index, journal.last_index)
             for index in range(max(self._index, journal.first_index) + 1, commit + 1):
                 if index not in entries and (
@@ -452,7 +455,8 @@ class GroupClockChecker:
             payload, term = entries[index]
             if index != self._index + 1:
                 known = (replica.machine.time_ms for _, replica in running)
-                self._time_ms, self._min_lead_ms = max(self._time_ms, *known), math.inf
+                self._time_ms = max(self._time_ms, *known)
+                self._min_lead_ms = math.inf
             self._index = index
             # The child of a split has no clock up to ``Adopt``, so those timestamps are 0.
             if payload[:1] == COMMAND and (timestamp_ms := decode_command(payload[1:]).now_ms):
@@ -465,7 +469,8 @@ class GroupClockChecker:
     def _compare(self, proposed_at: float) -> None:
         """Check the group clock against the time at which its latest entry was proposed."""
         if self._rate != self._cluster.max_clock_rate:
-            self._rate, self._min_lead_ms = self._cluster.max_clock_rate, math.inf
+            self._rate = self._cluster.max_clock_rate
+            self._min_lead_ms = math.inf
         lead_ms = self._time_ms - proposed_at * 1000.0 * self._rate
         if lead_ms > self._min_lead_ms + CLOCK_SLACK_MS:
             self._cluster.scheduler.violation(

@@ -42,7 +42,8 @@ class RpcReplyChecker:
             case wire.ReadRound():
                 for group, term, promises_ms in message.checks:
                     if group in node.hosted and node.hosted[group].raft.may_vote:
-                        confirmed, now = self._confirmed[group, term], self._scheduler.now
+                        confirmed = self._confirmed[group, term]
+                        now = self._scheduler.now
                         until = now + promises_ms.get(sender, 0) / 1000
                         confirmed[node.name] = now, max([until, *confirmed.get(node.name, ())])
                 for group, _ in message.requests:

@@ -37,7 +37,8 @@ def _without_overrides(found: Configure) -> Configure:
 
 def has_majority_settings(cluster: Cluster, found: Configure) -> bool:
     """Return whether ``found``, without overrides, has each value on which a majority agrees."""
-    members, configured = cluster.member_list(), _without_overrides(found)
+    members = cluster.member_list()
+    configured = _without_overrides(found)
     running = [_replicated(x.settings) for name, x in cluster.nodes.items() if name in members]
     for name in SHARED_FIELDS:
         for value, count in Counter(getattr(each, name) for each in running).items():

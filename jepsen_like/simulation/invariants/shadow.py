@@ -50,20 +50,28 @@ class Shadow:
     """The shadow of ``group``. All shadows share ``handoffs``, the detached states by ID."""
 
     def __init__(self, group: int, handoffs: dict[int, Machine]) -> None:
-        self._group, self._handoffs = group, handoffs
+        self._group = group
+        self._handoffs = handoffs
         self.machine = Machine(table_type=Table)
         self.machine.cache.arc = NO_ARC
         self.index = 0
         """Index of the last applied entry."""
 
     def apply(self, index: int, data: bytes | memoryview) -> AppliedEntry:
-        machine, command = self.machine, decode_command(data)
-        cache, self.index = machine.cache, index
-        staged, cleared = [*cache.staged], cache.table.cleared
+        machine = self.machine
+        command = decode_command(data)
+        cache = machine.cache
+        self.index = index
+        staged = [*cache.staged]
+        cleared = cache.table.cleared
         flushable = dict(rows(cache.table)) if Clear in map(type, command.ops) else {}
-        keys, events, operations = list[bytes](), list[Event](), list[AppliedOperation]()
-        cache.table.changed, cache.table.events = keys, events if cache.notifies else None
-        results, seen = machine.apply_each(command, len(data) if command.ops else 0), 0
+        keys = list[bytes]()
+        events = list[Event]()
+        operations = list[AppliedOperation]()
+        cache.table.changed = keys
+        cache.table.events = events if cache.notifies else None
+        results = machine.apply_each(command, len(data) if command.ops else 0)
+        seen = 0
         for result, op in zip(results, command.ops, strict=True):
             if not machine.postponed:
                 whole = staging.assemble(op, staged) if staged else None

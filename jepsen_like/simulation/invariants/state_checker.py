@@ -52,7 +52,8 @@ def _summary(machine: Machine) -> _Summary:
 
 class StateChecker:
     def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._scheduler = cluster, cluster.scheduler
+        self._cluster = cluster
+        self._scheduler = cluster.scheduler
         self.at_most_once = AtMostOnceChecker(cluster.scheduler)
         self.commits = CommitTracker(cluster.scheduler)
         self._rng = cluster.scheduler.make_rng("extra reads")
@@ -85,12 +86,14 @@ class StateChecker:
         if index > shadow.index:
             self._publish(shadow.apply(index, data))
             self._summaries[group, index] = _summary(shadow.machine)
-        found, expected = _summary(node.hosted[group].machine), self._summaries.get((group, index))
+        found = _summary(node.hosted[group].machine)
+        expected = self._summaries.get((group, index))
         if found != expected:
             self._report(node, group, f"has {found} after entry {index}, expected {expected}")
 
     def _publish(self, entry: AppliedEntry) -> None:
-        counts, executed = self._cluster.counts, []
+        counts = self._cluster.counts
+        executed = []
         for op, result, change in entry.operations:
             counts["dated writes rejected"] += result.status is Status.DATE_REJECTED
             counts["plain idempotency keys rejected"] += result.status is Status.SESSIONS_FULL
@@ -228,7 +231,8 @@ class StateChecker:
 
     def _linearizable(self, node: SimNode, ops: Sequence[Any], finish: Finish) -> Finish:
         """Extend ``finish`` to check the values, if ``ops`` only read strings."""
-        reads, first = [*ops], self.timeline.position
+        reads = [*ops]
+        first = self.timeline.position
 
         def finished(results: Sequence[Result]) -> None:
             for op, result in zip(_completed(reads, results), results, strict=True):

@@ -56,7 +56,9 @@ class Timeline:
     def __init__(
         self, scheduler: Scheduler, commits: CommitTracker, shadows: Sequence[Shadow]
     ) -> None:
-        self._scheduler, self._commits, self._shadows = scheduler, commits, shadows
+        self._scheduler = scheduler
+        self._commits = commits
+        self._shadows = shadows
         self.states: dict[bytes, list[KeyState]] = {}
         """The states of each key that has ever existed. The first is the initial absence."""
         self.notifications: dict[bytes, list[Notification]] = {}
@@ -88,7 +90,9 @@ class Timeline:
         return self._shadows[self.group_of(key)].machine.time_ms
 
     def on_entry(self, applied: AppliedEntry) -> None:
-        group, index, cache = applied.group, applied.log_index, applied.machine.cache
+        group = applied.group
+        index = applied.log_index
+        cache = applied.machine.cache
         self._times.append(self._scheduler.now)
         self.unix_ms = max(self.unix_ms, cache.time_ms + cache.clock_origin_ms)
         before, self._uninstalled = self._uninstalled, self._committed_writes()
@@ -96,7 +100,8 @@ class Timeline:
             if key not in self._uninstalled:
                 state = self._record(key, group, cache.table.find(key))
                 if state.installed_at == math.inf:
-                    state.index, state.installed_at = index, self._scheduler.now
+                    state.index = index
+                    state.installed_at = self._scheduler.now
         for key, (owner, entry) in self._uninstalled.items():
             state = self._record(key, owner, entry)
             state.voted |= state.position == self.position
@@ -149,7 +154,8 @@ class Timeline:
         """Return None if all ``keys`` match at one position, or else a key that rules this out."""
         possible = (1 << (last - first + 1)) - 1  # one bit per position
         for key in keys:
-            states, matching = self.during(key, first, last), 0
+            states = self.during(key, first, last)
+            matching = 0
             starts = [max(0, state.position - first) for state in states]
             for state, start, end in zip(
                 states, starts, [*starts[1:], last - first + 1], strict=True

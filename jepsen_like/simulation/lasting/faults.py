@@ -27,7 +27,8 @@ def inject(fault: str, cluster: Cluster, rng: random.Random, delay_s: float) -> 
     link = [(victim, peer), (peer, victim)]
     match fault:
         case "dead-node" | "dead-zone":
-            dead, silent = [victim], rng.random() < 0.5
+            dead = [victim]
+            silent = rng.random() < 0.5
             if fault == "dead-zone":
                 dead += [name for name in others if cluster.zones[name] == cluster.zones[victim]]
             for name in dead:
@@ -95,7 +96,8 @@ def heal(cluster: Cluster) -> None:
 
 def interrupt(event: str, cluster: Cluster, rng: random.Random, seconds: float) -> str:
     """Take out a leader or all nodes for up to ``seconds``, and return a description."""
-    names, network = [*cluster.nodes], cluster.network
+    names = [*cluster.nodes]
+    network = cluster.network
     if event == "election":
         leaders = [name for group in range(cluster.groups) if (name := cluster.leader(group))]
         names = [leader := rng.choice(leaders or names)]

@@ -27,12 +27,15 @@ from jepsen_like.simulation.workloads.target import SimTarget
 
 PREFIX: Final = "probe:"
 NEAR_PREFIX: Final = "near:"
-USER, PASSWORD = "app", "password"
+USER = "app"
+PASSWORD = "password"
 REPLY_TIMEOUT_S: Final = 60.0
 """Far above ``default_timeout``, so that the node decides when a request has failed."""
 _BEARER: Final = f"Bearer {USER}:{PASSWORD}"
 _SCRIPT: Final = "for _, key in ipairs(KEYS) do redis.call('INCR', key) end".replace(" ", "\t")
-_GET, _SET, _SASL = 0x00, 0x01, 0x21
+_GET = 0x00
+_SET = 0x01
+_SASL = 0x21
 
 
 class ProbeError(Exception):
@@ -60,7 +63,10 @@ class Probe:
     """One of ``KINDS`` at one node. Its connections stay open until a request fails."""
 
     def __init__(self, target: SimTarget, cluster: Cluster, node: str, kind: str) -> None:
-        self._target, self._cluster, self.node, self.kind = target, cluster, node, kind
+        self._target = target
+        self._cluster = cluster
+        self.node = node
+        self.kind = kind
         self._prefix = f"{PREFIX}{node}:{kind}:"
         self._rng = target.make_rng(self._prefix)
         self._connections: dict[tuple[str, str], PipelinedConnection] = {}
@@ -176,7 +182,8 @@ class Probe:
         await self._http(f"PUT {path}?ttl=1&recache_token={token}", "v")
 
     async def near_cache(self) -> None:
-        parser, key = WebSocketParser(), f"{NEAR_PREFIX}{self._key}{self._value}"
+        parser = WebSocketParser()
+        key = f"{NEAR_PREFIX}{self._key}{self._value}"
         stream = await self._open(self.node, "http", parser, "stream")
         headers = [(b"Authorization", _BEARER.encode())]
         stream.write(parser.protocol.send(events.Request("a", "/v1/leases", extra_headers=headers)))
@@ -227,7 +234,8 @@ class Probe:
 
     async def blocking_pop(self) -> None:
         await self._redis("PING")
-        blocked, key = self._connections[self.node, "resp"], f"{self._key}{self._value}"
+        blocked = self._connections[self.node, "resp"]
+        key = f"{self._key}{self._value}"
         blocked.write(encode_command((b"BLPOP", key.encode(), b"0")))
         await self._redis(f"LLEN {key}", f"LPUSH {key} v", peer=True)
         _require((reply := as_text(await _receive(blocked))) == [key, "v"], f"BLPOP: {reply}")

@@ -157,7 +157,8 @@ class LastingRun:
         self._target = _Target(cluster)
         load = ClientLoad(rate=6.0, attempt_s=REPLY_TIMEOUT_S)
         self.clients = WorkerPool(scheduler, self._target, options.clients, load, WORKLOADS)
-        self._fault, self._fault_at = "no fault", inf
+        self._fault = "no fault"
+        self._fault_at = inf
         self._symptom_at = self._resumed_at = self._event_at = 0.0
         self._recoverable_at = inf
         """From when every group has a connected majority that may vote."""
@@ -171,7 +172,8 @@ class LastingRun:
         """Prefixes of the keys that fill the cache."""
 
     def execute(self) -> None:
-        scheduler, cluster = self.scheduler, self.cluster
+        scheduler = self.scheduler
+        cluster = self.cluster
         with self._invariants.state_checker.evaluations.recording():
             cluster.start_all()
             self._target.spawn(self._script())
@@ -183,7 +185,9 @@ class LastingRun:
             self._invariants.state_checker.check()
 
     async def _script(self) -> None:
-        cluster, target, scheduler = self.cluster, self._target, self.scheduler
+        cluster = self.cluster
+        target = self._target
+        scheduler = self.scheduler
         await self._prepare()
         await self._require_safe_stops("without a fault", self._service_s)
         self.clients.start()
@@ -239,7 +243,8 @@ class LastingRun:
             await asyncio.sleep(CHECK_INTERVAL_S)
 
     def _inject(self) -> None:
-        name, rng = self._options.lasting, self.scheduler.make_rng("lasting fault")
+        name = self._options.lasting
+        rng = self.scheduler.make_rng("lasting fault")
         self._fault = inject(name, self.cluster, rng, self._delay_s)
         self._fault_at = self._symptom_at = self.scheduler.now
         self.cluster.counts[f"fault lasting {name}"] += 1
@@ -251,7 +256,8 @@ class LastingRun:
             self.scheduler.call_at(self._event_at, self._interrupt)
 
     def _interrupt(self) -> None:
-        cluster, event = self.cluster, self._options.event
+        cluster = self.cluster
+        event = self._options.event
         description = interrupt(event, cluster, self.scheduler.make_rng("event"), self._event_s)
         self._fault += f", then {description}"
         self._symptom_at = self.scheduler.now
@@ -327,7 +333,8 @@ class LastingRun:
             await asyncio.sleep(FILL_INTERVAL_S)
 
     async def _keep_probing(self, probe: Probe) -> None:
-        scheduler, has_resumed = self.scheduler, False
+        scheduler = self.scheduler
+        has_resumed = False
         interval_s = len(self.cluster.names) * len(probes.KINDS) / PROBES_PER_S
         while not self._stopped and probe.node not in self.cluster.lost_nodes:
             began = scheduler.now
@@ -344,7 +351,8 @@ class LastingRun:
             else:
                 self._succeeded_at[probe] = began
                 if not has_resumed and began > self._fault_at:
-                    has_resumed, self._resumed_at = True, scheduler.now
+                    has_resumed = True
+                    self._resumed_at = scheduler.now
                     scheduler.log("resumed", f"{probe.kind} at {probe.node}")
                 pause_s = min(self._rng.expovariate(1.0 / interval_s), MAX_PROBE_PAUSE_S)
                 due_at = scheduler.now + pause_s
@@ -412,7 +420,8 @@ class LastingRun:
         return max(removed_at, self._symptom_at + self._options.seconds)
 
     def _has_settled(self) -> bool:
-        nodes, since = self._target.nodes, self._stable_at
+        nodes = self._target.nodes
+        since = self._stable_at
         return all(at >= since for probe, at in self._succeeded_at.items() if probe.node in nodes)
 
     def count(self) -> Counter[str]:

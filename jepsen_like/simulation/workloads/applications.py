@@ -53,15 +53,20 @@ SETTLE_S: Final = 8.0
 
 class ApplicationWorkload:
     def __init__(self, run: SimRun, near: NearWorkload, watches: SimWatchWorkload) -> None:
-        self._run, self._target, self._writers = run, run.target, run.writers
-        self._near, self._watches, self._checker = near, watches, run.invariants.state_checker
+        self._run = run
+        self._target = run.target
+        self._writers = run.writers
+        self._near = near
+        self._watches = watches
+        self._checker = run.invariants.state_checker
         self._timeline = self._checker.timeline
         self._rng = run.target.make_rng("applications")
         self._senders: dict[bytes, Any] = {}
         """The process that last began to write each key."""
         self._healthy_since = self._stopped_at = math.inf
         self._numbers = count()
-        self._tokens, self._increments = Counter[str](), Counter[bytes]()
+        self._tokens = Counter[str]()
+        self._increments = Counter[bytes]()
         self._allowed: dict[bytes, set[int]] = {}
         """The values of each counter that agree with the outcome of its only increment."""
         small = run.cluster.small_memory
@@ -70,7 +75,8 @@ class ApplicationWorkload:
         self._checker.commits.listeners.append(self._on_change)
 
     def start(self) -> None:
-        target, rng = self._target, self._rng
+        target = self._target
+        rng = self._rng
         for number, holder in enumerate(self._near.holders):
             process = Process(self._run.scheduler, f"{CLIENTS}{number}", rng.uniform(*CLOCK_RATES))
             process.clock.jump(rng.choice(CLOCK_ERRORS_S))
@@ -107,7 +113,8 @@ class ApplicationWorkload:
     def _disrupt(self, process: Any, key: bytes) -> None:
         if self._writers.calm:
             return
-        network, (cut, seconds) = self._run.cluster.network, self._rng.choice(DISRUPTIONS)
+        network = self._run.cluster.network
+        cut, seconds = self._rng.choice(DISRUPTIONS)
         self._target.log(f"{process.name}: {cut or 'pause'} for {seconds} s")
         if cut == "busy":
             for node, replica in self._run.cluster.replicas(self._target.slots.group_of(key)):
@@ -142,7 +149,9 @@ class ApplicationWorkload:
 
     async def _keep_reading(self) -> None:
         """Read the common keys through all nodes and protocols."""
-        target, rng, timeline = self._target, self._rng, self._timeline
+        target = self._target
+        rng = self._rng
+        timeline = self._timeline
         while target.time_s < self._stopped_at:
             client = target.connect(rng.choice(target.nodes), rng.choice(target.protocols))
             with suppress(Rejected, OutcomeUnknown):
@@ -158,7 +167,9 @@ class ApplicationWorkload:
 
     async def _lock(self, name: str, client: AsyncClient) -> None:
         """Check that the log has the holder's token while ``held``, and rejects older tokens."""
-        process, key, earlier = self._run.scheduler.current, f"lock:{name}", self._tokens[name]
+        process = self._run.scheduler.current
+        key = f"lock:{name}"
+        earlier = self._tokens[name]
         exclusive = name == self._mutex and self._run.options.clients
         self._senders |= {key.encode(): process} if exclusive else {}
 
@@ -187,7 +198,8 @@ class ApplicationWorkload:
 
     async def _call(self, client: AsyncClient) -> None:
         """Call a cached function in two tasks. Each gets its own result or a current value."""
-        writers, rng = self._writers, self._rng
+        writers = self._writers
+        rng = self._rng
         key = rng.choice(writers.keys)
 
         @client.cached(lambda _: key, ttl=TTL_S, refresh=TTL_S / 2, lease=TTL_S)
@@ -201,7 +213,8 @@ class ApplicationWorkload:
             if rng.random() < 0.4:
                 with writers.replacing([key], "invalidate"):
                     await compute.invalidate([])
-            first, own = self._timeline.position, list[bytes]()
+            first = self._timeline.position
+            own = list[bytes]()
             if (value := await compute(own)) not in own:
                 writers.check_read(key, value, first)
             self._target.counts["cached calls"] += 1
@@ -212,7 +225,8 @@ class ApplicationWorkload:
 
     async def _increment(self, client: AsyncClient) -> None:
         key = f"{COUNTERS}{next(self._numbers)}".encode()
-        self._allowed[key], self._senders[key] = {0, 1}, self._run.scheduler.current
+        self._allowed[key] = {0, 1}
+        self._senders[key] = self._run.scheduler.current
         try:
             try:
                 await client.incr(key)
@@ -240,7 +254,8 @@ class ApplicationWorkload:
         await asyncio.gather(*(increment() for _ in range(SURGE_CALLS)))
 
     async def _check_settled(self) -> None:
-        unreported, key = self._watches.unreported, f"lock:{self._mutex}".encode()
+        unreported = self._watches.unreported
+        key = f"lock:{self._mutex}".encode()
         while self._target.time_s < self._stopped_at + SETTLE_S:
             await asyncio.sleep(POLL_INTERVAL_S)
             if self._target.running == 1 and not (self._timeline.current(key) or any(unreported)):

@@ -29,7 +29,8 @@ class Backlog(Filler):
         self._tags = [*islice(self._names, 6)]
 
     async def _step(self) -> None:
-        tag, count = self._random.choice(self._tags), self._random.randint(3, MAX_VALUES)
+        tag = self._random.choice(self._tags)
+        count = self._random.randint(3, MAX_VALUES)
         keys = [f"{KeyKind.PROTECTED.prefix}-{{{tag}}}{number}" for number in range(count)]
         for key in keys:
             with suppress(Rejected, OutcomeUnknown):

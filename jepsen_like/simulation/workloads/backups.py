@@ -55,7 +55,9 @@ class SimBackupWorkload(BackupWorkload):
         self, cluster: Cluster, target: SimTarget, timeline: Timeline, marks: Marks
     ) -> None:
         super().__init__(target)
-        self._cluster, self._timeline, self._marks = cluster, timeline, marks
+        self._cluster = cluster
+        self._timeline = timeline
+        self._marks = marks
         self._origins: dict[Arc, set[int]] = {}
         """Each arc's ``clock_origin_ms`` values during the backup, logged or not."""
         self._unrestored: dict[bytes, list[Record]] = {}
@@ -93,7 +95,8 @@ class SimBackupWorkload(BackupWorkload):
         first, last = timeline.position_at(began / 1e9 - 1e-6), timeline.position_at(ended / 1e9)
 
         def matches(key: bytes, state: KeyState) -> bool:
-            entry, records = state.entry, values.get(key)
+            entry = state.entry
+            records = values.get(key)
             if entry is None:
                 return records is None
             if records is None:  # a write may expire before its second phase
@@ -129,7 +132,8 @@ class SimBackupWorkload(BackupWorkload):
             key: [replace(record, key=key) for record in records]
             for records, key in zip(samples.values(), map(str.encode, self._names), strict=False)
         }
-        node, session = rng.choice(self._host.nodes), next(self._sessions)
+        node = rng.choice(self._host.nodes)
+        session = next(self._sessions)
         # The parts of a large collection go in separate pages, as they do in the backup.
         for seq in range(max(map(len, copies.values()), default=0)):
             page = encode_page([records[seq] for records in copies.values() if seq < len(records)])
@@ -153,7 +157,8 @@ class SimBackupWorkload(BackupWorkload):
             )
 
     def _check_restored(self, key: bytes, records: list[Record]) -> None:
-        entry, unix_ms = self._timeline.current(key), self._timeline.unix_ms
+        entry = self._timeline.current(key)
+        unix_ms = self._timeline.unix_ms
         expires_ms = records[0].expires_ms
         if 0 < expires_ms <= unix_ms:
             return

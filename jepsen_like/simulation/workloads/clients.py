@@ -56,7 +56,8 @@ class WorkerPool:
         self._keys = KeyPool(kinds_of(workloads), target.evicts, self._on_key_closed, load.keys)
         self._pipelined: list[Key] = []
         """The keys of ``pipeline_during``, whose operations are counted separately."""
-        kinds, closed = kinds_of(["batch"]), self._pipelined.append
+        kinds = kinds_of(["batch"])
+        closed = self._pipelined.append
         self._pipeline_keys = KeyPool(kinds, target.evicts, closed, share=2.0, first=100_000)
         self._measurements = Measurements()
         self._shared = WorkerContext(
@@ -90,7 +91,8 @@ class WorkerPool:
     def add_burst(self, seconds: float) -> None:
         """Add workers that send without delays for ``seconds``, and wake the testers."""
         self._target.wake(seconds / 2)
-        first, pace = len(self._workers), replace(self._shared.pace, rate=0.0)
+        first = len(self._workers)
+        pace = replace(self._shared.pace, rate=0.0)
         self._start_workers(replace(self._shared, pace=pace), BURST_WORKERS)
         for worker in self._workers[first:]:
             self._scheduler.call_later(seconds, setattr, worker, "stopped", True)
@@ -100,7 +102,8 @@ class WorkerPool:
 
         Operations that share requests and log entries cost a fraction of the usual CPU time.
         """
-        rng, latency_s = self._scheduler.make_rng("long pipelines"), self._target.latency_s
+        rng = self._scheduler.make_rng("long pipelines")
+        latency_s = self._target.latency_s
         faults = [x for x in faults if self._concurrency and rng.random() < PIPELINE_SHARE]
         times = [x.start + x.seconds * (rng.random() < 0.3) for x in faults]
         shared = replace(self._shared, keys=self._pipeline_keys, measurements=Measurements())
@@ -160,7 +163,9 @@ class WorkerPool:
             await asyncio.sleep(HOUSEKEEPING_S)
 
     async def _run_bursts(self) -> None:
-        rng, shared, pace = self._scheduler.make_rng("rushes"), self._shared, self._shared.pace
+        rng = self._scheduler.make_rng("rushes")
+        shared = self._shared
+        pace = self._shared.pace
         while not self._stopped:
             await asyncio.sleep(rng.expovariate(1.0 / BURST_INTERVAL_S))
             shared.pace = replace(pace, rate=0.0)
@@ -212,7 +217,8 @@ class WorkerPool:
         self, node: str, process: int, request: WorkloadRequest, start: int, result: Any
     ) -> None:
         """Record a final read, and report a violation if it failed."""
-        key, end = request.key, self._target.now()
+        key = request.key
+        end = self._target.now()
         ok = not isinstance(result, Rejected | OutcomeUnknown)
         if not ok:
             self._scheduler.violation(
@@ -239,7 +245,8 @@ class WorkerPool:
 
     def count(self) -> Counter[str]:
         """Return the test clients' event counts for the run's summary (see ``coverage.py``)."""
-        history, pipelined = self._history, (x for key in self._pipelined for x in key.operations)
+        history = self._history
+        pipelined = (x for key in self._pipelined for x in key.operations)
         return Counter(
             {
                 "operations": len(history),

@@ -105,7 +105,9 @@ class _Holder:
     """A process with a near cache. It replaces the ``NearListener``, which needs a thread."""
 
     def __init__(self, cluster: Cluster, rate: float, *, deaf: bool) -> None:
-        self._scheduler, self.rate, self.deaf = cluster.scheduler, rate, deaf
+        self._scheduler = cluster.scheduler
+        self.rate = rate
+        self.deaf = deaf
         self.frozen_until = self.suspended_s = 0.0
         self.acknowledged = asyncio.Event()
         self.connection: PipelinedConnection | None = None
@@ -131,7 +133,9 @@ class _Holder:
 class NearWorkload:
     def __init__(self, run: SimRun) -> None:
         self._cluster = cluster = run.cluster
-        self._scheduler, self._target, self._writers = run.scheduler, run.target, run.writers
+        self._scheduler = run.scheduler
+        self._target = run.target
+        self._writers = run.writers
         self._checker = run.invariants.state_checker
         self._lease_s = cluster.settings(cluster.names[0]).near_cache_lease
         self._keys = [*run.writers.near_keys, f"{NEAR_PREFIX}-quiet"]
@@ -190,7 +194,8 @@ class NearWorkload:
 
     async def _listen(self, holder: _Holder) -> None:
         while not self._stopped:
-            node, frames = self._random.choice(self._target.nodes), WebSocketParser()
+            node = self._random.choice(self._target.nodes)
+            frames = WebSocketParser()
             connection = PipelinedConnection(node, frames)
             with suppress(OSError, TimeoutError, OutcomeUnknown):
                 holder.connection = await self._target.open(connection, "http")
@@ -235,7 +240,8 @@ class NearWorkload:
             holder.attach(dispatcher)
             dispatcher.send = partial(self._send, holder, dispatcher.send)  # type: ignore[method-assign]
 
-        rng, target = self._random, self._target
+        rng = self._random
+        target = self._target
         nodes = [rng.choice(target.nodes)]
         client = target.python_client(nodes, target.process, configure, timeout=0.4)
         if self._cluster.small_memory:
@@ -269,7 +275,8 @@ class NearWorkload:
 
     async def _fill(self, client: raftcache.AsyncClient) -> None:
         """Hold small keys, and write large ones to the same group."""
-        cluster, rng = self._cluster, self._random
+        cluster = self._cluster
+        rng = self._random
         tag = next(f"f{n}" for n in count() if self._target.evicts(f"f{n}"))
         limit = cluster.settings(cluster.names[0]).max_value_bytes - 1
         while not self._stopped:
@@ -288,7 +295,8 @@ class NearWorkload:
 
     async def _add(self, client: raftcache.AsyncClient, tag: str, size: int) -> None:
         """Add a key that no client can hold, on any ``WritePath``."""
-        key, draw = f"burst{{{tag}}}{self._random.randrange(1000)}", self._random.randrange(3)
+        key = f"burst{{{tag}}}{self._random.randrange(1000)}"
+        draw = self._random.randrange(3)
         if draw:  # a second key is often in another group
             keys = [key, f"burst{self._random.randrange(1000)}"][:draw]
             await client.command(
@@ -349,8 +357,10 @@ class NearWorkload:
         A holder's own request rarely arrives in the short time before the entry is applied.
         """
         on_propose(batches)
-        raft, held = replica.raft, [key.encode() for key in self._keys]
-        term, index = raft.log.term, raft.log.last_index + 1
+        raft = replica.raft
+        held = [key.encode() for key in self._keys]
+        term = raft.log.term
+        index = raft.log.last_index + 1
         keys = [key for ops in batches for op in ops for key in held if _writes(op, key)]
 
         def request() -> None:
@@ -377,8 +387,10 @@ class NearWorkload:
                 self._scheduler.violation("near cache copy may outlive its key", repr(key))
 
     def _check_ttl(self, key: bytes, response: Response, granted_ms: int) -> None:
-        table, read = self._checker.machine_of(key).cache.table, entry_of(response)
-        entry, ttl_ms = table.find(key), int(response.headers.get(b"raftcache-ttl-ms", -1))
+        table = self._checker.machine_of(key).cache.table
+        read = entry_of(response)
+        entry = table.find(key)
+        ttl_ms = int(response.headers.get(b"raftcache-ttl-ms", -1))
         if entry and read and entry.version == read.version and entry.deadline:
             limit_ms = max(0.0, ttl_ms - MIN_DRIFT * (entry.deadline - table.time_ms))
             if not 0 <= granted_ms <= limit_ms:

@@ -39,7 +39,8 @@ _SINGLE: Final = {"set": "$", "expired": "x", "evicted": "e", "new": "n"}
 
 def _is_published(notification: Notification, form: str) -> bool:
     """Return whether the keyspace (``K``) or keyevent (``E``) ``form`` is published."""
-    event, flags = notification.event, notification.flags.replace("A", "g$lshzxet")
+    event = notification.event
+    flags = notification.flags.replace("A", "g$lshzxet")
     letter = _SINGLE.get(event) or next(x for x, y in _CLASSES.items() if event.startswith(y))
     return form in flags and letter in flags
 
@@ -70,7 +71,9 @@ class NotificationWorkload(PushClient):
 
     def __init__(self, cluster: Cluster, target: SimTarget, checker: StateChecker) -> None:
         super().__init__(target)
-        self._cluster, self._checker, self._timeline = cluster, checker, checker.timeline
+        self._cluster = cluster
+        self._checker = checker
+        self._timeline = checker.timeline
         self._subscriptions: dict[PushConnection, _Subscription] = {}
         self._flags = self._random.choice(FLAGS)
 
@@ -127,7 +130,8 @@ class NotificationWorkload(PushClient):
         """Return the expected events of ``key``, and the possible indexes of the next one."""
         events = self._timeline.notifications.get(key, [])
         expected = subscription.expected.setdefault(key, [])
-        new, subscription.examined[key] = events[subscription.examined[key] :], len(events)
+        new = events[subscription.examined[key] :]
+        subscription.examined[key] = len(events)
         expected += (each for each in new if _is_published(each, subscription.form))
         if key in subscription.cursors:
             return expected, subscription.cursors[key]

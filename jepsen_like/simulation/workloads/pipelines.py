@@ -23,7 +23,8 @@ class SimPipelineWorkload(PipelineWorkload):
 
     def _check_strings(self, applied: AppliedEntry) -> None:
         """Check the tokens and expiration times of the strings that a log entry has changed."""
-        group, index = applied.group, applied.log_index
+        group = applied.group
+        index = applied.log_index
         for key, entry in applied.change.items() if self._key_sets else ():
             if key.startswith(b"{pipeline-") and key.endswith(b"string") and entry:
                 tokens = re.findall(rb"<\d+>", entry.value)

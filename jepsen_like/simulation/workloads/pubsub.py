@@ -77,7 +77,8 @@ class SimPubSubWorkload(PubSubWorkload):
             self._outcomes[data] = Status.UNKNOWN
 
         def finished(results: Sequence[Result]) -> None:
-            status, members = results[0].status, node.topology.listed.keys()
+            status = results[0].status
+            members = node.topology.listed.keys()
             for data in own:
                 self._outcomes[data], receivers = status, self._receivers[data]
                 minority = len(members & receivers) < len(members - receivers) + (

@@ -64,10 +64,12 @@ class SimQueueWorkload(QueueWorkload):
     async def _idle_worker(self, node: str) -> None:
         """Keep a client blocked on ``node``, and push to its queue when the node crashes."""
         while not self._stopped:
-            key, client = next(self._names), self._host.resp(node)
+            key = next(self._names)
+            client = self._host.resp(node)
             pop = asyncio.ensure_future(self._call(client, 3600.0, "BLPOP", key, "0"))
             while not (self._stopped or pop.done()):
-                since, was_queued = self._host.time_s, key.encode() in self._registered
+                since = self._host.time_s
+                was_queued = key.encode() in self._registered
                 await asyncio.sleep(CRASH_POLL_INTERVAL_S)
                 if was_queued and self._failed_at(node, [key], since) < math.inf:
                     await self._push_after_crash(node, key)
@@ -92,14 +94,16 @@ class SimQueueWorkload(QueueWorkload):
 
     async def _contend(self) -> None:
         """Run one worker per node on a backlog, until each of them has received an element."""
-        queue, other = next(self._names), next(self._names)
+        queue = next(self._names)
+        other = next(self._names)
         commands = (
             ("BLMOVE", queue, other, "LEFT", "RIGHT", "0.1"),
             ("RPOPLPUSH", queue, other),
             ("BLPOP", other, queue, "0.1"),
             ("LMPOP", "2", other, queue, "LEFT"),
         )
-        command, starved = self._random.choice(commands), {*self._host.nodes}
+        command = self._random.choice(commands)
+        starved = {*self._host.nodes}
         clients = {node: self._host.resp(node) for node in self._host.nodes}
 
         async def work(node: str) -> None:

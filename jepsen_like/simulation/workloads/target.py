@@ -194,7 +194,8 @@ class SimTarget(ClientHost):
     @contextlib.contextmanager
     def observing(self) -> Iterator[None]:
         """Record when each node extends a timeout, waits for memory or advances a full scan."""
-        extend, advance = Batch.extend, FullScan.advance
+        extend = Batch.extend
+        advance = FullScan.advance
         failure_of = LargeWrites._failure_of
         throttle = ClientConnection.throttle_reading
 

@@ -73,7 +73,8 @@ def _kind(entry: Entry | None) -> str:
 
 def _matches(copy: _Copy, entry: Entry | None) -> bool:
     """Return whether ``copy`` has the elements that its command returns for ``entry``."""
-    name, reply = copy.command[0], copy.reply
+    name = copy.command[0]
+    reply = copy.reply
     if entry is None:
         return isinstance(reply, Null) or (name != b"GET" and not reply)
     if name == b"GETRANGE":
@@ -82,7 +83,8 @@ def _matches(copy: _Copy, entry: Entry | None) -> bool:
         return name == b"GET" and type(entry.value) is bytes and entry.value == reply
     kind, data = plain(entry.value)
     if kind == "stream":
-        data, reply = data["entries"], [entry_id for entry_id, _ in reply]
+        data = data["entries"]
+        reply = [entry_id for entry_id, _ in reply]
     elif kind == "hash":
         data = data.values()
     return sorted(data) == sorted(map(text, reply))
@@ -173,7 +175,8 @@ class SimTrackingWorkload(PushClient):
             entry = self._timeline.current(key)
             name, *args = _READS[_kind(entry)]
             if name == b"GET" and entry is not None and len(entry.value) > PREFIX_BYTES:
-                name, args = b"GETRANGE", [b"0", b"%d" % (PREFIX_BYTES - 1)]
+                name = b"GETRANGE"
+                args = [b"0", b"%d" % (PREFIX_BYTES - 1)]
             read = name, key, *args
             sent = [(b"CLIENT", b"CACHING", b"YES")] * (b"OPTIN" in cache.mode) + self._wrap(read)
             nested = sent[-1] == (b"EXEC",)
@@ -191,7 +194,8 @@ class SimTrackingWorkload(PushClient):
 
     def _wrap(self, read: Args) -> list[Args]:
         """Return commands that execute ``read`` directly, in a script or in a transaction."""
-        (name, key, *args), roll = read, self._random.random()
+        name, key, *args = read
+        roll = self._random.random()
         if roll < 0.2:
             return [(b"MULTI",), read, (b"EXEC",)]
         if roll < 0.3:
@@ -231,9 +235,11 @@ class SimTrackingWorkload(PushClient):
         """Block, if possible on a cached stream, and check the cache while blocked."""
         streams = [key for key, copy in cache.copies.items() if copy.command[0] == b"XRANGE"]
         key = self._random.choice(streams or [self._empty_key])
-        began, block_s = self._host.time_s, self._bound_s(cache) + MAX_DEFERRAL_S + 0.4
+        began = self._host.time_s
+        block_s = self._bound_s(cache) + MAX_DEFERRAL_S + 0.4
         ended = began + block_s * (1 - DRIFT) - POLL_INTERVAL_S
-        reader, on_reply = cache.reader, cache.reader.on_reply
+        reader = cache.reader
+        on_reply = cache.reader.on_reply
 
         def check(reply: Any) -> None:
             timed_out = isinstance(reply, Null) and self._host.time_s >= ended

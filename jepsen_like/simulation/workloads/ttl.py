@@ -23,7 +23,8 @@ class SimTtlClient(TtlClient):
 
     def _max_extension_ms(self, key: str, term: object, age_s: float) -> float:
         assert isinstance(term, tuple)
-        (group, latest), lacked = self._term(key), self._cluster.lacked_correct_clocks
+        group, latest = self._term(key)
+        lacked = self._cluster.lacked_correct_clocks
         elections: int = abs(latest - term[1]) if group == term[0] else 1 + int(age_s)
         if elections and waive(self._host.counts, "no majority of correct wall clocks", lacked):
             return math.inf

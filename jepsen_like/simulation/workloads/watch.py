@@ -46,8 +46,11 @@ class SimWatchWorkload(WatchWorkload):
 
     def __init__(self, run: SimRun) -> None:
         super().__init__(run.target, flushed=not run.options.clients)
-        checker, marks = run.invariants.state_checker, run.marks
-        self._cluster, self._checker, self._marks = run.cluster, checker, marks
+        checker = run.invariants.state_checker
+        marks = run.marks
+        self._cluster = run.cluster
+        self._checker = checker
+        self._marks = marks
         self._keys = run.writers.keys
         self.unreported: list[dict[tuple[str, int], tuple[int, int]]] = []
         """For each Python client, the group and log index of each (key, version) still to come."""
@@ -60,7 +63,8 @@ class SimWatchWorkload(WatchWorkload):
 
     async def follow_with(self, client: raftcache.AsyncClient) -> None:
         """Check that a client's watch misses, repeats or reorders no change."""
-        watch, reported = client.watch(prefix=PREFIX), set[object]()
+        watch = client.watch(prefix=PREFIX)
+        reported = set[object]()
         self.unreported.append(unreported := dict[tuple[str, int], tuple[int, int]]())
         while True:
             with suppress(raftcache.Unavailable):  # only before the first event
@@ -80,7 +84,8 @@ class SimWatchWorkload(WatchWorkload):
             await asyncio.sleep(1.0)
 
     def _on_entry(self, applied: AppliedEntry) -> None:
-        group, index = applied.group, applied.log_index
+        group = applied.group
+        index = applied.log_index
         versions = {key: entry.version if entry else 0 for key, entry in applied.change.items()}
         for key, version in versions.items():
             for unreported in self.unreported if key.startswith(PREFIX.encode()) else ():
@@ -119,7 +124,8 @@ class SimWatchWorkload(WatchWorkload):
         """Describe how ``event`` differs from the log entries since the last event, if at all."""
         if problem := super()._mismatch(stream, event):
             return problem
-        before, unmatched = self._indexes(stream, stream.cursor), event.changes
+        before = self._indexes(stream, stream.cursor)
+        unmatched = event.changes
         for group, last in self._indexes(stream, event.cursor).items():
             for index in range(before[group] + 1, last + 1):
                 if (entry := self._log[group].get(index)) is None:

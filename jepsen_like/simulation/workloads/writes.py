@@ -105,7 +105,8 @@ class Writers:
     """Writers that differ in speed and value size. Without workers, they also flush all keys."""
 
     def __init__(self, run: SimRun) -> None:
-        self._run, self._target = run, run.target
+        self._run = run
+        self._target = run.target
         self._timeline = run.invariants.state_checker.timeline
         self._rng = rng = run.target.make_rng("writers")
         numbers = rng.sample(range(100, 1000), 8)  # so that each run has its own placement
@@ -124,7 +125,8 @@ class Writers:
         return not run.faults or self._target.time_s >= run.options.seconds + OVERTIME_S
 
     def start(self) -> None:
-        cluster, network = self._run.cluster, self._run.cluster.network
+        cluster = self._run.cluster
+        network = self._run.cluster.network
         self._run.invariants.state_checker.commits.listeners.append(self._on_change)
         limit = network.window * MAX_TRANSFER_S / (2 * (network.latency + network.quantum))
         limit = min(limit, cluster.settings(cluster.names[0]).max_value_bytes)
@@ -152,14 +154,16 @@ class Writers:
     # -- guarantees
 
     def new_value(self, size: int = 0, leased_key: str = "") -> Value:
-        number, padding = len(self._values), self._rng.randbytes(size // 2).hex()
+        number = len(self._values)
+        padding = self._rng.randbytes(size // 2).hex()
         self._values.append(Value(number, f"v{number}:{padding}", leased_key))
         return self._values[-1]
 
     @contextmanager
     def replacing(self, keys: Iterable[str], request: str) -> Iterator[None]:
         """Check a write that replaces or deletes ``keys``, unless it raises an exception."""
-        timeline, number = self._timeline, len(self._values)
+        timeline = self._timeline
+        number = len(self._values)
         before = {key: timeline.current(key.encode()) for key in keys}
         yield
         self._target.counts["common key writes"] += 1
@@ -194,7 +198,8 @@ class Writers:
     # -- requests
 
     async def _keep_writing(self, keys: list[str], think_s: float, sizes: tuple[int, ...]) -> None:
-        target, rng = self._target, self._rng
+        target = self._target
+        rng = self._rng
         client = target.python_client([rng.choice(target.nodes)], target.process, timeout=1.0)
         while not self._stopped:
             with suppress(Rejected, OutcomeUnknown, raftcache.Error):
@@ -202,17 +207,22 @@ class Writers:
             await self.think(think_s)
 
     async def _write(self, client: raftcache.AsyncClient, keys: list[str], size: int) -> None:
-        rng, node = self._rng, self._rng.choice(self._target.nodes)
+        rng = self._rng
+        node = self._rng.choice(self._target.nodes)
         a, b = rng.sample(keys, 2)
         send: Callable[[str], Awaitable[None]] = partial(self._send_resp, node)
         if (roll := rng.random()) < 0.12:
-            send, template = partial(self._send_http, node), rng.choice(HTTP)
+            send = partial(self._send_http, node)
+            template = rng.choice(HTTP)
         elif roll < 0.22:
-            send, template = partial(self._send_memcached, node), rng.choice(MEMCACHED)
+            send = partial(self._send_memcached, node)
+            template = rng.choice(MEMCACHED)
         elif roll < 0.4:
-            send, template = partial(_call, client), rng.choice(PYTHON)
+            send = partial(_call, client)
+            template = rng.choice(PYTHON)
         elif roll < 0.48 and not self._run.options.clients:
-            send, template = partial(_call, client), rng.choice(("flush", "command FLUSHALL"))
+            send = partial(_call, client)
+            template = rng.choice(("flush", "command FLUSHALL"))
         elif roll < 0.78:
             template = "; ".join(rng.choices(COMMANDS + ANY_TYPE, k=rng.choice((1, 1, 2))))
         else:
@@ -254,7 +264,8 @@ class Writers:
     async def _send_http(self, node: str, request: str) -> None:
         method, path, *body = request.split()
         with self._target.detect_hang(node, f"{method} {path}"):
-            path, data = f"/v1/keys/{path}", "".join(body).encode()
+            path = f"/v1/keys/{path}"
+            data = "".join(body).encode()
             response = await self._target.http(node, method, path, data, timeout_s=TIMEOUT_S)
         if response.status not in (200, 201, 204, 404):
             raise (OutcomeUnknown if response.status == 504 else Rejected)(str(response))

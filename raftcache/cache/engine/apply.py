@@ -111,7 +111,8 @@ def read_entry(cache: Cache, entry: Entry, now_ms: int) -> Result:
     value, version, deadline, flags, date, token = entry
     status = _OK
     if type(value) is not bytes:
-        status, flags = Status.WRONG_TYPE, value.number
+        status = Status.WRONG_TYPE
+        flags = value.number
         value = b"%b %d" % (value.encoding().encode(), value.size)
     if not deadline:
         return Result(status, version, value, -1, flags, 0, (), token)
@@ -131,7 +132,8 @@ def _is_wrong_type(op: Set | Delete | Expire, entry: Entry | None) -> bool:
 
 @operation(Set, needs_memory=True, native="apply_set")
 def _set(cache: Cache, op: Set, entry: Entry | None, version: int) -> Evaluated:
-    deadline, date = deadline_of(cache, op.ttl_ms, op.at_ms), op.at_ms
+    deadline = deadline_of(cache, op.ttl_ms, op.at_ms)
+    date = op.at_ms
     if deadline is None or not 0 <= op.flags <= MAX_FLAGS:
         return failed(Status.INVALID)
     if op.keep_ttl and (op.ttl_ms or date):
@@ -144,7 +146,8 @@ def _set(cache: Cache, op: Set, entry: Entry | None, version: int) -> Evaluated:
     if date and deadline <= cache.time_ms:
         return _expire_now(entry, before)
     if op.keep_ttl and entry is not None:
-        deadline, date = entry.deadline, entry.date
+        deadline = entry.deadline
+        date = entry.date
     changed = Entry(op.value, version, deadline, op.flags, date, _retained_token(op, entry))
     return _store_entry(cache, op.key, entry, changed, value=before)
 
@@ -164,7 +167,8 @@ def _delete(cache: Cache, op: Delete, entry: Entry | None, version: int) -> Eval
 def _expire(cache: Cache, op: Expire, entry: Entry | None, version: int) -> Evaluated:
     if _is_wrong_type(op, entry):
         return failed(Status.WRONG_TYPE)
-    deadline, date = deadline_of(cache, op.ttl_ms, op.at_ms), op.at_ms
+    deadline = deadline_of(cache, op.ttl_ms, op.at_ms)
+    date = op.at_ms
     if deadline is None:
         return failed(Status.INVALID)
     if not condition_holds(cache, op, entry, deadline, date):
@@ -234,7 +238,8 @@ def _rewrite(cache: Cache, op: Rewrite, entry: Entry | None, version: int) -> Ev
         return Result(Status.NOT_FOUND), Effect.MISS
     if len(op.value) + len(entry.value) > op.max_bytes:
         return VALUE_TOO_LONG, Effect.READ
-    value, number = op.value + entry.value, 0
+    value = op.value + entry.value
+    number = 0
     if op.subtract > 0:
         if (counter := parse_integer(value)) is None or counter < 0:
             return failed(Status.NOT_AN_INTEGER)
@@ -371,7 +376,8 @@ def _expiry_delta(entry: Entry | None, deadline: int, date: int) -> int:
     """
     if entry is None:
         return 0
-    old_deadline, old_date = entry.deadline, entry.date
+    old_deadline = entry.deadline
+    old_date = entry.date
     if not old_deadline:
         return -1
     return date - old_date if date and old_date else deadline - old_deadline

@@ -86,7 +86,8 @@ class WorkEstimator:
         return self._size(key) if size is None else size
 
     def _edit(self, op: Any) -> int:
-        key, before = op.key, self._length(op.key)
+        key = op.key
+        before = self._length(op.key)
         after = min(op.size_after(before), max(before, op.max_bytes))
         work = after - before if key in self._unshared else after
         self._unshared.add(key)

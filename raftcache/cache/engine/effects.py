@@ -58,7 +58,8 @@ def install(cache: Cache, sessions: Sessions, op: Effects, *, large: bool = Fals
     ``large`` selects the Python implementation, which can be suspended.
     """
     table = cache.table
-    shift, emitted = table.version - op.version, len(table.events or ())
+    shift = table.version - op.version
+    emitted = len(table.events or ())
     count = len(op.changes) if not (shift or large) and _install_in_c(cache, sessions, op) else None
     if count is None:
         if not is_current(cache, sessions, op):
@@ -116,7 +117,8 @@ def _key_work(op: Effects) -> int:
 # native="build_entries"
 def is_current(cache: Cache, sessions: Sessions, op: Effects) -> bool:
     """Return whether the state that the effects depend on is unchanged."""
-    table, get = cache.table, cache.table.get
+    table = cache.table
+    get = cache.table.get
     if op.staged is not None or (op.time_ms is not None and op.time_ms > table.time_ms):
         return False
     # Without a new version, entries can only be removed, so their number reveals an eviction.
@@ -168,7 +170,10 @@ def build_changes(cache: Cache, op: Effects) -> Changes | None:
 
 def build_entry(cache: Cache, op: Effects, change: Change) -> Entry | Edit:
     """Return the new entry for a change other than a deletion. Raise if it is malformed."""
-    table, key, source, token = cache.table, change.key, change.source, change.token
+    table = cache.table
+    key = change.key
+    source = change.source
+    token = change.token
     if token > op.version:
         token += table.version - op.version
     if not (
@@ -209,7 +214,9 @@ def build_entry(cache: Cache, op: Effects, change: Change) -> Entry | Edit:
 
 def _expiration(cache: Cache, op: Effects, change: Change) -> tuple[int, int]:
     """Return the ``Entry.deadline`` and ``Entry.date`` that ``change`` sets."""
-    ttl_ms, at_ms, now_ms = change.ttl_ms, change.at_ms, cache.time_ms
+    ttl_ms = change.ttl_ms
+    at_ms = change.at_ms
+    now_ms = cache.time_ms
     old = cache.table.get(change.key) if ttl_ms == KEEP_TTL else None
     if old is not None:
         return old.deadline, old.date
@@ -222,7 +229,8 @@ def _expiration(cache: Cache, op: Effects, change: Change) -> tuple[int, int]:
 
 def reserve(cache: Cache, op: Effects) -> None:
     """Apply everything except the key changes: versions, refresh leases and reads."""
-    table, leases = cache.table, cache.refresh_leases
+    table = cache.table
+    leases = cache.refresh_leases
     table.version += op.steps
     table.hits += op.hits
     table.misses += op.misses

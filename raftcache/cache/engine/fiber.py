@@ -112,7 +112,8 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no type information
                 then()
 
     def _suspend(self, idle: bool) -> None:
-        self.suspended, self.idle = True, idle
+        self.suspended = True
+        self.idle = idle
         _switch_to_parent()
         self.suspended = False
 
@@ -175,7 +176,8 @@ def in_steps[T, Mark](
     raises ``GreenletExit`` in the function at the end of the tick. ``check`` is called before each
     further step, and may abort the function by raising an exception.
     """
-    meter, tick = Meter(_switch_to_parent), current_tick()
+    meter = Meter(_switch_to_parent)
+    tick = current_tick()
     results: list[T] = []
     stack, _thread.spare = _thread.spare, None
     if not stack:  # the simulator ends all greenlets after a run

@@ -82,7 +82,9 @@ class LongReplies:
 
         Call this after each log entry or read batch, unless ``elements`` is 0.
         """
-        deferred, self.deferred, self.elements = self.deferred, [], 0
+        deferred = self.deferred
+        self.deferred = []
+        self.elements = 0
         return deferred
 
     def result(self, reply: EncodedReply, version: int) -> Result:

@@ -258,7 +258,8 @@ class Participant:
     def _commit(
         self, cache: Cache, sessions: Sessions, txn: bytes, transaction: PreparedTransaction
     ) -> None:
-        now_ms, changes = cache.time_ms, transaction.changes
+        now_ms = cache.time_ms
+        changes = transaction.changes
         # The entries keep the versions assigned at the vote. Advance the group's version so that a
         # ``ReadUnchanged`` that observed the group since the vote detects a change.
         cache.table.version += 1

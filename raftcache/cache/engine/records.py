@@ -215,7 +215,8 @@ class StreamRecord(CollectionRecord, tag="stream"):
         for entry_id, fields in value.all_entries():
             yield StreamEntryRow(pack_id(entry_id), fields), sum(map(len, fields)) + 2 * len(fields)
         for group in value.all_groups():
-            name, (last, read) = group.name, group.position
+            name = group.name
+            last, read = group.position
             yield StreamGroupRow(name, pack_id(last), read), len(name)
             for consumer in group.consumers():
                 yield StreamConsumerRow(name, *consumer), len(name) + len(consumer.name)
@@ -227,7 +228,8 @@ class StreamRecord(CollectionRecord, tag="stream"):
         for row in self.rows:
             _require(value.exists != isinstance(row, StreamHeaderRow))
             if isinstance(row, StreamHeaderRow):
-                last, deleted = unpack_id(row.last_id), unpack_id(row.max_deleted_id)
+                last = unpack_id(row.last_id)
+                deleted = unpack_id(row.max_deleted_id)
                 value.write_header(streams.StreamHeader(last, deleted, row.added))
             elif isinstance(row, StreamEntryRow):
                 entry_id = unpack_id(row.id)
@@ -336,10 +338,13 @@ def pages(keys: Iterable[StoredKey | None]) -> Iterator[bytes]:
         for record, rows, size in _records(stored):
             if page_rows and (page_rows + rows > PAGE_ROWS or page_bytes + size > PAGE_BYTES):
                 yield encode_page(page)
-                page, page_rows, page_bytes = [], 0, 0
+                page = []
+                page_rows = 0
+                page_bytes = 0
             if record is not None:
                 page.append(record)
-            page_rows, page_bytes = page_rows + rows, page_bytes + size
+            page_rows = page_rows + rows
+            page_bytes = page_bytes + size
     if page:
         yield encode_page(page)
 
@@ -357,12 +362,15 @@ def _records(stored: StoredKey | None) -> Iterable[tuple[Record | None, int, int
 def _collection_records(
     key: bytes, value: Collection, expires_ms: int
 ) -> Iterator[tuple[Record, int, int]]:
-    kind, total_size = _RECORD_OF[type(value)], value.size
-    record, size = kind(key, expires_ms, total_size, 0, []), 0
+    kind = _RECORD_OF[type(value)]
+    total_size = value.size
+    record = kind(key, expires_ms, total_size, 0, [])
+    size = 0
     for row, row_bytes in kind.rows_of(value):
         if record.rows and (len(record.rows) >= PAGE_ROWS or size + row_bytes > PAGE_BYTES):
             yield record, len(record.rows), len(key) + size
-            last, size = record, 0
+            last = record
+            size = 0
             record = kind(key, expires_ms, total_size, last.before + len(last.rows), [])
         record.rows.append(row)
         size += row_bytes
@@ -409,12 +417,15 @@ def _entries(
 
     A record is skipped if a client has changed its collection since the preceding record.
     """
-    cache, version = transaction.cache, transaction.next_version
-    time_ms, now_ms = cache.time_ms, cache.time_ms + cache.clock_origin_ms
+    cache = transaction.cache
+    version = transaction.next_version
+    time_ms = cache.time_ms
+    now_ms = cache.time_ms + cache.clock_origin_ms
     entries: dict[bytes, Entry | None] = {}
     skipped = 0
     for record in records:
-        key, date = record.key, record.expires_ms
+        key = record.key
+        date = record.expires_ms
         if 0 < date <= now_ms:
             continue
         deadline = date and time_ms + min(date - now_ms, MAX_TTL_MS)
@@ -437,7 +448,8 @@ def _entries(
 
 
 def _fits_without_eviction(cache: Cache, entries: dict[bytes, Entry | None]) -> bool:
-    table, needed = cache.table, 0
+    table = cache.table
+    needed = 0
     for key, new in entries.items():
         if new is not None:
             needed += cache.cost(key, length_of(new.value))

@@ -74,8 +74,10 @@ class ReplyLimit:
         used: int,
         long_replies: LongReplies | None,
     ) -> None:
-        self._cache, self._long_replies = cache, long_replies
-        self._limit, self._used = limit, used
+        self._cache = cache
+        self._long_replies = long_replies
+        self._limit = limit
+        self._used = used
         self._encoded = self._reserved = self._elements = 0
         self._longest: int | None = None
         """Estimated maximum size of the current reply, or None if no bound is known."""
@@ -106,10 +108,13 @@ class ReplyLimit:
     def result(self, reply: EncodedReply, version: int) -> Result:
         """Return a read's encoded reply, a placeholder if deferred, or an error if too large."""
         rest = iter((reply,)) if isinstance(reply, bytes) else reply
-        chunks, size = list[bytes](), 0
-        sink, longest = self._long_replies, self._longest
+        chunks = list[bytes]()
+        size = 0
+        sink = self._long_replies
+        longest = self._longest
         if longest is None or self._reserved + longest > RESERVE_FACTOR * self._limit:
-            sink, longest = None, 0
+            sink = None
+            longest = 0
         for chunk in rest:
             if chunks and self._used + self._encoded + size + len(chunk) > self._limit:
                 return REPLY_TOO_LARGE

@@ -97,7 +97,8 @@ _decode_result: Final = msgspec.msgpack.Decoder(Result).decode
 
 def _significant_fields(value: msgspec.Struct, min_count: int = 0) -> tuple[Any, ...]:
     """Return the fields without trailing defaults, as the C extension encodes them."""
-    fields, defaults = msgspec.structs.astuple(value), value.__struct_defaults__
+    fields = msgspec.structs.astuple(value)
+    defaults = value.__struct_defaults__
     count = len(fields)
     for default in reversed(defaults):
         if count <= min_count or fields[count - 1] != default:
@@ -161,11 +162,13 @@ class SessionTable:
         self.results = table_type("lru", Ghosts(), indexed=False)
         """The large results. One is meaningful only if its session's record has no result."""
         self.records.entry_bytes = self.results.entry_bytes = SESSION_ENTRY_BYTES
-        self.ahead_us, self.is_dated = ahead_us, ahead_us > 0
+        self.ahead_us = ahead_us
+        self.is_dated = ahead_us > 0
 
     def configure(self, ttl_ms: int, max_count: int, max_bytes: int, unit_bytes: int) -> None:
         """Allow ``max_bytes`` for the records, and one unit for large results."""
-        self.ttl_ms, self.max_count = ttl_ms, max_count
+        self.ttl_ms = ttl_ms
+        self.max_count = max_count
         self.max_bytes = max_bytes
         self.max_results_bytes = max(unit_bytes, MIN_UNIT_BYTES)
         spans = self.horizons.spans
@@ -188,14 +191,16 @@ class SessionTable:
         """Return why a write that is not a known retry must not be executed, or None."""
         if not self.is_dated:
             return Result(Status.SESSIONS_FULL) if not has_record and self.is_full else None
-        now_us, started_us = _now_us(cache), self.records.version
+        now_us = _now_us(cache)
+        started_us = self.records.version
         if started_us > now_us + MIN_GAP_US:  # the clocks were ahead at the time
             started_us = 1000 * cache.clock_origin_ms
 
         def next_open(date: int, offset: int) -> int:
             return self.horizons.next_open(use.session, max(date, started_us + offset + 1))
 
-        spare_us, latest_us = now_us + SPARE_OFFSET_US, now_us + self.ahead_us
+        spare_us = now_us + SPARE_OFFSET_US
+        latest_us = now_us + self.ahead_us
         offset = SPARE_OFFSET_US if use.seq >= spare_us - 1000 * self.ttl_ms else 0
         if use.seq <= latest_us + offset and use.seq == next_open(use.seq, offset):
             return None
@@ -219,14 +224,16 @@ class SessionTable:
         return max(cache.time_ms + self.ttl_ms, 0 if entry is None else entry.version)
 
     def renew(self, cache: Cache, session: bytes) -> None:
-        record, until_ms = self.records.find(session), self._expiry_ms(cache, session)
+        record = self.records.find(session)
+        until_ms = self._expiry_ms(cache, session)
         assert record is not None
         if len(record.value) == _RECORD_HEAD.size and (result := self.results.find(session)):
             _store(cache, self.results, session, result.value, until_ms)
         _store(cache, self.records, session, record.value, until_ms)
 
     def store(self, cache: Cache, session: bytes, head: bytes, result: Result) -> None:
-        encoded, until_ms = encode_result(result), self._expiry_ms(cache, session)
+        encoded = encode_result(result)
+        until_ms = self._expiry_ms(cache, session)
         if self.is_oversized(encoded):
             cache.add_work(len(encoded))
             encoded = encode_result(_DISCARDED)

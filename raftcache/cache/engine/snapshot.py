@@ -173,7 +173,8 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_field
 
 def write(state: MachineState) -> Iterator[bytes]:
     """Capture the current state and return an iterator that encodes it lazily in chunks."""
-    cache, table = state.cache, state.cache.tables[0]
+    cache = state.cache
+    table = state.cache.tables[0]
     configured_rule = state.settings.policy, state.settings.no_evict_prefixes
     frozen = table.freeze()
     ghosts = table.ghosts.freeze()
@@ -205,7 +206,8 @@ def write(state: MachineState) -> Iterator[bytes]:
         list(cache.refresh_leases.table.items()),
     )
 
-    users, staged = cache.users, [*cache.staged]
+    users = cache.users
+    staged = [*cache.staged]
     arc = cache.arc, cache.adopted_at, cache.colocate_prefixes
     outgoing: Iterator[bytes] = iter(())
     if cache.outgoing is not None:
@@ -251,7 +253,8 @@ def _elements(values: list[Value]) -> Generator[tuple[int, Any], None, list[byte
     if {*map(type, values)} <= {bytes}:
         return values
     rows: list[tuple[int, Chunk]] = []
-    strings, inline = [*values], list[int]()
+    strings = [*values]
+    inline = list[int]()
     count = size = 0
     for index, value in enumerate(values):
         if type(value) is bytes:
@@ -266,7 +269,9 @@ def _elements(values: list[Value]) -> Generator[tuple[int, Any], None, list[byte
             size += sum(map(len, chunk[2])) + sum(map(len, chunk[3]))
             if count >= FRAME_ENTRIES or size >= _FRAME_BYTES:
                 yield ELEMENTS, (rows, [])
-                rows, count, size = [], 0, 0
+                rows = []
+                count = 0
+                size = 0
     yield ELEMENTS, (rows, inline)
     return strings
 
@@ -285,7 +290,8 @@ class DictCopy[Row]:
     """A copy of a dict in two lists. A tuple per item would trigger the garbage collector."""
 
     def __init__(self, table: dict[bytes, Row]) -> None:
-        self.keys, self.rows = [*table], [*table.values()]
+        self.keys = [*table]
+        self.rows = [*table.values()]
 
     def chunks(self, limit: int) -> Iterator[list[tuple[bytes, Row]]]:
         """Yield the items in lists of at most ``limit``."""
@@ -302,7 +308,8 @@ def _encode_frames(frames: Iterator[tuple[int, Any]]) -> Iterator[bytes]:
         payload = _encoder.encode((count, checksums) if kind == END else content)
         start = _frame_head.pack(kind, len(payload))
         checksum = _checksum.pack(crc32(payload, crc32(start)))
-        count, checksums = count + 1, crc32(checksum, checksums)
+        count = count + 1
+        checksums = crc32(checksum, checksums)
         first_bytes = CHUNK_BYTES - _FRAME_HEAD_BYTES
         yield start + checksum + payload[:first_bytes]
         for offset in range(first_bytes, len(payload), CHUNK_BYTES):
@@ -358,7 +365,8 @@ class SnapshotReader:
         if head is None or not self._ended:
             raise SnapshotError("snapshot is corrupt or truncated")
         with _as_snapshot_error():
-            table, sessions = self._cache.table, self._sessions
+            table = self._cache.table
+            sessions = self._sessions
             counts = (*self._added, len(table.ghosts), [*map(len, sessions.tables)])
             expected = (head.entries, head.pinned, head.ghosts, [n for n, _ in head.sessions])
             if counts != expected:
@@ -380,7 +388,8 @@ class SnapshotReader:
                 break
             if self._preamble_read:
                 self._read_frame(data[offset : offset + needed])
-            offset, self._preamble_read = offset + needed, True
+            offset = offset + needed
+            self._preamble_read = True
         else:
             if data[offset:]:
                 raise SnapshotError("snapshot has trailing data after the end frame")
@@ -445,7 +454,8 @@ class SnapshotReader:
         elif kind == STAGED:
             self._cache.staged.append(_decode(payload, Stage))
         elif kind == ARC:
-            cache, layout = self._cache, tuple[Arc, int, tuple[str, ...]]
+            cache = self._cache
+            layout = tuple[Arc, int, tuple[str, ...]]
             cache.arc, cache.adopted_at, cache.colocate_prefixes = _decode(payload, layout)
         elif kind == OUTGOING:
             if self._outgoing is None:
@@ -459,7 +469,8 @@ class SnapshotReader:
             for name, record, until_ms in zip(names, records, times, strict=True):
                 self._sessions.tables[index].add(name, Entry(record, until_ms), False, 0, 0)
         elif kind == HORIZONS:
-            clients, restores = self._sessions.clients, self._sessions.restores
+            clients = self._sessions.clients
+            restores = self._sessions.restores
             clients.horizons, restores.horizons = _decode(payload, tuple[Horizons, Horizons])
         elif kind == TRANSACTIONS:
             prepared, outcomes = _decode(payload, _TransactionRows)
@@ -488,7 +499,8 @@ class SnapshotReader:
             self._collections[index] = decode(values[index])
         for index, collection in self._collections.items():
             values[index] = collection
-        self._collections, self._inline = {}, []
+        self._collections = {}
+        self._inline = []
         return values
 
     def _begin(self, head: _Header, effective: Configure) -> None:
@@ -508,10 +520,12 @@ class SnapshotReader:
 
     def _add(self, columns: _Columns, pinned: bool) -> None:
         """Add the entries of one frame to the table and to their eviction queues."""
-        head, table = self._head, self._cache.table
+        head = self._head
+        table = self._cache.table
         assert head is not None
         added = self._added[pinned]
-        unclassified, older = head.before[pinned], 0 if pinned else head.condemned + head.before[2]
+        unclassified = head.before[pinned]
+        older = 0 if pinned else head.condemned + head.before[2]
         first = unclassified + older + (head.small if table.policy == "s3fifo" else head.entries)
         """Index of the first entry in S3-FIFO's main queue."""
         for index, (key, fields, mark) in enumerate(entries_in(astuple(columns)), added):

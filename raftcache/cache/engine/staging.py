@@ -65,9 +65,13 @@ def split(op: Effects, transfer: int) -> Iterator[Stage]:
     for field, item, item_bytes in _items(op):
         if count >= STAGE_ITEMS or size >= STAGE_BYTES:
             yield Stage(transfer, index, *map(tuple, lists))
-            lists, index, count, size = ([], [], [], []), index + 1, 0, 0
+            lists = ([], [], [], [])
+            index = index + 1
+            count = 0
+            size = 0
         lists[field].append(item)
-        count, size = count + 1, size + item_bytes
+        count = count + 1
+        size = size + item_bytes
     yield Stage(transfer, index, *map(tuple, lists))
 
 
@@ -136,7 +140,10 @@ def assemble(op: Any, staged: Sequence[Stage]) -> Effects | Prepare | None:
 
 def combine(op: Effects, staged: Sequence[Stage]) -> Effects:
     """Reassemble large effects from their final part ``op`` and all preceding stages."""
-    changes, reads, missed, events = list[Change](), list[Any](), list[bytes](), list[Any]()
+    changes = list[Change]()
+    reads = list[Any]()
+    missed = list[bytes]()
+    events = list[Any]()
     for stage in staged:
         charge(0, PAUSE_WORK)
         reads += stage.reads

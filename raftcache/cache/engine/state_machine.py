@@ -213,10 +213,12 @@ class Machine:
 
     def replace(self, previous: Machine) -> None:
         """Take over the statistics of ``previous``, and free its memory incrementally."""
-        old, table = previous.cache, self.cache.tables[0]
+        old = previous.cache
+        table = self.cache.tables[0]
         for name in COUNTERS:
             setattr(table, name, getattr(table, name) + getattr(old.table, name))
-        self.cache.limits, self.cache.allowance = old.limits, old.allowance
+        self.cache.limits = old.limits
+        self.cache.allowance = old.allowance
         old.table.changed = old.table.events = None
         self.free(previous)
 
@@ -288,9 +290,12 @@ class Machine:
         size = size if commands else 0
         early = self._begin(now_ms, clock_origin_ms, touched, min_version, first, size)
         batch_results: list[Results] = []
-        index, self.receipts = 0, []
+        index = 0
+        self.receipts = []
         for length, receipts in batches:
-            results, start, index = Results(), index, index + length
+            results = Results()
+            start = index
+            index = index + length
             if early and length:
                 results.append(early.pop())
                 start += 1
@@ -305,7 +310,8 @@ class Machine:
 
     def is_cheap(self, entry: EntryFields, size: int) -> bool:
         """Return whether ``apply_entry`` needs no steps, which cost small writes 5% more CPU."""
-        cache, table = self.cache, self.cache.table
+        cache = self.cache
+        table = self.cache.table
         if size > MAX_CHEAP_BYTES or cache.staged or table.used > table.budget:
             return False
         if table.unclassified or cache.next_rule or table.policy == "s3fifo":
@@ -318,7 +324,8 @@ class Machine:
 
     def apply_each(self, command: LogCommand, size: int | None = None) -> Iterator[Result]:
         """Like ``apply``, but pause after each operation. ``size`` is as in ``expiry_limit``."""
-        ops, first = command.ops, command.ops[0] if command.ops else None
+        ops = command.ops
+        first = command.ops[0] if command.ops else None
         early = self._begin(
             command.now_ms,
             command.clock_origin_ms,
@@ -361,7 +368,9 @@ class Machine:
                 and cache.table.events is None
                 and (native := cache.native)
             ):
-                start, sessions, locks = index, self.sessions.native, self.participant.locks
+                start = index
+                sessions = self.sessions.native
+                locks = self.participant.locks
                 index = core.apply_commands(
                     native, commands, index, stop, results, MAX_APPLIED_WORK, sessions, locks
                 )
@@ -393,7 +402,8 @@ class Machine:
         return its result in a list. The cleanup could otherwise invalidate the effects.
         """
         cache = self.cache
-        cache.meter, self.postponed = Meter(), 0
+        cache.meter = Meter()
+        self.postponed = 0
         self._edited.clear()
         if type(first) is Stage:  # neither time nor cleanup may invalidate the staged effects
             in_order = staging.store(cache.staged, first)
@@ -505,7 +515,8 @@ class Machine:
 
     def _export(self, op: Export, needed: bool) -> Result:
         """Touch the key on every replica, but serialize the value only if ``needed``."""
-        cache, table = self.cache, self.cache.table
+        cache = self.cache
+        table = self.cache.table
         entry = table.get(op.key)
         cache.touch((op.key,))
         table.hits += entry is not None
@@ -643,7 +654,8 @@ class Machine:
     def detach(self, op: Detach) -> Machine:
         """Complete ``op`` and return the handoff. Each group gets half of the unused budget."""
         sessions = self.sessions.copy()  # can be suspended, so it precedes all changes
-        total, used = self.settings.budget_bytes, self.cache.table.used
+        total = self.settings.budget_bytes
+        used = self.cache.table.used
         child = self.cache.detach()
         moved = child.table.used
         share = moved + (total - used) // 2 if used <= total else total * moved // used
@@ -666,7 +678,8 @@ class Machine:
 
     def succeed(self, previous: Machine, index: int) -> None:
         """Prepare this handoff to replace ``previous``, which accepted ``Adopt`` at ``index``."""
-        self.cache.adopted_at, own = index, previous.settings
+        self.cache.adopted_at = index
+        own = previous.settings
         self.cache.raise_version(previous.cache.table.version)
         self.settings = replace(
             self.settings,
@@ -700,7 +713,8 @@ class Machine:
     def _execute_idempotent(self, op: Idempotent) -> Result:
         if not is_repeatable(op.op):
             return Result(Status.INVALID)
-        sessions, digest = self.sessions, fingerprint(op.op)
+        sessions = self.sessions
+        digest = fingerprint(op.op)
         cached = sessions.check_retry(self.cache, op.session, op.seq, digest)
         if cached is not None:
             return cached
@@ -752,9 +766,13 @@ class Machine:
     def _query(
         self, ops: CommandBatch, now_ms: int, accesses: AccessRecorder | None
     ) -> tuple[Results, bool]:
-        results, expiry_pending, index, count = Results(), False, 0, len(ops)
+        results = Results()
+        expiry_pending = False
+        index = 0
+        count = len(ops)
         generation, limit = (0, 0) if accesses is None else (accesses.generation, accesses.capacity)
-        cache, recorded = self.cache, list[bytes]()
+        cache = self.cache
+        recorded = list[bytes]()
         while index < count:
             if ENABLED and type(cache.table) is core.Table:
                 index, pending = core.serve_reads(
@@ -779,7 +797,8 @@ class Machine:
                 break
             result, pending = self._query_one(op, now_ms, accesses)
             results.append(result)
-            expiry_pending, index = expiry_pending or pending, index + 1
+            expiry_pending = expiry_pending or pending
+            index = index + 1
         if recorded and accesses is not None:
             accesses.add(recorded)
         return results, expiry_pending
@@ -820,7 +839,8 @@ class Machine:
     def _query_call(
         self, op: Query, now_ms: int, accesses: AccessRecorder | None
     ) -> tuple[Result, bool]:
-        table, now_ms = self.cache.table, max(now_ms, self.cache.time_ms)
+        table = self.cache.table
+        now_ms = max(now_ms, self.cache.time_ms)
         live: dict[bytes, Entry] = {}
         expiry_pending = False
         keys = keys_used(op)
@@ -859,7 +879,8 @@ class Machine:
 
         Cleanup runs only when a log entry is applied, so one must be appended at that time.
         """
-        first, other = self.cache.next_deadline_ms(), self.sessions.next_drop_ms()
+        first = self.cache.next_deadline_ms()
+        other = self.sessions.next_drop_ms()
         if first is None or other is None:
             return other if first is None else first
         return min(first, other)

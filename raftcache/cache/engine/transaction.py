@@ -247,7 +247,8 @@ class Transaction:
         """Fill this empty transaction with evaluated changes, or return False if too large."""
         if not self._account(sizes_of(changed)):
             return False
-        self._changed, self.events = changed, [*events]
+        self._changed = changed
+        self.events = [*events]
         return True
 
     def _edit(self, key: bytes, edit: Edit) -> bool:
@@ -275,14 +276,16 @@ class Transaction:
 
     def _account(self, sizes: Mapping[bytes, int | None]) -> bool:
         """Add the cost of a change and advance the version, or return False if it does not fit."""
-        cost, cache = self.cost, self.cache
+        cost = self.cost
+        cache = self.cache
         for key, size in sizes.items():
             before = self._changed.get(key)
             cost += 0 if size is None else cache.cost(key, size)
             cost -= 0 if before is None else cache.cost(key, size_of(before))
         if cost > self.cost and not all(cache.fits(key, cost) for key in sizes):
             return False
-        self._version, self.cost = self._version + 1, cost
+        self._version = self._version + 1
+        self.cost = cost
         return True
 
     # -- commit to the group's cache

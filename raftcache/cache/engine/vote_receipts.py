@@ -55,7 +55,8 @@ def encode_retained(results: Sequence[Result]) -> bytes:
     excess = _size_of([each for each in results if each.value or each.parts]) - MAX_RESULT_BYTES
     if excess <= 0:
         return _encode(results)
-    retained, sizes = [*results], [_size_of((each,)) for each in results]
+    retained = [*results]
+    sizes = [_size_of((each,)) for each in results]
     for index in sorted(range(len(sizes)), key=sizes.__getitem__, reverse=True):
         retained[index] = _UNKNOWN
         excess -= sizes[index]

@@ -58,7 +58,8 @@ class DividedTable:
     used, volatile, creations = map(_summed, ("used", "volatile", "creations"))
     evictions, evictions_early = map(_summed, ("evictions", "evictions_early"))
     expirations, held_for_snapshots = map(_summed, ("expirations", "held_for_snapshots"))
-    near_prefixes, condemned_bytes = _shared("near_prefixes"), _summed("condemned_bytes")
+    near_prefixes = _shared("near_prefixes")
+    condemned_bytes = _summed("condemned_bytes")
     unclassified_bytes = 0
     """Like ``is_unclassified``, this covers only entries that may or may not be pinned."""
 
@@ -70,10 +71,13 @@ class DividedTable:
         is_pinned: Callable[[bytes, Entry], bool],
     ) -> None:
         self.kept, self.outgoing = self.halves = kept, outgoing
-        self._leaves, self._is_pinned = leaves, is_pinned
+        self._leaves = leaves
+        self._is_pinned = is_pinned
         self._budget = kept.budget
-        outgoing.time_ms, outgoing.evicted = kept.time_ms, kept.evicted
-        outgoing.changed, outgoing.events = kept.changed, kept.events
+        outgoing.time_ms = kept.time_ms
+        outgoing.evicted = kept.evicted
+        outgoing.changed = kept.changed
+        outgoing.events = kept.events
         outgoing.near_prefixes = kept.near_prefixes
 
     @property
@@ -264,7 +268,8 @@ class _Frozen:
     """A point-in-time view of both tables, for backups."""
 
     def __init__(self, table: DividedTable) -> None:
-        self._kept, self._outgoing = table.kept.freeze(), table.outgoing.freeze()
+        self._kept = table.kept.freeze()
+        self._outgoing = table.outgoing.freeze()
 
     def read(self, pinned: bool, entries: int, size: int) -> Columns:
         columns = self._kept.read(pinned, entries, size)

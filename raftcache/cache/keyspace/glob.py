@@ -105,7 +105,10 @@ class _Wildcard:
         self.size = sum(map(getsizeof, (self, self._classes, self._masks, *self._masks)))
 
     def find(self, text: bytes, start: int, end: int) -> int:
-        state, match_bit, masks, classes = 0, 1 << (self.length - 1), self._masks, self._classes
+        state = 0
+        match_bit = 1 << (self.length - 1)
+        masks = self._masks
+        classes = self._classes
         for offset in range(start, end):
             state = (state << 1 | 1) & masks[classes[text[offset]]]
             if state & match_bit:
@@ -131,7 +134,8 @@ class PythonGlob:
 
     def matches(self, text: bytes) -> bool:
         """Return whether the pattern matches all of ``text``."""
-        offset, last = self._first.length, self._last
+        offset = self._first.length
+        last = self._last
         end = len(text) - (0 if last is None else last.length)
         if (
             offset > end

@@ -68,7 +68,8 @@ def with_implicit_events(
 ) -> list[Event]:
     """Insert ``new`` before a created key's events, and ``del`` after a removed key's events."""
     last = {key: index for index, (_, key) in enumerate(events)}
-    pending_new, deleted = dict.fromkeys(new), dict.fromkeys(removed)
+    pending_new = dict.fromkeys(new)
+    deleted = dict.fromkeys(removed)
     result: list[Event] = []
     for index, (event, key) in enumerate(events):
         if key in pending_new:

@@ -62,7 +62,8 @@ def candidates(table: Callable[[], AnyTable], op: Scan) -> Iterator[IndexItem]:
                 yield rank, key
             start = key + b"\0"
 
-    base, prefix = PREFIXES[op.database], prefix_of(op)
+    base = PREFIXES[op.database]
+    prefix = prefix_of(op)
     with_prefix = walk(False, op.database, base + max(prefix, op.start), base + prefix)
     if op.in_key_order:
         return with_prefix

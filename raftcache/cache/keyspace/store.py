@@ -242,7 +242,8 @@ class Cache:
 
     def store_all(self, written: dict[bytes, Entry | Edit]) -> None:
         """Store entries that together fit in the budget, so that none of them evicts another."""
-        table, needed = self.table, 0
+        table = self.table
+        needed = 0
         for key, new in paced(written.items()):
             old = table.find(key)
             if old is not None and 0 < old.deadline <= table.time_ms:
@@ -293,7 +294,8 @@ class Cache:
             return
         removals = emitted[since:]
         keys = {key for _, key in events} if removals else ()
-        early, late = list[Event](), list[Event]()
+        early = list[Event]()
+        late = list[Event]()
         for name, key in removals:
             is_last = name == "evicted" and key in keys and self.table.find(key) is None
             (late if is_last else early).append((name, key))
@@ -328,7 +330,8 @@ class Cache:
 
     def clear(self, *, keep_locks: bool = False) -> None:
         """Delete the entries as a single change."""
-        tables, outgoing = self.tables, self._end_sweep()
+        tables = self.tables
+        outgoing = self._end_sweep()
         self.table = self._new_table(self.table.policy)
         self.table.version += 1
         self.table.cleared = self.changes_known_from = self.table.version
@@ -358,7 +361,8 @@ class Cache:
             outgoing = Cache(type(self.table))
             outgoing.set_seed(self.table.seed)
             outgoing.switch_rule(self.rule)
-        middle, slot_of = sum(self.arc) // 2, ColocationRules(self.colocate_prefixes).slot_of
+        middle = sum(self.arc) // 2
+        slot_of = ColocationRules(self.colocate_prefixes).slot_of
         self.outgoing, outgoing.arc = outgoing, (middle, self.arc[1])
 
         def leaves(key: bytes) -> bool:
@@ -375,28 +379,32 @@ class Cache:
 
     def _end_sweep(self) -> Cache | None:
         """Return to a single table, which keeps the statistics, and return ``outgoing``."""
-        outgoing, kept = self.outgoing, self.tables[0]
+        outgoing = self.outgoing
+        kept = self.tables[0]
         if outgoing is not None:
             for name in (*COUNTERS, "changed"):
                 setattr(kept, name, getattr(self.table, name))
             for name in COUNTERS:
                 setattr(outgoing.table, name, 0)
             outgoing.table.changed = outgoing.table.events = outgoing.table.evicted = None
-            self.table, self.outgoing = kept, None
+            self.table = kept
+            self.outgoing = None
         return outgoing
 
     def detach(self) -> Cache:
         """Halve the arc after a complete sweep, and return the child's cache."""
         child = self._end_sweep()
         assert child is not None
-        self.arc, child.clock_origin_ms = (self.arc[0], child.arc[0]), self.clock_origin_ms
+        self.arc = (self.arc[0], child.arc[0])
+        child.clock_origin_ms = self.clock_origin_ms
         child.max_clock_origin_ms = self.max_clock_origin_ms
         child.table.version, child.table.cleared = self.table.version, self.table.cleared
         removals = child.table.removals
         for bucket, version in self.table.removals.items():
             removals[bucket] = max(version, removals.get(bucket, 0))
         # Both keep the whole history, so that ``missing_since`` never decreases.
-        self.table.removals, child.table.removals = removals, dict(removals)
+        self.table.removals = removals
+        child.table.removals = dict(removals)
         child.refresh_leases.table = dict(self.refresh_leases.table)
         return child
 
@@ -405,7 +413,9 @@ class Cache:
         old, new = self.table, type(self.table)(policy, Ghosts())
         for name in CARRIED_OVER:
             setattr(new, name, getattr(old, name))
-        new.removals, old.changed, old.events = dict(old.removals), None, None
+        new.removals = dict(old.removals)
+        old.changed = None
+        old.events = None
         return new
 
     def reclaim(self, limit: int) -> bool:
@@ -453,7 +463,8 @@ class Cache:
 
     def expire(self, limit: int) -> None:
         """Remove up to ``limit`` expired entries (see ``EXPIRED_BYTES``)."""
-        table, freed = self.table, 0
+        table = self.table
+        freed = 0
         while limit > 0 and freed < EXPIRED_BYTES and 0 < table.next_deadline() <= table.time_ms:
             before = table.used + table.condemned_bytes
             table.expire(min(limit, EXPIRED_PER_CHECK))
@@ -490,7 +501,8 @@ class Cache:
     def evict_ahead(self) -> None:
         """Do a log entry's part of restoring the headroom."""
         if self._lacks_headroom():
-            table, budget = self.table, self.table.budget
+            table = self.table
+            budget = self.table.budget
             unpinned = max(0, budget - table.pinned_bytes - table.unclassified_bytes)
             table.budget -= (unpinned + 1) // (HEADROOM_DIVISOR + 1)
             table.evict(min(PURGES_PER_BATCH, table.evictable - 1))

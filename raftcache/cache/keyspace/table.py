@@ -131,7 +131,8 @@ def overwrite(entries: dict[bytes, Entry], key: bytes, chunks: Chunks, version: 
     """Write ``chunks`` into ``entries[key]``, in place unless the value has other references."""
     value, _, deadline, flags, date, _ = entries[key]
     entries[key] = _NOTHING
-    size, stream = len(value), BytesIO(value)
+    size = len(value)
+    stream = BytesIO(value)
     del value  # ``BytesIO`` copies a buffer that has other references
     for offset, new in chunks:
         stream.seek(offset)
@@ -154,7 +155,8 @@ class Frozen:
         before = [(key, 0) for key in chain(evictable, table.condemned_keys, table.older)]
         order = [*before, *table.order.order()]
         self.small = table.order.small()
-        self.unclassified, self.unclassified_pinned = len(evictable), len(pinned)
+        self.unclassified = len(evictable)
+        self.unclassified_pinned = len(pinned)
         self.condemned, self.older = len(table.condemned_keys), len(table.older)
         """Numbers of entries that the policy does not track.
 
@@ -245,7 +247,8 @@ class Table:
     """
 
     def __init__(self, policy: str, ghosts: Ghosts, indexed: bool = True) -> None:
-        self.policy, self.ghosts = policy, ghosts
+        self.policy = policy
+        self.ghosts = ghosts
         self.entries: dict[bytes, Entry] = {}
         """The entries by key, with their collections packed."""
         self.pinned_keys = Queue()
@@ -253,7 +256,8 @@ class Table:
         self.older = Queue()
         self.near_prefixes: tuple[bytes, ...] = ()
         """Prefixes of the victims that are condemned instead of removed."""
-        self.condemned_keys, self.condemned_bytes = Queue(), 0
+        self.condemned_keys = Queue()
+        self.condemned_bytes = 0
         self.unclassified_keys = Queue(), Queue()
         """The keys that were evictable before the policy change, and those that were pinned."""
         self.seed = 0
@@ -409,7 +413,10 @@ class Table:
             return (0, 0, 0), []
         keys = [items[span[x * (len(span) - 1) // max(1, count - 1)]][1] for x in range(count)]
         costs = [*map(self.cost, keys)]
-        size, pinned, position, sample = sum(costs), 0, 0, []
+        size = sum(costs)
+        pinned = 0
+        position = 0
+        sample = []
         for key, cost in zip(keys, costs, strict=True):
             pinned += cost if key in self.pinned_keys or key in self.unclassified_keys[1] else 0
             passed, position = divmod(position + cost + size // count, 2 * size // points + 1)
@@ -639,7 +646,8 @@ class Table:
 
         Stop at a near key: a sweep would miss it if it were condemned.
         """
-        target, queue = self.used - size, self.unclassified_keys[0]
+        target = self.used - size
+        queue = self.unclassified_keys[0]
         while self.used > target and queue and not next(iter(queue)).startswith(self.near_prefixes):
             self._evict_entry(next(iter(queue)))
 
@@ -669,8 +677,10 @@ class Table:
         evictable = chain(self.condemned_keys, self.older, (key for key, _ in self.order.order()))
         self.unclassified_keys = Queue.fromkeys(evictable, 0), self.pinned_keys
         self.condemned_keys, self.older, self.pinned_keys = Queue(), Queue(), Queue()
-        self.used, self.condemned_bytes = self.used + self.condemned_bytes, 0
-        self.unclassified_bytes, self.unclassified_pinned_bytes = self.used, self.pinned_bytes
+        self.used = self.used + self.condemned_bytes
+        self.condemned_bytes = 0
+        self.unclassified_bytes = self.used
+        self.unclassified_pinned_bytes = self.pinned_bytes
         self.pinned_bytes = self.older_bytes = 0
         self.policy, self.ghosts = policy, Ghosts()
         self.order = ORDERS[policy](self)
@@ -772,7 +782,8 @@ if TYPE_CHECKING:
     AnyTable = Table | core.Table
     AnyFrozen = Frozen | core.Frozen
 else:
-    AnyTable, AnyFrozen = Table, Frozen
+    AnyTable = Table
+    AnyFrozen = Frozen
 
 
 def entries_in(columns: Columns) -> Iterator[tuple[bytes, EntryFields, int]]:

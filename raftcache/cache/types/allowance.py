@@ -31,7 +31,9 @@ class Allowance:
     def __init__(
         self, now: Callable[[], float] = float, max_s: float = math.inf, max_bytes: int = UNLIMITED
     ) -> None:
-        self.now, self.max_s, self.max_bytes = now, max_s, max_bytes
+        self.now = now
+        self.max_s = max_s
+        self.max_bytes = max_bytes
         self.held: dict[Claim, int] = {}
         """The temporary memory of each evaluation at its latest check."""
 
@@ -58,7 +60,8 @@ class Claim:
         self._alone_s = 0.0
         """Time for which the operation delayed no other. Up to ``max_s`` of it does not count."""
         self._measure: Callable[[], int] | None = None
-        self._started, self._before = 0.0, 0
+        self._started = 0.0
+        self._before = 0
         self.on_trial = self.exceeded = False
         self.max_bytes = UNLIMITED
         """A lower limit for this claim alone, because a smaller replica must apply its effects."""

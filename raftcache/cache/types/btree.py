@@ -58,13 +58,16 @@ class Node:
     __slots__ = ("count", "first", "leaf", "parts", "size")
 
     def __init__(self, parts: list[Any], leaf: bool) -> None:
-        self.parts, self.leaf = parts, leaf
+        self.parts = parts
+        self.leaf = leaf
         self.count: int = len(parts) if leaf else sum(map(_COUNT, parts))
         self.size: int = sum(map(len, chain.from_iterable(parts)) if leaf else map(_SIZE, parts))
         self.first: bytes = b"" if not parts else parts[0][0] if leaf else parts[0].first
 
 
-_COUNT, _SIZE, _FIRST = attrgetter("count"), attrgetter("size"), attrgetter("first")
+_COUNT = attrgetter("count")
+_SIZE = attrgetter("size")
+_FIRST = attrgetter("first")
 _KEY: Final = itemgetter(0)
 _EMPTY: Final = Node([], leaf=True)
 
@@ -80,15 +83,20 @@ def _spliced(node: Node, start: int, stop: int, new: list[Element]) -> list[Node
     """Return the nodes that result from replacing the elements ``start:stop`` with ``new``."""
     if node.leaf:
         return _nodes(node.parts[:start] + new + node.parts[stop:], leaf=True)
-    children, index = node.parts, 0
+    children = node.parts
+    index = 0
     while start >= children[index].count and index < len(children) - 1:
-        start, stop, index = start - children[index].count, stop - children[index].count, index + 1
+        start = start - children[index].count
+        stop = stop - children[index].count
+        index = index + 1
     result = children[:index] + _spliced(children[index], start, stop, new)
-    stop, index = stop - children[index].count, index + 1
+    stop = stop - children[index].count
+    index = index + 1
     while stop > 0 and index < len(children):
         if stop < children[index].count:
             result += _spliced(children[index], 0, stop, [])
-        stop, index = stop - children[index].count, index + 1
+        stop = stop - children[index].count
+        index = index + 1
     return _nodes(result + children[index:], leaf=False)
 
 
@@ -159,7 +167,9 @@ class PythonElements:
     def copy(self) -> PythonElements:
         """Return an independent copy in constant time."""
         copy = type(self)()
-        copy.root, copy.origin, copy._journal = self.root, self.origin, self._journal
+        copy.root = self.root
+        copy.origin = self.origin
+        copy._journal = self._journal
         return copy
 
     # -- journal
@@ -167,7 +177,8 @@ class PythonElements:
     def tracked(self, origin: bytes, /) -> PythonElements:
         """Return a tracked copy, whose own copies are tracked too."""
         copy = self.copy()
-        copy.origin, copy._journal = origin, None
+        copy.origin = origin
+        copy._journal = None
         return copy
 
     def splices(self, origin: bytes | None, /) -> bytes:
@@ -177,7 +188,8 @@ class PythonElements:
             inserts = [_encode_splice(rank, 0, element) for rank, element in elements]
             charge(0, sum(map(len, inserts)))
             return b"".join((_encode_splice(0, ALL_ELEMENTS, None), *inserts))
-        latest_first, journal = [], self._journal
+        latest_first = []
+        journal = self._journal
         while journal is not None:
             journal, splice, _ = journal
             latest_first.append(splice)
@@ -201,7 +213,8 @@ class PythonElements:
                 offset = middle + value_bytes
             if start > len(self) or offset > len(splices) or (new and removed > 1):
                 raise ValueError("invalid splice")
-            stop, limit = min(start + removed, len(self)), limit - 1
+            stop = min(start + removed, len(self))
+            limit = limit - 1
             if new or start < stop:
                 self._splice(start, stop, new)
         return offset
@@ -314,7 +327,9 @@ class PythonElements:
         """Search linearly for ``key``, ignoring ``skip`` leading bytes. Return its rank or -1."""
         ranks = range(start, self._clamped(start, stop))
         elements = self.between(start, stop)
-        found, compared, length = -1, 0, skip + len(key)
+        found = -1
+        compared = 0
+        length = skip + len(key)
         for rank in ranks[::-1] if reverse else ranks:
             compared += 1
             stored = elements[rank - start][0]
@@ -337,7 +352,8 @@ class PythonElements:
 
     def _search(self, key: bytes) -> tuple[int, bytes | None]:
         """Return the rank and the value of ``key``."""
-        node, rank = self.root, 0
+        node = self.root
+        rank = 0
         while not node.leaf:
             index = bisect_right(node.parts, key, 1, key=_FIRST) - 1
             rank += sum(map(_COUNT, node.parts[:index]))
@@ -353,13 +369,16 @@ class PythonElements:
         root = nodes[0] if nodes else _EMPTY
         while not root.leaf and len(root.parts) == 1:
             root = root.parts[0]
-        self.root, self.changed = root, True
-        count, size = root.count - len(new), root.size - _size_of(new)
+        self.root = root
+        self.changed = True
+        count = root.count - len(new)
+        size = root.size - _size_of(new)
         for index, element in enumerate(new or (None,)):
             if self.origin is None:
                 break
             if element is not None:
-                count, size = count + 1, size + len(element[0]) + len(element[1])
+                count = count + 1
+                size = size + len(element[0]) + len(element[1])
             self._record(start + index, stop - start, element, count, size)
 
 

@@ -57,7 +57,9 @@ class Collection:
     """Whether job queues use this type, so that ``cache-*`` policies pin it unless it has a TTL."""
 
     def __init_subclass__(cls, name: str, number: int, queue: bool = False) -> None:
-        cls.name, cls.number, cls.queue = name, number, queue
+        cls.name = name
+        cls.number = number
+        cls.queue = queue
         if TYPES.setdefault(number, cls) is not cls:
             raise ValueError(
                 f"{name}: type number {number} is already used by {TYPES[number].name}"
@@ -149,7 +151,8 @@ class Collection:
         """Apply the result of ``splices``, or raise ``ValueError`` if it is malformed."""
         for slot, each in zip(self.__slots__, splices, strict=True):
             count = _PATCHED_SPLICES if len(each) <= _PACKED_BYTES else 4  # elements may be large
-            start, offset = 0, getattr(self, slot).patch(each, 0, count) if each else 0
+            start = 0
+            offset = getattr(self, slot).patch(each, 0, count) if each else 0
             while offset < len(each):
                 charge(count, offset - start)
                 start, offset = offset, getattr(self, slot).patch(each, offset, count)
@@ -175,13 +178,16 @@ def type_name(number: int) -> str:
 
 def chunks_of(collection: Collection, max_elements: int, max_bytes: int) -> Iterator[Chunk]:
     """Yield at least one chunk. A chunk ends once it reaches either limit."""
-    number, yielded = collection.number, False
+    number = collection.number
+    yielded = False
     for index, part in enumerate(collection.parts):
         if 0 < len(part) <= max_elements and part.size <= max_bytes:
             yielded = True
             yield number, index, part.keys(), part.values()
             continue
-        keys, values, size = [], [], 0
+        keys = []
+        values = []
+        size = 0
         for remaining, (key, value) in zip(range(len(part) - 1, -1, -1), walk(part), strict=True):
             keys.append(key)
             values.append(value)
@@ -189,7 +195,9 @@ def chunks_of(collection: Collection, max_elements: int, max_bytes: int) -> Iter
             if not remaining or size >= max_bytes or len(keys) >= max_elements:
                 yielded = True
                 yield number, index, keys, values
-                keys, values, size = [], [], 0
+                keys = []
+                values = []
+                size = 0
     if not yielded:
         yield number, 0, [], []
 

@@ -39,14 +39,17 @@ def page(elements: Elements, cursor: int, count: int) -> tuple[list[Element], in
     if cursor >> 8 * HASH_BYTES:
         return [], 0
     found: list[Element] = []
-    count, size, last = min(count, PAGE_MEMBERS), 0, b""
+    count = min(count, PAGE_MEMBERS)
+    size = 0
+    last = b""
     for key, value in walk(elements, elements.rank(cursor.to_bytes(HASH_BYTES))):
         prefix = key[:HASH_BYTES]
         full = len(found) >= count or size >= PAGE_BYTES
         if full and prefix != last:
             return found, int.from_bytes(prefix)
         found.append((key[HASH_BYTES:], value))
-        size, last = size + len(key) + len(value), prefix
+        size = size + len(key) + len(value)
+        last = prefix
     return found, 0
 
 

@@ -65,8 +65,10 @@ class PythonMeter:
 
     def allow(self, steps: int, size: int, /) -> None:
         """Allow ``steps`` more steps and ``size`` more bytes, without resetting the totals."""
-        self._steps_before, self._bytes_before = self.steps, self.bytes
-        self._max_steps, self._max_bytes = steps, size
+        self._steps_before = self.steps
+        self._bytes_before = self.bytes
+        self._max_steps = steps
+        self._max_bytes = size
 
     def run[T](self, function: Callable[..., T], /, *args: Any) -> T:
         """Call ``function``, and charge its work to this meter instead of an enclosing one."""

@@ -47,7 +47,9 @@ class Packed(msgspec.Struct, frozen=True, gc=False):
         """Pack a collection, after converting its containers to pure Python."""
         collection.convert_to_python()
         parts: list[Any] = collection.parts
-        header, chunks, roots = bytearray((collection.number, 0, 0)), [], []
+        header = bytearray((collection.number, 0, 0))
+        chunks = []
+        roots = []
         for index, part in enumerate(parts):
             root = part.root
             if root.size + ELEMENT_BYTES * root.count > (inline_bytes or INLINE_PART_BYTES):
@@ -63,7 +65,9 @@ class Packed(msgspec.Struct, frozen=True, gc=False):
 
     def unpack(self) -> Collection:
         """Return a new ``Collection`` with these contents. The work is not metered."""
-        data, roots, offset = self.data, iter(self.roots), _HEADER_BYTES
+        data = self.data
+        roots = iter(self.roots)
+        offset = _HEADER_BYTES
         kind = TYPES[data[0]]
         collection = object.__new__(kind)
         for index, slot in enumerate(kind.__slots__):

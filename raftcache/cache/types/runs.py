@@ -49,7 +49,8 @@ def drained[T](items: list[T]) -> Iterable[T]:
 
 
 def append_in_runs(elements: Elements, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
-    rest, values = iter(keys), iter(values)
+    rest = iter(keys)
+    values = iter(values)
     while run := [*islice(rest, RUN_ITEMS)]:
         elements.extend(run, [*islice(values, len(run))])
 
@@ -71,7 +72,8 @@ def sort_in_runs[T](
     starts = [0] * len(parts)
     for sample in sort_in_runs(samples, key)[:: 32 if RUN_ITEMS >= 64 else 2]:
         bound: Any = sample if key is None else key(sample)
-        below, equal = list[T](), list[T]()
+        below = list[T]()
+        equal = list[T]()
         for index, part in enumerate(parts):
             middle = bisect_left(part, bound, starts[index], key=order)
             stop = bisect_right(part, bound, middle, key=order)

@@ -35,7 +35,8 @@ class Set(MemberMap, Collection, name="set", number=3):
 
     @classmethod
     def of(cls, members: Iterable[bytes]) -> Set:
-        new, unique = cls(), dict.fromkeys(members, b"")
+        new = cls()
+        unique = dict.fromkeys(members, b"")
         keys = sorted(filter(None, map(_number_key, islice(unique, MAX_INTSET_ENTRIES))))
         if len(keys) == len(unique):
             new.numbers.extend(keys, [b""] * len(keys))

@@ -204,7 +204,8 @@ class ConsumerGroup:
     __slots__ = ("_prefix", "name", "stream")
 
     def __init__(self, stream: Stream, name: bytes) -> None:
-        self.stream, self.name = stream, name
+        self.stream = stream
+        self.name = name
         self._prefix = _with_length(name)
 
     @property
@@ -226,7 +227,8 @@ class ConsumerGroup:
 
     def advance(self, ids: Sequence[int]) -> None:
         """Advance the consumer group's read position past the newly delivered entries ``ids``."""
-        stream, (last, entries_read) = self.stream, self.position
+        stream = self.stream
+        last, entries_read = self.position
         header = stream.read_header()
         gapless_from = max(stream.first_id, header.max_deleted_id + 1)
         for entry_id in paced(ids):
@@ -239,7 +241,8 @@ class ConsumerGroup:
 
     def lag(self) -> int | None:
         """Return the number of entries not yet delivered, or None if it cannot be determined."""
-        stream, (last, entries_read) = self.stream, self.position
+        stream = self.stream
+        last, entries_read = self.position
         added = stream.read_header().added
         if not added:
             return 0
@@ -275,7 +278,8 @@ class ConsumerGroup:
 
     def remove_consumer(self, name: bytes) -> None:
         """Delete a consumer and its pending entries."""
-        stream, span = self.stream, self.span(name)
+        stream = self.stream
+        span = self.span(name)
         for key in walk_keys(stream.owned, span.start, span.stop):
             stream.pending.remove(self._prefix + pack_id(unpack_id(key)))
         stream.owned.delete(span.start, span.stop)

@@ -82,7 +82,8 @@ class _Claim:
     """One caller's attempt to obtain a lease and store a value. Other local callers wait for it."""
 
     def __init__(self, driver: Driver, duration_s: float) -> None:
-        self.caller, self.done = driver.caller(), driver.event()
+        self.caller = driver.caller()
+        self.done = driver.event()
         self.until = driver.monotonic() + duration_s
         """When the claim expires, in case its caller hangs or an interruption leaves it behind."""
         self.owner = 1 + (int.from_bytes(driver.urandom(8)) >> 2)
@@ -98,7 +99,8 @@ class Recaching:
     def __init__(
         self, keys: Operations[Any], refresh: Duration | None, lease: Duration | None
     ) -> None:
-        self.keys, self.warnings = keys, keys._dispatcher.warnings
+        self.keys = keys
+        self.warnings = keys._dispatcher.warnings
         self._refresh_ms = 0 if refresh is None else milliseconds(refresh, "refresh")
         if keys._ttl_ms and self._refresh_ms >= keys._ttl_ms:
             raise InvalidRequest("refresh must be shorter than ttl.")
@@ -122,7 +124,8 @@ class Recaching:
 
     async def get(self, key: Key | None, function: Callable[[], Any]) -> Any:
         """Return the stored value of ``key``, or compute it. Without a key, nothing is stored."""
-        keys, near = self.keys, self.keys._near
+        keys = self.keys
+        near = self.keys._near
         name = b"" if key is None else keys._name(key)
         # A near cache hit has no span, which would cost many times more than the hit.
         if near is not None and (copy := near.get(name)) is not None and copy.value is not None:
@@ -148,7 +151,8 @@ class Recaching:
         return await tracer.call(self.span_name, lambda: self._get(name, compute), outcome.copy)
 
     async def _get(self, name: bytes, function: Callable[[], Any]) -> Any:
-        keys, driver = self.keys, self.keys._driver
+        keys = self.keys
+        driver = self.keys._driver
         if not name:
             keys._counters.misses += 1
             result = await driver.call(function)
@@ -169,7 +173,8 @@ class Recaching:
                 with contextlib.suppress(Error):  # a node grants no lease on a fresh value
                     await keys.delete(name[len(keys._prefix) :], if_version=entry.version)
                 entry = None
-            own, slot = _Claim(driver, self._lease_ms / 1000), (driver.scope(), name)
+            own = _Claim(driver, self._lease_ms / 1000)
+            slot = (driver.scope(), name)
             try:
                 other = claims.setdefault(slot, own)
                 if other is own or other.until <= driver.monotonic():
@@ -207,7 +212,8 @@ class Recaching:
 
         if isinstance(result, Uncached):
             return result.value, None
-        keys, codec = self.keys, self.keys._format[0]
+        keys = self.keys
+        codec = self.keys._format[0]
         reason = "the result does not survive the codec; check the return annotation and the codec"
         try:
             decoded = keys._decode(data := keys._encode(result))
@@ -222,8 +228,10 @@ class Recaching:
 
     async def _acquire(self, claim: _Claim, name: bytes, waits_left: int) -> Entry[bytes] | None:
         """Wait for a value or the lease. Return the value, if any, and set ``claim.token``."""
-        keys, driver = self.keys, self.keys._driver
-        awaited, since = None, 0.0
+        keys = self.keys
+        driver = self.keys._driver
+        awaited = None
+        since = 0.0
         while True:
             sent_at = driver.monotonic()
             response = await driver.shield(
@@ -236,7 +244,9 @@ class Recaching:
                 claim.until = sent_at + self._lease_ms / 1000
                 return entry_of(response)
             if pending != awaited:
-                awaited, since, waits_left = pending, driver.monotonic(), waits_left - 1
+                awaited = pending
+                since = driver.monotonic()
+                waits_left = waits_left - 1
             if waits_left < 0 or sent_at - since > self._lease_ms / 1000:
                 return None
             interval = min(max(MIN_POLL_INTERVAL_S, sent_at - since), MAX_POLL_INTERVAL_S)
@@ -288,7 +298,8 @@ class Recaching:
         return result
 
     async def _store(self, claim: _Claim, name: bytes, data: bytes) -> None:
-        keys, ttl_ms = self.keys, self.keys._ttl_ms
+        keys = self.keys
+        ttl_ms = self.keys._ttl_ms
         query = b"?recache_token=%d" % claim.token + (b"&ttl=%dms" % ttl_ms if ttl_ms else b"")
         try:
             await keys._send(Request(Retry.WITH_KEY, b"PUT", key_target(name, query), body=data))
@@ -308,7 +319,8 @@ class Recaching:
             claim.token = 0
 
     def _release_in_background(self, claim: _Claim, name: bytes) -> None:
-        dispatcher, request = self.keys._dispatcher, _release_request(claim, name)
+        dispatcher = self.keys._dispatcher
+        request = _release_request(claim, name)
         request.is_essential = True  # otherwise, the lease would outlast a short outage
         request.trace_context = dispatcher.trace_context()
 
@@ -358,7 +370,9 @@ class CachedFunction[**P, R]:
     ) -> None:
         functools.update_wrapper(self, function.__get__(*bound) if bound else function, updated=())
         self._function: Any = function
-        self._recaching, self._key_format, self._bound = recaching, key_format, bound
+        self._recaching = recaching
+        self._key_format = key_format
+        self._bound = bound
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         call = functools.partial(self._function, *self._bound, *args, **kwargs)
@@ -465,7 +479,8 @@ def decorator[**P, R](
         driver = keys._dispatcher.asyncio if inspect.iscoroutinefunction(function) else BLOCKING
         codec: Any = Declared(keys._format[0], return_types)
         recaching = Recaching(keys._using(driver)._narrow(keys, codec=codec), refresh, lease)
-        recaching.span_name, recaching.warnings = f"cached {_name_of(function)}", set()
+        recaching.span_name = f"cached {_name_of(function)}"
+        recaching.warnings = set()
         return CachedFunction(function, recaching, key_format)
 
     return decorate

@@ -124,7 +124,8 @@ class _Untyped:
     def __init__(self, may_be_bytes: bool) -> None:
         import json
 
-        self._json, self._may_be_bytes = json, may_be_bytes
+        self._json = json
+        self._may_be_bytes = may_be_bytes
 
     def dumps(self, value: Any) -> bytes:
         return value if type(value) is bytes else _JSON + self._json.dumps(value).encode()
@@ -144,7 +145,8 @@ class Declared:
     """
 
     def __init__(self, codec: Any, types: Callable[[], list[Any]]) -> None:
-        self._codec, self._types = codec, types
+        self._codec = codec
+        self._types = types
 
     @functools.cached_property
     def dumps(self) -> Any:
@@ -155,7 +157,8 @@ class Declared:
         return self._select().loads
 
     def _select(self) -> Any:
-        codec, types = self._codec, self._types() or [Any]
+        codec = self._codec
+        types = self._types() or [Any]
         kind = functools.reduce(operator.or_, types)
         if codec is None and kind is str:
             return SimpleNamespace(dumps=str.encode, loads=bytes.decode)
@@ -176,7 +179,8 @@ class Compressing:
     """Wraps a codec or None. It always reads compressed values, and writes them if enabled."""
 
     def __init__(self, codec: Any, is_enabled: bool) -> None:
-        self._codec, self._is_enabled = codec, is_enabled
+        self._codec = codec
+        self._is_enabled = is_enabled
 
     def dumps(self, value: Any) -> bytes:
         data = to_bytes(value if self._codec is None else self._codec.dumps(value), "value")

@@ -30,7 +30,8 @@ def alternatives(annotation: Any) -> tuple[Any, ...]:
 
 def attributes_of(value: Any) -> dict[str, Any]:
     """Return the instance attributes of ``value``, without cached properties."""
-    kind, found = type(value), dict(getattr(value, "__dict__", ()))
+    kind = type(value)
+    found = dict(getattr(value, "__dict__", ()))
     if dataclasses.is_dataclass(kind):
         found |= {x.name: getattr(value, x.name, None) for x in dataclasses.fields(kind)}
     for name in found.keys() & {name for base in kind.__mro__[:-1] for name in vars(base)}:

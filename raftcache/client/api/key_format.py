@@ -109,8 +109,11 @@ class _Field:
 
     def __init__(self, field: str, spec: str, conversion: str | None) -> None:
         self.parameter, path = _string.formatter_field_name_split(field)
-        self.path, self.suffix, self.is_last = [*path], "", False
-        self._spec, self._is_repr = spec, conversion in ("r", "a")
+        self.path = [*path]
+        self.suffix = ""
+        self.is_last = False
+        self._spec = spec
+        self._is_repr = conversion in ("r", "a")
         self.kinds: list[Any] = []
         """The alternatives of the parameter's annotation, except None."""
         self.declared: Any = None
@@ -205,7 +208,8 @@ class KeyFormat:
         self._defaults = {
             x.name: x.default for x in parameters.values() if x.default is not x.empty
         }
-        self._prefix, self._fields = "", list[_Field]()
+        self._prefix = ""
+        self._fields = list[_Field]()
         for text, name, spec, conversion in string.Formatter().parse(
             key if isinstance(key, str) else ""
         ):

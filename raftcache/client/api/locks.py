@@ -70,8 +70,11 @@ class _Hold:
     """One acquisition of a lock."""
 
     def __init__(self, lock: _LockBase) -> None:
-        self.name, self.ttl_ms, self.ttl = lock._name, lock._ttl_ms, lock._ttl_ms / 1000
-        self.owner, self.pid = lock._driver.caller(), os.getpid()
+        self.name = lock._name
+        self.ttl_ms = lock._ttl_ms
+        self.ttl = lock._ttl_ms / 1000
+        self.owner = lock._driver.caller()
+        self.pid = os.getpid()
         self.releaser: Lifetime = weakref.ref(lock)
         """The object without which the lock cannot be released."""
         self.trace_context = lock._keys._dispatcher.trace_context()
@@ -112,7 +115,8 @@ async def _renew(dispatcher: Dispatcher, driver: Driver, holds: list[_Hold]) -> 
     request = json_request(Retry.REPEATABLE, b"/v1/batch", operations).named("renew_lock")
     request.batch_size = len(holds)
     request.trace_context = next((x.trace_context for x in holds if x.trace_context), None)
-    request.is_essential, request.needs_quorum = True, False
+    request.is_essential = True
+    request.needs_quorum = False
     request.renewer = holds[0].ttl_ms.bit_length()
     request.node_timeout = min(DEFAULT_TIMEOUT_S, max(min(each.ttl for each in holds) / 4, 0.1))
     request.timeout, sent_at = 2 * request.node_timeout, driver.boottime()
@@ -138,7 +142,8 @@ async def _renew(dispatcher: Dispatcher, driver: Driver, holds: list[_Hold]) -> 
 
 class _Waiter:
     def __init__(self, driver: Driver) -> None:
-        self.may_compete, self.seen_at = driver.event(), driver.boottime()
+        self.may_compete = driver.event()
+        self.seen_at = driver.boottime()
 
 
 def _wake_first(queue: deque[_Waiter], now: float) -> None:
@@ -168,7 +173,8 @@ class _Registry:
             dispatcher.background.spawn(self._run_renewer(dispatcher, magnitude, hold.ttl))
 
     async def _run_renewer(self, dispatcher: Dispatcher, magnitude: int, ttl: float) -> None:
-        holds, claim = self._holds[magnitude], object()
+        holds = self._holds[magnitude]
+        claim = object()
         # The claim ends before each check of ``holds``, so a new hold always gets a renewer.
         while holds and self._renewers.setdefault(magnitude, claim) is claim:
             try:
@@ -180,7 +186,8 @@ class _Registry:
 
 async def _renew_due(dispatcher: Dispatcher, holds: dict[_Hold, None]) -> None:
     """Renew the holds that are due, and remove those that are over."""
-    driver, ages = dispatcher.background, {}
+    driver = dispatcher.background
+    ages = {}
     for hold in list(holds):
         if dispatcher.closed or hold.pid != os.getpid():
             del holds[hold]
@@ -213,8 +220,11 @@ class _LockBase:
         import json  # noqa: F401 - a renewer cannot import once file descriptors are exhausted
         import logging  # noqa: F401
 
-        self._keys, self._key, self._name = keys, key, LOCK_PREFIX + keys._name(key)
-        self._driver, self._now = keys._driver, keys._driver.boottime
+        self._keys = keys
+        self._key = key
+        self._name = LOCK_PREFIX + keys._name(key)
+        self._driver = keys._driver
+        self._now = keys._driver.boottime
         self._ttl_ms = milliseconds(ttl)
         if not self._ttl_ms:
             raise InvalidRequest("The ttl of a lock must be finite.")
@@ -302,9 +312,12 @@ class _LockBase:
 
     async def _compete(self, hold: _Hold) -> None:
         """Wait behind the other waiters of this process, then compete with other processes."""
-        driver, registry, deadline = self._driver, self._registry(), self._now() + self._timeout
+        driver = self._driver
+        registry = self._registry()
+        deadline = self._now() + self._timeout
         queue = registry.queues.setdefault((driver.scope(), self._name), deque())
-        waiter, version = _Waiter(driver), 0
+        waiter = _Waiter(driver)
+        version = 0
         try:
             queue.append(waiter)
             while True:
@@ -338,12 +351,14 @@ class _LockBase:
 
     async def _try(self, hold: _Hold, deadline: float) -> int:
         """Create the key and return 0, or return a version after which to try again."""
-        keys, holder = self._keys, self._driver.process_name().encode()
+        keys = self._keys
+        holder = self._driver.process_name().encode()
         request = keys._put_request(self._name, holder, self._ttl_ms, IF_ABSENT).named(
             "acquire_lock"
         )
         request.timeout, request.renewer = self._request_timeout(deadline), hold.ttl_ms.bit_length()
-        hold.renewed_at, hold.lost = self._now(), False
+        hold.renewed_at = self._now()
+        hold.lost = False
         try:
             hold.token = int((await keys._send(request)).headers[b"raftcache-fencing-token"])
             # After a failover, the recorded response may be older than the TTL.
@@ -375,7 +390,8 @@ class _LockBase:
     async def _abandon(self, acquisition: Request) -> None:
         """Release the lock if an interrupted acquisition was applied. Otherwise, it expires."""
         dispatcher = self._keys._dispatcher
-        acquisition.timeout, acquisition.is_essential = None, True
+        acquisition.timeout = None
+        acquisition.is_essential = True
         with contextlib.suppress(Error, RuntimeError):
             response = await dispatcher.send(dispatcher.background, acquisition)
             token = int(response.headers[b"raftcache-fencing-token"])

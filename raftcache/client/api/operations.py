@@ -143,7 +143,8 @@ def json_request(retry: Retry, target: bytes, document: object) -> Request:
 def batch_request(retry: Retry, operations: Sequence[Json], *, atomic: bool = False) -> Request:
     document = {"operations": operations, "atomic": atomic}
     request = json_request(retry, b"/v1/batch?encoding=base64", document)
-    request.is_batch, request.batch_size = True, len(operations)
+    request.is_batch = True
+    request.batch_size = len(operations)
     request.operation = "commit" if atomic else operations[0]["op"] + "_many"
     request.first_key = binascii.a2b_base64(operations[0]["key_base64"])
     return request
@@ -151,7 +152,8 @@ def batch_request(retry: Retry, operations: Sequence[Json], *, atomic: bool = Fa
 
 def error_of(result: Json) -> Error | None:
     """Return the exception for the result of an operation in a batch, or None if it succeeded."""
-    code, status = result["code"], result["status"]
+    code = result["code"]
+    status = result["status"]
     if code < 300 or code == 404:
         return None
     message = (
@@ -162,7 +164,8 @@ def error_of(result: Json) -> Error | None:
 
 def _split[T](items: list[T], sizes: Iterable[int]) -> Iterator[list[T]]:
     """Divide ``items`` into batches. A larger item than ``BATCH_BYTES`` forms its own."""
-    offsets, start = [0, *accumulate(sizes)], 0
+    offsets = [0, *accumulate(sizes)]
+    start = 0
     while start < len(items):
         fitting = bisect_right(offsets, offsets[start] + BATCH_BYTES) - 1
         stop = max(start + 1, min(fitting, start + BATCH_OPERATIONS))
@@ -174,7 +177,9 @@ def _get_many_request(names: list[bytes], holder: str | None) -> Request:
     keys = b"".join(map(binascii.b2a_base64, names))[:-1].replace(b"\n", b'","')
     target = b"/v1/batch/get" + (b"?holder=" + quote(holder.encode()) if holder else b"")
     request = Request(Retry.READ, b"POST", target, _JSON, b'{"keys_base64":["%b"]}' % keys)
-    request.first_key, request.operation, request.batch_size = names[0], "get_many", len(names)
+    request.first_key = names[0]
+    request.operation = "get_many"
+    request.batch_size = len(names)
     return request
 
 
@@ -188,12 +193,14 @@ class Operations[V]:
     """The operations on the keys with a prefix. Other modules of the package build on it."""
 
     def __init__(self, dispatcher: Dispatcher, driver: Driver) -> None:
-        self._dispatcher, self._driver = dispatcher, driver
+        self._dispatcher = dispatcher
+        self._driver = driver
         self._prefix = b""
         self._codec: Codec[V] | None = None
         self._format: tuple[Any, bool | None] = None, None
         """The arguments ``codec`` and ``compress``, which ``_codec`` combines."""
-        self._ttl_ms, self._is_optional = 0, False
+        self._ttl_ms = 0
+        self._is_optional = False
         self._near = None if dispatcher.near is None else dispatcher.near.cache
         self._counters = dispatcher.counters
 
@@ -213,7 +220,8 @@ class Operations[V]:
         compress = parent._format[1] if compress is None else compress
         self._format = inner, compress
         self._codec = inner if compress is None else Compressing(inner, compress)
-        self._ttl_ms, self._is_optional = parent._milliseconds(ttl), parent._is_optional
+        self._ttl_ms = parent._milliseconds(ttl)
+        self._is_optional = parent._is_optional
         return self
 
     def _using(self, driver: Driver) -> Self:
@@ -283,7 +291,8 @@ class Operations[V]:
     ) -> Entry[bytes] | None:
         """Read a key from its leader, and keep a copy in the near cache if the leader allows it."""
         target = key_target(name, b"?holder=" + quote(holder.encode()))
-        read, grant = near.begin_read(name), None
+        read = near.begin_read(name)
+        grant = None
         try:
             response = await self._send(Request(Retry.READ, b"GET", target))
             if (entry := entry_of(response)) is not None:
@@ -300,7 +309,8 @@ class Operations[V]:
         headers = b'If-None-Match: "%d"\r\n' % version if version else b""
         target = key_target(name, b"?wait=%dms" % max(1, wait * 1000))
         request = Request(Retry.READ, b"GET", target, headers).named("wait")
-        request.wait, request.timeout = wait, timeout
+        request.wait = wait
+        request.timeout = timeout
         return await self._send(request)
 
     async def _resumable[T](self, steps: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -366,7 +376,8 @@ class Operations[V]:
         names = self._prefix + to_bytes(prefix, "prefix")
         target = b"/v1/keys?limit=1000&prefix=%b&cursor=%b" % (quote(names), cursor.encode())
         request = Request(Retry.READ, b"GET", target)
-        request.is_slow, request.operation = True, "keys"
+        request.is_slow = True
+        request.operation = "keys"
         page = (await self._send(request)).json()
         found = [*map(str.encode, page["keys"]), *map(binascii.a2b_base64, page["keys_base64"])]
         return [*map(self._key, sorted(found))], page["cursor"]
@@ -459,7 +470,8 @@ class Operations[V]:
         Raises:
             WrongType: A key holds a collection.
         """
-        wanted, found = _key_list(keys), dict[bytes, bytes]()
+        wanted = _key_list(keys)
+        found = dict[bytes, bytes]()
         names = [*map(self._name, wanted)]
         unread = distinct = [*dict.fromkeys(names)]
         if (listener := self._dispatcher.near) is not None:
@@ -471,7 +483,8 @@ class Operations[V]:
             }
         near_hits = len(found)
         while unread:
-            batches, unread = _split(unread, map(len, unread)), []
+            batches = _split(unread, map(len, unread))
+            unread = []
             for batch in batches:
                 unread += await self._read_batch(batch, found)
         self._counters.count_reads(len(distinct), len(found), near_hits)
@@ -488,7 +501,8 @@ class Operations[V]:
         grants: dict[Copy, bytes] = {}
         try:
             body = (await self._send(_get_many_request(names, holder))).body
-            offset, omitted = body.find(b"\n") + 1, []
+            offset = body.find(b"\n") + 1
+            omitted = []
             head = Response(200, {}, body[:offset]).json()
             for name, length in zip(names, head["lengths"], strict=True):
                 if length == -1:
@@ -552,7 +566,8 @@ class Operations[V]:
             NotApplied: Nothing was stored.
             OutcomeUnknown: The value may have been stored.
         """
-        name, data = self._name(key), self._encode(value)
+        name = self._name(key)
+        data = self._encode(value)
         request = self._put_request(name, data, self._milliseconds(ttl), IF_ABSENT).named("add")
 
         async def steps() -> bool:
@@ -672,12 +687,14 @@ class Operations[V]:
             OutcomeUnknown: The new value may have been stored. Call the error's `retry`, because
                 another `update` could apply the function twice.
         """
-        name, ttl_ms = self._name(key), self._milliseconds(ttl)
+        name = self._name(key)
+        ttl_ms = self._milliseconds(ttl)
         request: Request | None = None
 
         async def steps() -> V:
             nonlocal request
-            conflicts, started_at = 0, self._driver.monotonic()
+            conflicts = 0
+            started_at = self._driver.monotonic()
             while True:
                 if request is None:
                     entry = await self._read(name)
@@ -691,7 +708,8 @@ class Operations[V]:
                     await self._send(request)
                     return self._decode(request.body or b"")
                 except Conflict as conflict:
-                    request, conflicts = None, conflicts + 1
+                    request = None
+                    conflicts = conflicts + 1
                     await self._handle_conflict("update", conflict, conflicts, started_at)
 
         return await self._resumable(steps)
@@ -750,7 +768,8 @@ class Operations[V]:
                 pending.append(([next(unsent) for _ in batch], batch_request(_WITH_KEY, batch)))
 
         async def send(keys: list[Any], request: Request) -> int:
-            results, outdated = (await self._send(request)).json()["results"], []
+            results = (await self._send(request)).json()["results"]
+            outdated = []
             for key, result in zip(keys, results, strict=True):
                 if result["status"] == "date_rejected":  # not applied, or ``_send`` would raise
                     outdated.append(key)
@@ -803,7 +822,8 @@ class Operations[V]:
         request = Request(Retry.NEVER, b"DELETE", b"/v1/keys?prefix=" + quote(names))
         request.operation = "delete_prefix"
         if timeout is None:
-            request.wait, request.accepts_timeout = DELETION_TIMEOUT_S, False
+            request.wait = DELETION_TIMEOUT_S
+            request.accepts_timeout = False
         else:
             request.timeout = seconds(timeout, "timeout")
             # Without the parameter, the node continues until the client closes the connection.

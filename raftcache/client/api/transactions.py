@@ -68,7 +68,8 @@ class _TransactionBase[V]:
             ttl: Seconds or a `timedelta`. Defaults to the namespace's TTL. `math.inf` means no
                 expiration.
         """
-        name, data = self._keys._name(key), self._keys._encode(value)
+        name = self._keys._name(key)
+        data = self._keys._encode(value)
         self._buffer("set", name, self._keys._milliseconds(ttl), value_base64=to_base64(data))
         self._changes[name] = [data]
 
@@ -91,7 +92,8 @@ class _TransactionBase[V]:
         A missing key counts as 0. The arguments are those of `Namespace.incr`. If the result would
         pass `min` or `max`, the transaction raises `OutOfBounds` and applies nothing.
         """
-        name, by = self._keys._name(key), integer(by, "by")
+        name = self._keys._name(key)
+        by = integer(by, "by")
         bounds = {
             field: integer(x, field) for field, x in (("min", min), ("max", max)) if x is not None
         }
@@ -213,7 +215,8 @@ async def transact[V](
 
     async def steps() -> Any:
         nonlocal pending
-        conflicts, started_at = 0, keys._driver.monotonic()
+        conflicts = 0
+        started_at = keys._driver.monotonic()
         while True:
             outcome = pending or await execute()
             sent_at = keys._driver.monotonic()
@@ -222,7 +225,8 @@ async def transact[V](
                 if (conflict := await transaction._commit(request)) is None:
                     return result
                 outcome = conflict
-            pending, conflicts = None, conflicts + 1
+            pending = None
+            conflicts = conflicts + 1
             commit_s = keys._driver.monotonic() - sent_at
             await keys._handle_conflict("transaction", outcome, conflicts, started_at, commit_s)
 

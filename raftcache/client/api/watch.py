@@ -69,7 +69,8 @@ class _WatchBase:
             query = b"prefix=" + quote(keys._prefix + to_bytes(prefix or "", "prefix"))
         else:
             query = b"key=" + quote(keys._name(key))
-        self._keys, self._target = keys, b"/v1/watch?" + query
+        self._keys = keys
+        self._target = b"/v1/watch?" + query
         self._events: deque[WatchEvent] = deque()
         self._cursor = b""
         self._partial = bytearray()
@@ -86,7 +87,8 @@ class _WatchBase:
 
     async def _wait_for_event(self) -> bool:
         """Wait until ``_events`` is not empty. Return False once the stream or client is closed."""
-        dispatcher, driver = self._keys._dispatcher, self._keys._driver
+        dispatcher = self._keys._dispatcher
+        driver = self._keys._driver
         while not (self._closed or dispatcher.closed):
             if self._events:
                 return True
@@ -97,7 +99,8 @@ class _WatchBase:
             try:
                 if data := connection.read_chunk():
                     self._parse(data)
-                    self._received_at, self._warned = driver.monotonic(), False
+                    self._received_at = driver.monotonic()
+                    self._warned = False
                 remaining = self._received_at + MAX_SILENCE_S - driver.monotonic()
                 if remaining <= 0:
                     raise TimeoutError("no events; the node is down, or a proxy buffers the stream")
@@ -120,7 +123,8 @@ class _WatchBase:
 
     def _take_event(self) -> WatchEvent:
         """Remove and return the first event, which stays in place if the call is interrupted."""
-        event, count = self._events[0], len(self._events)
+        event = self._events[0]
+        count = len(self._events)
         try:
             return self._events.popleft()
         except BaseException:  # signal handlers also run between a call and the use of its result
@@ -132,11 +136,14 @@ class _WatchBase:
         headers = b"Last-Event-ID: %b\r\n" % self._cursor if self._cursor else b""
         request = Request(Retry.READ, b"GET", self._target, headers)
         request.operation = "watch"
-        request.is_stream, request.is_essential = True, bool(self._cursor)
-        self._process, self._partial = self._keys._dispatcher.process(), bytearray()
+        request.is_stream = True
+        request.is_essential = bool(self._cursor)
+        self._process = self._keys._dispatcher.process()
+        self._partial = bytearray()
         try:
             stream = (await self._keys._send(request)).stream
-            self._received_at, self._connection = self._keys._driver.monotonic(), stream
+            self._received_at = self._keys._driver.monotonic()
+            self._connection = stream
         except Unavailable:
             if not self._cursor:
                 raise
@@ -150,7 +157,8 @@ class _WatchBase:
 
         self._partial += data
         *blocks, self._partial = self._partial.split(b"\n\n")
-        events, cursor = self._events.copy(), self._cursor
+        events = self._events.copy()
+        cursor = self._cursor
         for block in blocks:
             fields = dict(line.partition(b": ")[::2] for line in bytes(block).split(b"\n"))
             kind = fields.get(b"event")

@@ -111,14 +111,16 @@ class NearCache:
         if not isinstance(copies, Cache):
             raise TypeError("near must be a cachetools cache, such as cachetools.LRUCache(10_000).")
         copies.clear()
-        self.copies, self._clock_gettime = copies, clock_gettime
+        self.copies = copies
+        self._clock_gettime = clock_gettime
         # The base class only looks into a dict, which is safe during an update.
         self._peek: Callable[[bytes], Copy] = MethodType(Cache.__getitem__, copies)
         self._updating: dict[None, object] = {}
         """The token of the ``_update`` call in progress, if any."""
         self._generation = object()
         """Replaced to revoke all copies at once."""
-        self._pid, self._unforked = getpid(), _fork_detector()
+        self._pid = getpid()
+        self._unforked = _fork_detector()
         self.holder: str | None = None
         """The client ID for requesting leases, or None while ``/v1/leases`` is disconnected."""
         self.prefixes: tuple[bytes, ...] = ()
@@ -248,6 +250,8 @@ class NearCache:
 
         The parent acknowledges revocations without knowing that the child has the same copies.
         """
-        self.holder, self._updating, self._reads = None, {}, set()
+        self.holder = None
+        self._updating = {}
+        self._reads = set()
         self._revoke(None)
         self._pid, self._unforked = getpid(), _fork_detector()

@@ -132,14 +132,17 @@ class NearListener:
 
     def _keep_connected(self) -> None:
         failures: dict[str, str] = {}
-        pause_s, is_retry = RETRY_INTERVAL_S, False
+        pause_s = RETRY_INTERVAL_S
+        is_retry = False
         while not self._stopped:
             node = next((each for each in self._nodes() if each.url not in failures), None)
             if node is None:
                 if is_retry and not self._warnings:  # a single failure may be a routine restart
                     self._warn("disconnected", "; ".join(failures.values()))
                 self._wait(None, pause_s)
-                failures, pause_s, is_retry = {}, RETRY_INTERVAL_S, True
+                failures = {}
+                pause_s = RETRY_INTERVAL_S
+                is_retry = True
                 continue
             started = monotonic()
             try:
@@ -147,14 +150,16 @@ class NearListener:
             except (_RejectedError, AttemptError, OSError, ProtocolError, ValueError) as error:
                 # An isolated node accepts the connection, but closes it at the first ping.
                 if self.cache.holder is not None and monotonic() - started > SILENCE_S:
-                    failures, is_retry = {}, False
+                    failures = {}
+                    is_retry = False
                     self._warnings.clear()
                 failures[node.url] = f"{node.url}: {error}"
                 if isinstance(error, _RejectedError):
                     self._warn(str(error), failures[node.url])
                     pause_s = REJECTED_INTERVAL_S
             finally:
-                self.cache.holder, self._starting_until = None, 0.0
+                self.cache.holder = None
+                self._starting_until = 0.0
                 if self._connection is not None:
                     self._connection.close()
 
@@ -179,7 +184,9 @@ class NearListener:
         """Process the messages from ``node`` until the connection fails or the client is closed."""
         connection = self._connection = self._connect(node)
         cluster = connection.cluster or self._cluster()
-        protocol, text, was_slow = WSConnection(ConnectionType.CLIENT), "", node.is_slow
+        protocol = WSConnection(ConnectionType.CLIENT)
+        text = ""
+        was_slow = node.is_slow
 
         def send(*messages: events.Event) -> None:
             data = b"".join(map(protocol.send, messages))
@@ -188,7 +195,9 @@ class NearListener:
         (_, host), *headers = (line.split(b": ", 1) for line in node.head.splitlines())
         fields = [(name, value) for name, value in headers]
         send(events.Request(host.decode(), "/v1/leases", extra_headers=fields))
-        is_open, ping_at, fail_at = False, 0.0, monotonic() + SILENCE_S
+        is_open = False
+        ping_at = 0.0
+        fail_at = monotonic() + SILENCE_S
         while not self._stopped:
             replies: list[events.Event] = []
             for event in self._receive(connection, protocol):
@@ -203,7 +212,8 @@ class NearListener:
                 elif isinstance(event, events.AcceptConnection):
                     is_open = True
                 elif isinstance(event, events.RejectConnection):
-                    status, hint = event.status_code, _HINTS.get(event.status_code, _PROXY_HINT)
+                    status = event.status_code
+                    hint = _HINTS.get(event.status_code, _PROXY_HINT)
                     kind = _RejectedError if status < 500 else ConnectionError
                     raise kind(f"rejected /v1/leases with status {status}. {hint}")
                 elif isinstance(event, events.Pong):

@@ -61,7 +61,9 @@ class Call:
     """One execution of ``request``, until its final response or its deadline."""
 
     def __init__(self, pool: Pool, driver: Driver, request: Request) -> None:
-        self._pool, self._driver, self._request = pool, driver, request
+        self._pool = pool
+        self._driver = driver
+        self._request = request
         self._process = pool._process
         self._timeout = request.timeout or pool.timeout
         self._patience = min(HEDGE_AFTER_S, self._timeout / 4)
@@ -123,7 +125,8 @@ class Call:
 
     def _schedule(self, now: float) -> float | None:
         """Start what is due. Return when more is due, or None if the call has failed."""
-        pool, request = self._pool, self._request
+        pool = self._pool
+        request = self._request
         if request.sent_on is not None:
             self._start(request.sent_on.node)
             return now
@@ -187,7 +190,8 @@ class Call:
         return now + backoff_s(self._driver, 10, wait_s)
 
     def _may_start(self, node: Node, now: float) -> bool:
-        pool, request = self._pool, self._request
+        pool = self._pool
+        request = self._request
         if request.is_essential or request.is_follow_up:
             return True
         is_late = now > self.send_by and pool.is_healthy and not self._count
@@ -196,7 +200,8 @@ class Call:
         return not self._needs_budget or pool.retries.tokens >= 1
 
     def _can_retry(self, now: float) -> bool:
-        request, nodes = self._request, self._pool.nodes
+        request = self._request
+        nodes = self._pool.nodes
         is_due = now >= self._progress_at + self._delay
         if self._pool.closed and not request.ignores_close and is_due:
             if not request.in_doubt:
@@ -213,7 +218,8 @@ class Call:
 
     def _candidates(self) -> tuple[Node, ...]:
         """Return the nodes that may receive the next attempt, in order of preference."""
-        pool, request = self._pool, self._request
+        pool = self._pool
+        request = self._request
         responding = tuple(node for node in pool.nodes if not node.failure)
         if not self._fails_fast:
             if self._count or not responding:
@@ -244,7 +250,8 @@ class Call:
 
     def _step(self) -> tuple[Node, Response] | None:
         """Advance all attempts and probes, and return the first final response."""
-        request, pool = self._request, self._pool
+        request = self._request
+        pool = self._pool
         for attempt in self._attempts[:]:
             was_unsent = not request.doubts
             try:
@@ -318,7 +325,10 @@ class Call:
 
     def _start_probes(self, now: float) -> bool:
         """Return whether all probes that are due have been started."""
-        pool, process, nodes, due = self._pool, self._process, self._pool.nodes, []
+        pool = self._pool
+        process = self._process
+        nodes = self._pool.nodes
+        due = []
         if self._fails_fast:
             is_recent = now < process.probed_at + PROBE_INTERVAL_S
             skips_silent = is_recent and self._request.retry is Retry.READ
@@ -329,7 +339,8 @@ class Call:
             is_suspect = self._lacks_group or not any(slow)
             if self._timeout >= pool.timeout and self._count:
                 if is_suspect and now >= process.may_probe_all_at:
-                    due, process.may_probe_all_at = list(nodes), now + pool.timeout / 2
+                    due = list(nodes)
+                    process.may_probe_all_at = now + pool.timeout / 2
                 self._probed.update(filter(self._has_responded, nodes))
         for node in due:
             if node not in self._probed and (pool.may_connect(node) or not node.failure):
@@ -360,7 +371,9 @@ class Call:
 
     def _give_up(self) -> Error:
         """Return the exception for the caller, and record what is known about the nodes."""
-        pool, request, now = self._pool, self._request, self._driver.monotonic()
+        pool = self._pool
+        request = self._request
+        now = self._driver.monotonic()
         if self._rejection and request.in_doubt:
             return request.failure(self._rejection)
         has_timed_out = now >= self.last_start
@@ -398,9 +411,11 @@ class Call:
 
     async def _attempt(self, driver: Driver, node: Node) -> Response:
         """Return a final response of ``node``, or raise ``AttemptError`` or ``RejectedError``."""
-        pool, request = self._pool, self._request
+        pool = self._pool
+        request = self._request
         while True:
-            head, has_timeout = node.head, request.accepts_timeout
+            head = node.head
+            has_timeout = request.accepts_timeout
             sent_on, request.sent_on = request.sent_on, None
             connection = sent_on or await self._connection(driver, node)
             sent_at = self.started_at if sent_on else driver.monotonic()
@@ -418,7 +433,8 @@ class Call:
                 request.resolve_doubt()
                 request.accepts_timeout = False
             elif time_us and request.needs_new_date(response, time_us):
-                request.session, self._rejection = (pool.new_key(), time_us), ""
+                request.session = (pool.new_key(), time_us)
+                self._rejection = ""
                 if driver.monotonic() >= self.last_start:
                     raise AttemptError("the write's date was rejected", problem="time-rejected")
             else:
@@ -432,7 +448,10 @@ class Call:
 
     async def _exchange(self, driver: Driver, connection: Connection, *, is_sent: bool) -> Response:
         """Send the request, unless the fast path has done so, and return the response."""
-        pool, request, node, deadline = self._pool, self._request, connection.node, self.deadline
+        pool = self._pool
+        request = self._request
+        node = connection.node
+        deadline = self.deadline
         try:
             if not is_sent:
                 cluster = connection.cluster or pool._cluster
@@ -471,7 +490,8 @@ class Call:
 
     async def _connection(self, driver: Driver, node: Node) -> Connection:
         """Return a connection. A request that cannot be repeated first checks for a frozen node."""
-        pool, renewer = self._pool, self._request.renewer if self._request.is_essential else 0
+        pool = self._pool
+        renewer = self._request.renewer if self._request.is_essential else 0
         if self._request.is_follow_up and self._count == 1:
             # Replace the interrupted call's connection, and leave the idle ones to other calls.
             return await pool.connect(driver, node, self.deadline)

@@ -44,7 +44,10 @@ async def is_slower(
 
     Raises ``AttemptError`` if the rival fails.
     """
-    end, rounds, losses, has_stalled = driver.monotonic() + COMPARISON_S, 0, 0, False
+    end = driver.monotonic() + COMPARISON_S
+    rounds = 0
+    losses = 0
+    has_stalled = False
     while rounds < 2 or driver.monotonic() < end:
         own_s, rival_s = await _race(driver, read, node, rival)
         losses += _is_worse(own_s, rival_s)
@@ -66,7 +69,8 @@ async def is_slower(
 async def _race(driver: Driver, read: Read, node: Node, rival: Node) -> tuple[float, float]:
     """Return the latencies of both nodes. That of ``node`` is infinite if it fails."""
     reads = [Subtask(driver, each, read) for each in (node, rival)]
-    started_at, latencies = driver.monotonic(), dict[Node, float]()
+    started_at = driver.monotonic()
+    latencies = dict[Node, float]()
     while True:
         elapsed_s = driver.monotonic() - started_at  # shared, because this thread may be delayed
         for each in reads:

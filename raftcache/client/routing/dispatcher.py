@@ -46,7 +46,8 @@ class Dispatcher(Pool):
         self.patience = min(HEDGE_AFTER_S, self.timeout / 4)
         """Seconds for which the fast path waits for a response."""
         self._asyncio = driver
-        self._tracer_provider, self._has_provider = options.get("tracer_provider"), False
+        self._tracer_provider = options.get("tracer_provider")
+        self._has_provider = False
         self._tracer: Tracer | None = None
         self.warnings: set[object] = set()
         """What ``get_or_compute`` has logged."""
@@ -74,7 +75,8 @@ class Dispatcher(Pool):
                 return None
             from raftcache.client.routing import tracing
 
-            self._tracer, self._has_provider = tracing.create(self._tracer_provider), True
+            self._tracer = tracing.create(self._tracer_provider)
+            self._has_provider = True
         return self._tracer
 
     def trace_context(self) -> object:
@@ -127,7 +129,9 @@ class Dispatcher(Pool):
         on_response: Callable[[Node, Response], None] | None = None,
     ) -> Response:
         if (response := request.response) is None:
-            process, call, release = self.process(), Call(self, driver, request), None
+            process = self.process()
+            call = Call(self, driver, request)
+            release = None
             # A blocking read must not keep other requests waiting.
             if not (request.wait or request.is_essential or request.sent_on):
                 release = await driver.admit(max(0.0, call.send_by - self.monotonic()))
@@ -149,7 +153,8 @@ class Dispatcher(Pool):
                 request.response = response
                 process.sessions.append(request.session)
             if (now := self.monotonic()) >= self._discover_at and response.status != 401:
-                self._discovered_at, self._discover_at = now, now + MIN_DISCOVERY_INTERVAL_S
+                self._discovered_at = now
+                self._discover_at = now + MIN_DISCOVERY_INTERVAL_S
                 # Discovery must neither begin just before the deadline nor delay a lock renewal.
                 if now > call.send_by or (request.renewer and driver is self.background):
                     self._spawn(self._discover(self.background, node, now + self.timeout))
@@ -165,7 +170,8 @@ class Dispatcher(Pool):
         raise response.error()
 
     async def send_optional(self, driver: Driver, request: Request) -> Response:
-        process, started_at = self.process(), self.monotonic()
+        process = self.process()
+        started_at = self.monotonic()
         is_stalled = self.served_at < process.stalled_at and started_at < process.follow_up_until
         if is_stalled and not request.sent_on:
             raise request.failure("An earlier request has timed out.")
@@ -186,7 +192,9 @@ class Dispatcher(Pool):
         self, request: Request, error: BaseException, discover_from: Node | None = None
     ) -> None:
         """Start a follow-up if ``error`` has interrupted ``request`` or the discovery after it."""
-        driver, process, now = self.background, self._process, self.monotonic()
+        driver = self.background
+        process = self._process
+        now = self.monotonic()
         is_ending = self.closed or isinstance(error, GeneratorExit | SystemExit)
         if is_ending or isinstance(error, Error) or now < process.follow_up_until:
             return

@@ -69,7 +69,8 @@ async def attempt_with(driver: Driver, dispatcher: Dispatcher, request: Request)
 
 def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
     """Send ``request`` on an idle connection and return that connection, or None if not sent."""
-    process, now = dispatcher._process, dispatcher.monotonic()
+    process = dispatcher._process
+    now = dispatcher.monotonic()
     if not dispatcher.is_healthy or now >= dispatcher._discover_at or process.pid != getpid():
         return None
     if TRACING_API in modules and dispatcher.tracer():
@@ -81,7 +82,8 @@ def _send(dispatcher: Dispatcher, request: Request) -> Connection | None:
             request.session = request.session or dispatcher.take_session(process)
         node = dispatcher.route(request)
         connection = process.idle[node.url].pop()
-        age, connection.used_at = now - connection.used_at, now
+        age = now - connection.used_at
+        connection.used_at = now
         if age > RECENT_S and (age > MAX_IDLE_S or connection.is_stale()):
             return None
         data = request.encode(node)
@@ -101,10 +103,13 @@ def _receive(dispatcher: Dispatcher, request: Request, connection: Connection) -
         data = b""
     session = request.session
     if head := _match_head(data):
-        (missing, version, length), body = head.groups(), data[head.end() :]
+        missing, version, length = head.groups()
+        body = data[head.end() :]
         is_final = not session and b"problem:key-not-found" in body if missing else version
         if is_final and length and int(length) == len(body):
-            process, node, now = dispatcher._process, connection.node, dispatcher.monotonic()
+            process = dispatcher._process
+            node = connection.node
+            now = dispatcher.monotonic()
             node.latency_s = now - connection.used_at
             node.responded_at = connection.used_at = now
             idle = process.idle.get(node.url)
@@ -116,6 +121,7 @@ def _receive(dispatcher: Dispatcher, request: Request, connection: Connection) -
                 dispatcher.observe(node, node.latency_s, request)
             return None if missing else version, body
     connection.unread = data
-    request.sent_on, request.doubts = connection, 1
+    request.sent_on = connection
+    request.doubts = 1
     request.cluster = connection.cluster or dispatcher._cluster
     return None

@@ -198,7 +198,8 @@ class Pool:
             self._start_comparison(node, rival, latency_s)
 
     def _start_comparison(self, node: Node, rival: Node, observed_s: float) -> None:
-        process, now = self._process, self.monotonic()
+        process = self._process
+        now = self.monotonic()
         if now >= process.may_compare_at:
             process.may_compare_at = deadline = now + VERIFY_INTERVAL_S + COMPARISON_S
             self._compared_at = node.compared_at = rival.compared_at = now
@@ -206,7 +207,9 @@ class Pool:
 
     async def _compare(self, node: Node, rival: Node, observed_s: float, deadline: float) -> None:
         """Update ``node.is_slow``. A rival that wins is verified."""
-        driver, process, connections = self.background, self._process, dict[Node, Connection]()
+        driver = self.background
+        process = self._process
+        connections = dict[Node, Connection]()
         target = self._compared_target
 
         async def read(driver: Driver, source: Node) -> Response:
@@ -215,7 +218,8 @@ class Pool:
             response = await get(driver, connection, source, target, deadline, WITHOUT_VALUE)
             connections[source] = connection
             if response.status == 403:
-                self._compared_target, self._may_read = b"/readyz", target == ANY_KEY
+                self._compared_target = b"/readyz"
+                self._may_read = target == ANY_KEY
             if not (response.is_success or response.status == 409):  # 409: not a string
                 raise AttemptError(str(response.error()))
             return response
@@ -225,7 +229,9 @@ class Pool:
                 connections[each] = await self.take_connection(driver, each, deadline)
             node.is_slow = await is_slower(driver, read, node, rival, observed_s, self._rounds)
             if node.is_slow:
-                rival.is_slow, rival.is_verified, rival.failure = False, True, None
+                rival.is_slow = False
+                rival.is_verified = True
+                rival.failure = None
         except AttemptError:
             self._rounds.add(-1)
             if node in connections and rival not in connections:
@@ -242,14 +248,16 @@ class Pool:
 
     async def _verify(self, node: Node, deadline: float) -> None:
         """Allow routing to ``node`` if it is reachable and ready, and accepts the credentials."""
-        driver, process = self.background, self._process
+        driver = self.background
+        process = self._process
         with contextlib.suppress(AttemptError, Error):
             connection = await self.take_connection(driver, node, deadline)
             response = await get(driver, connection, node, b"/v1/cluster", deadline)
             self.put_idle(process, connection)
             node.verify_at = deadline
             if response.status == 200 and response.json()["ready"]:
-                node.is_verified, node.failure = True, None
+                node.is_verified = True
+                node.failure = None
 
     def take_session(self, process: ProcessState) -> tuple[bytes, int]:
         """Return an idempotency key that no other write is using, and a date for a new write."""
@@ -278,7 +286,8 @@ class Pool:
         self.nodes = (*nodes, node) if len(nodes) < len(self.nodes) else tuple(nodes)
 
     def begin_outage(self, reason: str) -> None:
-        now, self.is_healthy = self.monotonic(), False
+        now = self.monotonic()
+        self.is_healthy = False
         if self.outage_since is None:
             self.outage_since = now
             log_warning("cluster unavailable: %s", reason.replace("\n", "; "))
@@ -363,9 +372,12 @@ class Pool:
 
     def _adopt(self, seed: Node, cluster: bytes) -> None:
         log_warning("cluster replaced: no URL leads to the previous one; now using %s", seed.url)
-        self._cluster, self._routes, self._synchronized_at = cluster, None, -math.inf
+        self._cluster = cluster
+        self._routes = None
+        self._synchronized_at = -math.inf
         self.nodes = (seed, *(x for x in self.nodes if x.is_seed and x is not seed))
-        self.node_returned_at, seed.failure = self.monotonic(), None
+        self.node_returned_at = self.monotonic()
+        seed.failure = None
         self._process.idle.clear()
         self._process.reserved.clear()
 
@@ -386,7 +398,8 @@ class Pool:
         idle = self._process.idle.get(node.url, [])
         if own := self._process.reserved.pop(renewer, None):
             if own.node is node:
-                idle, used_since = [own], 0.0
+                idle = [own]
+                used_since = 0.0
             else:
                 self.put_idle(self._process, own, renewer)
         used_since = max(used_since, self.monotonic() - MAX_IDLE_S)
@@ -400,7 +413,8 @@ class Pool:
     def put_idle(self, process: ProcessState, connection: Connection, renewer: int = 0) -> None:
         connection.reusable &= connection.cluster in (self._cluster, b"")
         if renewer and connection.reusable and not self.closed:
-            older, process.reserved[renewer] = process.reserved.pop(renewer, None), connection
+            older = process.reserved.pop(renewer, None)
+            process.reserved[renewer] = connection
             if older is None:
                 return
             connection = older
@@ -412,7 +426,8 @@ class Pool:
 
     async def _discover(self, driver: Driver, source: Node, deadline: float) -> None:
         """Replace the discovered nodes and the routes with those that ``source`` reports."""
-        process, now = self._process, self.monotonic()
+        process = self._process
+        now = self.monotonic()
         try:
             connection = await self.take_connection(driver, source, deadline)
             response = await get(driver, connection, source, b"/v1/cluster", deadline)
@@ -437,7 +452,8 @@ class Pool:
                 process.idle.pop(source.url, None)
                 return
             self._adopt(source, cluster)
-        self._cluster, self.discovery_error = cluster, ""
+        self._cluster = cluster
+        self.discovery_error = ""
         self._discover_at = now + DISCOVERY_INTERVAL_S
         # The source comes last, because a seed probably reaches it under another name.
         members = sorted(status["members"], key=lambda member: member["self"])

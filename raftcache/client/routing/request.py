@@ -105,8 +105,11 @@ class Request:
         headers: bytes = b"",
         body: bytes | None = None,
     ) -> None:
-        self.retry, self.method, self.target = retry, method, target
-        self.headers, self.body = headers, body
+        self.retry = retry
+        self.method = method
+        self.target = target
+        self.headers = headers
+        self.body = body
 
     def named(self, operation: str) -> Request:
         self.operation = operation
@@ -114,7 +117,9 @@ class Request:
 
     def encode(self, node: Node, node_timeout: float = 0.0) -> bytes:
         """Encode the request, with a nonzero ``node_timeout`` as its ``timeout`` parameter."""
-        target, headers, body = self.target, self.headers, self.body
+        target = self.target
+        headers = self.headers
+        body = self.body
         if node_timeout and self.accepts_timeout:
             timeout_ms = max(1, int(min(node_timeout, MAX_NODE_TIMEOUT_S) * 1000))
             target += b"%btimeout=%dms" % (b"&" if b"?" in target else b"?", timeout_ms)
@@ -139,7 +144,8 @@ class Request:
             read.is_batch = self.is_batch
         else:
             read = Request(Retry.READ, b"GET", self.key_target or ANY_KEY, WITHOUT_VALUE)
-        read.is_follow_up, read.node = True, self.node
+        read.is_follow_up = True
+        read.node = self.node
         return read
 
     @property
@@ -165,7 +171,8 @@ class Request:
     def needs_new_date(self, response: Response, time_us: int) -> bool:
         """Handle a rejected date. Return False if the only attempt has executed part of a batch."""
         assert self.session is not None
-        is_repeated, results = self.doubts > 1, response.json().get("results", ())
+        is_repeated = self.doubts > 1
+        results = response.json().get("results", ())
         if all("time_us" in each or each["code"] == 503 for each in results):
             self.resolve_doubt()
         if not is_repeated:

@@ -47,10 +47,8 @@ class Tracer:
 
     async def request(self, request: Request, send: Callable[..., Awaitable[Response]]) -> Response:
         """Execute ``send(on_response)`` in one span for all attempts, and add ``traceparent``."""
-        name, headers = (
-            request.operation or _OPERATIONS.get(request.method, "batch"),
-            request.headers,
-        )
+        name = request.operation or _OPERATIONS.get(request.method, "batch")
+        headers = request.headers
         attributes: dict[str, Any] = {"db.system.name": "raftcache", "db.operation.name": name}
         if request.batch_size > 1:
             attributes["db.operation.batch.size"] = request.batch_size

@@ -39,7 +39,8 @@ class _Slots:
     """
 
     def __init__(self, limit: int) -> None:
-        self.limit, self._took_newest = limit, False
+        self.limit = limit
+        self._took_newest = False
         self.held: set[weakref.ref[_Ticket]] = set()
         self.waiting = OrderedDict[weakref.ref[_Ticket], float]()
 
@@ -52,7 +53,8 @@ class _Slots:
     def assign(self) -> None:
         waiting = self.waiting
         while waiting and len(self.held) < self.limit:
-            oldest, newest = next(iter(waiting)), next(reversed(waiting))
+            oldest = next(iter(waiting))
+            newest = next(reversed(waiting))
             has_backlog = waiting[newest] - waiting[oldest] > BACKLOG_S
             self._took_newest = has_backlog and not self._took_newest
             place = newest if self._took_newest else oldest
@@ -104,9 +106,11 @@ class AsyncioDriver(System):
             return await asyncio.get_running_loop().getaddrinfo(host, port, type=kind)
 
     async def admit(self, timeout: float) -> Callable[[], None] | None:
-        loop, thread = asyncio.get_running_loop(), self._thread
+        loop = asyncio.get_running_loop()
+        thread = self._thread
         if getattr(thread, "loop", None) is not loop:
-            thread.slots, thread.loop = _Slots(self._max_requests), loop
+            thread.slots = _Slots(self._max_requests)
+            thread.loop = loop
         slots: _Slots = thread.slots
         place = weakref.ref(ticket := _Ticket(), slots.held.discard)
         release = partial(slots.release, ticket)

@@ -9,7 +9,9 @@ class Budget:
     """It needs no lock: time repairs an update that a race or an interruption has lost."""
 
     def __init__(self, clock: Callable[[], float], per_s: float, burst: float) -> None:
-        self._clock, self._per_s, self._burst = clock, per_s, burst
+        self._clock = clock
+        self._per_s = per_s
+        self._burst = burst
         self._state = burst, clock()
 
     @property

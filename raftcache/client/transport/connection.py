@@ -61,8 +61,11 @@ class AttemptError(Exception):
         other_cluster: bytes = b"",
     ) -> None:
         super().__init__(reason)
-        self.was_sent, self.is_tls_failure = was_sent, is_tls_failure
-        self.is_timeout, self.problem, self.other_cluster = is_timeout, problem, other_cluster
+        self.was_sent = was_sent
+        self.is_tls_failure = is_tls_failure
+        self.is_timeout = is_timeout
+        self.problem = problem
+        self.other_cluster = other_cluster
 
     def detached(self) -> AttemptError:
         """Return a copy without the traceback, which would keep the client alive."""
@@ -78,7 +81,8 @@ class Node:
     def __init__(
         self, url: str, authorization: bytes, tls: ssl.SSLContext | None, is_seed: bool = True
     ) -> None:
-        self.url, self.is_seed = url, is_seed
+        self.url = url
+        self.is_seed = is_seed
         self.path = url.removeprefix("unix:") if url.startswith("unix:") else None
         parts = urlsplit("//localhost" if self.path else url)
         self.host = parts.hostname or ""
@@ -115,7 +119,9 @@ class Response:
     __slots__ = ("_json", "body", "headers", "status", "stream")
 
     def __init__(self, status: int, headers: dict[bytes, bytes], body: bytes) -> None:
-        self.status, self.headers, self.body = status, headers, body
+        self.status = status
+        self.headers = headers
+        self.body = body
         self._json: Any = None
         self.stream: Connection | None = None
         """The connection on which a streamed body follows, or which a probe has opened."""
@@ -292,7 +298,8 @@ class Connection:
 
     async def receive(self, driver: Driver, deadline: float, *, stream: bool = False) -> Response:
         """Receive a response. With ``stream``, leave the body of a 200 to ``read_chunk``."""
-        events, parser = self._events, self._parser
+        events = self._events
+        parser = self._parser
         if not self.unread and (remaining := deadline - driver.monotonic()) > 0:
             # Waiting first saves a read that would block.
             await driver.wait_for_sockets([(self.socket.fileno(), False)], remaining)
@@ -330,7 +337,8 @@ class Connection:
     def _read(self) -> bool:
         """Pass available data to the parser. Return False if there is none."""
         try:
-            data, self.unread = self.unread or self.socket.recv(_RECEIVE_BYTES), b""
+            data = self.unread or self.socket.recv(_RECEIVE_BYTES)
+            self.unread = b""
         except BlockingIOError:
             return False
         if not data:

@@ -19,17 +19,16 @@ class Credentials:
     """The value of the ``Authorization`` header and, if ``secure`` is set, the TLS context."""
 
     def __init__(self, options: Options, *, secure: bool) -> None:
-        self._user, password = options.get("user"), options.get("password")
+        self._user = options.get("user")
+        password = options.get("password")
         files: dict[str, str | os.PathLike[str] | None] = {}
         if (token := options.get("token")) is not None:
             token = first_credential(token) or ""
             if not token.isprintable():
                 raise ValueError("token must not contain control characters.")
         elif password is None:
-            self._user, password = (
-                self._user or getenv("USER"),
-                first_credential(getenv("PASSWORD")),
-            )
+            self._user = self._user or getenv("USER")
+            password = first_credential(getenv("PASSWORD"))
             files["password"] = None if password else getenv("PASSWORD_FILE")
         self.authorization = self._basic(password) if token is None else b"Bearer " + token.encode()
         self.tls = options.get("tls")
@@ -72,7 +71,8 @@ class Credentials:
         self._loaded = state
 
     def _basic(self, password: str | None) -> bytes:
-        user, password = first_credential(self._user), first_credential(password)
+        user = first_credential(self._user)
+        password = first_credential(password)
         if not user and not password:
             return b""
         pair = f"{user or 'default'}:{password or ''}".encode("utf-8", "surrogateescape")

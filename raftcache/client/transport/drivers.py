@@ -149,7 +149,8 @@ class Caller:
     """A thread, greenlet or task."""
 
     def __init__(self, is_running: Lifetime) -> None:
-        self.is_running, self.was_canceled = is_running, False
+        self.is_running = is_running
+        self.was_canceled = False
 
 
 class _ThreadMarker:
@@ -160,7 +161,8 @@ class _ThreadEvent:
     """Unlike ``threading.Event``, it has no mutex that an interruption could leave locked."""
 
     def __init__(self) -> None:
-        self._is_set, self._gate = False, threading.Lock()
+        self._is_set = False
+        self._gate = threading.Lock()
         self._gate.acquire()
 
     def is_set(self) -> bool:

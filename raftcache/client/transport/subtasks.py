@@ -47,7 +47,8 @@ class Subtask:
 
 async def wait_for_any(driver: Driver, subtasks: Iterable[Subtask], timeout: float) -> bool:
     """Wait until a subtask may be able to advance, and return whether a socket is ready."""
-    awaited, timeout = [each.socket for each in subtasks], max(0.0, timeout)
+    awaited = [each.socket for each in subtasks]
+    timeout = max(0.0, timeout)
     if None in awaited:
         timeout = min(timeout, DNS_POLL_INTERVAL_S)
     if sockets := [*filter(None, awaited)]:
@@ -65,14 +66,17 @@ class _SuspendingDriver:
     """The part of ``Driver`` that a ``Connection`` uses."""
 
     def __init__(self, driver: Driver) -> None:
-        self._driver, self.monotonic, self.socket = driver, driver.monotonic, driver.socket
+        self._driver = driver
+        self.monotonic = driver.monotonic
+        self.socket = driver.socket
 
     async def wait_for_sockets(self, sockets: Iterable[tuple[int, bool]], timeout: float) -> None:
         await _suspend(*sockets)
 
     async def resolve(self, host: str, port: int, timeout: float) -> list[Any]:
         """Resolve a name in the background, because a DNS server can be silent too."""
-        driver, deadline = self._driver, self.monotonic() + timeout
+        driver = self._driver
+        deadline = self.monotonic() + timeout
         if ":" in host or host.replace(".", "").isdecimal():
             return socket.getaddrinfo(host, port, 0, socket.SOCK_STREAM, 0, socket.AI_NUMERICHOST)
         outcome: list[list[Any] | OSError] = []

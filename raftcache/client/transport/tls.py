@@ -18,8 +18,11 @@ class TlsSocket:
     """A socket whose methods must be called again, unchanged, after a ``BlockingIOError``."""
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, host: str) -> None:
-        self._socket, self.fileno, self.close = sock, sock.fileno, sock.close
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._socket = sock
+        self.fileno = sock.fileno
+        self.close = sock.close
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         self.unsent = b""
         """Encrypted data that waits for the socket to become writable."""

@@ -83,7 +83,9 @@ class BackupCoordinator:
         replicas: Mapping[int, Replica],
         limits: Limits,
     ) -> None:
-        self._runtime, self._peers, self._topology = runtime, peers, topology
+        self._runtime = runtime
+        self._peers = peers
+        self._topology = topology
         self.frozen = FrozenGroups(runtime, topology.node, replicas, limits)
         self._pending: dict[int, _PendingRequest] = {}
 
@@ -93,9 +95,11 @@ class BackupCoordinator:
         Raises:
             BackupUnavailableError: No attempt succeeded before the deadline.
         """
-        runtime, pauses_ms = self._runtime, [*PAUSES_MS]
+        runtime = self._runtime
+        pauses_ms = [*PAUSES_MS]
         while True:
-            backup, retry_delay_s = runtime.random.randbytes(16).hex(), RETRY_INTERVAL_S
+            backup = runtime.random.randbytes(16).hex()
+            retry_delay_s = RETRY_INTERVAL_S
             try:
                 nodes = self._leaders()
                 await self._run_step(nodes, backup, BackupStep.PROBE)

@@ -37,10 +37,12 @@ class FrozenGroup:
     """A point-in-time view of a group's keys for a backup."""
 
     def __init__(self, replica: Replica) -> None:
-        machine, log = replica.machine, replica.raft.log
+        machine = replica.machine
+        log = replica.raft.log
         self.position = log.term, log.last_index
         self._rows = rows_in(machine.cache.table.freeze())
-        self._time_ms, self._clock_origin_ms = machine.time_ms, replica.proposer.clock_origin_ms
+        self._time_ms = machine.time_ms
+        self._clock_origin_ms = replica.proposer.clock_origin_ms
         self._prepared = dict(machine.participant.prepared)
         self._pages: Iterator[bytes] = iter(())
         self._number = -1
@@ -108,7 +110,8 @@ class FrozenGroups:
     def __init__(
         self, runtime: Runtime, name: str, replicas: Mapping[int, Replica], limits: Limits
     ) -> None:
-        self._runtime, self._name = runtime, name
+        self._runtime = runtime
+        self._name = name
         self._replicas = replicas
         self._limits = limits
         self.held: dict[str, BackupState] = {}
@@ -153,7 +156,8 @@ class FrozenGroups:
             respond(BackupReply(request.id, page=page))
 
     def _begin(self, request: BackupRequest, respond: ReplyCallback) -> None:
-        replica, limit = self._replicas.get(request.group), self._limits.max_backups
+        replica = self._replicas.get(request.group)
+        limit = self._limits.max_backups
         if replica is None or not replica.raft.leader_ready:
             respond(self._not_leader_reply(request))
         elif request.backup not in self.held and len(self.held) >= limit:
@@ -213,7 +217,8 @@ class FrozenGroups:
         Only the reply waits for a quorum to confirm the leadership.
         """
         mark("backup about to be confirmed")
-        frozen, replica = held.frozen[request.group], self._replicas.get(request.group)
+        frozen = held.frozen[request.group]
+        replica = self._replicas.get(request.group)
         if replica is None:
             respond(self._not_leader_reply(request))
         elif frozen.position != (replica.raft.log.term, replica.raft.log.last_index):

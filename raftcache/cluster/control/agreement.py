@@ -113,7 +113,8 @@ class SettingsAgreement:
         return tuple(self._pending()) if known else ()
 
     def _pending(self) -> Iterator[str]:
-        topology, local = self._topology, self._reports.settings
+        topology = self._topology
+        local = self._reports.settings
         if self._reduction_pending():
             yield "max_memory"
         current = next((replica.machine.settings for replica in self._replicas.values()), None)
@@ -166,7 +167,8 @@ class SettingsAgreement:
         )
 
     def _log_pending(self) -> None:
-        pending, conflict = self.pending(), self.memory_conflict()
+        pending = self.pending()
+        conflict = self.memory_conflict()
         before, self._logged = self._logged, (pending, conflict is not None)
         if pending and pending != before[0]:
             _log.warning(

@@ -167,7 +167,8 @@ class Bootstrap:
                 _log.warning("waiting for forced recovery", reason=reason)
 
     def _finish_requests(self, now: float) -> None:
-        complete, pending = self.complete, []
+        complete = self.complete
+        pending = []
         for request in self._requests:
             deadline, was_blank, future = request
             if complete or now >= deadline:
@@ -197,7 +198,8 @@ class Bootstrap:
     # -- the exchange
 
     def reply(self) -> BootstrapReply:
-        peers, membership = self._peers, self._membership
+        peers = self._peers
+        membership = self._membership
         view = {node: peers.incarnation_of(node) for node in peers.other_members}
         view[peers.node] = membership.incarnation
         return BootstrapReply(
@@ -225,7 +227,8 @@ class Bootstrap:
 
     def _obstacle(self) -> str | None:
         """Return why this node cannot bootstrap the cluster yet, or None if it can."""
-        peers, local = self._peers, self.reply()
+        peers = self._peers
+        local = self.reply()
         if peers.node not in self._topology.listed:
             return (
                 f"{peers.node} is not a member; send the request to"
@@ -249,7 +252,8 @@ class Bootstrap:
         return None
 
     def _decide(self) -> None:
-        peers, membership = self._peers, self._membership
+        peers = self._peers
+        membership = self._membership
         if (peers.may_bootstrap and membership.confirmed) or self._obstacle() is not None:
             return
         if not membership.cluster_id:

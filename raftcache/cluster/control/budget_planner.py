@@ -86,9 +86,11 @@ def equal_shares(capacities: Mapping[str, int], views: Sequence[GroupView]) -> l
 
 def limits(capacities: Mapping[str, int], views: Sequence[GroupView]) -> list[tuple[int, str]]:
     """Return each group's budget if the others evict all they can, and the limiting node."""
-    kept, remaining = [], dict(capacities)
+    kept = []
+    remaining = dict(capacities)
     for view, share in zip(views, equal_shares(capacities, views), strict=True):
-        unit, demand = _unit(share), view.demand
+        unit = _unit(share)
+        demand = view.demand
         least = max(unit, min(demand.used, demand.pinned + unit))
         kept.append(max(least, view.budget) if view.frozen else least)
         for node in view.hosts:
@@ -121,12 +123,14 @@ def next_allocation(
         for node in grant.nodes:
             free[node] -= grant.reserved
     revision = 1 + max(allocation.revision, *(view.revision for view in views))
-    changed, following = False, []
+    changed = False
+    following = []
     for group, (grant, view, target) in enumerate(zip(grants, views, targets, strict=True)):
         if view.splitting:
             following.append(grant)
             continue
-        nodes, incoming = grant.nodes, view.incoming
+        nodes = grant.nodes
+        incoming = view.incoming
         if incoming and incoming not in nodes:
             if free[incoming] + _overflow(grants, views, group) >= grant.reserved:
                 nodes = (*nodes, incoming)
@@ -167,9 +171,11 @@ def _observe(
         if view.splitting:
             observed.append(grant)
             continue
-        budget, target = grant.budget, grant.target
+        budget = grant.budget
+        target = grant.target
         if 0 < grant.revision <= view.revision and view.budget != budget:
-            budget, target = view.budget, max(target, view.budget)
+            budget = view.budget
+            target = max(target, view.budget)
         # ``demand.used`` includes prepared transactions, which evict only when they commit.
         held = max((x.held_bytes for x in view.replicas.values()), default=view.demand.used)
         reserved = max(budget, view.budget, held)
@@ -212,7 +218,8 @@ class _Policy:
     def __init__(
         self, capacities: Mapping[str, int], views: Sequence[GroupView], grants: Sequence[Grant]
     ) -> None:
-        self._capacities, self._demands = capacities, [view.demand for view in views]
+        self._capacities = capacities
+        self._demands = [view.demand for view in views]
         self._hosts = [view.hosts for view in views]
         self._nodes = [view.nodes for view in views]
         self._shares = equal_shares(capacities, views)
@@ -254,7 +261,8 @@ class _Policy:
 
     def target_for(self, group: int, demand: Demand) -> int:
         """Return the budget that ``group`` would get for ``demand``, leaving the plan as is."""
-        targets, known = [*self.targets], self._demands[group]
+        targets = [*self.targets]
+        known = self._demands[group]
         self._demands[group] = demand
         self._grow(group)
         self._demands[group], self.targets, target = known, targets, self.targets[group]
@@ -267,12 +275,14 @@ class _Policy:
         return spare + self._unallocated(node) >= min(self._units[x] for x in groups)
 
     def _urgency(self, group: int) -> tuple[bool, bool, float]:
-        demand, target = self._demands[group], self.targets[group]
+        demand = self._demands[group]
+        target = self.targets[group]
         return demand.required <= target, demand.needed <= target, demand.age_s
 
     def _release(self, group: int) -> None:
         """Reduce a target toward the equal share if most of it has long been unused."""
-        demand, share = self._demands[group], self._shares[group]
+        demand = self._demands[group]
+        share = self._shares[group]
         peak = max(demand.peak, demand.needed)
         if 2 * peak <= share or 3 * peak < self.targets[group]:
             self.targets[group] = min(self.targets[group], max(share, 2 * peak))
@@ -293,7 +303,8 @@ class _Policy:
 
     def _grow(self, group: int) -> None:
         """Raise the target of ``group`` if it needs more memory and some is available."""
-        demand, targets = self._demands[group], self.targets
+        demand = self._demands[group]
+        targets = self.targets
         if 8 * demand.needed <= 7 * targets[group]:
             return
         floors: list[_Floor] = [self._with_headroom]
@@ -319,7 +330,8 @@ class _Policy:
         return max(2 * self._units[group], self.targets[group] // 16)
 
     def _unallocated(self, node: str) -> int:
-        targets, frozen = self.targets, self._frozen
+        targets = self.targets
+        frozen = self._frozen
         used = sum(max(targets[group], frozen.get(group, 0)) for group in self._groups[node])
         return self._capacities[node] - used
 
@@ -355,7 +367,8 @@ class _Policy:
                 if own:
                     taken = min(own, -(-amount * own // total))
                     self.targets[group] -= taken
-                    amount, total = amount - taken, total - own
+                    amount = amount - taken
+                    total = total - own
         return amount
 
     # -- floors

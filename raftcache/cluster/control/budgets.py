@@ -105,7 +105,8 @@ class Budgets:
 
     def is_settled(self, group: int) -> bool:
         """On the controller, return whether the leader of ``group`` has no grant left to apply."""
-        grant, report = self.grant(group), self._reports.last(group)
+        grant = self.grant(group)
+        report = self._reports.last(group)
         applied = grant is None or (report is not None and report.budget_revision >= grant.revision)
         group_zero = self._replicas[0]
         known = self._logged == group_zero.machine.settings.allocation
@@ -149,7 +150,8 @@ class Budgets:
 
     def is_in_effect(self, memory_limit: int) -> bool:
         """Return whether the groups have adapted their budgets to a ``CONFIG SET maxmemory``."""
-        allocation, views = self.allocation, self._current_views()
+        allocation = self.allocation
+        views = self._current_views()
         return allocation.memory_limit == memory_limit and all(
             grant.budget >= grant.target and view.has_applied(grant)
             for grant, view in zip(allocation.grants, views, strict=False)
@@ -181,7 +183,8 @@ class Budgets:
     def _view(
         self, group: int, replicas: Mapping[str, ReplicaBudget], move: MoveStatus | None
     ) -> GroupView:
-        nodes, report = self._topology.placement[group], self._reports.last(group)
+        nodes = self._topology.placement[group]
+        report = self._reports.last(group)
         incoming = (move.target or "") if move is not None and move.group == group else ""
         view = GroupView(nodes, Demand(), 0, 0, replicas, False, incoming=incoming)
         if report is not None:
@@ -195,12 +198,14 @@ class Budgets:
             )
         if (child := self._topology.member_list.child) and group == parent_of(child):
             return view._replace(frozen=True, splitting=True)
-        grant, has_leader = self.grant(group), self._reports.leader_report(group) is not None
+        grant = self.grant(group)
+        has_leader = self._reports.leader_report(group) is not None
         if has_leader and (grant is None or view.has_applied(grant)):
             self._unapplied.pop(group, None)
             return view
         applied = min((view.revision, *(each.revision for each in replicas.values())))
-        awaited, now = (has_leader, applied), self._runtime.now()
+        awaited = (has_leader, applied)
+        now = self._runtime.now()
         if self._unapplied.get(group, (None, 0.0))[0] != awaited:
             self._unapplied[group] = awaited, now
         timeout_s = (APPLY_TIMEOUT_S if has_leader else ELECTION_TIMEOUT_S) + self._peers.slack_s
@@ -226,7 +231,8 @@ class Budgets:
     def on_allocation(self, sender: str, allocation: Allocation) -> None:
         """Record a committed allocation, unless a later one is already known."""
         if allocation.revision > self.allocation.revision:
-            self.allocation, self._received_at = allocation, self._runtime.now()
+            self.allocation = allocation
+            self._received_at = self._runtime.now()
             self._reports.allocation_revision = allocation.revision
             self._forget()
             self._schedule()
@@ -245,7 +251,8 @@ class Budgets:
         situation = self._topology.member_list.revision, move and (move.group, move.target)
         recent = self._runtime.now() - ELECTION_TIMEOUT_S - self._peers.slack_s - REPORT_INTERVAL_S
         if situation != self._planned_for or any(x > recent for _, x in self._unapplied.values()):
-            self._planned_for, self._topology.changing = situation, True
+            self._planned_for = situation
+            self._topology.changing = True
             self._schedule()
 
     def _forget(self) -> None:
@@ -282,7 +289,8 @@ class Budgets:
     def _read_log(self, group_zero: Replica) -> None:
         logged = group_zero.machine.settings.allocation
         if logged != self._logged:
-            self._logged, self._proposed = logged, (0, b"")
+            self._logged = logged
+            self._proposed = (0, b"")
             if logged:
                 self.on_allocation(
                     self._topology.node, msgspec.msgpack.decode(logged, type=Allocation)
@@ -306,7 +314,8 @@ class Budgets:
             view if self._reports.leader_report(group) else view._replace(frozen=True)
             for group, view in enumerate(self._current_views())
         ]
-        before, limit = self.allocation, group_zero.machine.settings.memory_limit
+        before = self.allocation
+        limit = group_zero.machine.settings.memory_limit
         after = budget_planner.next_allocation(before, self._capacities(views, limit), views)
         if after is not before or limit != before.memory_limit:
             mark("memory budgets redistributed")

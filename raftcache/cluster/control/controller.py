@@ -109,7 +109,8 @@ class Controller:
         self._agreement = agreement
         self._health = health
         self._upgrades = upgrades
-        self._plan, self._plan_at = _IDLE, 0.0
+        self._plan = _IDLE
+        self._plan_at = 0.0
         self._logged, self._logged_bytes = MemberList(), b""
         """The membership list in the state machine of group 0."""
         self._proposed: tuple[int, MemberList] | None = None
@@ -134,7 +135,8 @@ class Controller:
     def on_plan(self, sender: str, plan: RebalancePlan) -> None:
         """Record a published plan, unless it is based on an older membership list."""
         if plan.revision >= self.plan.revision:
-            self._plan, self._plan_at = plan, self._runtime.now()
+            self._plan = plan
+            self._plan_at = self._runtime.now()
             self._topology.changing |= plan.move is not None
 
     @handles(NodeEvent.CONTROL)
@@ -173,7 +175,8 @@ class Controller:
         A change starts only if it is based on a configuration at least as recent as the committed
         one, and on a membership list no newer than this node's.
         """
-        listed, raft = self._topology.listed, replica.raft
+        listed = self._topology.listed
+        raft = replica.raft
         if order.group != replica.id or not raft.is_leader:
             return False
         new = [node for node in order.voters if node not in raft.voters]
@@ -207,7 +210,8 @@ class Controller:
 
     def log_metadata(self, settings: Configure) -> tuple[str, bytes]:
         """Return the cluster ID and the encoded list to write to the log of group 0."""
-        cluster_id, pending = self._peers.membership.cluster_id, self._pending
+        cluster_id = self._peers.membership.cluster_id
+        pending = self._pending
         return cluster_id, settings.members if pending is None else pending.encode()
 
     def _propose(self, members: MemberList) -> None:
@@ -218,7 +222,8 @@ class Controller:
     # -- membership list
 
     def _decide(self) -> None:
-        before, situation = self._topology.member_list, self._situation()
+        before = self._topology.member_list
+        situation = self._situation()
         self._moves = self._moves or Rebalancer(
             self._topology, self._reports, self.budgets, self._peers.slack_s
         )
@@ -257,7 +262,8 @@ class Controller:
 
     def _with_profiles(self, members: MemberList) -> MemberList:
         """Return the list with the reported profiles and any joining nodes."""
-        listed, removed = {**self._topology.listed}, dict(members.removed)
+        listed = {**self._topology.listed}
+        removed = dict(members.removed)
         for node, report in self._reports.nodes.items():
             if (entry := listed.get(node)) is not None:
                 stays = self._incarnation(node) > entry.remove_up_to
@@ -319,7 +325,8 @@ class Controller:
         """
         if self._peers.options.fixed_members:
             return members
-        topology, groups = self._topology, range(members.owners)
+        topology = self._topology
+        groups = range(members.owners)
         reports = [led.report for led in map(self._reports.leader_report, groups) if led]
         behind = any(each.revision < members.revision or not each.settled for each in reports)
         if behind or not all(map(self._reports.has_report, groups)):
@@ -328,7 +335,8 @@ class Controller:
         needed.update(self.awaited_members())
         awaited_zones = {y for x in needed if x for y in planner.zone_levels(self._zone(x))}
         awaited_zones -= {"", *self._zone_uptimes}
-        kept, removed = [*members.members], members.removed
+        kept = [*members.members]
+        removed = members.removed
         for entry in members.members:
             node = entry.profile.id
             # Keep a dead node unless there are more members than the replication factor.
@@ -362,7 +370,8 @@ class Controller:
         """
         entries = []
         for entry in members.members:
-            node, configured = entry.profile.id, entry.profile.memory_bytes
+            node = entry.profile.id
+            configured = entry.profile.memory_bytes
             memory = max(configured, entry.memory_bytes) or self._topology.me.memory_bytes
             if 0 < configured < memory:
                 if not members.allows_memory_reduction(entry.profile):
@@ -376,7 +385,8 @@ class Controller:
     def _planned_memory(self, node: str) -> int:
         """Return the memory limit of ``node`` after any approved reduction."""
         topology = self._topology
-        entry, memory = topology.listed.get(node), topology.memory_bytes(node)
+        entry = topology.listed.get(node)
+        memory = topology.memory_bytes(node)
         if entry is None or not 0 < entry.profile.memory_bytes < memory:
             return memory
         return (
@@ -414,7 +424,8 @@ class Controller:
 
     def _track_zones(self) -> None:
         """A brief gap or a new node is not a return, which would postpone the repair of others."""
-        now, max_gap_s = self._runtime.now(), self._agreement.dead_node_timeout_s / 2
+        now = self._runtime.now()
+        max_gap_s = self._agreement.dead_node_timeout_s / 2
         uptimes = {zone: x for zone, x in self._zone_uptimes.items() if now - x[1] < max_gap_s}
         for node, report in self._reports.nodes.items():
             start = now if node in self._topology.listed else -inf
@@ -437,10 +448,12 @@ class Controller:
         return self._has_timed_out(node, now - self._unwritable_since.get(node, now))
 
     def _situation(self) -> ClusterState:
-        topology, reports = self._topology, self._reports
+        topology = self._topology
+        reports = self._reports
         nodes: dict[str, NodeState] = {}
         for name in (*topology.listed, *planner.hosted(topology.placement)):
-            entry, report = topology.listed.get(name), reports.nodes.get(name)
+            entry = topology.listed.get(name)
+            report = reports.nodes.get(name)
             alive = name == topology.node or self._peers.live_incarnation(name) > 0
             lifecycle = Lifecycle.RUNNING if report is None else report.lifecycle
             alive = alive and lifecycle is not Lifecycle.STOPPING
@@ -472,7 +485,8 @@ class Controller:
     @handles(RemoveRequest)
     def on_remove(self, sender: str, request: RemoveRequest) -> RemoveReply | None:
         """Handle a request to remove members. Return None if the sender should retry later."""
-        members, listed = self._topology.member_list, self._topology.listed
+        members = self._topology.member_list
+        listed = self._topology.listed
         if self._peers.options.fixed_members:
             return RemoveReply(request.id, "fixed_membership is set, so no node can be removed")
         if not self._is_active or self._pending is not None or not members.revision:

@@ -160,7 +160,8 @@ class RemovalClient:
 
     def no_controller_reason(self) -> str | None:
         """Return why group 0 cannot elect a leader, as seen from this node, or None."""
-        voters, this_node = self._topology.placement[0], self._topology.node
+        voters = self._topology.placement[0]
+        this_node = self._topology.node
         unreachable = [
             node for node in voters if node != this_node and not self._peers.connected(node)
         ]

@@ -35,8 +35,11 @@ class ForcedRecovery:
         reports: Reports,
         bootstrapper: Bootstrap,
     ) -> None:
-        self._peers, self._topology, self._manager = peers, topology, manager
-        self._reports, self._bootstrapper = reports, bootstrapper
+        self._peers = peers
+        self._topology = topology
+        self._manager = manager
+        self._reports = reports
+        self._bootstrapper = bootstrapper
 
     @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
@@ -52,7 +55,8 @@ class ForcedRecovery:
         The child would replace what the recovered parent has written since. It has no data at
         ``CREATE``, a stage that the survivor itself may commit after the recovery.
         """
-        known, group = self._topology.groups, members.groups - 1
+        known = self._topology.groups
+        group = members.groups - 1
         divided = group if members.split is SplitStage.CREATE else members.groups
         if divided <= known or not members.founders.version:
             return
@@ -66,7 +70,8 @@ class ForcedRecovery:
 
     def tokens(self) -> dict[str, int]:
         """Return a mapping from each of ``ClusterStatus.recovery_tokens`` to its group."""
-        tokens, voters = {}, self._manager.voters
+        tokens = {}
+        voters = self._manager.voters
         for group in range(self._topology.groups):
             replica = voters.get(group)
             if self._reports.leader_report(group) if replica is None else replica.raft.has_leader:
@@ -117,7 +122,8 @@ class ForcedRecovery:
         return groups
 
     def _force_group(self, group: int, without: Sequence[str]) -> bool:
-        replica, known = self._manager.voters.get(group), self._topology.configurations[group]
+        replica = self._manager.voters.get(group)
+        known = self._topology.configurations[group]
         voters = known.voters if replica is None else replica.raft.voters
         survivors = [node for node in voters if node not in without]
         if replica is None:

@@ -53,7 +53,8 @@ class Health:
     """The health of this node. ``write_s`` returns the age of the WAL write in progress."""
 
     def __init__(self, peers: Peers, write_s: Callable[[], float]) -> None:
-        self._now, self._cpu_time = peers.runtime.now, peers.runtime.cpu_time
+        self._now = peers.runtime.now
+        self._cpu_time = peers.runtime.cpu_time
         self._write_s = write_s
         self.round_trips = RoundTrips(peers)
         self.slow = False
@@ -84,22 +85,28 @@ class Health:
         return STARVED in (self.degraded, self._causes[-1])
 
     def on_timer(self, next_delay_s: float) -> None:
-        now, cpu = self._now(), self._cpu_time()
-        late_s, busy_s = now - self._timer_due_at, cpu - self._timer_cpu
+        now = self._now()
+        cpu = self._cpu_time()
+        late_s = now - self._timer_due_at
+        busy_s = cpu - self._timer_cpu
         self._stalled_s += max(0.0, late_s - busy_s)
         if late_s > self._late_s:
-            self._late_s, self._busy_s = late_s, busy_s
-        self._timer_due_at, self._timer_cpu = now + next_delay_s, cpu
+            self._late_s = late_s
+            self._busy_s = busy_s
+        self._timer_due_at = now + next_delay_s
+        self._timer_cpu = cpu
 
     def on_interval(self, peers: Mapping[str, LoadReport], leaders: Sequence[str | None]) -> None:
         """Update ``degraded``, ``slow`` and ``speed``."""
-        now, cause = self._now(), self._measure()
+        now = self._now()
+        cause = self._measure()
         self._causes.append(cause)
         if cause is not None and self._causes.count(cause) >= BAD_INTERVALS:
             if cause != self.degraded:
                 mark("node degraded")
                 _log.warning("node is degraded", cause=cause)
-            self.degraded, self._degraded_until = cause, now + DEGRADED_S
+            self.degraded = cause
+            self._degraded_until = now + DEGRADED_S
         elif self.degraded and now >= self._degraded_until:
             _log.info("node is no longer degraded")
             self.degraded = None
@@ -118,14 +125,16 @@ class Health:
         slow = {x for x in peers if peers[x].slow}
         starved = {x for x in peers if peers[x].degraded == STARVED}
         self._slow_anyway = (slow - leaders) | (slow & self._slow_anyway)
-        slowed, in_episode = leaders & (slow - self._slow_anyway), now < self._episode_until
+        slowed = leaders & (slow - self._slow_anyway)
+        in_episode = now < self._episode_until
         if now >= self._probation_until or (slowed - starved and not in_episode):
             self._probation_speed = 1.0
         elif in_episode and (slowed or leaders & starved):
             self._start_probation(now)
 
     def _start_probation(self, now: float) -> None:
-        self._probation_until, self._episode_until = now + PROBATION_S, now + EPISODE_GAP_S
+        self._probation_until = now + PROBATION_S
+        self._episode_until = now + EPISODE_GAP_S
 
     def _update_slow(self, now: float, peers: Iterable[LoadReport]) -> None:
         if self.round_trips.is_slow([each.round_trips_s for each in peers], was_slow=self.slow):
@@ -136,7 +145,8 @@ class Health:
                 self._probation_until = 0.0
             # Round trips that starvation has caused must not move leaders once that has ended.
             until = self._degraded_until if self.degraded == STARVED else now + DEGRADED_S
-            self.slow, self._slow_until = True, until
+            self.slow = True
+            self._slow_until = until
         elif self.slow and now >= self._slow_until:
             _log.info("node is no longer slower than its peers")
             self.slow = False
@@ -161,13 +171,15 @@ class Health:
 
     def _measure(self) -> str | None:
         """End the interval, and return what was wrong in it."""
-        now, cpu = self._now(), self._cpu_time()
+        now = self._now()
+        cpu = self._cpu_time()
         elapsed_s = max(now - self._interval_at, 1e-3)
         starved = self._stalled_s > MAX_STALLED_FRACTION * elapsed_s
         if starved:
             self._shares.append((cpu - self._interval_cpu) / elapsed_s)
         self.round_trips.on_interval(self._late_s, self._busy_s)
-        self._interval_at, self._interval_cpu = now, cpu
+        self._interval_at = now
+        self._interval_cpu = cpu
         self._stalled_s = self._late_s = self._busy_s = 0.0
         self._write_ages.append(self._write_s())
         if self._write_ages[-1] > MAX_WRITE_S:
@@ -176,5 +188,6 @@ class Health:
 
     def on_transfer(self) -> None:
         if self.degraded == STARVED or (self.slow and self.speed):
-            self._probation_speed, self._relieved_at = self.speed, self._now() + RELIEF_S
+            self._probation_speed = self.speed
+            self._relieved_at = self._now() + RELIEF_S
             self._start_probation(self._now())

@@ -125,7 +125,8 @@ def bytes_to_evict(cluster: ClusterState, moves: Iterable[ReplicaMove]) -> int:
 
     As in ``budget_planner``, the groups on a target shrink in proportion to their evictable data.
     """
-    placement, sizes = [*cluster.placement], [*cluster.sizes]
+    placement = [*cluster.placement]
+    sizes = [*cluster.sizes]
     pinned = cluster.pinned or [0] * len(sizes)
     for move in moves:
         placement[move.group] = move.voters
@@ -215,14 +216,16 @@ class _Planner:
     def __init__(self, cluster: ClusterState) -> None:
         self._nodes = nodes = cluster.nodes
         self._sizes = cluster.sizes
-        self._replication, self._target_replicas = cluster.replication, cluster.target_replicas
+        self._replication = cluster.replication
+        self._target_replicas = cluster.target_replicas
         self._placement = [*cluster.placement]
         self._may_balance = cluster.may_balance
         self._weights = cluster.weights or [1] * len(self._placement)
         self._hosted = Counter[str]()
         """The total weight of the groups on each node."""
         self._pinned = cluster.pinned or [0] * len(self._placement)
-        self._stored, self._stored_pinned = Counter[str](), Counter[str]()
+        self._stored = Counter[str]()
+        self._stored_pinned = Counter[str]()
         for group in range(len(self._placement)):
             self._count(group, 1)
         self._stalled = cluster.stalled
@@ -352,7 +355,8 @@ class _Planner:
 
     def _replica_to_remove(self, group: int) -> str:
         def rank(name: str) -> tuple[bool, bool, bool, bool, list[int], float]:
-            node, move = self._nodes[name], self._move(group, None, name)
+            node = self._nodes[name]
+            move = self._move(group, None, name)
             departing = node.leaving or node.lost
             return (
                 self._keeps_zones(move) and self._is_possible(move),
@@ -413,7 +417,9 @@ class _Planner:
 
     def _balance_memory(self) -> Iterator[ReplicaMove]:
         # Even out the zones first. Later, each remaining move might put two replicas in one zone.
-        nodes, weight, memory = self._nodes, Counter[str](), Counter[str]()
+        nodes = self._nodes
+        weight = Counter[str]()
+        memory = Counter[str]()
         for name, node in nodes.items():
             for zone in zone_levels(node.zone):
                 weight[zone] += self._hosted[name]

@@ -74,7 +74,8 @@ class Rebalancer:
 
     def pending_moves(self, cluster: ClusterState, now: float) -> list[ReplicaMove]:
         """Return the replica moves that are currently possible, in execution order."""
-        topology, last = self._topology, self._cached
+        topology = self._topology
+        last = self._cached
         if not topology.member_list.revision:
             return []  # memory sizes and zones are not known yet
         awaited = cluster.leaderless.difference(cluster.splitting)
@@ -109,12 +110,15 @@ class Rebalancer:
             self._series = self._order = None
             reason = lost_majority(cluster) or reason or planner.blocked_reason(cluster)
             return RebalancePlan(revision, rebalance_blocked_reason=reason if revision else None)
-        move, status = moves[0], self._status(cluster, moves, now)
+        move = moves[0]
+        status = self._status(cluster, moves, now)
         order = MoveOrder(
             move.group, self._topology.configurations[move.group].version, move.voters
         )
         if order != self._order:
-            self._order, self._copied, self._progress_at = order, (), now
+            self._order = order
+            self._copied = ()
+            self._progress_at = now
             if move.target is not None:
                 _log.info(
                     "moving replica",
@@ -135,7 +139,8 @@ class Rebalancer:
         copied = report.learner_progress if report and report.learner == move.target else ()
         if copied > self._copied or excess < self._excess:
             self._progress_at = now
-        self._copied, self._excess = max(self._copied, copied), excess
+        self._copied = max(self._copied, copied)
+        self._excess = excess
         if (stalled_s := now - self._progress_at - self._slack_s) > STALL_TIMEOUT_S:
             reason = _stall_reason(status, may_begin)
             if (move.target is None or not status.copied_bytes) or (
@@ -143,7 +148,8 @@ class Rebalancer:
             ):
                 _log.warning("replica move deferred", reason=reason)
                 self._deferred[move.group, move.target] = reason
-                self._order, self._retry_at = None, now + DEFER_S + self._slack_s
+                self._order = None
+                self._retry_at = now + DEFER_S + self._slack_s
         return RebalancePlan(revision, order if may_begin else None, status, reason)
 
     def _has_alternative(self, cluster: ClusterState, move: ReplicaMove) -> bool:
@@ -178,7 +184,8 @@ class Rebalancer:
     def _status(
         self, cluster: ClusterState, moves: Sequence[ReplicaMove], now: float
     ) -> MoveStatus:
-        move, size = moves[0], cluster.sizes[moves[0].group]
+        move = moves[0]
+        size = cluster.sizes[moves[0].group]
         leader, report = self._reports.leader_report(move.group) or (None, None)
         copied = size if move.target is None else 0
         if report is not None and move.target is not None and report.learner == move.target:

@@ -74,13 +74,16 @@ class Reports:
         hosted: Mapping[int, Replica],
         local: LocalState,
     ) -> None:
-        self._runtime, self._now = runtime, runtime.now
+        self._runtime = runtime
+        self._now = runtime.now
         self._peers = peers
         self._topology = topology
         self._replicas = replicas
         self._hosted = hosted
-        self.settings, self.dead_node_timeout_s = local.settings, local.dead_node_timeout_s
-        self._disk_writable, self._spare_bytes = local.disk_writable, local.spare_bytes
+        self.settings = local.settings
+        self.dead_node_timeout_s = local.dead_node_timeout_s
+        self._disk_writable = local.disk_writable
+        self._spare_bytes = local.spare_bytes
         self.nodes: dict[str, NodeReport] = {}
         """The latest status report of this node and of each connected peer."""
         self.received_at: dict[str, float] = {}
@@ -107,7 +110,8 @@ class Reports:
 
     def led_groups(self) -> set[int]:
         """Return the groups that this node or a live peer currently reports as leading."""
-        this_node, is_live = self._topology.node, self._peers.live_incarnation
+        this_node = self._topology.node
+        is_live = self._peers.live_incarnation
         reports = (x for node, x in self.nodes.items() if node == this_node or is_live(node))
         return {each.id for report in reports for each in report.led_groups}
 
@@ -128,7 +132,8 @@ class Reports:
 
     def live(self, group: int) -> list[str]:
         """Return the reachable, caught-up and running voters. A leaderless group has none."""
-        current, this_node = self.leader_report(group), self._topology.node
+        current = self.leader_report(group)
+        this_node = self._topology.node
         return [
             node
             for node in (() if current is None else current.report.live)
@@ -160,7 +165,8 @@ class Reports:
     def announce(self, lifecycle: Lifecycle) -> None:
         """Report a changed ``lifecycle`` to the peers immediately."""
         if lifecycle is not self._lifecycle:
-            self._lifecycle, self._next_report_at = lifecycle, 0.0
+            self._lifecycle = lifecycle
+            self._next_report_at = 0.0
             self.on_timer()
 
     def send_soon(self) -> None:
@@ -269,7 +275,8 @@ class Reports:
     def on_report(self, node: str, report: NodeReport) -> None:
         """Record a report, removing leaders of older recovery terms from its ``led_groups``."""
         mark("node report received")
-        topology, now = self._topology, self._now()
+        topology = self._topology
+        now = self._now()
         groups = (*(x.id for x in report.led_groups), *(x.group for x in report.replicas))
         count = max(max(groups, default=0) + 1, len(report.placement), report.owners)
         if report.profile.id != node or min(groups, default=0) < 0 or count > MAX_GROUPS:
@@ -278,7 +285,8 @@ class Reports:
         topology.advance_slots(report.owners)
         if node not in self.nodes or _summary(report) != _summary(self.nodes[node]):
             topology.changing = True
-        self.nodes[node], self.received_at[node] = report, now
+        self.nodes[node] = report
+        self.received_at[node] = now
         self.count += 1
         for group, configuration in enumerate(report.placement):
             topology.on_committed(group, configuration)
@@ -334,8 +342,11 @@ def _state(replica: Replica) -> tuple[object, ...]:
 
 
 def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
-    raft, stats, settings = replica.raft, replica.machine.stats, replica.machine.settings
-    learner, copied = raft.reconfiguration.learner, 0
+    raft = replica.raft
+    stats = replica.machine.stats
+    settings = replica.machine.settings
+    learner = raft.reconfiguration.learner
+    copied = 0
     progress: tuple[int, ...] = ()
     if learner is not None:
         sent = raft.snapshots.sent_bytes(learner)
@@ -344,7 +355,8 @@ def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
             copied = stats.bytes * min(sent, snapshot_bytes) // snapshot_bytes
             progress = (raft.log.term, 0, sent) if sent else ()
         elif match := raft.followers[learner].match:
-            copied, progress = stats.bytes, (raft.log.term, 1, match - raft.log.last_index)
+            copied = stats.bytes
+            progress = (raft.log.term, 1, match - raft.log.last_index)
     return GroupReport(
         replica.id,
         raft.log.term,

@@ -46,8 +46,10 @@ HISTORY_INTERVALS: Final = 60
 
 class RoundTrips:
     def __init__(self, peers: Peers) -> None:
-        self._peers, self._now = peers, peers.runtime.now
-        self._lows, self.highs = (0.0, 0.0), (inf, inf)
+        self._peers = peers
+        self._now = peers.runtime.now
+        self._lows = (0.0, 0.0)
+        self.highs = (inf, inf)
         self.suspecting: set[str] = set()
         """The nodes that have a suspicion."""
         self.slow_links: set[str] = set()
@@ -76,7 +78,8 @@ class RoundTrips:
 
     @handles(Probe)
     def on_probe(self, node: str, probe: Probe) -> None:
-        own, lag_s = self._peers.node, self._now() - probe.sent_at
+        own = self._peers.node
+        lag_s = self._now() - probe.sent_at
         self._lags[node] = max(lag_s, self._lags.get(node, -inf))
         self._set_suspicion(node, probe.suspects)
         if own in probe.lags:
@@ -111,7 +114,8 @@ class RoundTrips:
         if was_slow and len(peer_highs) < len(self._peers.other_members):
             peer_highs = [(0.0, 0.0)]  # the peers may now need this node for a majority
         # This node's own work can delay both directions, and would move with its groups.
-        work_s, margin = 2 * median_high(self._busy), 2 if was_slow else 1
+        work_s = 2 * median_high(self._busy)
+        margin = 2 if was_slow else 1
         return any(
             margin * (own_s - work_s) > max(SLOW_ROUND_TRIP_S, SLOW_FACTOR * median_high(others))
             for own_s, *others in zip(self._lows, *peer_highs, strict=True)

@@ -133,7 +133,8 @@ class GracefulStop:
 
     async def _leave(self, stop: asyncio.Event, deadline: float) -> None:
         """Leave the cluster. Moves unfinished at ``deadline`` continue without this node."""
-        removals, now = self._removals, self._runtime.now
+        removals = self._removals
+        now = self._runtime.now
         if not removals.is_member:
             return
         reply = await removals.leave(min(deadline, now() + self._settings.default_timeout))
@@ -204,7 +205,8 @@ class GracefulStop:
         self._reports.announce(Lifecycle.STOPPING)
         for replica in self._replicas.values():
             replica.raft.leases.renews = False
-        now, settings = self._runtime.now, self._settings
+        now = self._runtime.now
+        settings = self._settings
         leases_end = now() + (settings.lease_duration if settings.reads == "lease" else 0.0)
         deadline = now() + 4 * settings.election_timeout
         while (  # noqa: ASYNC110  (there is no event to wait on)

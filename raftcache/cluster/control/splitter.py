@@ -90,9 +90,12 @@ class Splitter:
         agreement: SettingsAgreement,
         budgets: Budgets,
     ) -> None:
-        self._peers, self._now = peers, peers.runtime.now
-        self._topology, self._reports = topology, reports
-        self._agreement, self._budgets = agreement, budgets
+        self._peers = peers
+        self._now = peers.runtime.now
+        self._topology = topology
+        self._reports = reports
+        self._agreement = agreement
+        self._budgets = budgets
         self._memories: dict[str, int] = {}
         """The memory of each connected member that is not leaving."""
         self._stable_since = self._now()
@@ -106,7 +109,8 @@ class Splitter:
             if node in self._reports.nodes and not entry.remove_up_to
         }
         if memories != self._memories or len(memories) < len(listed):
-            self._memories, self._stable_since = memories, self._now()
+            self._memories = memories
+            self._stable_since = self._now()
 
     def _target(self, *, automatic: bool) -> int:
         members = self._topology.member_list
@@ -145,7 +149,8 @@ class Splitter:
 
     def _missing_resource(self) -> str | None:
         """Describe a member, memory or disk space that the next split lacks."""
-        topology, nodes = self._topology, self._reports.nodes
+        topology = self._topology
+        nodes = self._reports.nodes
         for node in topology.listed:
             alive = node == topology.node or self._peers.live_incarnation(node)
             if not alive or node not in nodes or nodes[node].lifecycle is not Lifecycle.RUNNING:
@@ -162,7 +167,8 @@ class Splitter:
 
     def _missing_disk(self, node: str, parent: int) -> str | None:
         """Both groups store a snapshot before the parent's previous one is deleted."""
-        report, size = self._reports.nodes[node], self._reports.size_of(parent)
+        report = self._reports.nodes[node]
+        size = self._reports.size_of(parent)
         disk = report.spare_bytes[1]
         if not report.disk_writable or (disk is not None and disk < size):
             return f"{node} needs {_megabytes(size)} MB of free disk space"
@@ -232,19 +238,22 @@ class Splitter:
             report = self._reports.last(group)
             if report is None or report.arc != arc_of(group, child + 1):
                 return False
-        configuration, nodes = self._topology.configurations[child], self._reports.nodes
+        configuration = self._topology.configurations[child]
+        nodes = self._reports.nodes
         stored = sum(x in nodes and nodes[x].stored_child == child for x in configuration.voters)
         return stored >= configuration.majority
 
     def status(self, *, moving: bool) -> SplitStatus | None:
         """Describe the running or next split, or return None if there are enough groups."""
         members = self._topology.member_list
-        begun, child = self._has_begun, members.owners
+        begun = self._has_begun
+        child = members.owners
         due = begun or self._is_due
         target = max(child + begun, self._target(automatic=self._is_stable or not due))
         if not members.revision or target <= child:
             return None
-        parent, progress = parent_of(child), 1.0 if members.child else self._progress or 0.0
+        parent = parent_of(child)
+        progress = 1.0 if members.child else self._progress or 0.0
         if not begun:
             reason = self._obstacle(moving)
         elif members.child is None and progress == 1:

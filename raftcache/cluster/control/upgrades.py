@@ -52,7 +52,8 @@ class Upgrades:
 
     def _starts_trial(self, node: str) -> bool:
         """Return whether the list has yet to record a release of ``node`` that needs a trial."""
-        listed, release = self._topology.listed, self._release_of(node)
+        listed = self._topology.listed
+        release = self._release_of(node)
         if node in listed and listed[node].profile.release == release:
             return False
         return any(each.profile.release not in ("", release) for each in listed.values())
@@ -72,14 +73,16 @@ class Upgrades:
     @handles(NodeEvent.CONTROL)
     def on_timer(self) -> None:
         """Request state checks, and report their completion together with their result."""
-        reports, rafts = self._reports, [each.raft for each in self._hosted.values()]
+        reports = self._reports
+        rafts = [each.raft for each in self._hosted.values()]
         faults = {x.id: x.state_check.mismatches + x.fail_stop.stops for x in rafts}
         differing = {*reports.differing_releases}
         for raft in rafts:
             if faults[raft.id] > self._faults.get(raft.id, 0):
                 differing.update(self._coexisting(map(self._release_of, (raft.node, *raft.voters))))
         self._faults = faults
-        reports.differing_releases, reports.compared = self._coexisting(differing), ()
+        reports.differing_releases = self._coexisting(differing)
+        reports.compared = ()
         if self.is_on_trial(self._topology.node) and not self.differing_releases():
             checks = {x.id: x.state_check for x in rafts if x.is_voter}
             reports.compared = tuple(group for group, x in checks.items() if x.compared)

@@ -78,7 +78,8 @@ class ClusterClock:
     ) -> None:
         self._runtime = runtime
         self._now = runtime.now
-        self._peers, self._topology = peers, topology
+        self._peers = peers
+        self._topology = topology
         self._replicas = replicas
         self._max_drift = max_drift
         self.known = False
@@ -94,7 +95,8 @@ class ClusterClock:
         self._max_lag_s = inf
         """The least by which the cluster time has been behind the latest time of a majority."""
         self._step_back_at = runtime.now() + START_DELAY_S
-        self._stamp_us, self._stamp_at = 0, runtime.now()
+        self._stamp_us = 0
+        self._stamp_at = runtime.now()
         self._next_poll_at = runtime.now()
         self._warned = False
 
@@ -115,14 +117,16 @@ class ClusterClock:
 
     def raise_stamp(self, stamp_us: int) -> None:
         if stamp_us > self._min_stamp_us():
-            self._stamp_us, self._stamp_at = min(stamp_us, MAX_STAMP_US), self._now()
+            self._stamp_us = min(stamp_us, MAX_STAMP_US)
+            self._stamp_at = self._now()
 
     def _min_stamp_us(self) -> int:
         return self._stamp_us + int((self._now() - self._stamp_at) * (1 - SLEW_RATE) * 1_000_000)
 
     def _wall_bounds(self) -> tuple[float, float, int, bool]:
         """Return the fields of ``TimeBounds`` from the wall clocks alone, in seconds."""
-        now, samples = self._now(), self._samples
+        now = self._now()
+        samples = self._samples
         others = (wall + now for at, wall, _ in samples.values() if now - at < SAMPLE_TTL_S)
         walls = sorted([self._runtime.wall(), *others])
         majority = max(len(walls), len(self._peers.other_members) + 1) // 2 + 1
@@ -135,7 +139,8 @@ class ClusterClock:
         wall = self._runtime.wall()
         is_exact = has_majority and max(wall, latest) - min(wall, earliest) <= MAX_SPREAD_S
         if self.known and not is_exact:
-            time, limit = self._estimate(), latest
+            time = self._estimate()
+            limit = latest
             if not has_majority and self._max_lag_s < inf:
                 earliest = min(earliest, time)
             latest = max(earliest, time, min(latest, time + self._max_lag_s))
@@ -174,7 +179,9 @@ class ClusterClock:
 
     def _set(self, time: float, uncertainty_s: float) -> None:
         self._step(time)
-        self._base, self._at, self._uncertainty_s = time, self._now(), uncertainty_s
+        self._base = time
+        self._at = self._now()
+        self._uncertainty_s = uncertainty_s
         self.known = True
         for replica in [*self._replicas.values()]:
             replica.update_time()
@@ -231,7 +238,8 @@ class ClusterClock:
         if not self.known:
             peer_times = [time + now for _, _, time in self._samples.values() if time]
             self._set(max(peer_times, default=max(earliest, self._logged_time())), 0.0)
-        time, max_slew_s = self._estimate(), SLEW_RATE * min(now - self._at, POLL_INTERVAL_S)
+        time = self._estimate()
+        max_slew_s = SLEW_RATE * min(now - self._at, POLL_INTERVAL_S)
         if (stepped := self._due_step(earliest, latest)) is not None:
             time = stepped
             broadcast(self._peers, TimeReply(0.0, time, True))
@@ -272,7 +280,8 @@ class ClusterClock:
         if self._is_source or (self.known and not message.is_source):
             return
         delay_s = (now - message.sent) / 2 if message.sent else 0.0
-        time, uncertainty_s = message.time + delay_s, self._estimate_uncertainty_s()
+        time = message.time + delay_s
+        uncertainty_s = self._estimate_uncertainty_s()
         contradicts = abs(time - self._estimate()) > delay_s + uncertainty_s
         if not self.known or delay_s <= uncertainty_s or contradicts:
             self._set(time, delay_s)

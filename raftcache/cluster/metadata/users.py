@@ -127,9 +127,15 @@ class UserStore:
         settings: Settings,
         file: HintFile | None,
     ) -> None:
-        self._runtime, self._peers, self._router = peers.runtime, peers, router
-        self._replicas, self._topology, self._clock = replicas, topology, clock
-        self._now, self._boottime, self._file = self._runtime.now, self._runtime.boottime, file
+        self._runtime = peers.runtime
+        self._peers = peers
+        self._router = router
+        self._replicas = replicas
+        self._topology = topology
+        self._clock = clock
+        self._now = self._runtime.now
+        self._boottime = self._runtime.boottime
+        self._file = file
         self._lease_s = settings.acl_lease * (1.0 - settings.max_clock_drift)
         self.table = UserTable.decode(b"".join(file.read()) if file is not None else b"")
         """The newest version of the ACL user table that this node has received."""
@@ -175,7 +181,8 @@ class UserStore:
         """
         if self.current and self._boottime() >= self._valid_until:
             mark("ACL lease expired")
-            self.current, self.starting_until = False, self._now() + self._grace_s
+            self.current = False
+            self.starting_until = self._now() + self._grace_s
             self.on_change()
         return self._valid_until
 
@@ -371,7 +378,8 @@ class UserStore:
 
     def awaited_members(self) -> list[str]:
         """Return the nodes that this leader's survey still waits for, if one is needed."""
-        leader, peers = self._leader, self._peers
+        leader = self._leader
+        peers = self._peers
         if leader is None or self._is_verified(leader):
             return []
         if self._survey[0] != leader.raft.log.term:
@@ -393,7 +401,8 @@ class UserStore:
             return
         if self._writing_back or not self._peers.membership.cluster_id:
             return
-        logged, version = self._table_of(leader), max(self.table.version, NO_USERS)
+        logged = self._table_of(leader)
+        version = max(self.table.version, NO_USERS)
         table = UserTable.create(version, leader.raft.log.term, self.table.value)
 
         def on_written(results: Sequence[Result]) -> None:
@@ -477,7 +486,8 @@ class UserStore:
     async def _notify_peers(self) -> None:
         mark("ACL change committed")
         self._round += 1
-        peers, timeout_s = self._peers, ACK_TIMEOUT_S + self._peers.slack_s
+        peers = self._peers
+        timeout_s = ACK_TIMEOUT_S + self._peers.slack_s
         deadline = self._now() + timeout_s
         nodes = [*filter(peers.connected, peers.connected_nodes)]
         self._unacknowledged = {node: self._runtime.future() for node in nodes}

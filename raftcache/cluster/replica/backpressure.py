@@ -65,7 +65,9 @@ class Backpressure:
     def __init__(
         self, replica: _Leader, now: Callable[[], float], resume: Callable[[], None]
     ) -> None:
-        self._replica, self._now, self._resume = replica, now, resume
+        self._replica = replica
+        self._now = now
+        self._resume = resume
         self.lags = False
         self.ceiling = 0
         self._locked_bytes = 0
@@ -112,7 +114,8 @@ class Backpressure:
             self.charge(path, growth)
             return True
         mark("write waits for the eviction of near keys")
-        self.lags, self._refused_at[path] = True, self._now()
+        self.lags = True
+        self._refused_at[path] = self._now()
         self._replica.locks.set_gate(EVICTION, closed=True)
         return False
 
@@ -125,8 +128,10 @@ class Backpressure:
 
     def update(self, locked_bytes: int) -> None:
         """Lower the ceiling, and resume the waiting writes if a quantum is free."""
-        replica, table = self._replica, self._replica.machine.cache.table
-        self._locked_bytes, budget = locked_bytes, table.budget
+        replica = self._replica
+        table = self._replica.machine.cache.table
+        self._locked_bytes = locked_bytes
+        budget = table.budget
         stored = table.used + table.condemned_bytes
         self.ceiling = max(budget, min(self.ceiling, stored + budget // HEADROOM_DIVISOR))
         if not replica.evaluator.started:
@@ -146,12 +151,15 @@ class Backpressure:
 
     def admit(self, batch: Batch) -> Batch | None:
         """Return the part of ``batch`` that may be proposed, or None if all of it must wait."""
-        ops, cache = batch.ops, self._replica.machine.cache
+        ops = batch.ops
+        cache = self._replica.machine.cache
         if not ops or type(ops[0]) is Effects:  # the evaluator has admitted its commands
             return batch
         if isinstance(ops[0], TwoPhaseCommit):
             return self._admit_votes(batch)
-        lengths, free, largest = batch.pipeline_lengths(), list[int](), 0
+        lengths = batch.pipeline_lengths()
+        free = list[int]()
+        largest = 0
         for start, stop in pairwise((0, *accumulate(lengths)) if lengths else range(len(ops) + 1)):
             for index in range(start, stop):
                 growth = growth_of(cache, op := ops[index])

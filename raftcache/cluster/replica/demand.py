@@ -68,7 +68,8 @@ def usage(machine: Machine) -> tuple[int, int]:
 
     The former include the headroom, because a smaller budget would evict keys.
     """
-    table, prepared = machine.cache.table, machine.participant.bytes
+    table = machine.cache.table
+    prepared = machine.participant.bytes
     used = table.used + machine.cache.headroom
     return used + prepared, table.pinned_bytes + table.unclassified_bytes + prepared
 
@@ -99,8 +100,11 @@ class DemandTracker:
         resume: Callable[[], None],
         slack_s: float = 0.0,
     ) -> None:
-        self._group, self._now, self._budgets = group, now, budgets
-        self._machine, self._resume = machine, resume
+        self._group = group
+        self._now = now
+        self._budgets = budgets
+        self._machine = machine
+        self._resume = resume
         self._max_wait_s = MAX_WAIT_S + slack_s
         self.credit = 0
         """Number of bytes that may be written before the memory demand is checked again."""
@@ -122,14 +126,18 @@ class DemandTracker:
         """The budget when the wait began."""
         self._gave_up = -1, 0.0
         """The allocation revision at the last timeout, and when writes may wait again."""
-        self._peaks, self._peak_at = [0, 0], 0.0
+        self._peaks = [0, 0]
+        self._peak_at = 0.0
         self._reported = 0
         self._idle_times: IdleTimes | None = None
 
     def reset(self) -> None:
         """Discard all state, because the replica is no longer the leader."""
         self.credit = self.report_below = self._admitted = 0
-        self.holding, self._held_since, self._request, self._idle_times = False, None, None, None
+        self.holding = False
+        self._held_since = None
+        self._request = None
+        self._idle_times = None
 
     @property
     def limit(self) -> int:
@@ -178,7 +186,8 @@ class DemandTracker:
         return True
 
     def _fits(self, growth: int) -> bool:
-        machine, pending = self._machine(), growth + self._admitted + sum(self._in_flight)
+        machine = self._machine()
+        pending = growth + self._admitted + sum(self._in_flight)
         return usage(machine)[1] + pending <= machine.settings.budget_bytes
 
     def on_propose(self, touched: Sequence[bytes]) -> None:
@@ -194,19 +203,26 @@ class DemandTracker:
 
     def _must_wait(self, request: _Request) -> bool:
         """Return whether writes must wait for a larger memory budget, and report their demand."""
-        now, machine, budgets = self._now(), self._machine(), self._budgets
-        budget, (used, pinned) = machine.settings.budget_bytes, usage(machine)
+        now = self._now()
+        machine = self._machine()
+        budgets = self._budgets
+        budget = machine.settings.budget_bytes
+        used, pinned = usage(machine)
         pending = request.growth + sum(self._in_flight)
         self._sample().update(now)
         self._report_if_changed(used, budget)
         self._note_peak(used + pending, now)
-        earlier, self._request, self.holding = self._request, None, False
+        earlier = self._request
+        self._request = None
+        self.holding = False
         free = budget - used - pending
         if free < 0 or request.min_budget > budget:
-            demand, free = self._demand(request, now), budget - pinned - pending
+            demand = self._demand(request, now)
+            free = budget - pinned - pending
             # Before its first ``Configure``, a group has no limit and could store too much.
             if not budget or demand.needed > budget < budgets.expected_budget(self._group, demand):
-                self._request, self._requested_at = request, now
+                self._request = request
+                self._requested_at = now
                 would_fail = not budget or demand.exact or demand.required > budget
                 self._would_fail = would_fail or request.min_budget > 0 or free < 0
                 self.holding = self._may_wait(budget, now, would_fail)
@@ -225,7 +241,8 @@ class DemandTracker:
             return False
         if self._held_since is None or (would_fail and budget > self._held_budget):
             mark("writes wait for a larger memory budget")
-            self._held_since, self._held_budget = now, budget
+            self._held_since = now
+            self._held_budget = budget
         elif now - self._held_since >= (self._max_wait_s if would_fail else MAX_WAIT_S):
             mark("writes stop waiting for a larger memory budget")
             self._gave_up = revision if would_fail else -1, now + RETRY_AFTER_S
@@ -272,13 +289,15 @@ class DemandTracker:
         # Hardly any evictable keys are as good as keys that are evicted at once.
         few = used - pinned <= machine.settings.budget_bytes // CHECKS_PER_BUDGET
         age_s = 0.0 if few else self._sample().oldest_s(now)
-        peak, exact = self._note_peak(needed, now), request is not None and request.exact
+        peak = self._note_peak(needed, now)
+        exact = request is not None and request.exact
         unclassified = machine.cache.table.unclassified_bytes
         return Demand(used, pinned, needed, required, peak, age_s, (), exact, unclassified)
 
     def report(self) -> Demand:
         """Return the group's memory demand, for the node's status report."""
-        now, settings = self._now(), self._machine().settings
+        now = self._now()
+        settings = self._machine().settings
         if not self.holding and now - self._requested_at > self._max_wait_s:
             self._request = None
         demand = replace(self._demand(self._request, now), idle_s=self._sample().quantiles(now))

@@ -38,7 +38,9 @@ class Downtime:
     """The verification of one replica's group clock."""
 
     def __init__(self, replica: ReplicaState, host: ReplicaHost, proposer: Proposer) -> None:
-        self._replica, self._host, self._proposer = replica, host, proposer
+        self._replica = replica
+        self._host = host
+        self._proposer = proposer
         self._offset_ms = inf
         """The group clock minus the monotonic clock, when the former was last found accurate."""
         self._skipped_to_ms = 0
@@ -47,9 +49,12 @@ class Downtime:
     def check(self) -> None:
         """Take the next step. The proposer's clock origin must reflect the current cluster time."""
         replica = self._replica
-        clock, cache, raft = replica.clock, replica.machine.cache, replica.raft
+        clock = replica.clock
+        cache = replica.machine.cache
+        raft = replica.raft
         if not raft.leader_ready:
-            clock.unverified, self._skipped_to_ms = True, 0
+            clock.unverified = True
+            self._skipped_to_ms = 0
         if clock.stopped or self._in_flight:
             return
         if not cache.clock_origin_ms:  # nothing has been written yet
@@ -107,7 +112,8 @@ class Downtime:
                 self._resume()
 
         batch = Batch(self._replica.id, BatchKind.WRITE, ended)
-        batch.ops, self._in_flight = CommandBatch([BoundClockOrigin(max_clock_origin_ms)]), True
+        batch.ops = CommandBatch([BoundClockOrigin(max_clock_origin_ms)])
+        self._in_flight = True
         self._proposer.propose_now(batch)
 
     def _resume(self) -> None:

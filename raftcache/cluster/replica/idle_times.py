@@ -36,7 +36,8 @@ class IdleTimes:
         self._inherited = cache.table.version
         """Keys up to this version predate the sampling, so their idle time is unknown."""
         self._started_at = now
-        self._version, self._creations = cache.table.version, cache.table.creations
+        self._version = cache.table.version
+        self._creations = cache.table.creations
         self._active_at = now
         """Monotonic time at which any key of the group was last used."""
         self._draw = 0
@@ -51,14 +52,16 @@ class IdleTimes:
         """Add keys to the sample, in proportion to the keys created since the last call."""
         table = self._cache.table
         if table.version != self._version:
-            self._version, self._active_at = table.version, now
+            self._version = table.version
+            self._active_at = now
             created = abs(table.creations - self._creations)
             if draws := created * SAMPLES_PER_TURNOVER // max(1, len(table)):
                 self._creations = table.creations
                 self._sample(min(draws, created, MAX_DRAWS))
 
     def _sample(self, draws: int) -> None:
-        cache, keys = self._cache, self._keys
+        cache = self._cache
+        keys = self._keys
         for _ in range(draws if cache.table.evictable else 0):
             self._draw = (self._draw + _GOLDEN_RATIO) % 2**64
             key = cache.table.random_key(self._draw >> 1)

@@ -97,7 +97,8 @@ class LockTable:
             for held in (locks, *self.proposed.values())
             for index in find_locked(batch.ops, held)
         }
-        count, blocked = len(batch.ops), set[int]()
+        count = len(batch.ops)
+        blocked = set[int]()
         remaining = iter(sorted(suspects))
         holders: set[bytes] = set()
         ahead: dict[Lockable, set[bytes]] = {}
@@ -181,7 +182,9 @@ class LockTable:
         """Resubmit the unblocked batches and, with ``split``, the partly blocked ones."""
         if not self.waiting:
             return
-        held, waiting, self.waiting = self._holders(), self.waiting, []
+        held = self._holders()
+        waiting = self.waiting
+        self.waiting = []
         held |= self._gates
         for batch, holders in waiting:
             if held.isdisjoint(holders) or (split and batch in self._unsplit):
@@ -196,7 +199,8 @@ class LockTable:
             self.release(split=True)
         self._unsplit.clear()
         if self.waiting:
-            now, expired = self._runtime.now(), dict[Batch, ProposalOutcome]()
+            now = self._runtime.now()
+            expired = dict[Batch, ProposalOutcome]()
             for batch, _ in self.waiting:
                 if is_expiring(batch, batch.waiting_since, now):
                     expired[batch] = ProposalOutcome.BUSY

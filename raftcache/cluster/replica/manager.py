@@ -104,7 +104,8 @@ class ReplicaManager:
 
     def may_found(self, group: int) -> bool:
         """Return whether the parent is intact, and any replica of ``group`` is still unused."""
-        parent, child = self.replicas.get(parent_of(group)), self.replicas.get(group)
+        parent = self.replicas.get(parent_of(group))
+        child = self.replicas.get(group)
         unused = child is None or (child.raft.recovery.active and not child.raft.log.term)
         return unused and parent is not None and not parent.raft.recovery.active
 
@@ -124,13 +125,15 @@ class ReplicaManager:
 
     def resume_founding(self) -> None:
         """Repeat an ``add_child`` that a crash or an I/O error may have interrupted."""
-        members, child = self._topology.member_list, self._owner.peers.membership.founding
+        members = self._topology.member_list
+        child = self._owner.peers.membership.founding
         if child == members.child and self._topology.configurations[child] == members.founders:
             self.add_child(child)
 
     def update(self, group: int) -> None:
         """Apply the latest known configuration. Only a running voter serves clients."""
-        replica, topology = self.replicas[group], self._topology
+        replica = self.replicas[group]
+        topology = self._topology
         configurations = replica.raft.log.configurations
         topology.on_committed(group, configurations.committed)
         known = topology.configurations[group]
@@ -164,7 +167,8 @@ class ReplicaManager:
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Run the replicas' timers."""
-        now, control_due = self._owner.runtime.now(), self._topology.control_due
+        now = self._owner.runtime.now()
+        control_due = self._topology.control_due
         for group, replica in self.replicas.items():
             raft = replica.raft
             if self.heartbeat_due:
@@ -240,7 +244,8 @@ class ReplicaManager:
 
     def on_leader_report(self, leader: str, report: GroupReport) -> None:
         """Delete the local replica if the report shows that this node was removed."""
-        replica, node = self.replicas.get(report.id), self._topology.node
+        replica = self.replicas.get(report.id)
+        node = self._topology.node
         assigned = (
             report.learner,
             *report.configuration.voters,

@@ -64,11 +64,15 @@ class NearEvictor:
         submit: Callable[[Batch], None],
         now: Callable[[], float],
     ) -> None:
-        self._replica, self._leases, self._submit, self._now = replica, leases, submit, now
+        self._replica = replica
+        self._leases = leases
+        self._submit = submit
+        self._now = now
         self._backpressure = backpressure
         self._pending = False
         self._step_bytes = 0
-        self._fruitless, self._fruitless_since = 0, 0.0
+        self._fruitless = 0
+        self._fruitless_since = 0.0
 
     def advance(self) -> None:
         """Start a step if one is due, and update the backpressure."""
@@ -95,12 +99,14 @@ class NearEvictor:
                 batch = Batch(self._replica.id, BatchKind.WRITE, self._on_ended)
                 step = self._step(victims[: factor * MAX_KEYS], factor * MAX_KEY_BYTES)
                 self._step_bytes = sum(map(dict(victims).__getitem__, step.keys))
-                batch.ops, self._pending = CommandBatch([step]), True
+                batch.ops = CommandBatch([step])
+                self._pending = True
                 self._submit(batch)
 
     def _candidates(self, factor: int = 1) -> list[tuple[bytes, int]]:
         """Return enough condemned keys for a step, with their costs. Each key is a copy."""
-        table, locks = self._replica.machine.cache.table, self._replica.machine.participant.locks
+        table = self._replica.machine.cache.table
+        locks = self._replica.machine.participant.locks
         for limit in (factor * MAX_KEYS // 64, factor * MAX_KEYS // 8):
             found = table.condemned(limit)
             if sum(len(key) for key, _ in found if key not in locks) > factor * MAX_KEY_BYTES:
@@ -113,7 +119,9 @@ class NearEvictor:
         self._pending = False
 
     def _step(self, victims: list[tuple[bytes, int]], max_bytes: int) -> Evict:
-        cache, leases, now = self._replica.machine.cache, self._leases, self._now()
+        cache = self._replica.machine.cache
+        leases = self._leases
+        now = self._now()
         free, held = self._partition(victims, max_bytes)
         held_bytes = sum(held.values())
         if not self._fruitless:
@@ -136,7 +144,8 @@ class NearEvictor:
     ) -> tuple[dict[bytes, int], dict[bytes, int]]:
         """Return the costs of the victims that fit into one step: the free and the held ones."""
         in_near_caches = self._leases.held(key for key, _ in victims)
-        free, held = dict[bytes, int](), dict[bytes, int]()
+        free = dict[bytes, int]()
+        held = dict[bytes, int]()
         size = revoked = 0
         for key, cost in victims:
             size += len(key)

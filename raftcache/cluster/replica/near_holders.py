@@ -98,7 +98,9 @@ class Holder:
         if not self._unsent:
             self._waiter = self._owner.runtime.future()
             await self._waiter
-        unsent, self._unsent, self._unsent_bytes = self._unsent, [], 0
+        unsent = self._unsent
+        self._unsent = []
+        self._unsent_bytes = 0
         return unsent
 
     def acknowledge(self, number: int) -> bool:
@@ -130,8 +132,12 @@ class NearHolders:
         limits: Limits,
         prefixes: tuple[bytes, ...],
     ) -> None:
-        self.runtime, self.limits, self.prefixes = peers.runtime, limits, prefixes
-        self._peers, self._node, self._replicas = peers, node, replicas
+        self.runtime = peers.runtime
+        self.limits = limits
+        self.prefixes = prefixes
+        self._peers = peers
+        self._node = node
+        self._replicas = replicas
         self.connected: dict[str, Holder] = {}
         self._ignored_at: dict[str, float] = {}
         """For each user, the expiration of a recent lease that a write had to wait out."""

@@ -81,7 +81,10 @@ class _LeaseSession:
     """The keys that this leader has allowed one client to keep in its near cache."""
 
     def __init__(self, session_id: int, op: AcquireLease) -> None:
-        self.id, self.holder, self.node, self.user = session_id, op.holder, op.node, op.user
+        self.id = session_id
+        self.holder = op.holder
+        self.node = op.node
+        self.user = op.user
         self.until = 0.0
         """Monotonic time at which the client's near cache lease expires."""
         self.keys: set[bytes | None] = set()
@@ -109,7 +112,9 @@ class _DelayedWrite:
     __slots__ = ("expires_at", "keys", "name", "sessions", "since", "unwritten")
 
     def __init__(self, name: str, keys: Keys, now: float) -> None:
-        self.name, self.keys, self.since = name, keys, now
+        self.name = name
+        self.keys = keys
+        self.since = now
         self.sessions: Sequence[_LeaseSession] = ()
         """The near cache clients whose acknowledgments the writes are waiting for."""
         self.unwritten: set[bytes | None] = set()
@@ -129,8 +134,11 @@ class NearLeases:
         max_drift: float,
         max_bytes: int,
     ) -> None:
-        self._replica, self._holders, self._resubmit = replica, holders, resubmit
-        self._runtime, self._counters = holders.runtime, holders.counters
+        self._replica = replica
+        self._holders = holders
+        self._resubmit = resubmit
+        self._runtime = holders.runtime
+        self._counters = holders.counters
         self._max_drift = max_drift
         self._max_bytes = max_bytes
         self._term = -1
@@ -153,24 +161,31 @@ class NearLeases:
 
     def update(self) -> None:
         """Adapt to a change of the replica's role, term or settings."""
-        raft, settings = self._replica.raft, self._replica.machine.settings
+        raft = self._replica.raft
+        settings = self._replica.machine.settings
         term = raft.log.term if raft.is_leader and not raft.closed else -1
         if term != self._term:
-            self._term, self._elected_at = term, self._runtime.now()
-            self.sessions, self.bytes = {}, 0
+            self._term = term
+            self._elected_at = self._runtime.now()
+            self.sessions = {}
+            self.bytes = 0
             self._in_flight.clear()
-            self._delayed, self._delayed_by_name, self._delayed_by_key = {}, {}, {}
+            self._delayed = {}
+            self._delayed_by_name = {}
+            self._delayed_by_key = {}
             waiting, self._waiting = self._waiting, []
             for_each(waiting, lambda each: each[0].end_attempt(ProposalOutcome.NOT_APPLIED))
         if settings is self._settings:
             return
         if self._differs(settings):
             # All copies were revoked. New copies must not inherit a longer lease from before.
-            self.sessions, self.bytes = {}, 0
+            self.sessions = {}
+            self.bytes = 0
         if term >= 0 and settings.near_cache_prefixes:
             # The entries in flight were checked against the previous prefixes.
             self._in_flight.append((raft.log.last_index, frozenset((ALL_KEYS,))))
-        self._settings, self.prefixes = settings, settings.near_cache_prefixes
+        self._settings = settings
+        self.prefixes = settings.near_cache_prefixes
         self._lease_s = settings.near_cache_lease_ms / 1000
 
     def reset(self) -> None:
@@ -200,7 +215,9 @@ class NearLeases:
         if type(op) is not AcquireLease:
             return read
         mark("near cache lease requested")
-        key, cache, now = op.key, self._replica.machine.cache, self._runtime.now()
+        key = op.key
+        cache = self._replica.machine.cache
+        now = self._runtime.now()
         if read.status not in _CACHEABLE or not key.startswith(self.prefixes):
             return read
         if self._is_in_flight(key) or self._is_delayed(key, now):
@@ -229,13 +246,16 @@ class NearLeases:
         return any(now < write.expires_at for write in writes)
 
     def _forget_applied(self) -> None:
-        in_flight, raft = self._in_flight, self._replica.raft
+        in_flight = self._in_flight
+        raft = self._replica.raft
         while in_flight and in_flight[0][0] <= raft.applied_index:
             in_flight.popleft()
 
     def _session_for(self, op: AcquireLease) -> _LeaseSession | None:
         """Add the key to the holder's session and return that, or None if it is denied."""
-        session, limits, key = self.sessions.get(op.holder), self._holders.limits, op.key
+        session = self.sessions.get(op.holder)
+        limits = self._holders.limits
+        key = op.key
         if not self._holders.is_reachable(op.node) or op.user in self._holders.suspended:
             return None
         if session is not None and (session.retired or key in session.revoked):
@@ -277,7 +297,8 @@ class NearLeases:
         written = self._written(ops)
         if not written:
             return batch
-        count, now = len(ops), self._runtime.now()
+        count = len(ops)
+        now = self._runtime.now()
         lengths = batch.pipeline_lengths()
         free: list[int] = []
         delayed: list[_DelayedWrite] = []
@@ -301,7 +322,9 @@ class NearLeases:
 
     def _written(self, ops: CommandBatch) -> dict[int, list[bytes | None]]:
         """Return the near-cacheable keys that each operation may change, by operation index."""
-        prefixes, staged, written = self.prefixes, self._replica.machine.cache.staged, {}
+        prefixes = self.prefixes
+        staged = self._replica.machine.cache.staged
+        written = {}
         for index in find_prefixed_writes(ops, prefixes):
             op = ops[index]
             if type(op) is Configure:
@@ -320,7 +343,8 @@ class NearLeases:
             return
         self._forget_applied()
         self._in_flight.append((self._replica.raft.log.last_index + 1, keys))
-        now, by_key = self._runtime.now(), self._delayed_by_key
+        now = self._runtime.now()
+        by_key = self._delayed_by_key
         for write in {x: None for key in keys.intersection(by_key) for x in by_key[key]}:
             if write.unwritten and not self._blocks(write, now):
                 for session in write.sessions:
@@ -341,7 +365,8 @@ class NearLeases:
 
     def revoke_ahead(self, ops: Iterable[Any]) -> None:
         """Revoke the declared keys of a waiting pipeline, so that it waits for only one lease."""
-        now, prefixes = self._runtime.now(), self.prefixes
+        now = self._runtime.now()
+        prefixes = self.prefixes
         writes = (op for op in ops if not (type(op) is Eval and op.read_only))
         keys = frozenset(key for op in writes for key in written_keys(op, prefixes)) - {ALL_KEYS}
         if keys and self._revoke(keys, now) is None:
@@ -377,7 +402,9 @@ class NearLeases:
 
     def held(self, keys: Iterable[bytes]) -> set[bytes | None]:
         """Return those of ``keys`` that a client has in its near cache or may still read there."""
-        wanted, now, found = set[bytes | None](keys), self._runtime.now(), set[bytes | None]()
+        wanted = set[bytes | None](keys)
+        now = self._runtime.now()
+        found = set[bytes | None]()
         for session in self.sessions.values():
             found |= wanted & session.keys
             if now < session.until:
@@ -399,7 +426,8 @@ class NearLeases:
 
     def revoke_copies(self, keys: Keys, now: float) -> list[_LeaseSession]:
         """Revoke ``keys`` and return the sessions whose holders may still read one of them."""
-        everything, blocking = ALL_KEYS in keys, []
+        everything = ALL_KEYS in keys
+        blocking = []
         messages: dict[tuple[str, Keys], RevokeCopies] = {}
         for session in self.sessions.values():
             if session.keys and (everything or not keys.isdisjoint(session.keys)):
@@ -430,7 +458,8 @@ class NearLeases:
         held = keys.intersection(session.keys)
         size = sum(COPY_BYTES + len(key or b"") for key in held)
         if ALL_KEYS in keys or size > MAX_REVOKED_BYTES or buggify("whole near cache revoked"):
-            held, session.keys = frozenset(session.keys), set()
+            held = frozenset(session.keys)
+            session.keys = set()
             pending = sum(each[2] for each in session.revocations.values())
             return held, frozenset((ALL_KEYS,)), session.bytes - SESSION_BYTES - pending
         session.keys -= held
@@ -452,7 +481,8 @@ class NearLeases:
                 self._delayed_by_key.setdefault(key, {})[write] = None
         if not write.unwritten:
             write.since = now
-        write.unwritten, write.expires_at = {*keys}, now + self._lease_s + self._reserved_s
+        write.unwritten = {*keys}
+        write.expires_at = now + self._lease_s + self._reserved_s
         return write
 
     def on_ack(self, ack: RevocationAck) -> None:
@@ -469,7 +499,8 @@ class NearLeases:
     def on_release(self, holder: str) -> None:
         """Discard the leases of a client that has stopped using its near cache."""
         if (session := self.sessions.get(holder)) is not None:
-            session.until, session.delays_write = 0.0, False
+            session.until = 0.0
+            session.delays_write = False
             self._drop(session)
             self._runtime.tick.schedule(DISPATCH, self._resume)
 
@@ -480,8 +511,11 @@ class NearLeases:
 
     def _resume(self) -> None:
         """Resume the writes that are no longer blocked by near cache leases."""
-        now, waiting, self._waiting = self._runtime.now(), self._waiting, []
-        ready, overdue = list[Batch](), list[Batch]()
+        now = self._runtime.now()
+        waiting = self._waiting
+        self._waiting = []
+        ready = list[Batch]()
+        overdue = list[Batch]()
         for batch, since, writes in waiting:
             if not all(self._blocks(write, now) for write in writes):
                 ready.append(batch)
@@ -530,7 +564,8 @@ class NearLeases:
 
     def _sweep(self, now: float) -> None:
         """Drop unneeded expired sessions, and retire the largest if memory is still short."""
-        limits, lease_s = self._holders.limits, self._lease_s
+        limits = self._holders.limits
+        lease_s = self._lease_s
         full = self.bytes >= self._max_bytes or len(self.sessions) >= limits.max_near_cache_holders
         idle_s = lease_s * (1 if full else IDLE_LEASES)
         for session in [each for each in self.sessions.values() if now >= each.until]:

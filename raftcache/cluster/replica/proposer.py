@@ -105,9 +105,12 @@ class Proposer:
         settings_writer: SettingsWriter,
         next_split_step: Callable[[], Op | None],
     ) -> None:
-        self._replica, self._host, self._runtime = replica, host, host.runtime
+        self._replica = replica
+        self._host = host
+        self._runtime = host.runtime
         self._options = options = replica.options
-        self._recency, self._settings_writer = recency, settings_writer
+        self._recency = recency
+        self._settings_writer = settings_writer
         self._next_split_step = next_split_step
         self._split_due = False
         self._small: list[Batch] = []
@@ -209,7 +212,8 @@ class Proposer:
             evaluated: Number of operations that are waiting for evaluation.
             alone: Whether the entry must wait until no other entry is in flight.
         """
-        raft, queued = self._replica.raft, self._small + self._large
+        raft = self._replica.raft
+        queued = self._small + self._large
         operations = evaluated
         for batch in queued:
             operations += len(batch.ops)
@@ -318,7 +322,8 @@ class Proposer:
 
         Large values delay all later writes, so beyond ``MIXED_ENTRY_FACTOR`` the queues alternate.
         """
-        small, large = self._small, self._large
+        small = self._small
+        large = self._large
         if large:
             max_bytes = MIXED_ENTRY_FACTOR * self._options.large_bytes if small else MAX_ENTRY_BYTES
             if small and sum(batch.size for batch in (*small, *large)) <= max_bytes:
@@ -338,7 +343,9 @@ class Proposer:
             return [batch], batch.size + ENTRY_BYTES * len(first)
         machine = self._replica.machine
         work = WorkEstimator(machine.cache.size, machine.participant.count_changes)
-        remaining_work, size, count = MAX_ENTRY_WORK, 0, 0
+        remaining_work = MAX_ENTRY_WORK
+        size = 0
+        count = 0
         for batch in waiting:
             size += batch.size
             if count and (size > max_bytes or remaining_work <= 0):
@@ -382,8 +389,11 @@ class Proposer:
     def reject_waiting(self, outcome: ProposalOutcome = ProposalOutcome.NOT_APPLIED) -> None:
         """End all batches that have not been proposed."""
         waiting = self._small + self._large
-        self._small, self._large, self._settings_writer.due = [], [], False
-        self._split_due, self._wait = False, None
+        self._small = []
+        self._large = []
+        self._settings_writer.due = False
+        self._split_due = False
+        self._wait = None
         self._replica.isolated(self._replica.evaluator.reject, outcome)
         for_each(waiting, lambda batch: batch.end_attempt(outcome))
 
@@ -468,7 +478,8 @@ class Proposer:
 
     def _drop_canceled(self, batches: list[Batch]) -> list[Batch]:
         """Fail the batches that are canceled or bound to another term, and return the rest."""
-        now, term = self._runtime.now(), self._replica.raft.log.term
+        now = self._runtime.now()
+        term = self._replica.raft.log.term
         canceled = {x: None for x in batches if x.is_canceled(now) or not x.may_be_logged_in(term)}
         if not canceled:
             return batches
@@ -561,7 +572,8 @@ class Proposer:
         batches, evaluated = evaluator.finish()
         extra = evaluated - sum(len(batch.ops) for batch in batches)
         if batches:
-            self._small[:0], self._large_next = batches, False
+            self._small[:0] = batches
+            self._large_next = False
         if (self._small or self._large) and (batches := self._admit_next(len(batches))):
             self._propose(batches, extra, self._evaluation_origin_ms)
         self._plain_next = bool(self._small or self._large)
@@ -657,7 +669,8 @@ class Proposer:
     @property
     def clock_origin_ms(self) -> int:
         """The value that ``Cache.clock_origin_ms`` will have after this leader's next entry."""
-        logged_ms, known_ms = self._replica.machine.cache.clock_origin_ms, self._clock_origin_ms
+        logged_ms = self._replica.machine.cache.clock_origin_ms
+        known_ms = self._clock_origin_ms
         return (
             known_ms
             if known_ms and abs(known_ms - logged_ms) > CLOCK_ORIGIN_SLACK_MS

@@ -37,8 +37,12 @@ class Reader:
     def __init__(
         self, replica: ReplicaState, host: ReplicaHost, recency: Recency, proposer: Proposer
     ) -> None:
-        self._replica, self._recency, self._proposer = replica, recency, proposer
-        self._runtime, self._topology, self._peers = host.runtime, host.topology, host.peers
+        self._replica = replica
+        self._recency = recency
+        self._proposer = proposer
+        self._runtime = host.runtime
+        self._topology = host.topology
+        self._peers = host.peers
         self._scans = Scans(replica, host, self._hold)
         self._takes_leases = replica.options.configure.lease_reads
         self._unapplied = UnappliedChanges()
@@ -73,7 +77,8 @@ class Reader:
         Without a ``Batch``, they take a third less time.
         """
         replica = self._replica
-        raft, is_stale = replica.raft, kind is _STALE_READ
+        raft = replica.raft
+        is_stale = kind is _STALE_READ
         if ops.heavy or arc != replica.arc:
             return None
         if raft.closed or raft.fail_stop.stop or replica.applying or replica.locked:
@@ -101,7 +106,8 @@ class Reader:
     def _is_leased(self, ops: CommandBatch) -> bool:
         """Return whether the read lease shows that the applied state is current for ``ops``."""
         replica = self._replica
-        raft, clock = replica.raft, replica.clock
+        raft = replica.raft
+        clock = replica.clock
         if not (replica.machine.settings.lease_reads and raft.leases.use()):
             return False
         if clock.unverified if raft.is_leader else not clock.is_synced:
@@ -176,7 +182,8 @@ class Reader:
             batch.end_attempt(ProposalOutcome.APPLIED, results)
 
     def _query(self, ops: CommandBatch, now_ms: int) -> tuple[Results, bool]:
-        machine, recency = self._replica.machine, None
+        machine = self._replica.machine
+        recency = None
         if machine.cache.uses_recency:
             recency = self._recency
             recency.age(machine.cache.table)

@@ -54,7 +54,8 @@ class WriteReceipts:
     """The results that one replica retains for other nodes."""
 
     def __init__(self, raft: RaftGroup, now: Callable[[], float], share_bytes: int) -> None:
-        self._raft, self._now = raft, now
+        self._raft = raft
+        self._now = now
         self._share_bytes = share_bytes
         """A lower limit for a small node. The latest receipt may exceed it."""
         self._records: dict[int, deque[_Record]] = {}
@@ -65,7 +66,8 @@ class WriteReceipts:
 
     def record(self, log_index: int, receipt: WriteReceipt, results: Results) -> None:
         """Retain the ``results`` of the logged batch that has ``receipt``."""
-        attempt, encoded = receipt.attempt, encode_replies(results)
+        attempt = receipt.attempt
+        encoded = encode_replies(results)
         records = self._records.get(attempt.sender)
         if records is None:
             records = self._records[attempt.sender] = deque()
@@ -134,7 +136,8 @@ def encode_replies(results: Results) -> bytes:
     sizes = sorted((total_value_bytes((each,)), index) for index, each in enumerate(kept))
     while excess > 0 and sizes:
         size, index = sizes.pop()
-        kept[index], excess = OMITTED, excess - size
+        kept[index] = OMITTED
+        excess = excess - size
     return Results(kept).encode()
 
 

@@ -275,7 +275,8 @@ class Replica:
         return results
 
     def _on_settings(self) -> None:
-        self._known_settings, self.demand.credit = self.machine.settings, 0
+        self._known_settings = self.machine.settings
+        self.demand.credit = 0
         self._host.budgets.on_settings(self.id)
         self.topology.changing = True
 
@@ -286,13 +287,16 @@ class Replica:
         if self._steps is None:
             if self.machine.settings.cluster_version > CLUSTER_VERSION:
                 return True
-            entry, size = decode_entry(data, decoded), len(data)
+            entry = decode_entry(data, decoded)
+            size = len(data)
             if self.machine.is_cheap(entry, size):
                 self._change_state(entry, size, decoded)
                 self._steps_s = now() - started_at
                 return True
             self._steps = in_steps(lambda _: self._change_state(entry, size, decoded), None)
-            self.applying, self._steps_since, self._steps_s = True, started_at, 0.0
+            self.applying = True
+            self._steps_since = started_at
+            self._steps_s = 0.0
         try:
             for _ in self._steps:
                 if now() >= started_at + APPLY_STEP_S or buggify("entry applied in small steps"):
@@ -306,7 +310,8 @@ class Replica:
     def _change_state(
         self, entry: EntryFields, size: int, decoded: list[CommandBatch] | None
     ) -> None:
-        machine, cleared = self.machine, self.machine.cache.table.cleared
+        machine = self.machine
+        cleared = self.machine.cache.table.cleared
         results = machine.apply_entry(entry, size, decoded)
         if type(machine.arc_change) is Detach:
             self.split.detach(machine.arc_change)
@@ -316,7 +321,9 @@ class Replica:
         """End the incremental application of a large log entry, and resume the waiting reads."""
         self._advanced = None
         if self._steps is not None:
-            steps, self._steps, self.applying = self._steps, None, False
+            steps = self._steps
+            self._steps = None
+            self.applying = False
             steps.close()
             self.reader.release()
 
@@ -420,7 +427,8 @@ class Replica:
         self._publish_leader()
         self.leases.update()
         if self.raft.leader_ready:
-            receipts, table = self.machine.participant.vote_receipts, self.machine.cache.table
+            receipts = self.machine.participant.vote_receipts
+            table = self.machine.cache.table
             self._host.clock.raise_stamp(max(table.version, receipts.last_stamp))
         self.update_time()
         if not self.raft.is_leader:
@@ -442,7 +450,8 @@ class Replica:
             self.topology.set_leader(self.id, leader)
 
     def set_serving(self, serves: bool) -> None:
-        self.serves, self.target_voters = serves, None
+        self.serves = serves
+        self.target_voters = None
         self._publish_leader()
         if not serves and self.topology.leaders[self.id] == self.topology.node:
             self.topology.set_leader(self.id, None)
@@ -519,7 +528,8 @@ class Replica:
 
     def _is_reserved(self) -> bool:
         """Return whether any node that ``target_voters`` adds has reserved memory."""
-        grant, settings = self._host.budgets.grant(self.id), self.machine.settings
+        grant = self._host.budgets.grant(self.id)
+        settings = self.machine.settings
         current = grant is not None and grant.revision == settings.budget_revision
         incoming = grant.incoming if grant is not None and current else ""
         return all(x in self.raft.voters or x == incoming for x in self.target_voters or ())
@@ -546,7 +556,8 @@ class Replica:
 
     def _update_raft_metrics(self) -> None:
         """Copy the counters of the Raft layer, which does not depend on the metrics code."""
-        metrics, raft = self.metrics, self.raft
+        metrics = self.metrics
+        raft = self.raft
         metrics.read_rounds = raft.reads.rounds
         metrics.elections = raft.election.campaigns
         metrics.snapshots_sent = raft.snapshots.sent

@@ -79,7 +79,8 @@ class MemoryReserve:
         agreed_capacity: Callable[[], int],
     ) -> None:
         self._runtime = runtime
-        self._replicas, self._deleted = replicas, deleted
+        self._replicas = replicas
+        self._deleted = deleted
         self.limit = reserve_bytes(settings.capacity_bytes)
         self._capacity = settings.capacity_bytes
         self._agreed_capacity = agreed_capacity
@@ -102,7 +103,8 @@ class MemoryReserve:
     @handles(NodeEvent.TIMER)
     def on_timer(self) -> None:
         """Keep the reserve within its limit."""
-        replicas, now = [*self._replicas.values()], self._runtime.now()
+        replicas = [*self._replicas.values()]
+        now = self._runtime.now()
         control_due = any(x.topology.control_due for x in replicas)
         if all(x.idle for x in replicas) and not (control_due or self._deleted):
             return
@@ -177,7 +179,8 @@ class MemoryReserve:
         total = sum(replica.raft.log.memory for replica in replicas)
         if total > target:
             for replica in sorted(replicas, key=lambda each: -each.raft.log.memory):
-                log, before = replica.raft.log, replica.raft.log.memory
+                log = replica.raft.log
+                before = replica.raft.log.memory
                 keep = log.bytes * max(0, before - (total - target)) // max(1, before)
                 if trim(replica.raft, keep):
                     break  # its next step may suffice
@@ -190,9 +193,11 @@ class MemoryReserve:
 
         Both are in bytes, and assume that the entries of a log have equal sizes.
         """
-        required, caught_up_bytes = {}, 0
+        required = {}
+        caught_up_bytes = 0
         for replica in replicas:
-            log, index = replica.raft.log, log_trimming.required_index(replica.raft)
+            log = replica.raft.log
+            index = log_trimming.required_index(replica.raft)
             required[replica.id] = log.memory_after(index)
             if required[replica.id] > LARGE_LOG * self.limit:
                 entry_bytes = log.memory // len(log.entries)
@@ -203,11 +208,13 @@ class MemoryReserve:
 
     def _pace(self, replicas: list[Replica], used: int, caught_up_bytes: int, now: float) -> None:
         """Update ``_rate`` and ``_allowed``."""
-        low, streamed = LOW * self.limit, 0
+        low = LOW * self.limit
+        streamed = 0
         for replica in replicas:
             streamed += replica.raft.snapshots.progress_bytes
             replica.raft.snapshots.progress_bytes = 0
-        elapsed, self._checked_at = now - self._checked_at, now
+        elapsed = now - self._checked_at
+        self._checked_at = now
         self._rate = self._rate * max(0.0, 1 - elapsed) + streamed + caught_up_bytes
         if self._was_low:  # when a replica returns, its spare entries become required all at once
             self._allowed = used

@@ -37,7 +37,9 @@ class Scans:
         self, replica: ReplicaState, host: ReplicaHost, hold: Callable[[Callable[[], None]], None]
     ) -> None:
         self._hold = hold
-        self._replica, self._runtime, self._topology = replica, host.runtime, host.topology
+        self._replica = replica
+        self._runtime = host.runtime
+        self._topology = host.topology
         self._queue: deque[tuple[Batch, Iterator[Result | None]]] = deque()
 
     def serve(self, batch: Batch) -> None:
@@ -86,11 +88,18 @@ def scan_steps(machine: Callable[[], Machine], op: Scan, slots: SlotMap) -> Iter
     """Yield None wherever the scan can pause, and finally its result."""
     count = 1 if buggify("page of one key") else min(max(1, op.count), MAX_COUNT)
     matches = matcher(op.pattern, op.slot, op.database, slots.slot_of)
-    prefix, start = PREFIXES[op.database] + op.prefix, PREFIXES[op.database] + op.start
+    prefix = PREFIXES[op.database] + op.prefix
+    start = PREFIXES[op.database] + op.start
     kind = op.kind.decode("latin-1")
-    database_size, seed = machine().cache.size_of(op.database), machine().cache.table.seed
-    cursor, next_start, examined = 0, None, 0
-    keys, size, room, last_rank = list[bytes](), 0, op.max_bytes, -1
+    database_size = machine().cache.size_of(op.database)
+    seed = machine().cache.table.seed
+    cursor = 0
+    next_start = None
+    examined = 0
+    keys = list[bytes]()
+    size = 0
+    room = op.max_bytes
+    last_rank = -1
     for examined, (rank, key) in enumerate(candidates(lambda: machine().cache.table, op)):
         if examined >= count or size >= MAX_BYTES or (keys and len(key) > room):
             if op.in_key_order:
@@ -99,7 +108,8 @@ def scan_steps(machine: Callable[[], Machine], op: Scan, slots: SlotMap) -> Iter
             if rank != last_rank:  # a cursor cannot point between keys with the same position
                 cursor = scan_position(key, seed)
                 break
-        size, last_rank = size + len(key), rank
+        size = size + len(key)
+        last_rank = rank
         if matches(key) and key.startswith(prefix) and key >= start:
             entry = machine().cache.table.get(key)
             if entry is not None and (not kind or kind == getattr(entry.value, "name", "string")):

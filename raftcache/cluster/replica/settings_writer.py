@@ -23,7 +23,9 @@ class SettingsWriter:
     """The source of a leader's ``Configure`` entries. At most one is in progress."""
 
     def __init__(self, replica: ReplicaState, host: ReplicaHost) -> None:
-        self._replica, self._host, self._topology = replica, host, host.topology
+        self._replica = replica
+        self._host = host
+        self._topology = host.topology
         self.pending: Batch | None = None
         """The batch with the settings change (``Configure``) that is in progress, if any."""
         self.due = False
@@ -56,8 +58,10 @@ class SettingsWriter:
         A split lowers the share, but both groups keep all records. The factor of 2 bounds the
         memory after repeated splits.
         """
-        machine, now = self._replica.machine, self._host.runtime.now()
-        current, plain = machine.settings.share_bytes, machine.sessions.plain
+        machine = self._replica.machine
+        now = self._host.runtime.now()
+        current = machine.settings.share_bytes
+        plain = machine.sessions.plain
         crowded = 2 * plain.records.used * current > plain.max_bytes * share_bytes
         if share_bytes >= current or not crowded:
             self._share_kept_since = inf
@@ -68,7 +72,8 @@ class SettingsWriter:
 
     def _desired_settings(self) -> Configure:
         replica = self._replica
-        settings, members = replica.machine.settings, self._topology.member_list
+        settings = replica.machine.settings
+        members = self._topology.member_list
         # Keep the share if an earlier leader had a newer list, or if there is no list yet.
         share_bytes = settings.share_bytes
         unit_bytes = settings.session_unit_bytes
@@ -79,7 +84,8 @@ class SettingsWriter:
                 share_bytes = self._share_after_split(equal_bytes)
             unit_bytes = self._topology.session_unit_bytes(nodes) * share_bytes // equal_bytes
         budgets = self._host.budgets
-        budget_bytes, budget_revision = settings.budget_bytes, settings.budget_revision
+        budget_bytes = settings.budget_bytes
+        budget_revision = settings.budget_revision
         grant = budgets.grant(replica.id)
         if grant is not None and grant.revision > budget_revision:
             budget_bytes = granted_budget(grant, budget_bytes, *usage(replica.machine))

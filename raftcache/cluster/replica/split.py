@@ -81,8 +81,10 @@ class Split(StateGate):
     def __init__(
         self, replica: Splittable, host: ReplicaHost, siblings: Mapping[int, Splittable]
     ) -> None:
-        self._replica, self._host = replica, host
-        self._topology, self._now = host.topology, host.runtime.now
+        self._replica = replica
+        self._host = host
+        self._topology = host.topology
+        self._now = host.runtime.now
         self._siblings = siblings
         """All replicas of this node."""
         self.handoffs: dict[int, Handoff] = {}
@@ -145,7 +147,8 @@ class Split(StateGate):
         return not self.deferring
 
     def may_apply(self, index: int) -> bool:
-        adopt, handoff = self._adopt_at(index), self._handoff
+        adopt = self._adopt_at(index)
+        handoff = self._handoff
         if adopt is None or adopt.handoff in (0, handoff and handoff.id):
             self._waiting_since = inf
             return True
@@ -176,7 +179,8 @@ class Split(StateGate):
 
     def on_applied(self, index: int, op: Detach | Adopt) -> None:
         """Complete an operation that changes the arc."""
-        replica, machine = self._replica, self._replica.machine
+        replica = self._replica
+        machine = self._replica.machine
         if isinstance(op, Detach):
             mark("split: Detach applied")
             child = self.generation - 1
@@ -206,7 +210,9 @@ class Split(StateGate):
         self.empty = self._replica.clock.stopped = self._replica.machine.cache.arc == NO_ARC
         if self.progress is not None:
             mark("split: snapshot of a sweep installed")
-        self.deferring, self._offer, self._waiting_since = False, None, inf
+        self.deferring = False
+        self._offer = None
+        self._waiting_since = inf
         self._replica.isolated(self._topology.advance_slots, self.generation)
 
     def _announce(self) -> None:
@@ -246,7 +252,8 @@ class Split(StateGate):
 
     def next_step(self) -> Divide | Detach | Adopt | None:
         """Return the operation that this replica must propose as leader, if any."""
-        replica, cache = self._replica, self._replica.machine.cache
+        replica = self._replica
+        cache = self._replica.machine.cache
         if not replica.raft.leader_ready:
             return None
         if self.empty:
@@ -273,7 +280,8 @@ class Split(StateGate):
 
     def _drain_locks(self) -> None:
         """Delay new votes while ``Detach`` is due, so that a moment without locks arrives."""
-        replica, now = self._replica, self._now()
+        replica = self._replica
+        now = self._now()
         due = self.progress == 1 and replica.raft.is_leader and self._has_reached(SplitStage.DETACH)
         stretch = 1 + self._host.peers.slack_s / DRAIN_S
         if due and replica.locked and now >= self._drain_started_at + stretch * DRAIN_INTERVAL_S:
@@ -302,7 +310,8 @@ class Split(StateGate):
     @property
     def _was_forced(self) -> bool:
         """Whether a forced recovery may have destroyed the handoff or the adopted state."""
-        members, raft = self._topology.member_list, self._replica.raft
+        members = self._topology.member_list
+        raft = self._replica.raft
         recovery_term = raft.log.configurations.latest.recovery_term
         if not raft.id:
             return recovery_term > 0
@@ -321,7 +330,9 @@ class Split(StateGate):
         return self._now() > self._lost_since + HANDOFF_LOST_S + self._host.peers.slack_s
 
     def _await_handoff(self) -> None:
-        raft, handoff, now = self._replica.raft, self._handoff, self._now()
+        raft = self._replica.raft
+        handoff = self._handoff
+        now = self._now()
         if handoff is not None and raft.leader and not buggify("split: handoff offered late"):
             elapsed_s = (now - handoff.detached_at) * (1 - raft.options.max_clock_drift)
             offer = HandoffOffer(raft.id, handoff.id, int(1000 * elapsed_s))
@@ -362,8 +373,10 @@ class Split(StateGate):
             self.advance()
 
     def _next_adopt(self) -> Adopt | None:
-        group, offer = self._replica.id, self._offer
-        finished, first_arc = self._is_finished(group), arc_of(group, group + 1)
+        group = self._replica.id
+        offer = self._offer
+        finished = self._is_finished(group)
+        first_arc = arc_of(group, group + 1)
         arc = arc_of(group, self._topology.member_list.owners) if finished else first_arc
         empty = Adopt(arc, seed=self._host.runtime.random.getrandbits(SEED_BITS))
         if finished and not self._was_forced:

@@ -52,7 +52,8 @@ class TokenBucket:
         """Add the accrued tokens, once there are enough to fill a log entry."""
         accrued = (now - self._refilled) * self._per_s
         if accrued >= MAX_TOUCHES_PER_ENTRY:
-            self.tokens, self._refilled = int(min(self.tokens + accrued, MAX_WAITING)), now
+            self.tokens = int(min(self.tokens + accrued, MAX_WAITING))
+            self._refilled = now
 
 
 class Recency:
@@ -85,7 +86,8 @@ class Recency:
         """Queue touches that the caller has already recorded in the key table."""
         if not self.waiting:
             self._since = self._now()
-        size, room = sum(map(len, keys)), self._bucket.tokens * BYTES_PER_TOKEN
+        size = sum(map(len, keys))
+        room = self._bucket.tokens * BYTES_PER_TOKEN
         if size > room:
             keys = keys[: bisect_right([*accumulate(map(len, keys))], room) + 1]
             size = sum(map(len, keys))
@@ -99,7 +101,8 @@ class Recency:
         replaced = (table.creations - self._created) * TURNOVER_DIVISOR >= max(1, len(table))
         if replaced or now - self._generation_since >= GENERATION_INTERVALS * self._interval_s:
             self.generation = self.generation % MAX_GENERATION + 1
-            self._generation_since, self._created = now, table.creations
+            self._generation_since = now
+            self._created = table.creations
 
     @property
     def due(self) -> bool:

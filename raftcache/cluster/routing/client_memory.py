@@ -64,7 +64,8 @@ class ClientMemory:
     """Tracker of shared state and copies. ``limit`` is ``max_memory_clients``."""
 
     def __init__(self, now: Callable[[], float], limit: int) -> None:
-        self._now, self.limit = now, limit
+        self._now = now
+        self.limit = limit
         self.on_resize: list[Callable[[], object]] = []
         """Listeners for changes of ``limit``."""
         self.write_bytes = 0
@@ -221,7 +222,8 @@ class ClientMemory:
 
     def on_timer(self) -> None:
         """Resume the batches that wait for memory."""
-        now, self.recent_state_bytes = self._now(), self.state_bytes
+        now = self._now()
+        self.recent_state_bytes = self.state_bytes
         if not (self._reserved or self._waiting or self._favored or self._copies):
             return
         self._reserved = {x: size for x, size in self._reserved.items() if not x.is_canceled(now)}

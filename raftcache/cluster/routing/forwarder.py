@@ -130,7 +130,8 @@ class Forwarder:
         self._max_response_bytes = limits.max_response_bytes
         buffered_bytes = max(limits.max_memory_clients // 2, 2 * limits.max_payload_bytes)
         self._max_buffered_bytes = min(buffered_bytes, MAX_FRAME_BYTES // 3)
-        self._max_frame, self._timeout_s = limits.max_frame, limits.default_timeout
+        self._max_frame = limits.max_frame
+        self._timeout_s = limits.default_timeout
         self._serving: dict[Batch, tuple[str, int, int]] = {}
         """The sender, its incarnation and the ``Forward.id`` of each batch being executed."""
         self._running: set[Attempt] = set()
@@ -345,7 +346,8 @@ class Forwarder:
     def _collect(self, sent: _Sent, results: Sequence[Result]) -> None:
         """Buffer partial results of a forwarded batch whose reply spans several messages."""
         sent.results += results
-        sent.progress_at, ops = self._runtime.now(), sent.batch.ops
+        sent.progress_at = self._runtime.now()
+        ops = sent.batch.ops
         self._buffered_bytes += total_value_bytes(results)
         if self._buffered_bytes > self._max_buffered_bytes and all(map(_only_reads, ops)):
             # Too much is buffered, probably because of this reply, so drop its remaining results.
@@ -397,7 +399,9 @@ class Forwarder:
         A replica that serves other batches has not stalled. The late one may wait for a lock.
         """
         for message_id, sent in list(self._sent.items()):
-            batch, node, group = sent.batch, sent.batch.sent_to, sent.batch.group
+            batch = sent.batch
+            node = sent.batch.sent_to
+            group = sent.batch.group
             if batch.kind not in FOLLOWER_KINDS or not self._leaders.has_other_leader(node, group):
                 continue
             if batch.to_read_replica:
@@ -423,13 +427,15 @@ class Forwarder:
         """Execute a forwarded batch, or reply with a leader hint."""
         chunks = self._reassemble(node, message.fragments).request if message.fragments else ()
         if not message.ops:
-            message.ops, chunks = b"".join(chunks), ()
+            message.ops = b"".join(chunks)
+            chunks = ()
         try:
             ops = decode_commands(message.ops)
         except ValueError as error:
             raise WireError(f"invalid operations from {node!r}: {error}") from None
         origin = node, self._peers.incarnation_of(node), message.id
-        staleness_ms, remaining_ms = message.max_staleness_ms, message.remaining_ms
+        staleness_ms = message.max_staleness_ms
+        remaining_ms = message.remaining_ms
         deadline = self._runtime.now() + remaining_ms / 1000 if remaining_ms else 0.0
         batch = Batch(
             message.group,
@@ -573,7 +579,8 @@ class Forwarder:
         self._peers.send(node, payload(reply))
 
     def _add_hints(self, reply: ForwardReply, node: str, group: int, rejected: bool) -> None:
-        topology, leader = self._topology, self._topology.leaders[group]
+        topology = self._topology
+        leader = self._topology.leaders[group]
         if leader == topology.node and (rejected or node not in topology.placement[group]):
             reply.position = self._leaders.position_of(group)
         if rejected:

@@ -58,7 +58,8 @@ class LeaderHints:
         """Half heartbeats for which each remote group has had no connected replica."""
         self.positions: dict[int, tuple[int, int]] = {}
         """The term and commit index that each group's leader has last reported."""
-        self._report_of, self._round_trips = report_of, round_trips
+        self._report_of = report_of
+        self._round_trips = round_trips
         self._read_replicas: dict[int, str] = {}
         """The choice for each remote group, until the next ``NodeEvent.CONTROL``."""
         self._avoided: dict[int, tuple[str, float]] = {}
@@ -74,7 +75,8 @@ class LeaderHints:
 
     def select_node(self, group: int) -> str | None:
         """Return the node for operations on ``group``, or None if no leader is responsive."""
-        leader, replica = self._topology.leaders[group], self._replicas.get(group)
+        leader = self._topology.leaders[group]
+        replica = self._replicas.get(group)
         if replica is not None:
             if leader is None or not replica.raft.election.has_leader_contact:
                 return None
@@ -109,7 +111,8 @@ class LeaderHints:
         return node if self._is_responsive(node) else None
 
     def _choose_read_replica(self, group: int) -> str:
-        topology, voters = self._topology, self._topology.placement[group]
+        topology = self._topology
+        voters = self._topology.placement[group]
         if buggify("random read replica"):
             return self._runtime.random.choice(voters)
         handicaps = {node: self._handicap(node) for node in voters}
@@ -119,7 +122,8 @@ class LeaderHints:
 
     def _handicap(self, node: str) -> tuple[bool, ...]:
         """Return the reasons not to read from ``node``, the strongest first."""
-        report, entry = self._report_of(node), self._topology.listed.get(node)
+        report = self._report_of(node)
+        entry = self._topology.listed.get(node)
         if entry is None or not self._is_responsive(node):
             return (True,)
         host, zone = zone_levels(entry.profile.zone)

@@ -27,7 +27,8 @@ class ReadWindow:
     """Scheduler for the reads of remote groups, with one waiting batch per group and kind."""
 
     def __init__(self, runtime: Runtime, dispatch: Callable[[Batch], None]) -> None:
-        self._runtime, self._dispatch = runtime, dispatch
+        self._runtime = runtime
+        self._dispatch = dispatch
         self.unanswered: dict[_Key, Batch] = {}
         """The latest dispatched batch, until it ends."""
         self._waiting: dict[_Key, tuple[Batch, Cancellable]] = {}
@@ -36,7 +37,8 @@ class ReadWindow:
         """Add the only request of ``batch`` to the waiting batch, or return False."""
         if (entry := self._waiting.get((batch.group, batch.kind))) is None:
             return False
-        waiting, (request, indexes, _) = entry[0], batch.parts[0]
+        waiting = entry[0]
+        request, indexes, _ = batch.parts[0]
         if (
             len(waiting.ops) + len(indexes) >= LARGE_BATCH_OPERATIONS  # one lock would delay all
             or waiting.arc != batch.arc

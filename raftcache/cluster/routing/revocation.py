@@ -31,7 +31,8 @@ class Revocations:
     """The revoked requests of one node. ``cancel`` is ``Router._cancel_revoked``."""
 
     def __init__(self, runtime: Runtime, limits: Limits, cancel: Callable[[bool], bool]) -> None:
-        self._runtime, self._cancel = runtime, cancel
+        self._runtime = runtime
+        self._cancel = cancel
         self.timeout_s = limits.default_timeout + limits.max_command_time
         """Time from the latest ``begin`` until the remaining operations get an unknown outcome."""
         self._deadline = 0.0
@@ -46,7 +47,8 @@ class Revocations:
         """Drain the revoked callers. ``is_done`` covers a caller's work outside the router."""
         if is_done is not None:
             self._conditions.append(is_done)
-        self._just_begun, self._deadline = True, self._runtime.now() + self.timeout_s
+        self._just_begun = True
+        self._deadline = self._runtime.now() + self.timeout_s
         if not self.draining:
             self.draining = True
             self._runtime.call_soon(self._poll)
@@ -77,6 +79,9 @@ class Revocations:
             self._just_begun = False
             self._runtime.call_later(POLL_INTERVAL_S, self._poll)
             return
-        waiting, self._waiting, self._conditions, self.draining = self._waiting, [], [], False
+        waiting = self._waiting
+        self._waiting = []
+        self._conditions = []
+        self.draining = False
         for_each(tokens, self._end_tracked)
         for_each(waiting, lambda callback: callback())

@@ -165,7 +165,8 @@ class Router:
         lease_reads: bool,
     ) -> None:
         self._runtime = runtime
-        self._node, self._topology = topology.node, topology
+        self._node = topology.node
+        self._topology = topology
         self._replicas = replicas
         self._metrics = metrics
         self.limits = limits
@@ -221,7 +222,8 @@ class Router:
             # The request expired before it got here, and the client may have given up.
             finish([context.expired_result] * len(ops))
             return
-        count, (keys, size) = len(ops), keys_and_size(ops)
+        count = len(ops)
+        keys, size = keys_and_size(ops)
         if size > self.limits.max_frame and not has_chunks(ops[-1]):
             # Check this first, because a full queue would invite a retry. The encoded length is
             # checked later.
@@ -261,7 +263,10 @@ class Router:
         kind: BatchKind,
     ) -> None:
         """See ``Service.submit_batch``. The batch already covers a tick."""
-        count, size, group, results = len(ops), ops.size, owner_of(arc), None
+        count = len(ops)
+        size = ops.size
+        group = owner_of(arc)
+        results = None
         if kind in self._immediate_kinds and group in self._replicas:
             results = self._replicas[group].reader.read_now(arc, ops, kind, callers.max_staleness_s)
             if results is not None and self.memory.is_exempt(results) and not results.locked:
@@ -308,7 +313,8 @@ class Router:
         group: int = 0,
     ) -> None:
         """See ``Service.sequence``. A separate batch avoids waiting for other clients."""
-        count, size = len(ops), sum(map(size_of, ops))
+        count = len(ops)
+        size = sum(map(size_of, ops))
         if context.caller is not None and context.caller.revoked:
             finish([REVOKED] * count)
         elif size > self.limits.max_frame:
@@ -390,7 +396,8 @@ class Router:
             max_staleness = None
         first: Any = ops[0]
         # Steps of a two-phase commit are never submitted together with other operations.
-        step, waits = None, True
+        step = None
+        waits = True
         if type(first) in _TWO_PHASE_COMMIT:
             waits = type(first) is Prepare and first.waits
             step = waits, can_be_declined(first), _resolves_transaction(first)
@@ -499,7 +506,8 @@ class Router:
         Cross-group transactions do not wait for group 0, but go to this node's own sequencer.
         """
         if batch.kind is _SEQUENCE:
-            batch.sent_to, batch.ticket = "", None
+            batch.sent_to = ""
+            batch.ticket = None
             self.forwarder.to_sequencer(batch)
         elif not _is_resolving(batch) and (
             self.leaders.no_leader_expected(batch.group)
@@ -544,7 +552,8 @@ class Router:
             self._topology.advance_slots(owner_of(halves(batch.arc)[1]) + 1)
             self._dispatch(batch)
         elif outcome is ProposalOutcome.AT_LEADER or batch.to_read_replica:
-            batch.needs_leader, batch.to_read_replica = True, False
+            batch.needs_leader = True
+            batch.to_read_replica = False
             self._dispatch(batch)
         else:
             self.leaders.on_not_applied(batch.sent_to, batch.group)
@@ -604,7 +613,8 @@ class Router:
     def _resume_across_groups(self, batch: Batch, span: range) -> None:
         """Send the first operation in ``span`` to the sequencer, then resubmit the rest."""
         owners = [(request, i) for request, indexes, _ in batch.parts for i in indexes]
-        request, indexes = owners[span[0]][0], [owners[position][1] for position in span]
+        request = owners[span[0]][0]
+        indexes = [owners[position][1] for position in span]
         ops = [batch.ops[position] for position in span]
         coroutines.start(self.reroute(batch, request, indexes, ops).run(sequence_first=True))
 
@@ -617,7 +627,9 @@ class Router:
             mark("vote repeated after a split")
             batch.ops = CommandBatch([Prepare(op.txn, op.groups, -1, Atomic(())) for op in ops])
             self.bytes -= batch.size
-            batch.arc, batch.kind, batch.size = None, _WRITE, 0
+            batch.arc = None
+            batch.kind = _WRITE
+            batch.size = 0
             self._dispatch(batch)
             return
 
@@ -695,7 +707,8 @@ class Router:
             maybe_applied=batch.maybe_applied,
         )
         done: list[tuple[ClientRequest, list[int], list[Result]]] = []
-        all_ops, pending = [*batch.ops], [*retry]
+        all_ops = [*batch.ops]
+        pending = [*retry]
         for each in crossing:
             pending[each.start : each.stop] = [True] * len(each)
         for request, indexes, span in batch.parts:

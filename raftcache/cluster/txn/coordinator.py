@@ -177,7 +177,8 @@ class Transactions:
         return self.runtime.now() + ATTEMPT_TIMEOUT_S + min(extra_s + self._slack_s, MAX_EXTRA_S)
 
     def _voting_deadline(self, group: int, lifetime_ms: int) -> int:
-        now, replica = self.runtime.now(), self._replicas.get(group)
+        now = self.runtime.now()
+        replica = self._replicas.get(group)
         local = 0 if replica is None else replica.clock.now_ms()
         if not local and group not in self._clocks:
             return _PAST
@@ -277,9 +278,11 @@ class Transactions:
             self._clocks[group] = ForgetResult(results[0]).clock_ms, self.runtime.now()
 
     def _recover_overdue(self, replica: Replica) -> None:
-        now_ms, recover_ms = replica.clock.now_ms(), RECOVER_MS + int(1000 * self.router.slack_s)
+        now_ms = replica.clock.now_ms()
+        recover_ms = RECOVER_MS + int(1000 * self.router.slack_s)
         for vote_id, transaction in replica.machine.participant.prepared.items():
-            txn, voters = vote_id[:TXN_BYTES], transaction.groups
+            txn = vote_id[:TXN_BYTES]
+            voters = transaction.groups
             slices = len(voters) - max(0, len(dict(voters)) - MAX_RECOVER_GROUPS)
             overdue_ms = transaction.since_ms + max(recover_ms, RECOVER_SLICE_MS * slices)
             # In a large transaction, other groups may vote until the extra time has passed.
@@ -316,7 +319,8 @@ class Coordinator:
         self._forwarded = forwarded or ForwardedRuns()
         self._op = op
         self._context = context
-        self._finish, self._on_end = finish, on_end
+        self._finish = finish
+        self._on_end = on_end
         self._decisions: list[Reply[None]] = []
         """The second phase of each attempt. Only ``on_end`` waits for them."""
         atomic = op.op if isinstance(op, Idempotent) else op
@@ -454,7 +458,8 @@ class Coordinator:
 
     async def _commit(self, *, sequential: bool) -> Result:
         """Attempt two-phase commit until a final result, the deadline, a revocation or a split."""
-        runtime, caller = self._owner.runtime, self._context.caller
+        runtime = self._owner.runtime
+        caller = self._context.caller
         while self._slots is self._owner.slots:
             if caller is not None and caller.revoked:
                 return REVOKED
@@ -479,7 +484,8 @@ class Coordinator:
 
         The groups vote in parallel or, if ``sequential``, each after the previous yes.
         """
-        owner, forwarded = self._owner, self._forwarded
+        owner = self._owner
+        forwarded = self._forwarded
         txn = owner.runtime.random.randbytes(TXN_BYTES)
         voters = owner.voters([each.group for each in self._slices], self._extra_s)
         requests = self._prepare_requests(txn, voters, sequential)
@@ -545,7 +551,8 @@ class Coordinator:
 
     def _result_of_abort(self, votes: Sequence[Result], sequential: bool) -> Result | None:
         """Return the result of an aborted attempt, or None to retry."""
-        owner, statuses = self._owner, {vote.status for vote in votes}
+        owner = self._owner
+        statuses = {vote.status for vote in votes}
         reason = next((vote for vote in votes if vote.status not in _NOT_A_REJECTION), None)
         # If this session already committed in one group, the others have since discarded it.
         maybe_applied = Status.CREATED in statuses
@@ -603,9 +610,12 @@ class Ballot:
         forwarded: ForwardedRuns,
         deadline: float,
     ) -> None:
-        self._owner, self._requests, self._forwarded = owner, requests, forwarded
+        self._owner = owner
+        self._requests = requests
+        self._forwarded = forwarded
         self._deadline = deadline
-        self._voters, self._slots = requests[0][1].groups, slots
+        self._voters = requests[0][1].groups
+        self._slots = slots
 
     async def collect(
         self, attempt_deadline: float, *, sequential: bool = False
@@ -614,7 +624,8 @@ class Ballot:
 
         There are fewer votes than voters if a failure has left some requests unsent.
         """
-        owner, forwarded = self._owner, self._forwarded
+        owner = self._owner
+        forwarded = self._forwarded
         owner.coordinated.add(self._requests[0][1].txn)
         # The voting deadlines are fixed, so this context is not extensible. It has no caller,
         # because neither a disconnect nor a revocation may interrupt the voting.
@@ -677,7 +688,8 @@ class Round:
         sequential: bool = False,
     ) -> None:
         self._submit = router.submit
-        self._requests, self._slots = requests, slots
+        self._requests = requests
+        self._slots = slots
         self._context = context
         self._reply: Reply[Sequence[Result]] = Reply()
         self._queues: dict[int, list[int]] = defaultdict(list)
@@ -685,7 +697,8 @@ class Round:
         for index in reversed(range(len(requests))):
             self._queues[0 if sequential else requests[index][0]].append(index)
         self._results: dict[int, Result] = {}
-        self._sequential, self._reply_bytes = sequential, 0
+        self._sequential = sequential
+        self._reply_bytes = 0
 
     def run(self) -> Reply[Sequence[Result]]:
         """Start the queues. The reply has the results of the submitted operations, in order."""

@@ -70,7 +70,8 @@ class Member:
         """Whether it may be slow or wait for near cache leases, and therefore runs alone."""
         kind = type(op)
         if kind is SetMany and not op.only_new:
-            self.parts, self.keys = [*starmap(Set, op.items)], [key for key, _ in op.items]
+            self.parts = [*starmap(Set, op.items)]
+            self.keys = [key for key, _ in op.items]
         elif kind is Atomic and op.independent and LIGHT.issuperset(map(type, op.ops)):
             self.parts = None if op.watched else op.ops
             self.keys = locks_of(op) if op.watched else [each.key for each in op.ops]
@@ -94,7 +95,8 @@ class Member:
             return _STORED if type(op) is SetMany else parts[0]
         if self.parts is op.ops:
             return Result(_OK, parts=parts)
-        results, index = [], 0
+        results = []
+        index = 0
         for each in op.ops:
             results.append(_STORED if type(each) is SetMany else parts[index])
             index += len(each.items) if type(each) is SetMany else 1
@@ -176,7 +178,9 @@ class Epoch(Coordinator):
             status = next(causes, Status.ABORTED)
             declined = status is Status.ABORTED and DECLINED in votes
             return DECLINED if declined else Result(status)
-        parts, results, start = self._results(votes), [], 0
+        parts = self._results(votes)
+        results = []
+        start = 0
         for member in self._members:
             stop = start + len(member.parts or ())
             results.append(member.result(parts[start:stop]))

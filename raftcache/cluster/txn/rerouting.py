@@ -52,8 +52,11 @@ class ReroutedPipeline:
         indexes: Sequence[int],
         ops: Sequence[Any],
     ) -> None:
-        self._transactions, self._router = transactions, transactions.router
-        self._sequencer, self._request, self._indexes = sequencer, request, indexes
+        self._transactions = transactions
+        self._router = transactions.router
+        self._sequencer = sequencer
+        self._request = request
+        self._indexes = indexes
         (caller,) = request.callers_at(indexes[:1])
         self._context = RequestContext(batch.deadline, request.context.extensible, caller=caller)
         self._context.resubmits = request.context.resubmits
@@ -77,7 +80,9 @@ class ReroutedPipeline:
         Args:
             sequence_first: Whether the first command needs the sequencer, whatever its keys.
         """
-        request, indexes, runtime = self._request, self._indexes, self._transactions.runtime
+        request = self._request
+        indexes = self._indexes
+        runtime = self._transactions.runtime
         step = self._sequence_next() if sequence_first else self._submit_next()
         while True:
             results = await step
@@ -105,7 +110,9 @@ class ReroutedPipeline:
 
     def _submit_next(self) -> Reply[Sequence[Result]]:
         """Start a step with the leading single-group commands, or else with one transaction."""
-        slots, ops, groups = self._transactions.slots, list[Any](), set[int]()
+        slots = self._transactions.slots
+        ops = list[Any]()
+        groups = set[int]()
         while self._commands:
             keys = [key for op in self._commands[0] for key in all_keys(op) or [key_of(op) or b""]]
             groups = {*slots.groups_of(keys), *(groups if self._confined else ())}

@@ -96,8 +96,10 @@ class Resolver:
     """Issues a node's tickets, and resolves its forwarded transactions."""
 
     def __init__(self, transactions: Transactions, clock: Clock) -> None:
-        self._runtime, self._router = transactions.runtime, transactions.router
-        self._topology, self._clock = transactions.topology, clock
+        self._runtime = transactions.runtime
+        self._router = transactions.router
+        self._topology = transactions.topology
+        self._clock = clock
         self._sender = self._runtime.random.getrandbits(63)
         self._last_stamp = 0
         self._split_stamp = 0
@@ -178,8 +180,11 @@ class _Resolution:
         now: Callable[[], float],
         restart: Callable[[Ticket, _Attempt], None],
     ) -> None:
-        self._attempts, self._slots, self._now = attempts, topology.slots, now
-        self._topology, self._restart = topology, restart
+        self._attempts = attempts
+        self._slots = topology.slots
+        self._now = now
+        self._topology = topology
+        self._restart = restart
         self._replies: dict[int, Result] = {}
         self._commits: dict[bytes, list[tuple[VoteReceipt, Manifest]]] = defaultdict(list)
         self._voters: set[int] = set()
@@ -226,7 +231,8 @@ class _Resolution:
 
     def _collect(self, receipts: Sequence[VoteReceipt], manifests: Sequence[Manifest]) -> None:
         """Add the results of one commit to the attempts, if all of its votes were yes."""
-        attempts, head = self._attempts, max(manifests, key=lambda each: each.votes)
+        attempts = self._attempts
+        head = max(manifests, key=lambda each: each.votes)
         if len(receipts) != head.votes:
             return
         if not any(run.ticket in attempts for run in head.runs):

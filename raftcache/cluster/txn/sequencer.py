@@ -101,8 +101,10 @@ class _Submission:
     __slots__ = ("batch", "expires_at", "in_doubt", "remaining", "reply_bytes", "results", "shared")
 
     def __init__(self, batch: Batch, now: float) -> None:
-        self.batch, self.remaining = batch, len(batch.ops)
-        self.results, self.reply_bytes = [_UNAVAILABLE] * self.remaining, 0
+        self.batch = batch
+        self.remaining = len(batch.ops)
+        self.results = [_UNAVAILABLE] * self.remaining
+        self.reply_bytes = 0
         self.shared = len(batch.pipelines) > 1
         """Whether the batch has several clients, which all get their results together."""
         self.in_doubt = False
@@ -129,7 +131,8 @@ class _Pipeline:
     def __init__(
         self, submission: _Submission, index: int, members: list[Member], slots: SlotMap, now: float
     ) -> None:
-        self.submission, self.members = submission, members
+        self.submission = submission
+        self.members = members
         self.slots = slots
         """The map with which ``members`` were planned. After a split, the sender resubmits them."""
         self.index = index
@@ -167,7 +170,9 @@ class _Commit:
         """Fill in ``forwarded``, once all members have joined."""
         start = 0
         for pipeline in self.pipelines:
-            submission, index, count = pipeline.submission, pipeline.index, pipeline.running
+            submission = pipeline.submission
+            index = pipeline.index
+            count = pipeline.running
             if (ticket := submission.batch.ticket) is not None:
                 earlier = submission.results[pipeline.recorded : index]
                 self.forwarded.runs.append(Run(ticket, index, count, start, len(earlier)))
@@ -181,9 +186,11 @@ class Sequencer:
     """A node's scheduler for cross-group transactions."""
 
     def __init__(self, transactions: Transactions, near_prefixes: tuple[bytes, ...]) -> None:
-        self._transactions, self._near_prefixes = transactions, near_prefixes
+        self._transactions = transactions
+        self._near_prefixes = near_prefixes
         self.evaluator = CrossGroupEvaluator()
-        self._runtime, self._router = transactions.runtime, transactions.router
+        self._runtime = transactions.runtime
+        self._router = transactions.router
         self.counters = SequencerCounters()
         self._pipelines: list[_Pipeline] = []
         """The pipelines that have transactions without a result, in order of arrival."""
@@ -248,12 +255,15 @@ class Sequencer:
         if self._is_fenced(batch):
             batch.end_attempt(ProposalOutcome.NOT_APPLIED)
             return
-        now, slots = self._runtime.now(), self._slots
+        now = self._runtime.now()
+        slots = self._slots
         members = [Member(op, slots, len(batch.ops) == 1) for op in batch.ops]
         for member in members if (prefixes := self._near_prefixes) else ():
             if written_keys(member.op, prefixes):
-                member.parts, member.may_wait = None, True
-        submission, start = _Submission(batch, now), 0
+                member.parts = None
+                member.may_wait = True
+        submission = _Submission(batch, now)
+        start = 0
         for length in batch.pipelines:
             self._pipelines.append(
                 _Pipeline(submission, start, members[start : start + length], slots, now)
@@ -287,7 +297,8 @@ class Sequencer:
     def _start_waiting(self) -> None:
         """Start the next epoch if it is due, and any transactions that commit separately."""
         self._pipelines = [each for each in self._pipelines if each.members]
-        now, collecting = self._runtime.now(), self._may_start_epoch()
+        now = self._runtime.now()
+        collecting = self._may_start_epoch()
         if not collecting and buggify("next epoch starts early"):
             collecting = True
         waiting = []
@@ -331,7 +342,8 @@ class Sequencer:
     def _start(self, waiting: Sequence[_Pipeline], now: float) -> None:
         """Start the next transactions of the ``waiting`` pipelines whose keys are not in use."""
         router = self._router
-        groups, stalled = range(self._slots.groups), router.awaited_groups(STALL_S + router.slack_s)
+        groups = range(self._slots.groups)
+        stalled = router.awaited_groups(STALL_S + router.slack_s)
         failed = {group for group in groups if router.leaders.no_leader_expected(group)}
         leaderless = failed.union(filter(router.leaderless, groups))
         busy = {
@@ -340,9 +352,12 @@ class Sequencer:
             if now - declined_at < (2 * STEP_TIMEOUT_S if group in stalled else STALL_S)
         }
         unavailable = leaderless | stalled | busy
-        epoch, evaluation, alone = _Commit(), _Commit(), list[_Commit]()
+        epoch = _Commit()
+        evaluation = _Commit()
+        alone = list[_Commit]()
         for pipeline in waiting:
-            first, submission = pipeline.members[0], pipeline.submission
+            first = pipeline.members[0]
+            submission = pipeline.submission
             stranded = unavailable and unavailable & self._groups_of(first)
             waited_s = now - pipeline.since
             if waited_s > MAX_SHARED_WAIT_S and self._is_free(first, epoch, evaluation):
@@ -382,7 +397,8 @@ class Sequencer:
 
     def _join(self, commit: _Commit, pipeline: _Pipeline, unavailable: set[int]) -> None:
         """Add the next transactions of ``pipeline`` to ``commit``, until one cannot join it."""
-        evaluated, submission = pipeline.members[0].evaluated, pipeline.submission
+        evaluated = pipeline.members[0].evaluated
+        submission = pipeline.submission
         if commit.pipelines:
             first = commit.pipelines[0].submission
             if abs(submission.expires_at - first.expires_at) > MAX_DEADLINE_SPREAD_S or (
@@ -410,7 +426,8 @@ class Sequencer:
 
     def _add(self, commit: _Commit, pipeline: _Pipeline) -> None:
         """Add the next transaction of ``pipeline`` to ``commit``."""
-        member, batch = pipeline.members[pipeline.running], pipeline.submission.batch
+        member = pipeline.members[pipeline.running]
+        batch = pipeline.submission.batch
         if not pipeline.running:
             commit.pipelines.append(pipeline)
             batch.mark_in_flight()
@@ -425,7 +442,9 @@ class Sequencer:
 
     def _release(self, commit: _Commit, except_groups: set[int]) -> None:
         """Let other commits use the keys of ``commit``, except those in ``except_groups``."""
-        keys, commit.keys, locked = commit.keys, [], self._locked
+        keys = commit.keys
+        commit.keys = []
+        locked = self._locked
         for key in keys:
             if except_groups and type(key) is bytes and self._slots.group_of(key) in except_groups:
                 commit.keys.append(key)
@@ -460,8 +479,10 @@ class Sequencer:
         mark("transaction epoch started")
         self._end_epoch()
         self._epoch = commit, self._runtime.call_later(EPOCH_TIMEOUT_S, self._end_epoch)
-        finish, on_end = partial(self._on_epoch_result, commit), partial(self._on_unlocked, commit)
-        members, forwarded = commit.members, commit.forwarded
+        finish = partial(self._on_epoch_result, commit)
+        on_end = partial(self._on_unlocked, commit)
+        members = commit.members
+        forwarded = commit.forwarded
         context = RequestContext(commit.deadline)
         Epoch(self._transactions, context, members, finish, on_end, forwarded).begin()
 
@@ -496,7 +517,8 @@ class Sequencer:
                     pipeline.members[0].may_wait = True
                 results = ()
             elif results[0].status is Status.LOCKED:  # it writes an undeclared near cache key
-                commit.members[0].may_wait, results = True, ()
+                commit.members[0].may_wait = True
+                results = ()
             self.counters.unmerged += len(results)
             self._on_results(commit, results)
 
@@ -507,7 +529,8 @@ class Sequencer:
                     pipeline.submission.extend(now + self._router.limits.default_timeout + extra_s)
             return commit.deadline
 
-        ops, on_end = [each.op for each in commit.members], partial(self._on_unlocked, commit)
+        ops = [each.op for each in commit.members]
+        on_end = partial(self._on_unlocked, commit)
         context = RequestContext(commit.deadline, commit.pipelines[0].submission.extensible)
         self.evaluator.begin(context, ops, finish, on_end, renew, commit.forwarded)
 
@@ -518,7 +541,8 @@ class Sequencer:
 
         def finish(results: Sequence[Result]) -> None:
             if results[0].status is Status.CROSS_GROUP:  # it is slow, or used an undeclared key
-                member.evaluated, member.parts = True, None
+                member.evaluated = True
+                member.parts = None
                 self._on_results(commit, ())
             elif results[0] == DECLINED:
                 self._on_results(commit, ())
@@ -534,14 +558,18 @@ class Sequencer:
 
     def _on_results(self, commit: _Commit, results: Sequence[Result]) -> None:
         """Record the results of ``commit``. Transactions without a result wait again."""
-        start, committed = 0, commit.forwarded.committed
+        start = 0
+        committed = commit.forwarded.committed
         if commit.forwarded.fenced:
             mark("commit rejected by a fence")
             results = ()
-        retry_at, first = self._runtime.now() + BLOCKED_RETRY_S, commit.pipelines[0]
+        retry_at = self._runtime.now() + BLOCKED_RETRY_S
+        first = commit.pipelines[0]
         has_time = retry_at + BLOCKED_RETRY_S < first.submission.expires_at
         if results and results[0] == BLOCKED and has_time:
-            first.since, first.members[0].may_wait, results = retry_at, True, ()
+            first.since = retry_at
+            first.members[0].may_wait = True
+            results = ()
         if not results or results[0].status is not Status.UNKNOWN:
             commit.decided_at = self._runtime.now()
         for pipeline in commit.pipelines:
@@ -557,13 +585,15 @@ class Sequencer:
 
     def _complete(self, pipeline: _Pipeline, results: Sequence[Result]) -> None:
         """Record a pipeline's next results, and end its batch once all are known."""
-        submission, count = pipeline.submission, len(results)
+        submission = pipeline.submission
+        count = len(results)
         submission.results[pipeline.index : pipeline.index + count] = results
         submission.remaining -= count
         submission.reply_bytes += total_value_bytes(results)
         del pipeline.members[:count]
         if pipeline.members:
-            pipeline.index, pipeline.since = pipeline.index + count, self._runtime.now()
+            pipeline.index = pipeline.index + count
+            pipeline.since = self._runtime.now()
             self._schedule()
         if submission.remaining:
             return

@@ -97,7 +97,8 @@ def split_into_slices(
     buckets = yield from _fill_buckets(enumerate(op.ops), op.watched, bucket_of, expands)
     if not long:
         return buckets
-    pending, slices = [(bucket, 0) for bucket in reversed(buckets)], list[Slice]()
+    pending = [(bucket, 0) for bucket in reversed(buckets)]
+    slices = list[Slice]()
     keys = size = 0
     while pending:
         bucket, level = pending.pop()
@@ -106,7 +107,8 @@ def split_into_slices(
             if start:
                 yield
             ops = bucket.ops[start : start + KEYS_PER_STEP]
-            more_keys, more_size = more_keys + count_keys(ops), more_size + sum(map(size_of, ops))
+            more_keys = more_keys + count_keys(ops)
+            more_size = more_size + sum(map(size_of, ops))
         fullness = max(more_keys / SLICE_KEYS, more_size / SLICE_BYTES)
         if fullness > BUCKET_SLICES and level < _MAX_LEVELS and _is_divisible(bucket.ops):
             indexed = zip(bucket.indexes, bucket.ops, strict=True)
@@ -120,7 +122,8 @@ def split_into_slices(
         else:
             slices.append(bucket)
             keys = size = 0
-        keys, size = keys + more_keys, size + more_size
+        keys = keys + more_keys
+        size = size + more_size
         if len(pending) % 16 == 0 or keys > SLICE_KEYS:
             yield
     return slices
@@ -137,7 +140,8 @@ def _fill_buckets(
     expands: bool,
 ) -> Generator[None, None, list[Slice]]:
     """Return the nonempty buckets in order. ``expands`` allows a ``Set`` per ``SetMany`` item."""
-    buckets, count = _Buckets(), 0
+    buckets = _Buckets()
+    count = 0
     for index, each in indexed:
         parts: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
         for item in each.items if type(each) is SetMany else ((each.key, b""),):
@@ -211,7 +215,9 @@ def recorded_indexes(slices: Sequence[Slice], votes: Sequence[Result]) -> Iterat
     """
     covered: set[int] = set()
     for own, vote in zip(slices, votes, strict=False):
-        groups, indexes, arcs = {own.group}, {*own.indexes}, POINTS
+        groups = {own.group}
+        indexes = {*own.indexes}
+        arcs = POINTS
         while len(indexes) < len(vote.parts) and (arcs := arcs // 2):
             # Groups with equal low bits descend from the same one of ``arcs`` equal arcs.
             groups = {each.group for each in slices if each.group % arcs == own.group % arcs}

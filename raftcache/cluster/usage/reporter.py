@@ -47,7 +47,9 @@ class UsageReporter:
     def __init__(
         self, runtime: Runtime, peers: Peers, topology: Topology, replicas: Mapping[int, Replica]
     ) -> None:
-        self._runtime, self._peers, self._topology = runtime, peers, topology
+        self._runtime = runtime
+        self._peers = peers
+        self._topology = topology
         self._replicas = replicas
         self.traffic = Traffic(statistical_random(topology.node), runtime.now())
         self._waiting: dict[tuple[bytes, tuple[bytes, ...]], Report] = {}
@@ -73,7 +75,8 @@ class UsageReporter:
 
     def request(self, prefix: bytes, scopes: tuple[bytes, ...]) -> Report | None:
         """Return a report that has yet to start, or None if too many are waiting."""
-        runtime, subject = self._runtime, (prefix, scopes)
+        runtime = self._runtime
+        subject = (prefix, scopes)
         if subject not in self._waiting and len(self._waiting) < MAX_WAITING:
             # A random ID cannot match a reply to an earlier process, which had other scopes.
             summary = Summary(runtime.random.getrandbits(63), prefix)
@@ -91,7 +94,8 @@ class UsageReporter:
             self._runtime.call_later(INTERVAL_S, self._start_next)
 
     def _start(self, prefix: bytes, scopes: tuple[bytes, ...]) -> None:
-        topology, report = self._topology, self._waiting.pop((prefix, scopes))
+        topology = self._topology
+        report = self._waiting.pop((prefix, scopes))
         query_id = report.summary.usage.id
         self._running[query_id] = report
         report.missing_nodes.update(topology.listed, (topology.node,))
@@ -152,7 +156,8 @@ class UsageReporter:
             replica = self._replicas.get(owner_of(arc))
             if replica is None or replica.arc != arc or replica.raft.fail_stop.stop is not None:
                 continue
-            machine, points = replica.machine, POINTS // len(query.arcs)
+            machine = replica.machine
+            points = POINTS // len(query.arcs)
             steps = summary.add_keys(query.scopes, machine.cache, points)
             while [*islice(steps, ROWS_PER_STEP)]:
                 summary.trim()

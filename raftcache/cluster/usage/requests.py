@@ -59,7 +59,8 @@ def sample_batch(
     traffic: Traffic, ops: CommandBatch, callers: Callers, finish: FinishCallback
 ) -> FinishCallback:
     """Return ``finish``, wrapped to record samples if the fast path's batch has any."""
-    sampler, count = traffic.writes if ops.writes else traffic.reads, len(ops)
+    sampler = traffic.writes if ops.writes else traffic.reads
+    count = len(ops)
     lanes = (ops.changes + ops.heavy) // count or 1
     if sampler.skip >= count * lanes:
         sampler.skip -= count * lanes
@@ -71,7 +72,8 @@ def sample(traffic: Traffic, ops: Sequence[Any], finish: FinishCallback) -> Fini
     """Like ``sample_batch``, for operations from Python."""
     if not ops:
         return finish
-    first, count = type(ops[0]), len(ops)
+    first = type(ops[0])
+    count = len(ops)
     if first is Packed:  # too large to leave to chance
         return _Sampled(traffic, Sampler(traffic.random), ops, 1, finish)
     sampler = traffic.reads if first in _LOOKUPS or first is Query else traffic.writes
@@ -107,9 +109,14 @@ class _Sampled:
         finish: FinishCallback,
         callers: Callers | None = None,
     ) -> None:
-        self._traffic, self._sampler, self._ops, self._lanes = traffic, sampler, ops, lanes
-        self._finish, self._callers = finish, callers
-        position, end = sampler.skip, len(ops) * lanes
+        self._traffic = traffic
+        self._sampler = sampler
+        self._ops = ops
+        self._lanes = lanes
+        self._finish = finish
+        self._callers = callers
+        position = sampler.skip
+        end = len(ops) * lanes
         if end > MAX_SAMPLES * sampler.stride:
             position = sampler.restart(-(-end // MAX_SAMPLES))
         self._weight = sampler.stride
@@ -129,17 +136,21 @@ class _Sampled:
         if is_partial := type(results) is PartialResults:
             results = dict(zip(results.indexes, results, strict=True))
         clients: Any = None
-        previous, limit = -1, MAX_SAMPLES // (len(self._selected) or 1) or 1
+        previous = -1
+        limit = MAX_SAMPLES // (len(self._selected) or 1) or 1
         for position in self._selected:
             index, lane = divmod(position, self._lanes)
             if is_partial and index not in results:
                 continue
             if index != previous:
-                previous, op, result = index, self._ops[index], results[index]
+                previous = index
+                op = self._ops[index]
+                result = results[index]
             if type(op) is ReadUnchanged and self._callers is not None and result.parts:
                 clients = clients or self._callers.clients()
                 if not clients[index].attempts:  # otherwise, the fast path is repeating the read
-                    op, result = Get(op.key), result.parts[0]
+                    op = Get(op.key)
+                    result = result.parts[0]
             self._visit(op, result, lane, self._lanes, self._weight, limit)
 
     def _visit(
@@ -186,7 +197,8 @@ class _Sampled:
         """Return at most ``limit`` items, one from each run of equal length, and their weight."""
         if (count := len(items)) <= limit:
             return items, weight
-        run, random = -(-count // limit), self._traffic.random
+        run = -(-count // limit)
+        random = self._traffic.random
         drawn = (start + int(random() * run) for start in range(0, count, run))
         return [items[index] for index in drawn if index < count], weight * run
 

@@ -45,7 +45,8 @@ _WHOLE_SEGMENTS: Final = re.compile(rb".*[%b]" % _SEPARATORS, re.DOTALL)
 
 def _after(prefix: bytes) -> IndexItem:
     """Return the position in key order after all keys with ``prefix``."""
-    rank, stem = database_of(prefix), prefix.rstrip(b"\xff")
+    rank = database_of(prefix)
+    stem = prefix.rstrip(b"\xff")
     return (rank, stem[:-1] + bytes([stem[-1] + 1])) if stem else (rank + 1, b"")
 
 
@@ -76,7 +77,9 @@ class Summary:
 
     def add_traffic(self, scope: bytes, figure: int, fraction: float, columns: Columns) -> None:
         span = slice(bisect_left(columns[0], scope), _end(columns[0], scope))
-        names, weights, own = columns[0][span], columns[1][span], columns[2][span]
+        names = columns[0][span]
+        weights = columns[1][span]
+        own = columns[2][span]
         if not database_of(scope):
             for index in reversed(range(_end(names, b"\0db"))):
                 if database_of(names[index]):
@@ -113,7 +116,9 @@ class Summary:
         """
         figures, names = self._survey(cache, scope, points)
         self.usage.total = [*map(add, self.usage.total, figures)]
-        rows, position, end = set[bytes | None](), (database_of(scope), scope), _after(scope)
+        rows = set[bytes | None]()
+        position = (database_of(scope), scope)
+        end = _after(scope)
         while (found := cache.table.walk(False, *position, 1)) and found[0] < end:
             rank, key = found[0]
             rows.add(row := self._row_of(key, scope))
@@ -133,7 +138,8 @@ class Summary:
 
     def _survey(self, cache: Cache, prefix: bytes, points: int) -> tuple[list[int], list[bytes]]:
         """Return the figures of the keys with ``prefix``, and some of their names."""
-        figures, names = [0] * len(FIGURES), list[bytes]()
+        figures = [0] * len(FIGURES)
+        names = list[bytes]()
         for table in cache.tables:
             first = database_of(prefix), prefix
             sizes, sampled = table.survey(first, _after(prefix), points, MAX_NAME_BYTES + 1)
@@ -162,13 +168,15 @@ class Summary:
         """Keep ``MAX_ROWS`` rows and hot keys if there are more than ``above``."""
         usage = self.usage
         if len(usage.rows) > above:
-            usage.rows, usage.exact = {x: usage.rows[x] for x in self._top_rows(MAX_ROWS)}, False
+            usage.rows = {x: usage.rows[x] for x in self._top_rows(MAX_ROWS)}
+            usage.exact = False
         if len(usage.hottest) > above:
             usage.hottest = dict(self.hottest(MAX_ROWS))
 
     def _top_rows(self, count: int) -> list[bytes]:
         """Return the rows with the largest shares of the totals."""
-        rows, totals = self.usage.rows, [each or 1 for each in self.usage.total]
+        rows = self.usage.rows
+        totals = [each or 1 for each in self.usage.total]
         return nlargest(count, rows, key=lambda row: sum(map(truediv, rows[row][1], totals)))
 
     def prefixes(self, count: int) -> Iterator[tuple[bytes, list[int]]]:

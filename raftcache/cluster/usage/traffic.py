@@ -85,7 +85,8 @@ class Traffic:
         self.reads, self.writes, self.evictions = (Sampler(random) for _ in range(3))
         self._open: dict[int, dict[bytes, tuple[int, int]]] = defaultdict(dict)
         """The weight and own count of each name in the current period, by figure."""
-        self._open_bytes, self._opened_at = 0, now
+        self._open_bytes = 0
+        self._opened_at = now
         self._closed: deque[tuple[float, int, bytes]] = deque()
         """The start of a period, a figure, and the encoded ``Columns``."""
 
@@ -123,7 +124,8 @@ class Traffic:
             self._thin()
             self._closed += self._encode_open()
             self._open.clear()
-            self._open_bytes, self._opened_at = 0, self._opened_at + periods * PERIOD_S
+            self._open_bytes = 0
+            self._opened_at = self._opened_at + periods * PERIOD_S
             while self._closed and self._closed[0][0] + PERIOD_S + WINDOW_S <= now:
                 self._closed.popleft()
             for sampler in self.reads, self.writes, self.evictions:
@@ -150,13 +152,16 @@ def _thinned(
     weights = sorted([weight for weight, _ in names.values()])
     total = sum(weights)
     while weights[-1] * count > total:
-        total, count = total - weights.pop(), count - 1
+        total = total - weights.pop()
+        count = count - 1
     distance = -(-total // count)
-    kept, position = {}, int(offset * distance)
+    kept = {}
+    position = int(offset * distance)
     for name in sorted(names):
         weight, own = item = names[name]
         if weight >= distance:
             kept[name] = item
         elif (position := position + weight) >= distance:
-            kept[name], position = (distance, own), position - distance
+            kept[name] = (distance, own)
+            position = position - distance
     return kept

@@ -72,7 +72,8 @@ def parse_cursor(text: str) -> bytes:
 
 def decode_cursor(context: bytes, data: bytes, groups: int) -> Cursor | None:
     """Decode a cursor, or return None if it has another context or number of groups."""
-    checksum, body = data[:_DIGEST_BYTES], data[_DIGEST_BYTES:]
+    checksum = data[:_DIGEST_BYTES]
+    body = data[_DIGEST_BYTES:]
     if checksum != _digest(context + body):
         return None
     try:

@@ -80,7 +80,8 @@ class ChangeHistory:
         The list stops once its size reaches ``max_bytes``. Otherwise, its last record is at the end
         of the history. It is empty only if ``after`` is already the last index.
         """
-        records, end = self._records, self.end
+        records = self._records
+        end = self.end
         first = stop = bisect_right(records, after, key=_INDEX)
         while stop < len(records) and max_bytes > 0:
             max_bytes -= _size_of(records[stop])

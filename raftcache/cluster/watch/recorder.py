@@ -158,9 +158,13 @@ class Recorder:
     """The change histories of one node. All times are on the monotonic clock, in seconds."""
 
     def __init__(self, host: ReplicaOwner, settings: Settings, listener: HistoryListener) -> None:
-        self._now, self._tick = host.runtime.now, host.runtime.tick
-        self._peers, self._topology, self._replicas = host.peers, host.topology, host.replicas
-        self._max_bytes, self._retention_s = settings.max_watch_history, settings.watch_retention
+        self._now = host.runtime.now
+        self._tick = host.runtime.tick
+        self._peers = host.peers
+        self._topology = host.topology
+        self._replicas = host.replicas
+        self._max_bytes = settings.max_watch_history
+        self._retention_s = settings.watch_retention
         self._backlog_bytes = min(BACKLOG_BYTES, settings.max_memory_clients // FEATURE_DIVISOR)
         self._listener = listener
         self._source_timeout_s = SOURCE_TIMEOUT_S + host.peers.slack_s
@@ -180,7 +184,8 @@ class Recorder:
         Args:
             confirm_interval_s: Maximum interval at which ``fresh_at`` is renewed for ``KEYS``.
         """
-        self._feed, self._interest = feed if interest else None, interest
+        self._feed = feed if interest else None
+        self._interest = interest
         self._confirm_interval_s = CONFIRM_INTERVAL_S
         if Interest.KEYS in interest:
             self._confirm_interval_s = min(CONFIRM_INTERVAL_S, confirm_interval_s)
@@ -370,7 +375,8 @@ class Recorder:
 
     def _choose_source(self, recording: _Recording) -> None:
         """Record changes from the local replica, if there is one and that leaves no gap."""
-        replica, now = self._replicas.get(recording.group), self._now()
+        replica = self._replicas.get(recording.group)
+        now = self._now()
         if replica is None or replica.raft.fail_stop.stop is not None or replica.split.empty:
             self._detach(recording)
             recording.behind_since = math.inf
@@ -387,7 +393,9 @@ class Recorder:
                 return
             self._restart(recording, _position(replica, applied))
         if recording.replica is None:
-            recording.replica, recording.source, recording.behind_since = replica, "", math.inf
+            recording.replica = replica
+            recording.source = ""
+            recording.behind_since = math.inf
             replica.listen(self)
         recording.in_step = self.history(replica.id).end.index == applied
         self._collect_events(recording)
@@ -405,7 +413,8 @@ class Recorder:
         if recording.replica is not None:
             recording.replica.unlisten(self)
             recording.replica.machine.cache.table.events = None
-            recording.replica, recording.confirmed_at = None, -math.inf
+            recording.replica = None
+            recording.confirmed_at = -math.inf
             recording.in_step = recording.collects_events = False
             recording.readers.clear()
             self._report_missed(recording, Interest.KEYS | Interest.EVENTS)
@@ -426,7 +435,8 @@ class Recorder:
 
         Return False if that fails, the log differs, or a forced recovery or bootstrap intervenes.
         """
-        history, log = recording.history, replica.raft.log
+        history = recording.history
+        log = replica.raft.log
         if history is None:
             return False
         if index < history.end.index:
@@ -501,14 +511,16 @@ class Recorder:
 
     def _select_peer(self, recording: _Recording) -> None:
         """Choose the node to copy from: the leader, unless it has failed to respond."""
-        nodes, now = self._connected_replicas(recording.group), self._now()
+        nodes = self._connected_replicas(recording.group)
+        now = self._now()
         if recording.source in nodes and now > recording.source_deadline:
             recording.attempts += 1
         if not nodes:
             self._report_missed(recording, Interest.EVENTS)
         source = nodes[recording.attempts % len(nodes)] if nodes else ""
         if source != recording.source or now > recording.source_deadline:
-            recording.source, recording.source_deadline = source, now + self._source_timeout_s
+            recording.source = source
+            recording.source_deadline = now + self._source_timeout_s
 
     def _request_page(self, recording: _Recording) -> None:
         after = None if recording.history is None else recording.history.end
@@ -571,7 +583,9 @@ class Recorder:
         before = recording.readers.get(node)
         is_renewal = before is None or before.request.sent != request.sent
         reader = recording.readers[node] = before or _Reader(request, 0.0)
-        reader.request, reader.requested_at, reader.answered = request, self._now(), False
+        reader.request = request
+        reader.requested_at = self._now()
+        reader.answered = False
         self._send_page(recording, node)
         if is_renewal:
             confirmed = partial(self._on_reader_confirmed, recording, node, reader, request)
@@ -601,7 +615,8 @@ class Recorder:
         Only a confirmation makes it certain that a position outside the history will never be in
         it.
         """
-        reader, history = recording.readers[node], self.history(recording.group)
+        reader = recording.readers[node]
+        history = self.history(recording.group)
         after = start = reader.request.after
         congested = self._peers.congested(node) or buggify("history page delayed")
         if reader.answered or congested:
@@ -615,7 +630,8 @@ class Recorder:
             complete = not records or records[-1].index == history.end.index
             fresh_at = reader.fresh_at if complete else -math.inf
             reader.answered = True
-            group, groups = recording.group, self._topology.slots.groups
+            group = recording.group
+            groups = self._topology.slots.groups
             page = HistoryPage(group, after, start, records, fresh_at, recording.notifies, groups)
             self._peers.send(node, payload(page))
             if buggify("history request answered twice"):  # as when it was renewed meanwhile
@@ -635,7 +651,8 @@ class Recorder:
         for recording in self._recordings.values():
             recording.readers.pop(node, None)
             if recording.source == node:
-                recording.source, recording.confirmed_at = "", -math.inf
+                recording.source = ""
+                recording.confirmed_at = -math.inf
 
 
 def _encode_repeated(keys: list[bytes]) -> bytes:
@@ -644,7 +661,8 @@ def _encode_repeated(keys: list[bytes]) -> bytes:
 
 def _encode_events(replica: Replica, collected: bool) -> bytes | None:
     """Return ``ChangeRecord.events`` for the entry that ``replica`` has just applied."""
-    table, flags = replica.machine.cache.table, replica.machine.settings.events
+    table = replica.machine.cache.table
+    flags = replica.machine.settings.events
     if not collected and notifications_enabled(flags):
         return None
     events = [each for each in table.events or () if is_event_enabled(each[0], flags)]

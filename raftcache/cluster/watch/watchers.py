@@ -163,7 +163,8 @@ class Watcher:
         is_stream: bool,
     ) -> None:
         self._owner = owner
-        self.scope, self.is_stream = scope, is_stream
+        self.scope = scope
+        self.is_stream = is_stream
         self.groups = owner.groups_of(scope)
         self.opened_at = owner.now()
         self.started = False
@@ -188,14 +189,16 @@ class Watcher:
         self._topic, self._next, self.started = topic, topic.end, True
         topic.watchers += 1
         if self._cursor is not None:
-            self._resync, self._cursor = self._resume(topic, self._cursor), None
+            self._resync = self._resume(topic, self._cursor)
+            self._cursor = None
 
     def _resume(self, topic: _Topic, data: bytes) -> ResyncReason | None:
         """Prepare to replay from the cursor ``data``, or return the reason for a ``resync``."""
         cursor = decode_cursor(topic.context, data, len(self.groups))
         if cursor is None:
             return ResyncReason.INVALID_CURSOR
-        positions, replay = [], []
+        positions = []
+        replay = []
         for group, index in zip(self.groups, cursor.indexes, strict=True):
             history = self._owner.recorder.history(group)
             if index > history.end.index:  # the history has every committed entry
@@ -207,7 +210,9 @@ class Watcher:
                 replay.append((group, history.end))
         if not cursor.matches(positions):
             return ResyncReason.INVALID_CURSOR
-        self._positions, self._replay, self._progress_due = positions, replay, True
+        self._positions = positions
+        self._replay = replay
+        self._progress_due = True
         self._owner.counters.resumptions += 1
         return None
 
@@ -288,7 +293,8 @@ class Watcher:
         if self._resync is not None:
             self._skip_queue(topic)
             events.append(WatchEvent("resync", self._owner.cursor_of(topic), reason=self._resync))
-            self._resync, self._replay = None, []
+            self._resync = None
+            self._replay = []
         elif self._progress_due and not self._replay and self._next == topic.end:
             self._progress_due = False
             events.append(WatchEvent("progress", self._owner.cursor_of(topic)))
@@ -298,8 +304,10 @@ class Watcher:
 
     def _take_replayed(self, topic: _Topic) -> list[WatchEvent]:
         group, last = self._replay[-1]
-        positions, offset = self._positions, group - self.groups.start
-        history, events = self._owner.recorder.history(group), list[WatchEvent]()
+        positions = self._positions
+        offset = group - self.groups.start
+        history = self._owner.recorder.history(group)
+        events = list[WatchEvent]()
         if positions[offset] not in history or last not in history:
             self._resync = ResyncReason.TOO_OLD
             return events
@@ -331,7 +339,8 @@ class Watcher:
         return events
 
     def _take_queued(self, topic: _Topic) -> list[WatchEvent]:
-        events, size = list[WatchEvent](), 0
+        events = list[WatchEvent]()
+        size = 0
         if self._next < topic.first:
             self._resync = topic.gap
             return events
@@ -354,8 +363,11 @@ class Watches:
     """The watchers of one node. Implements ``recorder.HistoryListener``."""
 
     def __init__(self, host: ReplicaOwner, settings: Settings) -> None:
-        self.runtime, self.now = host.runtime, host.runtime.now
-        self._topology, self._peers, self._settings = host.topology, host.peers, settings
+        self.runtime = host.runtime
+        self.now = host.runtime.now
+        self._topology = host.topology
+        self._peers = host.peers
+        self._settings = settings
         self.recorder = Recorder(host, settings, self)
         self.counters = WatchCounters(self.recorder.used_bytes)
         self.max_stale_s = max(MIN_STALE_S, STALE_ELECTION_TIMEOUTS * settings.election_timeout)
@@ -502,7 +514,8 @@ class Watches:
 
     def _match_prefixes(self, versions: Versions) -> dict[_Topic, list[tuple[bytes, int]]]:
         """Return the changes by prefix topic, or resynchronize if there are too many matches."""
-        prefixes, remaining = self._prefixes, len(versions) + MAX_EXTRA_MATCHES
+        prefixes = self._prefixes
+        remaining = len(versions) + MAX_EXTRA_MATCHES
         matched: dict[_Topic, list[tuple[bytes, int]]] = {}
         for key, version in versions.items():
             for prefix in prefixes.prefixes_of(key):
@@ -536,7 +549,9 @@ class Watches:
         Queuing that event instead would take one cursor per topic and group for a flush.
         """
         self.queued_bytes -= topic.queued_bytes
-        topic.first, topic.queued_bytes, topic.gap = topic.end + 1, 0, reason
+        topic.first = topic.end + 1
+        topic.queued_bytes = 0
+        topic.gap = reason
         topic.queue.clear()
         self._wake(topic)
 
@@ -566,7 +581,8 @@ class Watches:
 
     def trim(self, topic: _Topic) -> None:
         """Discard the events that all watchers have taken, and the oldest beyond the limit."""
-        limit, total = self._settings.max_watch_buffer, self._settings.max_memory_clients // 8
+        limit = self._settings.max_watch_buffer
+        total = self._settings.max_memory_clients // 8
         if self.queued_bytes > total:
             limit = min(limit, total // len(self._topics))
         if topic.queue and buggify("watch queue overflowed"):
@@ -608,7 +624,8 @@ class Watches:
             self.runtime.call_soon(self._poll)
 
     def _poll(self) -> None:
-        self._polling, self._budget_ends = False, None
+        self._polling = False
+        self._budget_ends = None
         for _ in range(min(WAKEUPS_PER_TICK, len(self._scheduled))):
             self._scheduled.popitem(last=False)[0].poll()
         if self._scheduled:

@@ -19,7 +19,9 @@ class MemcachedBackend:
     """Node state shared by all memcached connections."""
 
     def __init__(self, context: ServerContext, metrics: FrontEndCounters) -> None:
-        self.context, self.service, self.limits = context, context.service, context.limits
+        self.context = context
+        self.service = context.service
+        self.limits = context.limits
         self.counters = MemcachedCounters(self.service.now(), metrics)
         self._flush_timers: list[asyncio.TimerHandle] = []
         """Holds at most one timer."""

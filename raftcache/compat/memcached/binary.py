@@ -162,7 +162,8 @@ def _get(backend: MemcachedBackend, command: MemcachedCommand, frame: Frame) -> 
         (exptime,) = _extras(frame, "!I")
         expiration = parse_expiry(b"%d" % exptime)
     (result,) = yield (read_operation(validate_key(frame.key), expiration),)
-    entry, name = read_entry(result), frame.key if frame.opcode in _WITH_KEY else b""
+    entry = read_entry(result)
+    name = frame.key if frame.opcode in _WITH_KEY else b""
     if entry.value is None:
         if frame.opcode in _QUIET:
             return ()
@@ -174,8 +175,11 @@ def _get(backend: MemcachedBackend, command: MemcachedCommand, frame: Frame) -> 
 
 def _store(backend: MemcachedBackend, command: MemcachedCommand, frame: Frame) -> Steps:
     """Handle ``Set``, ``Add``, ``Replace``, ``Append`` and ``Prepend``."""
-    verb, name = command.args[0], validate_key(frame.key)
-    mode, flags, expiration = _MODES.get(verb, b"S"), 0, Expiry()
+    verb = command.args[0]
+    name = validate_key(frame.key)
+    mode = _MODES.get(verb, b"S")
+    flags = 0
+    expiration = Expiry()
     if mode not in b"AP":
         flags, exptime = _extras(frame, "!II")
         expiration = parse_expiry(b"%d" % exptime)
@@ -186,7 +190,8 @@ def _store(backend: MemcachedBackend, command: MemcachedCommand, frame: Frame) -
         yield from discard(name)
     if command.error:
         raise MemcachedError(command.error)
-    max_bytes, cas = backend.limits.max_value_bytes, frame.cas or None
+    max_bytes = backend.limits.max_value_bytes
+    cas = frame.cas or None
     outcome, result = yield from store(name, command.value, mode, flags, expiration, cas, max_bytes)
     if outcome == STORED:
         return _success_reply(frame, cas=result.version)
@@ -199,7 +204,8 @@ def _incr_decr(backend: MemcachedBackend, command: MemcachedCommand, frame: Fram
     """Handle ``Increment`` and ``Decrement``, which may create the key."""
     delta, initial, exptime = _extras(frame, "!QQI")
     delta = delta if command.args[0] == b"incr" else -delta
-    name, cas = validate_key(frame.key), frame.cas or None
+    name = validate_key(frame.key)
+    cas = frame.cas or None
     if exptime == _DO_NOT_CREATE:
         entry = yield from increment(name, delta, cas)
     else:

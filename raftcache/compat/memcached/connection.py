@@ -89,7 +89,8 @@ class Call:
         args = command.args
         self.name = args[0] if args and args[0] in COMMANDS else b"unknown"
         self.size = len(command.value) + sum(map(len, args)) + ARG_OVERHEAD_BYTES * len(args)
-        self._counters, self._service = backend.counters, backend.context.service
+        self._counters = backend.counters
+        self._service = backend.context.service
         self.exclusive = False
         """Whether this command must run alone (see ``operations.EXCLUSIVE``)."""
         self.ops: Operations = ()
@@ -101,7 +102,8 @@ class Call:
         self._frame = command.frame
         self.cas = self.name == b"cas" or (command.frame is not None and command.frame.cas > 0)
         if command.frame is not None:
-            self._steps, args = binary.run(backend, command), [*args, command.frame.key]
+            self._steps = binary.run(backend, command)
+            args = [*args, command.frame.key]
         else:
             spec = COMMANDS.get(self.name)
             if spec is None or not spec.min_args <= len(args) <= (spec.max_args or len(args)):
@@ -135,7 +137,8 @@ class Call:
 
     def revoke(self) -> None:
         """Fail the command, which must not have submitted an operation."""
-        self.ops, self.exclusive = (), False
+        self.ops = ()
+        self.exclusive = False
         self._fail(REVOKED_ERROR)
 
     def on_results(self, results: Sequence[Result]) -> None:
@@ -203,7 +206,9 @@ class MemcachedConnection(ClientConnection):
 
     def __init__(self, server: Server[MemcachedConnection], backend: MemcachedBackend) -> None:
         super().__init__(server)
-        self.protocol, self._backend, self._counters = MEMCACHED, backend, backend.counters
+        self.protocol = MEMCACHED
+        self._backend = backend
+        self._counters = backend.counters
         self._parser = MemcachedParser(MAX_UNAUTHENTICATED_BYTES, MAX_UNAUTHENTICATED_BYTES)
         self._deferred: MemcachedCommand | None = None
         """A command that is waiting for the current batch or for the user table."""
@@ -245,7 +250,9 @@ class MemcachedConnection(ClientConnection):
         return max(0, self._parser.request_bytes - len(self._parser))
 
     def discard_input(self) -> None:
-        self._parser, self._next, self._deferred = MemcachedParser(0, 0), None, None
+        self._parser = MemcachedParser(0, 0)
+        self._next = None
+        self._deferred = None
 
     def disconnect_message(self, reason: DisconnectReason) -> bytes:
         return DISCONNECT_MESSAGES[reason]
@@ -274,7 +281,8 @@ class MemcachedConnection(ClientConnection):
 
         A text client authenticates with a ``set`` whose value is the user name and password.
         """
-        frame, self.busy = command.frame, True
+        frame = command.frame
+        self.busy = True
         if frame is not None:
             credentials = binary.credentials(command, frame)
         elif command.args[:1] == [b"set"] and not command.error:
@@ -349,7 +357,8 @@ class MemcachedConnection(ClientConnection):
         ):
             call, self._next = self._next, None
             if call is None:
-                command, self._deferred = self._deferred or self._next_command(), None
+                command = self._deferred or self._next_command()
+                self._deferred = None
                 if command is None or not self._may_begin(command):
                     return
                 allowed = not self.reserved or command.args[:1] in ADMIN_COMMANDS
@@ -396,7 +405,8 @@ class MemcachedConnection(ClientConnection):
             ops = [op for call in waiting for op in call.ops]
             self._backend.submit(context, ops, partial(self._on_results, context, waiting))
             return
-        now, calls = self.now(), self._calls
+        now = self.now()
+        calls = self._calls
         if not context.reached_deadline(now, ()):
             self.arrival.reset()
         for (name, code), count in Counter((call.name, call.code) for call in calls).items():

@@ -38,7 +38,8 @@ class MemcachedFastPath(FastPath):
 
     def __init__(self, context: ServerContext, backend: MemcachedBackend) -> None:
         super().__init__(context, MAX_KEY_BYTES)
-        self._backend, self._counters = backend, backend.counters
+        self._backend = backend
+        self._counters = backend.counters
 
     def count(self, kind: int, count: int, seconds: float) -> None:
         commands = core.MEMCACHED_COMMANDS

@@ -154,10 +154,12 @@ def _get(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
     stale (``X``) or about to expire (with ``R``). All other clients receive ``Z``.
     """
     request = MetaRequest(command.args)
-    vivify, recache = request.get(b"N", parse_expiry), request.get(b"R", parse_number)
+    vivify = request.get(b"N", parse_expiry)
+    recache = request.get(b"R", parse_number)
     expiration = request.get(b"T", parse_expiry)
     (result,) = yield Probe(read_operation(request.key, expiration), may_store=vivify is not None)
-    entry, suffix = read_entry(result), b""
+    entry = read_entry(result)
+    suffix = b""
     if entry.value is None and vivify is not None:
         ttl_ms, at_ms = vivify
         placeholder = Set(request.key, b"", ttl_ms, PLACEHOLDER, ABSENT, at_ms=at_ms)
@@ -185,7 +187,8 @@ def _store(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
         raise MemcachedError(BAD_LINE)
     parse_number(command.args[2], BAD_LINE)
     request = MetaRequest(command.args, 3)
-    expiration, cas = request.get(b"T", parse_expiry) or Expiry(), request.get(b"C", parse_number)
+    expiration = request.get(b"T", parse_expiry) or Expiry()
+    cas = request.get(b"C", parse_number)
     flags: int = request.get(b"F", partial(parse_number, maximum=MAX_FLAGS)) or 0
     mode = request.mode("ms", b"SEAPR")
     if command.error == TOO_LARGE and mode == b"S" and cas is None:
@@ -229,10 +232,12 @@ def _delete(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
 def _arithmetic(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
     """Handle ``ma key flags*``. With ``N``, a missing key is created."""
     request = MetaRequest(command.args)
-    delta, initial = request.get(b"D", parse_number), request.get(b"J", parse_number) or 0
+    delta = request.get(b"D", parse_number)
+    initial = request.get(b"J", parse_number) or 0
     delta = 1 if delta is None else delta
     delta = delta if request.mode("ma", b"I+D-") in b"I+" else -delta
-    cas, expiration = request.get(b"C", parse_number), request.get(b"T", parse_expiry)
+    cas = request.get(b"C", parse_number)
+    expiration = request.get(b"T", parse_expiry)
     vivify = request.get(b"N", parse_expiry)
     if vivify is None:
         entry = yield from increment(request.key, delta, cas, expiration)

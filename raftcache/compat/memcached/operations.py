@@ -260,7 +260,8 @@ def increment_or_create(
         entry = yield from increment(name, delta, cas, expiration)
         if entry.value is not None or entry.version:
             return entry
-        value, (ttl_ms, at_ms) = b"%d" % initial, initial_expiration
+        value = b"%d" % initial
+        ttl_ms, at_ms = initial_expiration
         (written,) = yield (Set(name, value, ttl_ms, condition=ABSENT, at_ms=at_ms),)
         if checked(written).status is not Status.PRECONDITION_FAILED:
             return Result(Status.OK, written.version, value, written.ttl_ms)

@@ -67,7 +67,8 @@ class MemcachedParser:
     """Incremental parser for one connection."""
 
     def __init__(self, max_line_bytes: int, max_value_bytes: int) -> None:
-        self.max_line_bytes, self.max_value_bytes = max_line_bytes, max_value_bytes
+        self.max_line_bytes = max_line_bytes
+        self.max_value_bytes = max_value_bytes
         self._data = bytearray()
         self._searched = 0
         """Length of the prefix of ``_data`` that is known to contain no newline."""
@@ -126,7 +127,8 @@ class MemcachedParser:
             if length > self.max_value_bytes:
                 self._drop(length + 2)
                 return MemcachedCommand(args, error=TOO_LARGE)
-            self._pending_args, self._size = args, length + 2
+            self._pending_args = args
+            self._size = length + 2
         if len(self._data) < self._size:
             return None
         args, self._pending_args = self._pending_args, None

@@ -27,7 +27,9 @@ class PermissionChecker:
 
     def __init__(self, connection: ClientConnection, commands: list[str]) -> None:
         assert connection.user is not None
-        self._connection, self._commands, self._user = connection, commands, connection.user
+        self._connection = connection
+        self._commands = commands
+        self._user = connection.user
 
     def check_command(self, accesses_data: bool) -> None:
         """Check the command before it starts. Data access requires a current user table."""

@@ -27,10 +27,15 @@ Statistics = dict[str, str | int]
 
 def general(backend: MemcachedBackend) -> Statistics:
     """Return the statistics for ``stats`` without an argument."""
-    service, clients, counters = backend.service, backend.context.clients, backend.counters
+    service = backend.service
+    clients = backend.context.clients
+    counters = backend.counters
     counters.collect_bytes()
-    status, calls, lookups = service.status(), counters.calls, counters.lookups
-    groups, memory = status.groups, status.memory
+    status = service.status()
+    calls = counters.calls
+    lookups = counters.lookups
+    groups = status.groups
+    memory = status.memory
     user, system, *_ = os.times()
     return {
         "pid": os.getpid(),
@@ -74,7 +79,8 @@ def general(backend: MemcachedBackend) -> Statistics:
 
 
 def _settings(backend: MemcachedBackend) -> Statistics:
-    status, limits = backend.service.status(), backend.limits
+    status = backend.service.status()
+    limits = backend.limits
     ascii_auth = "yes" if backend.context.access.requires_auth else "no"
     sasl = "yes" if backend.context.access.has_logins else "no"
     return {

@@ -71,7 +71,8 @@ def _get(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
 def _store(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
     """Handle ``set key flags exptime bytes`` and the other storage commands."""
     verb, name, flags, exptime, size, *rest = command.args
-    name, expiration = validate_key(name), parse_expiry(exptime)
+    name = validate_key(name)
+    expiration = parse_expiry(exptime)
     parse_number(size, BAD_LINE)
     cas = parse_number(rest[0], BAD_LINE) if verb == b"cas" else None
     stored_flags = parse_number(flags, BAD_LINE, maximum=MAX_FLAGS)
@@ -79,7 +80,8 @@ def _store(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
         yield from discard(name)
     if command.error:
         raise MemcachedError(command.error)
-    mode, max_bytes = _MODES.get(verb, b"S"), backend.limits.max_value_bytes
+    mode = _MODES.get(verb, b"S")
+    max_bytes = backend.limits.max_value_bytes
     outcome, _ = yield from store(
         name, command.value, mode, stored_flags, expiration, cas, max_bytes
     )
@@ -96,7 +98,8 @@ def _incr_decr(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
 
 def _touch(backend: MemcachedBackend, command: MemcachedCommand) -> Steps:
     """Handle ``touch key exptime``."""
-    name, expiration = validate_key(command.args[1]), parse_expiry(command.args[2], BAD_EXPTIME)
+    name = validate_key(command.args[1])
+    expiration = parse_expiry(command.args[2], BAD_EXPTIME)
     (result,) = yield (Expire(name, expiration.ttl_ms, at_ms=expiration.at_ms),)
     return (b"TOUCHED" if checked(result).status is Status.OK else NOT_FOUND, b"\r\n")
 

@@ -27,7 +27,9 @@ class RedisComponents:
     """Runs a Lua script. ``RespServer`` sets it, because scripts call the server's commands."""
 
     def __init__(self, node: Node) -> None:
-        runtime, peers, topology = node.runtime, node.peers, node.topology
+        runtime = node.runtime
+        peers = node.peers
+        topology = node.topology
         file = None if node.data is None else HintFile(runtime, node.data.scripts)
         self.scripts = ScriptStore(runtime, peers, file)
         self.names = ServiceNames(peers)

@@ -39,7 +39,9 @@ Trim = Callable[["RaftGroup", int], bool]
 
 def trim(group: RaftGroup) -> None:
     """Drop applied entries that no replica needs, and page out those that none needs soon."""
-    log, followers, recent_bytes = group.log, group.followers, group.options.log_recent_bytes
+    log = group.log
+    followers = group.followers
+    recent_bytes = group.options.log_recent_bytes
     if buggify("log fully trimmed"):
         group.replication.flush_deferred()
         log.trim(group.applied_index, 0, group.snapshots.pinned_index)

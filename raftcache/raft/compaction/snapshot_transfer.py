@@ -51,7 +51,8 @@ class _Outgoing:
 
     def __init__(self, header: SnapshotHeader, chunks: Iterator[bytes], generation: int) -> None:
         self.index, self.term, self.prev_term, self.command, self.configuration = astuple(header)
-        self.chunks, self.generation = chunks, generation
+        self.chunks = chunks
+        self.generation = generation
         self.sent = 0
         self.acknowledged = 0
         self.finished = False
@@ -133,8 +134,10 @@ class SnapshotTransfer:
 
     def _header(self) -> SnapshotHeader | None:
         """Return the header for a snapshot of the current state, or None if none is possible."""
-        index, log = self._group.applied_index, self._log
-        entry, previous_term = log.entry_at(index), log.term_at(index - 1)
+        index = self._group.applied_index
+        log = self._log
+        entry = log.entry_at(index)
+        previous_term = log.term_at(index - 1)
         if entry is None or previous_term is None or not self._group.fail_stop.may_snapshot:
             return None
         configuration = log.configurations.committed.encode()
@@ -167,7 +170,8 @@ class SnapshotTransfer:
 
     def _pump(self) -> bool:
         """Send a chunk to each follower whose window is open. Return whether there was one."""
-        window, sent = self._options.snapshot_window_bytes, False
+        window = self._options.snapshot_window_bytes
+        sent = False
         for node, out in [*self._outgoing.items()]:
             if not out.finished and out.sent - out.acknowledged < window:
                 self._send_chunk(node, out)
@@ -214,7 +218,8 @@ class SnapshotTransfer:
         With a data directory, a restart rebuilds a discarded state, so only availability is at
         risk. An unreachable voter then counts unless it had stopped applying entries.
         """
-        group, on_disk = self._group, self._log.on_disk
+        group = self._group
+        on_disk = self._log.on_disk
         with_state = sum(
             each.stop is None if on_disk else each.healthy and each.match >= index
             for each in group.followers.voters
@@ -275,7 +280,8 @@ class SnapshotTransfer:
             return
         # An open snapshot retains all overwritten values. Close it explicitly, because an
         # exception's traceback would keep it alive.
-        self.storing, self.peak_bytes = self.storing + 1, 0
+        self.storing = self.storing + 1
+        self.peak_bytes = 0
         try:
             with closing(self._counted(self._machine.snapshot())) as chunks:
                 if await self._log.store_snapshot(header, chunks):
@@ -382,7 +388,8 @@ class SnapshotTransfer:
 
     def discard_old_state(self) -> None:
         """Free the state that an incoming snapshot replaces, if permitted or already stopped."""
-        incoming, group = self._incoming, self._group
+        incoming = self._incoming
+        group = self._group
         if incoming is None or self._is_outdated(incoming):
             return
         # A replica that has applied nothing has no state to free.
@@ -458,7 +465,8 @@ class SnapshotTransfer:
 
     async def _install(self, incoming: _Incoming) -> None:
         """Write a snapshot to disk while it arrives, if there is a disk, and then install it."""
-        first, chunks = incoming.first, self._arriving(incoming)
+        first = incoming.first
+        chunks = self._arriving(incoming)
         header = SnapshotHeader(
             first.index, first.last_term, first.prev_term, first.command, first.configuration
         )
@@ -476,7 +484,8 @@ class SnapshotTransfer:
         *,
         stored: bool,
     ) -> None:
-        first, restored = incoming.first, None
+        first = incoming.first
+        restored = None
         stored = stored and not buggify("snapshot dropped")
         try:
             if stored:
@@ -508,7 +517,8 @@ class SnapshotTransfer:
     @aborts_on_error
     def _replace_state(self, incoming: _Incoming, header: SnapshotHeader, restored: object) -> None:
         mark("snapshot about to replace the state")
-        first, self._incoming = incoming.first, None
+        first = incoming.first
+        self._incoming = None
         if not self._is_redundant(first):
             if self._group.applied_index < self._group.commit_index:
                 mark("snapshot installed with committed entries unapplied")

@@ -43,7 +43,9 @@ class LeadershipTransfer:
         """
         group = self._group
         if group.is_leader and not self.active and self._successors(target):
-            self.active, self._target, self._timeout_now_sent = True, target, False
+            self.active = True
+            self._target = target
+            self._timeout_now_sent = False
             self._began_at = self._now()
             self._extend_deadline()
             group.replication.flush_deferred()
@@ -56,7 +58,8 @@ class LeadershipTransfer:
 
     def transfer_if_disk_full(self) -> None:
         """Transfer leadership if this leader's disk is full and a quorum has free space."""
-        group, now = self._group, self._now()
+        group = self._group
+        now = self._now()
         if self.active or group.log.disk_writable or now < self._next_full_disk_attempt_at:
             return
         candidates = [
@@ -80,7 +83,8 @@ class LeadershipTransfer:
 
     def advance(self) -> None:
         """Send ``TimeoutNow`` once the target has the entire log, or end the transfer."""
-        group, successors = self._group, self._successors(self._target)
+        group = self._group
+        successors = self._successors(self._target)
         if group.commit_index < group.log.last_index and not group.followers.disks_full:
             self._extend_deadline()  # new proposals would wait anyway
         timed_out = self._now() >= self._deadline or buggify("transfer aborted")

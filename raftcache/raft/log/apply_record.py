@@ -31,7 +31,9 @@ class ApplyRecord:
         if not index:
             return 0, 0
         crashes = slots[CRASHES] + 1 if slots[CRASH_INDEX] == index else 1
-        slots[CRASH_INDEX], slots[CRASHES], slots[APPLYING] = index, crashes, 0
+        slots[CRASH_INDEX] = index
+        slots[CRASHES] = crashes
+        slots[APPLYING] = 0
         return index, crashes
 
     def reset_crashes(self, applied: int) -> None:

@@ -38,7 +38,8 @@ _command_of: Final = itemgetter(0)
 
 def free_step(entries: list[Entry]) -> bool:
     """Free some entries that no longer belong to a log, and return whether any remain."""
-    size, remaining = 0, max(0, len(entries) - MAX_TRIM_ENTRIES)
+    size = 0
+    remaining = max(0, len(entries) - MAX_TRIM_ENTRIES)
     while size < MAX_TRIM_BYTES and len(entries) > remaining:
         size += len(entries.pop()[0])
     return bool(entries)
@@ -83,7 +84,8 @@ class Log:
         """CPU time spent applying since the last stored snapshot, which estimates replay time."""
 
     def vote(self, term: int, candidate: str | None) -> None:
-        self.term, self.voted_for = term, candidate
+        self.term = term
+        self.voted_for = candidate
 
     # -- entries
 
@@ -166,7 +168,8 @@ class Log:
         a follower needs next. Return whether the step was full, so that another may follow.
         """
         limit = applied - 1 if pinned is None else min(applied, pinned) - 1
-        entries, max_count = self.entries, min(limit - self.first_index, MAX_TRIM_ENTRIES)
+        entries = self.entries
+        max_count = min(limit - self.first_index, MAX_TRIM_ENTRIES)
         excess = min(self.bytes - keep_bytes, MAX_TRIM_BYTES)
         count = size = 0
         while size < excess and count < max_count:
@@ -224,8 +227,10 @@ class Log:
     def install(self, header: SnapshotHeader) -> None:
         """Replace all entries with a snapshot from the leader. Call ``store_snapshot`` first."""
         self.entries = [header.previous, header.last]
-        self.first_index, self.last_index = header.index - 1, header.index
-        self.durable_index, self.inherited_index = header.index, 0
+        self.first_index = header.index - 1
+        self.last_index = header.index
+        self.durable_index = header.index
+        self.inherited_index = 0
         self.bytes = len(header.previous[0]) + len(header.command)
         self.paged_entries = self.paged_index = 0
         self.skips = {}

@@ -72,7 +72,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
     """
 
     def __init__(self, host: EngineHost) -> None:
-        self._host, self._log = host, host.log
+        self._host = host
+        self._log = host.log
         self._outbox = Outbox()
         self._leader: str | None = None
         """The leader that was last reported to the host."""
@@ -124,7 +125,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         ``truncating-appends``) and from applying many entries at once (``unbounded-apply``). A
         message exceeds its size limit only if it has a single entry (``oversized-appends``).
         """
-        entries, start = self._log.entries, index - self._log.first_index
+        entries = self._log.entries
+        start = index - self._log.first_index
         if batch_bytes is None:
             return entries[start : start + 1] if start >= 0 else []
         if self._page:
@@ -273,7 +275,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         message = self._outbox.messages.pop()[1]
         entries = message["entries"]
         if entries and (not max_bytes or entries[0][0] is PAGED_OUT):
-            self.next_index[node], entries = next_index, []
+            self.next_index[node] = next_index
+            entries = []
         return message["prevLogIdx"], message["prevLogTerm"], message["commit_index"], entries
 
     def acknowledge(self, node: str, index: int) -> None:
@@ -323,7 +326,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         start = max(committed, self.__noopIDx - 1, self._log.configurations.pending_index - 1)
         if limit <= start:
             return
-        self.__raftCommitIndex, self._commit_limit = start, limit
+        self.__raftCommitIndex = start
+        self._commit_limit = limit
         self.doTick()
         self._commit_limit = 0
         if self.__raftCommitIndex == start:
@@ -402,7 +406,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         return replies.pop()[1] if replies else {}
 
     def _report_leader(self) -> None:
-        leader, node = self.__raftLeader, self._host.node
+        leader = self.__raftLeader
+        node = self._host.node
         if leader == node:
             # PySyncObj changes its role before it clears the leader.
             leader = node if self._isLeader() else None

@@ -51,7 +51,8 @@ class ReadLeases:
         self._group = group
         self._log = group.log
         self._options = group.options
-        self._now, self._boottime = group.runtime.now, group.runtime.boottime
+        self._now = group.runtime.now
+        self._boottime = group.runtime.boottime
         self._term, self._expires_at = 0, NEVER
         """The lease, on the ``boottime`` clock."""
         self._requests: deque[tuple[int, float]] = deque(maxlen=MAX_REQUESTS)
@@ -169,7 +170,8 @@ class ReadLeases:
 
     def _deny_lagging(self) -> None:
         """Deny the followers that lack an entry which a quorum had one timer interval ago."""
-        group, matches = self._group, [self._log.durable_index]
+        group = self._group
+        matches = [self._log.durable_index]
         for follower in group.followers.voters:
             matches.append(follower.match)
             if follower.match < self._quorum_index:
@@ -177,7 +179,8 @@ class ReadLeases:
         self._quorum_index = sorted(matches)[-group.majority]
 
     def on_timer(self) -> None:
-        group, now = self._group, self._now()
+        group = self._group
+        now = self._now()
         if group.is_leader:
             self._deny_lagging()
         else:
@@ -186,6 +189,7 @@ class ReadLeases:
             self.promises = {node: end for node, end in self.promises.items() if end > now}
             group.replication.advance_commit()
         if self._wanted:
-            self._wanted, self._wanted_until = False, now + IDLE_S
+            self._wanted = False
+            self._wanted_until = now + IDLE_S
         if now < self._wanted_until:
             self._request()

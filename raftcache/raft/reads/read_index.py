@@ -148,7 +148,9 @@ class GroupReads:
     def _fail_all(self) -> None:
         self._failed += [each for _, _, reads in self._applying for each in reads]
         self._failed += [each for round_ in self._rounds for each in round_.reads] + self.waiting
-        self.waiting, self._rounds, self._applying = [], deque(), deque()
+        self.waiting = []
+        self._rounds = deque()
+        self._applying = deque()
         self._retrying = False
         if self._failed:
             self._group.schedule()
@@ -163,13 +165,16 @@ class GroupReads:
     def begin_round(self, round_id: int, now: float, messages: dict[str, wire.ReadRound]) -> None:
         """Move the waiting reads into a round, and add this group to its ``messages``."""
         self._check_leadership()
-        group, leader, retrying = self._group, self._leader, self._retrying
+        group = self._group
+        leader = self._leader
+        retrying = self._retrying
         self._retrying = False
         if not (self.waiting or self._rounds) or (group.is_leader and not self._may_confirm()):
             return
         if len(self._rounds) >= MAX_ROUNDS and not retrying:
             return
-        round_, self.waiting = _Round(round_id, now, self.waiting), []
+        round_ = _Round(round_id, now, self.waiting)
+        self.waiting = []
         self._rounds.append(round_)
         if group.is_leader:
             round_.race = retrying or self._ranking.start_race_if_due(now)
@@ -210,13 +215,15 @@ class GroupReads:
         """Return the fastest healthy voters that complete a quorum, or else all voters."""
         if buggify("leadership check for reads sent late"):
             return ()
-        followers, needed = self._group.followers, self._group.majority - 1
+        followers = self._group.followers
+        needed = self._group.majority - 1
         healthy = [node for node in self._ranking.nodes if followers[node].healthy]
         return healthy[:needed] if len(healthy) >= needed else self._ranking.nodes
 
     def on_confirmed(self, node: str, round_id: int, term: int) -> None:
         """Record that ``node`` was still in ``term`` after the round started."""
-        group, round_ = self._group, self._round_for_reply(node, round_id)
+        group = self._group
+        round_ = self._round_for_reply(node, round_id)
         if round_ is None or not group.is_leader or term != self._term:
             return
         group.replication.record_reply(node)
@@ -277,7 +284,8 @@ class GroupReads:
     def _fail_if_stalled(self, now: float) -> None:
         progress = self._group.applied_index, self._fresh_at
         if self.idle or progress != self._progress or self._group.machine.applying:
-            self._progress, self._stalled_at = progress, math.inf
+            self._progress = progress
+            self._stalled_at = math.inf
         elif now - self._stalled_at < STALL_TIMEOUTS * self._options.election_timeout_s:
             self._stalled_at = min(self._stalled_at, now)
         else:

@@ -23,7 +23,8 @@ class ReadRounds:
     """Sender and receiver of a node's ``ReadRound`` messages."""
 
     def __init__(self, runtime: Runtime, send: Callable[[str, wire.Message], object]) -> None:
-        self._runtime, self._send = runtime, send
+        self._runtime = runtime
+        self._send = send
         self.groups: dict[int, GroupReads] = {}
         self._last_id = 0
         """Shared by all groups, so that a recreated replica does not reuse an ID."""
@@ -71,7 +72,8 @@ class ReadRounds:
 
     @aborts_on_error
     def _reply_to(self, node: str, message: wire.ReadRound) -> wire.ReadRoundReply:
-        groups, reply = self.groups, wire.ReadRoundReply(message.id, [], [])
+        groups = self.groups
+        reply = wire.ReadRoundReply(message.id, [], [])
         for group, term, promises_ms in message.checks:
             if group in groups and groups[group].on_check(node, term, promises_ms):
                 reply.confirmed.append((group, term))

@@ -220,13 +220,15 @@ class FailStop:
     def _resume(self, event: str) -> None:
         if not self.routine:
             _logger.warning(event, group=self._group.id, index=self._group.applied_index)
-        self.stop, self.crash_index = None, 0
+        self.stop = None
+        self.crash_index = 0
         self._machine.on_leadership()
         self._group.schedule()
 
     def on_timer(self) -> None:
         """Repair stopped followers, try to resume, or give way to a better leader."""
-        group, log = self._group, self._log
+        group = self._group
+        log = self._log
         self._record.reset_crashes(group.applied_index)
         if self.crash_index <= group.applied_index:
             self.crash_index = 0
@@ -276,7 +278,8 @@ class FailStop:
 
     def _up_to_date_followers(self) -> list[Progress]:
         """Return the responsive voters that have acknowledged the entire log and could lead."""
-        group, last = self._group, self._log.last_index
+        group = self._group
+        last = self._log.last_index
         return [
             each
             for each in group.followers.voters
@@ -301,7 +304,8 @@ class FailStop:
         Raises:
             ValueError: A precondition, named in the message, does not hold.
         """
-        group, stop = self._group, self.stop
+        group = self._group
+        stop = self.stop
         if not group.is_leader:
             raise ValueError(f"{group.node} is not the leader of group {group.id}")
         if stop is None:
@@ -331,7 +335,8 @@ class FailStop:
         _logger.warning("proposed skipping log entry", group=group.id, index=index)
 
     def _check_voters(self, force: bool) -> None:
-        group, current = self._group, self._up_to_date_followers()
+        group = self._group
+        current = self._up_to_date_followers()
         for follower in current:
             if _rank(follower.stop) > _rank(self.stop):
                 raise ValueError(
@@ -382,7 +387,8 @@ class FailStop:
 
         Needed only if ``crash_index`` is set or the log contains a ``Skip``.
         """
-        group, skips = self._group, self._log.skips
+        group = self._group
+        skips = self._log.skips
         if skip_index := self._find_skip(index):
             if skip_index > group.commit_index:
                 return None

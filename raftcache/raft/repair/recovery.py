@@ -124,7 +124,8 @@ class Recovery:
         self._engine = group.engine
         self._log = group.log
         self._runtime = group.runtime
-        self._send, self._slack_s = group.network.send, group.network.slack_s
+        self._send = group.network.send
+        self._slack_s = group.network.slack_s
         self.active = False
         """Whether this replica is querying or catching up, and must not vote or campaign."""
         self._querying = False
@@ -152,7 +153,8 @@ class Recovery:
 
         Winning an election is not enough, because it may be deposed before a follower catches up.
         """
-        self._campaign_at, self._campaign_interval_s = -1e18, CAMPAIGN_INTERVAL_S
+        self._campaign_at = -1e18
+        self._campaign_interval_s = CAMPAIGN_INTERVAL_S
         self._started_empty = False
         self._loss_recorded = True
         """Whether the state loss that started this recovery is recorded on disk."""
@@ -240,7 +242,8 @@ class Recovery:
 
         A sole voter continues with whatever state it has.
         """
-        group, replies = self._group, self._replies
+        group = self._group
+        replies = self._replies
         all_replied = all(
             node in replies for node in (*group.network.other_members, *group.other_voters)
         )
@@ -265,7 +268,8 @@ class Recovery:
         leaderless = self._group.leader is None or self._group.no_leader_expected
         lost = leaderless and now - self._followed_at > LEADER_LOST_TIMEOUT_S + self._slack_s
         if self.active and not self._querying and (lost or buggify("recovery restarted")):
-            self._querying, self._round_ends_at = True, now
+            self._querying = True
+            self._round_ends_at = now
         if (self._querying or self.survivor) and now - self._queried_at >= QUERY_INTERVAL_S:
             if now < self._round_ends_at and self._awaited_peers():
                 self._send_requests()
@@ -294,7 +298,8 @@ class Recovery:
 
     def send_last_acknowledged(self, node: str) -> None:
         """Send ``node`` its last acknowledged index, so that it can detect a rollback."""
-        group, follower = self._group, self._group.followers.get(node)
+        group = self._group
+        follower = self._group.followers.get(node)
         index = 0 if follower is None else follower.acknowledged
         entry_term = self._log.term_at(index)
         if group.is_leader and index and entry_term is not None:
@@ -302,7 +307,8 @@ class Recovery:
 
     def on_last_acknowledged(self, _node: str, message: wire.LastAcknowledged) -> None:
         """Start recovery if the log lacks an entry that the leader reports as acknowledged."""
-        log, index = self._log, message.index
+        log = self._log
+        index = message.index
         if message.term < log.term or index < log.first_index:
             return  # from an earlier term, or covered by a snapshot
         if log.term_at(index) != message.entry_term:
@@ -327,7 +333,8 @@ class Recovery:
         assert self._group.network.id_stored
         self._group.restart_check.end()
         self.survivor = len(configuration.voters) > 1
-        self._campaign_at, self._campaign_interval_s = -1e18, CAMPAIGN_INTERVAL_S
+        self._campaign_at = -1e18
+        self._campaign_interval_s = CAMPAIGN_INTERVAL_S
         if self.active:
             self._forcing = True
             self._finish(bootstrap=False)
@@ -348,7 +355,9 @@ class Recovery:
 
     def _campaign_if_due(self) -> None:
         """Campaign as the survivor. An attempt that starts no new term does not count."""
-        now, term, interval_s = self._runtime.now(), self._log.term, self._campaign_interval_s
+        now = self._runtime.now()
+        term = self._log.term
+        interval_s = self._campaign_interval_s
         if self.survivor and not self._group.has_leader and now >= self._campaign_at:
             self._group.election.campaign()
             if self._log.term > term:
@@ -373,7 +382,8 @@ class Recovery:
         self._reply(node, message)
 
     def _reply(self, node: str, message: wire.RecoveryRequest) -> None:
-        log, index = self._log, self._log.last_index
+        log = self._log
+        index = self._log.last_index
         if message.round == wire.RESTART_ROUND:
             # Omit entries that were never acknowledged: if the disk hangs, this log cannot win.
             index = self._group.binding_index
@@ -432,7 +442,8 @@ class Recovery:
         """
         mark("recovering replica started following leader")
         self._querying = False
-        self._followed_term, self._target = term, last_index
+        self._followed_term = term
+        self._target = last_index
         self._followed_at = self._runtime.now()
         if term > self._log.term:
             self._engine.step_down(term)

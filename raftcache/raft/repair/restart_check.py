@@ -122,7 +122,8 @@ class RestartCheck:
 
     def _missing(self) -> list[str]:
         """Return the peers whose replies rule 1 still needs."""
-        replies, needed = self._replies, self._other_voters()
+        replies = self._replies
+        needed = self._other_voters()
         if any(each.leader and is_confirmed(each, replies) for each in replies.values()):
             return []
         if len(self._group.voters) < 3 or any(
@@ -139,7 +140,8 @@ class RestartCheck:
     def on_reply(self, node: str, reply: wire.RecoveryReply) -> None:
         if not self.active:
             return
-        self._replies[node], self._replied_s[node] = reply, self._elapsed_s
+        self._replies[node] = reply
+        self._replied_s[node] = self._elapsed_s
         if reply.phase in _WITHOUT_STATE or node not in reply.latest.voters:
             self._logs.pop(node, None)
         else:
@@ -150,7 +152,9 @@ class RestartCheck:
 
     def on_timer(self) -> None:
         """Repeat the queries, and disregard silent peers. Call while ``active``."""
-        now, options, voters = self._now(), self._group.options, self._other_voters()
+        now = self._now()
+        options = self._group.options
+        voters = self._other_voters()
         before_s = self._elapsed_s
         if self._is_counting:
             self._elapsed_s += min(now - self._ticked_at, options.election_timeout_s)
@@ -158,7 +162,8 @@ class RestartCheck:
             _logger.info(
                 "waiting for peers after restart", group=self._group.id, peers=self._missing()
             )
-        self._opened_at, self._ticked_at = min(self._opened_at, now), now
+        self._opened_at = min(self._opened_at, now)
+        self._ticked_at = now
         cutoff_s = self._elapsed_s - options.restart_wait_s - self._network.slack_s
         # A sole voter cannot campaign earlier, and members that it has forgotten may yet connect.
         if self.waiting and (voters or now >= self._opened_at + options.election_timeout_s):
@@ -171,7 +176,8 @@ class RestartCheck:
             self._disregard(silent)
         if not (self.waiting or self._ahead()):
             # The forgotten entries are back, but perhaps only in memory.
-            log, reported = self._log, [index for _, index in self._logs.values()]
+            log = self._log
+            reported = [index for _, index in self._logs.values()]
             log.inherited_index = min(log.last_index, max([log.inherited_index, *reported]))
             self.end()
         elif now - self._queried_at >= QUERY_INTERVAL_S:

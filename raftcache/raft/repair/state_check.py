@@ -77,7 +77,8 @@ class StateCheck:
 
     def on_timer(self) -> None:
         """Start a check on the leader if one is due."""
-        group, interval_s = self._group, self._group.options.state_check_interval_s
+        group = self._group
+        interval_s = self._group.options.state_check_interval_s
         if self._trial_ends_at == inf and group.caught_up:
             self._trial_ends_at = self._runtime.now() + self._trial_s
         if not (interval_s and group.leader_ready and group.other_voters):
@@ -89,7 +90,8 @@ class StateCheck:
 
     def request(self) -> bool:
         """Request a check from the leader and return True, unless it is too early for one."""
-        group, now = self._group, self._runtime.now()
+        group = self._group
+        now = self._runtime.now()
         if now < max(self._trial_ends_at, self._request_at) or self._chunks is not None:
             return False
         if group.leader is None or not all(map(group.network.connected, group.other_voters)):
@@ -125,7 +127,9 @@ class StateCheck:
 
     def _join(self, round_: tuple[int, int], index: int) -> None:
         group = self._group
-        self._round, self._index, self._digests = round_, index, {}
+        self._round = round_
+        self._index = index
+        self._digests = {}
         self._active_at = self._runtime.now()
         eligible = group.fail_stop.stop is None and group.is_voter
         self.pending_index = index if eligible and index >= group.applied_index else 0
@@ -153,7 +157,8 @@ class StateCheck:
         if chunk is not None:
             self._hasher.update(chunk)
             return True
-        self._chunks, self._active_at = None, self._runtime.now()
+        self._chunks = None
+        self._active_at = self._runtime.now()
         self._digests[self._group.node] = digest = self._hasher.digest()
         self._broadcast(digest)
         self._evaluate()
@@ -166,7 +171,8 @@ class StateCheck:
             group.network.send(node, message)
 
     def _evaluate(self) -> None:
-        group, digests = self._group, self._digests
+        group = self._group
+        digests = self._digests
         counts = Counter(digests[node] for node in group.voters if node in digests)
         if self._hashed_after_trial and group.is_voter and counts.total() == len(group.voters):
             self._compared = True
@@ -185,12 +191,15 @@ class StateCheck:
         self.conflict = False
         local_digest = digests.get(group.node, b"")
         if local_digest == majority_digest and self._verified_round != self._round:
-            self._verified_round, self.verified_index = self._round, self._index
+            self._verified_round = self._round
+            self.verified_index = self._index
             self.verified += 1
         elif local_digest and local_digest != majority_digest:
             group.fail_stop.on_diverged()
 
     def cancel(self) -> None:
         """Discard the local digest, because the state is being replaced or discarded."""
-        self.pending_index, self._chunks, self._trial_ends_at = 0, None, inf
+        self.pending_index = 0
+        self._chunks = None
+        self._trial_ends_at = inf
         self._digests.pop(self._group.node, None)

@@ -22,7 +22,8 @@ class LinkDelay:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self.seconds, self.is_slow = 0.0, False
+        self.seconds = 0.0
+        self.is_slow = False
         self._samples = deque([0.0], maxlen=SAMPLES)
         self._index = 0
         """The sampled entry or, between samples, the last one that is too old to sample."""
@@ -37,7 +38,8 @@ class LinkDelay:
             self._samples.append(self._idle_time() - self._stored_at)
             self.seconds = min(self._samples)
             self.is_slow = self.seconds > SLOW_LINK_S
-            self._index, self._stored_at = durable_index, None
+            self._index = durable_index
+            self._stored_at = None
 
     def _idle_time(self) -> float:
         return self._runtime.now() - self._runtime.cpu_time()

@@ -42,7 +42,8 @@ class Quiescence:
 
     def on_interval(self, now: float) -> None:
         """Update ``index``, and send heartbeats or the reply. Call every heartbeat interval."""
-        group, log = self._group, self._log
+        group = self._group
+        log = self._log
         if self._reply is not None:
             self._send(*self._reply)
             self._reply = None
@@ -63,7 +64,9 @@ class Quiescence:
         return recent and group.leader is not None and not group.is_leader
 
     def _is_quiescent(self, now: float) -> bool:
-        group, last, since = self._group, self._log.last_index, now - self._max_silence_s
+        group = self._group
+        last = self._log.last_index
+        since = now - self._max_silence_s
         if group.applied_index != last or group.fail_stop.stop or group.recovery.active:
             return False
         if group.snapshots.active or group.transfers.active or not self._log.disk_writable:
@@ -78,7 +81,9 @@ class Quiescence:
         return True
 
     def on_heartbeat(self, node: str, message: wire.Heartbeat) -> None:
-        group, term, index = self._group, message.term, message.index
+        group = self._group
+        term = message.term
+        index = message.index
         if group.follows(node, term) and index == self.index == self._log.last_index:
             group.election.reset_timer()
             group.followers.match_all = index

@@ -47,7 +47,8 @@ class Replication:
         self._id = group.id
         self._engine = group.engine
         self._log = group.log
-        self._election, self._leases = group.election, group.leases
+        self._election = group.election
+        self._leases = group.leases
         self._clock = group.machine.clock
         self._send = group.network.send
         self._now = group.runtime.now
@@ -77,7 +78,8 @@ class Replication:
 
     def reconfigure(self, learner: str | None) -> None:
         """Update the set of followers after the voters or the learner have changed."""
-        group, old_followers = self._group, [*self._followers]
+        group = self._group
+        old_followers = [*self._followers]
         self._engine.reconfigure(group.voters, learner)
         self._followers.reconfigure(group.other_voters, learner)
         self._thrifty.reconfigure(group.network.batching.ranking_for(group.other_voters))
@@ -132,8 +134,10 @@ class Replication:
         for follower in self._followers.values():
             follower.begin_term(position)
         self.link_delay = LinkDelay(self._group.runtime)
-        self._elected_at, self._highest_ack = self._now(), 0
-        self._handled_index, self._resumed = self._log.last_index, True
+        self._elected_at = self._now()
+        self._highest_ack = 0
+        self._handled_index = self._log.last_index
+        self._resumed = True
 
     @property
     def has_work(self) -> bool:
@@ -146,8 +150,10 @@ class Replication:
         """Send new entries to the preferred followers, and defer them for the others."""
         if not self.has_work:
             return
-        last, handled_index = self._log.last_index, self._handled_index
-        self._handled_index, self._resumed = last, False
+        last = self._log.last_index
+        handled_index = self._handled_index
+        self._handled_index = last
+        self._resumed = False
         if self._log.durable_index == last or not self._followers.voters:
             self.advance_commit()  # a log in memory does not call ``on_durable``
         preferred: Sequence[str] = ()
@@ -195,7 +201,8 @@ class Replication:
                 return
             remaining -= max_bytes
             if remaining <= 0 or buggify("appends sent in several iterations"):
-                follower.sent_at, self._resumed = NEVER, True
+                follower.sent_at = NEVER
+                self._resumed = True
                 self._group.runtime.call_soon(self._group.schedule)
                 return
 
@@ -213,14 +220,19 @@ class Replication:
         self, follower: Progress, max_bytes: int, page: list[Entry] | None = None
     ) -> int:
         """Send the engine's next AppendEntries to ``follower``, and return the last index sent."""
-        group, node = self._group, follower.node
+        group = self._group
+        node = follower.node
         prev_index, prev_term, commit, entries = self._engine.next_append(node, max_bytes, page)
-        now, sent = self._now(), prev_index + len(entries)
+        now = self._now()
+        sent = prev_index + len(entries)
         if self._log.skips:
             commit = group.fail_stop.commit_for(sent)
-        follower.sent_at, follower.commit_sent = now, commit
-        clock_ms, match_all = self._clock.at_ms(now), self._followers.match_all
-        term, pairs = self._log.term, [(entry[0], entry[2]) for entry in entries]
+        follower.sent_at = now
+        follower.commit_sent = commit
+        clock_ms = self._clock.at_ms(now)
+        match_all = self._followers.match_all
+        term = self._log.term
+        pairs = [(entry[0], entry[2]) for entry in entries]
         message = wire.Append(
             self._id, term, prev_index, prev_term, commit, pairs, clock_ms, match_all
         )
@@ -240,7 +252,9 @@ class Replication:
 
     def on_timer(self) -> None:
         """Send heartbeats and deferred entries, and step down without a responsive quorum."""
-        now, commit, timeout_s = self._now(), self._group.commit_index, self._quorum_timeout_s()
+        now = self._now()
+        commit = self._group.commit_index
+        timeout_s = self._quorum_timeout_s()
         for follower in self._followers.values():
             heartbeat_due = now - follower.sent_at > 0.7 * self._heartbeat_s
             if heartbeat_due or follower.commit_sent < commit:
@@ -279,8 +293,10 @@ class Replication:
             self._election.on_higher_term(term)
             return
         follower.last_reply_at = self._now()
-        follower.disk_writable, follower.healthy = writable, healthy
-        follower.stop, follower.applied = stop, applied
+        follower.disk_writable = writable
+        follower.healthy = healthy
+        follower.stop = stop
+        follower.applied = applied
         follower.awaits_repair = stop is not None
         index = next_index - 1
         if not 0 <= index <= self._log.last_index:
@@ -323,7 +339,8 @@ class Replication:
         """
         now = self._now()
         if index < follower.rewound_to or now - follower.rewound_at >= 0.5 * self._heartbeat_s:
-            follower.rewound_to, follower.rewound_at = index, now
+            follower.rewound_to = index
+            follower.rewound_at = now
             if self._log.term_at(index) is None or buggify("snapshot instead of entries"):
                 follower.state = SNAPSHOT
                 self._group.snapshots.start(follower.node)
@@ -343,7 +360,8 @@ class Replication:
         _, term, prev_index, prev_term, commit, pairs, clock_ms, match_all, essential = astuple(
             message
         )
-        group, log = self._group, self._log
+        group = self._group
+        log = self._log
         if term < log.term:
             self._send(node, wire.TermNotice(self._id, log.term))
             return
@@ -420,7 +438,9 @@ class Replication:
         After a restart, the whole log counts as uncommitted. The first attempt therefore stops at
         ``match_all``, because the leader would send a snapshot in place of earlier entries.
         """
-        log, match_all, term = self._log, self._followers.match_all, self._log.term_at(next_index)
+        log = self._log
+        match_all = self._followers.match_all
+        term = self._log.term_at(next_index)
         if term is None:
             return next_index
         floor = max(self._group.commit_index, match_all if match_all < next_index else 0)
@@ -457,14 +477,17 @@ class Replication:
             return
         if buggify("acknowledgment deferred to next heartbeat"):
             return
-        now, ack = self._now(), (node, term, durable)
+        now = self._now()
+        ack = (node, term, durable)
         if ack != self._last_ack or now - self._last_ack_at >= 0.5 * self._heartbeat_s:
-            self._last_ack, self._last_ack_at = ack, now
+            self._last_ack = ack
+            self._last_ack_at = now
             self._reply(node, durable, success=True)
 
     def _durable_next(self, node: str, term: int, next_index: int) -> int | None:
         """Return the next index to acknowledge now, if any. ``on_durable`` sends the rest."""
-        will_remember, durable_index = self._group.hard_state_durable, self._log.durable_index
+        will_remember = self._group.hard_state_durable
+        durable_index = self._log.durable_index
         if will_remember and durable_index >= next_index - 1:
             return next_index
         self._pending_ack = (node, term, next_index)
@@ -487,7 +510,8 @@ class Replication:
         return True
 
     def _reply(self, node: str, next_index: int, *, success: bool, reset: bool = False) -> None:
-        term, stop = self._log.term, self._group.fail_stop.stop
+        term = self._log.term
+        stop = self._group.fail_stop.stop
         healthy = stop is None and self._group.may_vote and self._group.gate.has_state
         state = self._log.disk_writable, healthy, stop, self._group.applied_index
         self._send(node, wire.AppendReply(self._id, term, next_index, success, reset, *state))

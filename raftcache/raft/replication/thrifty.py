@@ -96,7 +96,8 @@ class Thrifty:
             return nodes
         now = self._runtime.now()
         if self.ranking.start_race_if_due(now):
-            self._race_index, self._raced_at = index, now
+            self._race_index = index
+            self._raced_at = now
             return nodes
         ready = []  # the followers that are likely to acknowledge promptly
         for node in nodes:
@@ -108,7 +109,8 @@ class Thrifty:
 
     def defer(self, follower: Progress, index: int) -> None:
         """Hold back entries up to ``index`` until the next heartbeat or the reply timeout."""
-        follower.deferred, self._deferred_index = True, index
+        follower.deferred = True
+        self._deferred_index = index
         if not self._timer_armed:
             self._arm_timer()
 

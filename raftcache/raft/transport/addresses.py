@@ -53,7 +53,8 @@ class AddressBook:
 
     def next_address(self, node: str) -> tuple[str, int]:
         """Return the address to dial now."""
-        addresses, last = self._candidates(node), self._dialed.get(node)
+        addresses = self._candidates(node)
+        last = self._dialed.get(node)
         following = addresses.index(last) + 1 if last in addresses else 0
         address = self._dialed[node] = addresses[following % len(addresses)]
         return address

@@ -39,7 +39,8 @@ class NodeCredentials:
     def __init__(
         self, runtime: Runtime, settings: Settings, on_change: Callable[[Tls], object]
     ) -> None:
-        self._runtime, self._settings = runtime, settings
+        self._runtime = runtime
+        self._settings = settings
         self._secrets = tuple(parse_credentials(settings.secret))
         # Use a random secret. Otherwise any node could join and read all keys.
         if settings.requires_auth and not settings.authenticates_peers:
@@ -66,7 +67,8 @@ class NodeCredentials:
 
     def fingerprints(self) -> dict[str, bytes]:
         """Return the values that all members should share (see ``cluster.warnings``)."""
-        files, secrets = self.watched.value.files, len({*self.tls.credentials.secrets})
+        files = self.watched.value.files
+        secrets = len({*self.tls.credentials.secrets})
         return {
             "the number of cluster secrets": b"%d" % secrets,
             "peer_allowed_names": repr(sorted(self._settings.peer_allowed_names)).encode(),

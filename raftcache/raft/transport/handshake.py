@@ -23,8 +23,11 @@ class Handshake:
     """Builds this node's introductions and decides which peers may connect."""
 
     def __init__(self, peers: Peers, addresses: AddressBook) -> None:
-        self._peers, self._addresses, self._now = peers, addresses, peers.runtime.now
-        self._options, self._membership = peers.options, peers.membership
+        self._peers = peers
+        self._addresses = addresses
+        self._now = peers.runtime.now
+        self._options = peers.options
+        self._membership = peers.membership
         self.conflicts = ConflictDetector(peers.runtime, peers.node, peers.options.address)
         self._contacted_by = ("", 0.0)
         self._unrecorded_loss = 0
@@ -38,7 +41,8 @@ class Handshake:
         return cluster_id if recent else ""
 
     def build_introduction(self, receiver: str) -> wire.Introduction:
-        membership, options = self._membership, self._options
+        membership = self._membership
+        options = self._options
         return wire.Introduction(
             options.bootstrap_digest,
             membership.cluster_id,
@@ -85,7 +89,8 @@ class Handshake:
 
     def _check_cluster(self, node: str, introduction: wire.Introduction) -> None:
         """Adopt a trustworthy cluster ID and list. Raises ``WireError`` on a mismatch."""
-        membership, options = self._membership, self._options
+        membership = self._membership
+        options = self._options
         joining = bool(introduction.cluster_id) and not membership.cluster_id
         if joining:
             self._contacted_by = introduction.cluster_id, self._now()
@@ -122,7 +127,8 @@ class Handshake:
 
     def _check_fixed_members(self, introduction: wire.Introduction) -> None:
         """Raise ``WireError`` unless both nodes agree on ``fixed_membership`` and its members."""
-        remote, local = sorted(introduction.fixed_members), sorted(self._options.fixed_members)
+        remote = sorted(introduction.fixed_members)
+        local = sorted(self._options.fixed_members)
         if remote != local:
             raise WireError(
                 f"fixed_membership is {f'set for {remote}' if remote else 'not set'} on the peer"
@@ -133,7 +139,8 @@ class Handshake:
     def _check_colocate_prefixes(self, introduction: wire.Introduction) -> None:
         """Raise ``WireError`` if the peer would map some keys to different groups."""
         if introduction.colocate_prefixes != self._options.colocate_prefixes:
-            remote, local = [*introduction.colocate_prefixes], [*self._options.colocate_prefixes]
+            remote = [*introduction.colocate_prefixes]
+            local = [*self._options.colocate_prefixes]
             raise WireError(f"colocate_prefixes is {remote} on the peer and {local} on this node")
 
     def _check_cluster_version(self, node: str, introduction: wire.Introduction) -> None:
@@ -180,7 +187,8 @@ class Handshake:
                 "this node has lost votes or log entries, and cannot connect to peers until it"
                 " has recorded the loss on disk"
             )
-        before, self._unrecorded_loss = membership.incarnation, 0
+        before = membership.incarnation
+        self._unrecorded_loss = 0
         membership.record_lost_incarnation(latest)
         self._peers.broadcast_cluster_info()  # withdraws the confirmation of the membership list
         if membership.incarnation != before:

@@ -108,7 +108,8 @@ class Membership:
 
     @property
     def state(self) -> MembershipState:
-        own_incarnations, incarnations = [*self.own_incarnations], {**self.incarnations}
+        own_incarnations = [*self.own_incarnations]
+        incarnations = {**self.incarnations}
         return MembershipState(
             self.cluster_id,
             own_incarnations,

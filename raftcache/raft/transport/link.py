@@ -113,8 +113,10 @@ class PeerLink(asyncio.Protocol):
     def _parse(self, data: bytes) -> None:
         """Handle the frames and attachments that ``data`` completes, and buffer the remainder."""
         if self._partial_length:
-            data, self._partial_length = self._partial_length + data, b""
-        start, size = 0, len(data)
+            data = self._partial_length + data
+            self._partial_length = b""
+        start = 0
+        size = len(data)
         while start < size and self._state is not _LinkState.CLOSED:
             length = self._missing_bytes
             if not length:
@@ -130,9 +132,12 @@ class PeerLink(asyncio.Protocol):
                 self._chunks.append(data[start:])
                 self._missing_bytes = end - size
                 return
-            complete, start, self._missing_bytes = data[start:end], end, 0
+            complete = data[start:end]
+            start = end
+            self._missing_bytes = 0
             if self._chunks:
-                complete, self._chunks = b"".join([*self._chunks, complete]), []
+                complete = b"".join([*self._chunks, complete])
+                self._chunks = []
             if self._attachments:
                 self._on_attachment(complete)
             else:
@@ -157,7 +162,8 @@ class PeerLink(asyncio.Protocol):
                 if min(sizes, default=0) < 1:
                     raise WireError("malformed frame: an attachment is empty")
                 self._check_length(len(frame) + sum(sizes))
-                self._messages, self._attachments = messages[:-1], last.items[::-1]
+                self._messages = messages[:-1]
+                self._attachments = last.items[::-1]
                 self._missing_bytes = sizes[0]
             else:
                 self._deliver(messages)
@@ -179,7 +185,8 @@ class PeerLink(asyncio.Protocol):
             self._deliver(messages)
 
     def _deliver(self, messages: list[Message]) -> None:
-        peers, node = self._peers, self.node
+        peers = self._peers
+        node = self.node
         assert node is not None
         for message in messages:
             if isinstance(message, wire.GroupMessage):
@@ -304,6 +311,9 @@ class PeerLink(asyncio.Protocol):
 
     def _close(self) -> None:
         if self._state is not _LinkState.CLOSED:
-            was_live, self._state = self._state is _LinkState.LIVE, _LinkState.CLOSED
-            self._chunks, self._messages, self._attachments = [], [], []
+            was_live = self._state is _LinkState.LIVE
+            self._state = _LinkState.CLOSED
+            self._chunks = []
+            self._messages = []
+            self._attachments = []
             self._peers.on_link_closed(self, was_live)

@@ -159,7 +159,8 @@ class Peers:
     ) -> None:
         self.runtime = runtime
         self.options = options
-        self.node, self.slack_s = options.node, options.slack_s
+        self.node = options.node
+        self.slack_s = options.slack_s
         self.events = events
         self.cluster = options.cluster
         self.tls = options.tls
@@ -445,7 +446,8 @@ class Peers:
 
     def on_rejected(self, link: PeerLink, error: WireError) -> None:
         """Log, with rate limiting, that a connection was rejected."""
-        auth_failed, now = isinstance(error, PeerAuthError), self.runtime.now()
+        auth_failed = isinstance(error, PeerAuthError)
+        now = self.runtime.now()
         if link.node is not None and (
             link.authenticated or link.live or (auth_failed and not link.inbound)
         ):
@@ -525,7 +527,8 @@ class Peers:
             self._redial(node)
 
     def _close_unresponsive(self, link: PeerLink) -> None:
-        node, identified = link.node, link.live or not link.inbound
+        node = link.node
+        identified = link.live or not link.inbound
         link.abort()
         if node is not None and identified:
             self._failure_reasons[node] = "peer is not responding"

@@ -85,7 +85,9 @@ class SecureStream:
         write: Callable[[bytes], object],
         introduce: Callable[[], None],
     ) -> None:
-        self._local, self._write, self._introduce = local, write, introduce
+        self._local = local
+        self._write = write
+        self._introduce = introduce
         self._dialing = dialing is not None
         self.node = dialing
         """The peer's ID, which is unverified until ``authenticated`` is set."""
@@ -147,7 +149,8 @@ class SecureStream:
     # -- negotiation
 
     def _hello(self) -> bytes:
-        local, methods = self._local, self._credentials.auth_methods
+        local = self._local
+        methods = self._credentials.auth_methods
         assert self.node is not None
         names = local.cluster, local.node, self.node
         hello = wire.Hello(wire.MAGIC, wire.PROTOCOL_VERSION, *names, methods)
@@ -216,7 +219,8 @@ class SecureStream:
         )
 
     def _choose_auth_method(self, hello: wire.Hello) -> None:
-        local_methods, method = self._credentials.auth_methods, self._best_auth_method(hello)
+        local_methods = self._credentials.auth_methods
+        method = self._best_auth_method(hello)
         if method is None:
             remote = " and ".join(
                 name for each, name in _CREDENTIAL_NAMES.items() if each in hello.auth_methods
@@ -227,7 +231,8 @@ class SecureStream:
                 f" this node has {local}"
             )
         if method is PeerAuthMethod.PLAIN:
-            self.authenticated, self.handshake_started_at = True, None
+            self.authenticated = True
+            self.handshake_started_at = None
             self._introduce()
         else:
             self._start_session(method)
@@ -235,9 +240,13 @@ class SecureStream:
     # -- sessions
 
     def _start_session(self, method: PeerAuthMethod) -> None:
-        tls, server = self._local.tls, self._dialing == (method is PeerAuthMethod.SECRET)
-        self._auth_method, self._credentials = method, tls.credentials
-        self._held, self._ended, self._sent_bytes = self._held or [], False, 0
+        tls = self._local.tls
+        server = self._dialing == (method is PeerAuthMethod.SECRET)
+        self._auth_method = method
+        self._credentials = tls.credentials
+        self._held = self._held or []
+        self._ended = False
+        self._sent_bytes = 0
         self.handshake_started_at = self._local.runtime.now()
         self._session = tls.session(method, server, self._write)
 
@@ -245,7 +254,8 @@ class SecureStream:
         """Check a peer certificate that was issued by a trusted CA, and flush buffered frames."""
         authenticated, self.authenticated = self.authenticated, False
         check_certificate(certificate, self.node)
-        self.authenticated, self._expires_at = authenticated, certificate.expires
+        self.authenticated = authenticated
+        self._expires_at = certificate.expires
         assert self._held is not None
         if self.node is not None and not self._introduced:
             self._introduced = True
@@ -269,7 +279,8 @@ class SecureStream:
         """End the TLS session so that a new one is negotiated. May raise ``WireError``."""
         if self._session is not None and self._held is None:
             self._session.end()
-            self._held, self._ended = [], True
+            self._held = []
+            self._ended = True
             self.handshake_started_at = self._local.runtime.now()
 
     def _on_session_end(self, session: TlsSession) -> list[bytes]:

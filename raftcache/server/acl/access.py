@@ -99,7 +99,8 @@ class Access(FailureLog):
     def set_users(self, defined: Mapping[bytes, User]) -> None:
         """Replace the user table and notify the listeners."""
         default = self._with_settings(defined.get(DEFAULT, DEFAULT_USER))
-        self._defined, self.users = defined, {**defined, DEFAULT: default}
+        self._defined = defined
+        self.users = {**defined, DEFAULT: default}
         enabled = [user for _, user in sorted(self.users.items(), reverse=True) if user.enabled]
         self._by_certificate = {name: user for user in enabled for name in user.certificates}
         self._verifier.keep_only(each for user in enabled for each in user.passwords)

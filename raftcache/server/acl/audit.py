@@ -120,16 +120,19 @@ class Audit:
         self.entries.clear()
 
     def _add_to_acl_log(self, entry: AclLogEntry, connection: ClientInfo, info: str) -> None:
-        now, entries = self._service.wall(), self.entries
+        now = self._service.wall()
+        entries = self.entries
         for index, earlier in enumerate(islice(entries, GROUPED_ENTRIES)):
             if earlier.group_key == entry.group_key and now - earlier.updated <= GROUPED_S:
                 entry = earlier
                 del entries[index]
                 break
         else:
-            entry.entry_id, entry.created = self._next_entry_id, now
+            entry.entry_id = self._next_entry_id
+            entry.created = now
             self._next_entry_id += 1
-        entry.count, entry.updated = entry.count + 1, now
+        entry.count = entry.count + 1
+        entry.updated = now
         entry.client_info = info or (
             f"id=0 addr={connection.address} laddr={connection.local_address}"
             f" name={connection.front_end} {_PLACEHOLDER_FIELDS}"

@@ -58,7 +58,8 @@ class FailureLog:
 
     def _report(self, name: str, source: _Source, now: float) -> None:
         _log.warning("authentication failed", client=name, count=source.count)
-        source.count, source.reported_at = 0, now
+        source.count = 0
+        source.reported_at = now
 
 
 def network_of(host: str) -> str:

@@ -27,7 +27,8 @@ def watch_users(
         access.set_users(users)
         warnings.compare_confidential("users_file", map(describe, users.values()))
 
-    load, paths = partial(_parse_users, settings), [settings.users_file]
+    load = partial(_parse_users, settings)
+    paths = [settings.users_file]
     watched = WatchedFiles(
         runtime,
         "users_file",
@@ -50,7 +51,8 @@ def _check_change(settings: Settings, before: Contents, after: Contents) -> None
     the line that restricts the user ``default``.
     """
     old, new = before[0] or b"", after[0] or b""
-    path, users = str(settings.users_file), _parse_users(settings, new)
+    path = str(settings.users_file)
+    users = _parse_users(settings, new)
     if not new.endswith(b"\n"):
         raise ValueError(f"{path}: {NO_FINAL_NEWLINE}")
     if DEFAULT not in users and DEFAULT in parse_file(old, path):

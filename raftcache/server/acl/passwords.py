@@ -141,7 +141,8 @@ class PasswordVerifier:
     ) -> None:
         if hashing.cancelled():
             return
-        loop, matches = asyncio.get_running_loop(), [] if hashing.exception() else hashing.result()
+        loop = asyncio.get_running_loop()
+        matches = [] if hashing.exception() else hashing.result()
         self._digests.update(dict.fromkeys(matches, attempt.digest))
         self._remember(attempt, is_wrong=not (matches or hashing.exception()))
         for name, queue in [*self._queues.items()]:

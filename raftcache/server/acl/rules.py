@@ -65,7 +65,8 @@ class PasswordHasher:
     """
 
     def __init__(self, salt: bytes = b"", configured: Sequence[bytes] = ()) -> None:
-        self._salt, self.configured = salt, configured
+        self._salt = salt
+        self.configured = configured
         self._slow = cache(slow_hash)
 
     def matching(self, digest: bytes, user: User) -> list[bytes]:
@@ -224,7 +225,8 @@ def _with_permission(selector: Selector, rule: bytes) -> Selector:
         return replace(selector, keys=_ALL_KEYS)
     if selector.keys == _ALL_KEYS:
         raise RuleError(_PATTERN_AFTER_WILDCARD.format("keys", "patterns"))
-    keys, modes = dict(selector.keys), _MODES.get((found[1] or b"").upper(), READ | WRITE)
+    keys = dict(selector.keys)
+    modes = _MODES.get((found[1] or b"").upper(), READ | WRITE)
     keys[found[2]] = keys.get(found[2], 0) | modes
     return replace(selector, keys=_ALL_KEYS if _ALL_KEYS[0] in keys.items() else (*keys.items(),))
 

@@ -20,7 +20,9 @@ _OP_FIELD: Final = re.compile(rb"(o|\\u006[fF])(p|\\u0070)")
 
 async def check_structure(body: bytes, tick: Tick) -> None:
     """Raise ``ProblemError`` for too many elements, or a name that spans a whole chunk."""
-    commas, escape, separator = 0, b"", b""
+    commas = 0
+    escape = b""
+    separator = b""
     recent = [b"", b""]  # the first bytes of the last two strings
     in_string = after_long_string = False
     for start in range(0, len(body), CHUNK_BYTES):

@@ -30,11 +30,13 @@ _AUTH_HINT: Final = (
 
 async def authenticate(request: web.Request) -> None:
     """Set the user of the request's connection, or raise ``ProblemError``."""
-    connection, context = connection_of(request), server_of(request).context
+    connection = connection_of(request)
+    context = server_of(request).context
     access = context.access
     authorization = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
     if not authorization or access.ignores(authorization):
-        user, password = access.implicit_user(connection.certificate_names), None
+        user = access.implicit_user(connection.certificate_names)
+        password = None
         if user is None and not access.current:
             raise problem_for_result(Result(Status.UNAVAILABLE))
         if user is None:
@@ -49,7 +51,8 @@ async def authenticate(request: web.Request) -> None:
 
 
 async def _verify_credentials(request: web.Request, authorization: bytes) -> tuple[User, bytes]:
-    connection, context = connection_of(request), server_of(request).context
+    connection = connection_of(request)
+    context = server_of(request).context
     access = context.access
     name, password = access.credentials(authorization) or (b"", b"")
     outcome = access.check_credentials(name, password)
@@ -79,7 +82,8 @@ async def wait_for_user_table(request: web.Request, accesses_data: bool, deadlin
 
     If ``accesses_data`` is set, raise ``ProblemError`` after a timeout or a disconnection.
     """
-    access, ready = server_of(request).context.access, asyncio.Event()
+    access = server_of(request).context.access
+    ready = asyncio.Event()
     if access.wait_until_current(accesses_data, deadline, ready.set):
         await ready.wait()
     if accesses_data and (connection_of(request).disconnected or not access.current):

@@ -55,7 +55,8 @@ _log: Any = structlog.get_logger("raftcache.server.http")
 @web.middleware
 async def observe(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Record the request in the metrics, and as a trace span if it has a ``traceparent``."""
-    server, end_span = server_of(request), None
+    server = server_of(request)
+    end_span = None
     started = server.service.now()
     if (traces := server.context.traces) and (parent := request.headers.get("traceparent")):
         end_span = traces.request(parent, request.method, handler_of(request).context)
@@ -71,7 +72,9 @@ async def observe(request: web.Request, handler: Handler) -> web.StreamResponse:
 def _record(
     request: web.Request, status: int, started: float, end_span: Callable[[str, int], None] | None
 ) -> None:
-    server, protocol, endpoint = server_of(request), handler_of(request), request.get(_ADMITTED)
+    server = server_of(request)
+    protocol = handler_of(request)
+    endpoint = request.get(_ADMITTED)
     status = protocol.status or status  # a stream keeps the status with which it began
     seconds = max(0.0, server.service.now() - started - protocol.waited_s)
     server.counters.observe("other" if endpoint is None else endpoint.name, status, seconds)
@@ -135,7 +138,8 @@ async def check_origin(request: web.Request, handler: Handler) -> web.StreamResp
     """Reject requests that a page of another site may have sent."""
     if request[ENDPOINT].requires_auth:
         connection = connection_of(request)
-        hosts, linkable = connection.server.hosts, request[ENDPOINT].linkable
+        hosts = connection.server.hosts
+        linkable = request[ENDPOINT].linkable
         hosts.check(request.raw_path, request.headers, tls=connection.tls, linkable=linkable)
     return await handler(request)
 
@@ -144,7 +148,8 @@ async def check_origin(request: web.Request, handler: Handler) -> web.StreamResp
 @web.middleware
 async def control_access(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Reject unauthenticated and unauthorized requests, and requests beyond ``max_clients``."""
-    endpoint, connection = request[ENDPOINT], connection_of(request)
+    endpoint = request[ENDPOINT]
+    connection = connection_of(request)
     if endpoint.requires_auth:
         if not connection.access.current:
             await wait_for_user_table(request, endpoint.accesses_data, _deadline(request))

@@ -102,7 +102,8 @@ def _same_origin(headers: CIMultiDictProxy[str], tls: bool, linkable: bool) -> b
     """
     site = headers.get("Sec-Fetch-Site")
     if site is None:
-        origin, host = headers.get("Origin"), headers.get("Host", "")
+        origin = headers.get("Origin")
+        host = headers.get("Host", "")
         if origin is None:
             return True
         # An opaque origin is ``null``, which matches no node. On a plaintext connection the page

@@ -396,7 +396,8 @@ def detail_of(result: Result) -> str:
 
 
 def problem_for_result(result: Result, headers: Mapping[str, str] = {}) -> ProblemError:
-    kind, detail = _FAILURES[result.status][0], detail_of(result)
+    kind = _FAILURES[result.status][0]
+    detail = detail_of(result)
     if kind.status == 503:
         headers = {"Retry-After": str(RETRY_AFTER_S), **headers}
     if kind is ProblemType.OUT_OF_BOUNDS:

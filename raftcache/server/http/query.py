@@ -167,7 +167,8 @@ def split_target(target: str) -> tuple[str, str]:
     if not target.startswith("/"):
         scheme, separator, rest = target.partition("://")
         if separator and scheme.lower() in ("http", "https"):
-            slash, question = rest.find("/"), rest.find("?")
+            slash = rest.find("/")
+            question = rest.find("?")
             if slash < 0 or 0 <= question < slash:
                 slash = question if question >= 0 else len(rest)
             target = rest[slash:]

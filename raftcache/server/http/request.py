@@ -168,7 +168,8 @@ def context_of(request: web.Request, query: TimeoutQuery) -> RequestContext:
     handler.connection.access.check_lease()
     context = handler.context
     if query.timeout is not None:
-        context.timeout_s, context.extensible = timeout_of(request, query), False
+        context.timeout_s = timeout_of(request, query)
+        context.extensible = False
         context.deadline = handler.received_at + context.timeout_s
     return context
 
@@ -197,7 +198,8 @@ async def read_body(
     length = int(request.headers.get("Content-Length", "0"))
     if length > limit:
         raise _size_error(too_large, limit)
-    expectation, stream = handler_of(request).expectation, request.content
+    expectation = handler_of(request).expectation
+    stream = request.content
     if expectation is not None and expectation.lower() != "100-continue":
         raise ProblemError(
             ProblemType.EXPECTATION_FAILED,
@@ -227,7 +229,8 @@ async def read_json(request: web.Request, query: TimeoutQuery, commands: Iterabl
     a CORS preflight (see ``origins``). If the user may run none of the commands, only a small body
     is read, so that the denial can name the command.
     """
-    server, selectors = server_of(request), user_of(request).selectors
+    server = server_of(request)
+    selectors = user_of(request).selectors
     media_type = request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
     if media_type != "application/json":
         raise ProblemError(
@@ -346,10 +349,12 @@ async def long_lived(request: web.Request, timeout_s: float | None = None) -> As
 
     Time in the block does not count toward the request's latency in the metrics.
     """
-    handler, connection = handler_of(request), connection_of(request)
+    handler = handler_of(request)
+    connection = connection_of(request)
     head_sent = request.method == "HEAD" and handler.status != 0
     ended = connection.disconnected or connection.revoked or connection.server.draining or head_sent
-    wait, started = asyncio.timeout(0 if ended else timeout_s), connection.now()
+    wait = asyncio.timeout(0 if ended else timeout_s)
+    started = connection.now()
     try:
         async with wait:
             handler.wait = wait

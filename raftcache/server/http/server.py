@@ -38,7 +38,8 @@ class HttpServer(Server[HttpConnection]):
         hosts: AllowedHosts | None = None,
     ) -> None:
         super().__init__(context, Traffic())
-        self.service, self.limits = context.service, context.limits
+        self.service = context.service
+        self.limits = context.limits
         self.counters = counters
         self.encode_lock = FifoLock()
         self.large_encode_lock = FifoLock()
@@ -49,7 +50,8 @@ class HttpServer(Server[HttpConnection]):
         """Number of connections that keep a request handler for reuse."""
         self.application = _shared_application()
         """The aiohttp application. It can be replaced until the first request."""
-        self._metrics_page, self._metrics_expiry = (b"", ""), -math.inf
+        self._metrics_page = (b"", "")
+        self._metrics_expiry = -math.inf
         self.hosts = hosts or AllowedHosts()
         context.clients.close_idle = self._close_idle_connections
         context.clients.congestion.queues.append(self.encode_lock.queue_delay_s)

@@ -85,7 +85,8 @@ def describe_json_error(error: Exception, body: bytes, item: str) -> str:
     reason, path = located.groups() if located else (text, "")
     places = []
     if in_item := _ITEM_PATH.fullmatch(path):
-        places, path = [f"{item} {in_item[1]}"], in_item[2]
+        places = [f"{item} {in_item[1]}"]
+        path = in_item[2]
     if path.startswith("["):
         places.append(f"element {path[1:].partition(']')[0]}")
     elif path:

@@ -73,7 +73,8 @@ MAX_HELLO_BYTES: Final = 8192
 POLL_INTERVAL_S: Final = 0.02
 NEGLIGIBLE_WAIT_S: Final = 0.05
 
-_OLDEST, _NEWEST = 0, -1
+_OLDEST = 0
+_NEWEST = -1
 _OVERLOAD_ORDER: Final = (_NEWEST, _NEWEST, _NEWEST, _OLDEST)
 """The oldest client gets a share, so that a patient one, such as a health probe, cannot starve."""
 _log: Final = structlog.get_logger()
@@ -106,7 +107,9 @@ class AcceptQueue:
         protocol: Callable[[], Any],
         tls: TlsManager | None,
     ) -> None:
-        self._runtime, self._clients, self._socket = runtime, clients, sock
+        self._runtime = runtime
+        self._clients = clients
+        self._socket = sock
         self._protocol = protocol
         self._defer = runtime.tick.defer if tls is None else tls.schedule
         self._max_turns = MAX_TURNS if tls is None else MAX_TLS_TURNS
@@ -218,7 +221,8 @@ class AcceptQueue:
         self._end_turn(now)
 
     def _end_turn(self, began_at: float) -> None:
-        elapsed_s, delay_s = self._runtime.now() - began_at, self._clients.congestion.delay_s
+        elapsed_s = self._runtime.now() - began_at
+        delay_s = self._clients.congestion.delay_s
         if delay_s > NORMAL_DELAY_S and elapsed_s < min(delay_s, MAX_TURN_S):
             mark("new connections slowed by congestion")
             self._runtime.call_later(POLL_INTERVAL_S, self._end_turn, began_at)

@@ -32,7 +32,8 @@ class ArrivalTracker:
 
     def backdate(self, seconds: float, now: float) -> None:
         """Record that the first command, which may be incomplete, has waited in the socket."""
-        self.since, self._paused_s = now - seconds, seconds
+        self.since = now - seconds
+        self._paused_s = seconds
 
     def record_pause(self, seconds: float) -> None:
         """Count a pause in reading toward the timeout of the command that it has delayed."""

@@ -81,7 +81,8 @@ class ClientConnection(Client):
         self.server = server
         self.fastpath = server.fastpath
         context = server.context
-        self.now, self._tick = context.service.now, context.service.tick
+        self.now = context.service.now
+        self._tick = context.service.tick
         self._memory = context.clients.memory
         self.receive_buffer = self._memory.receive_buffer
         self.transport: asyncio.Transport | None = None
@@ -218,16 +219,19 @@ class ClientConnection(Client):
 
         The wait counts only up to half the default timeout, so that a patient client is served.
         """
-        now, self._has_departed = self.now(), has_departed
+        now = self.now()
+        self._has_departed = has_departed
         self.arrival.backdate(min(now - since, self.server.context.limits.default_timeout / 2), now)
 
     def set_transport(self, transport: asyncio.Transport) -> None:
         self.transport = transport
-        self.write, self.writelines = transport.write, self._write_chunks
+        self.write = transport.write
+        self.writelines = self._write_chunks
 
     def on_handshake(self, certificate_names: tuple[str, ...]) -> None:
         """Record a completed TLS handshake. This is called before any input is received."""
-        self.tls, self.certificate_names = True, certificate_names
+        self.tls = True
+        self.certificate_names = certificate_names
         self.access.check_lease()
         self.log_out()
         names = {name.encode() for name in certificate_names}
@@ -244,7 +248,8 @@ class ClientConnection(Client):
         self.transport = self.write = self.writelines = None
         self.stop_input()
         self._writer.clear()
-        self._messages, self._message_bytes = None, 0
+        self._messages = None
+        self._message_bytes = 0
         self._memory.record_reading(self, True)
         self.account_memory()
         self.server.unregister(self)
@@ -287,7 +292,9 @@ class ClientConnection(Client):
 
     def log_in(self, user: User | None, password: bytes | None = None) -> None:
         """Set the user, and disable the fast path until the next ``update_fastpath``."""
-        self.user, self._logged_in, self._user_confirmed = user, True, self.access.current
+        self.user = user
+        self._logged_in = True
+        self._user_confirmed = self.access.current
         self.fastpath_eligible = False
         if self.memory_bytes:
             self._memory.update_rank(self)
@@ -329,7 +336,8 @@ class ClientConnection(Client):
 
     def revoke(self) -> None:
         """Cancel the requests that have been authorized but have not ended."""
-        self.revoked, self.fastpath_eligible = True, False
+        self.revoked = True
+        self.fastpath_eligible = False
         if self.busy or self.pending_operations:
             self.server.context.service.revocations.begin()
 
@@ -339,7 +347,8 @@ class ClientConnection(Client):
         Close the connection if its user was deleted. Also close it if the client authenticated
         against a possibly outdated table and the user's definition has since changed.
         """
-        previous, self.fastpath_eligible = self.user, False
+        previous = self.user
+        self.fastpath_eligible = False
         user = None if previous is None else self.access.users.get(previous.name)
         if not (self._user_confirmed or self._logged_in):
             self.log_out()
@@ -350,7 +359,8 @@ class ClientConnection(Client):
             and user.identity == previous.identity
             and (self._user_confirmed or user == previous)
         ):
-            self.user, self._user_confirmed = user, self._user_confirmed or self.access.current
+            self.user = user
+            self._user_confirmed = self._user_confirmed or self.access.current
         else:
             self.user = User(previous.name)  # no permissions for in-flight requests
             self.stop_input()
@@ -440,7 +450,8 @@ class ClientConnection(Client):
         return self._throttled_at is not None and not self.input_stopped
 
     def _pause_or_resume(self) -> None:
-        transport, pause = self.transport, self.throttled or self.backlog_full
+        transport = self.transport
+        pause = self.throttled or self.backlog_full
         if transport is None or transport.is_closing() or pause == self._paused:
             return
         self._paused = pause
@@ -478,7 +489,8 @@ class ClientConnection(Client):
 
     def _process(self) -> None:
         self._resume_scheduled = False
-        transport, writer = self.transport, self._writer
+        transport = self.transport
+        writer = self._writer
         if transport is None or not writer.writable:
             return
         if self.busy:
@@ -526,11 +538,14 @@ class ClientConnection(Client):
         request, because the remaining bytes could look like commands.
         """
         ineligible = self.revoked or self.reserved or self.input_stopped or self.mid_request
-        user, usable = self.user, self._writer.writable and self.access.current
+        user = self.user
+        usable = self._writer.writable and self.access.current
         if user is None or ineligible or self._has_departed or not usable:
             self.fastpath_eligible = False
         elif user.unrestricted:
-            self.fastpath_eligible, self.readable, self.denied = True, None, None
+            self.fastpath_eligible = True
+            self.readable = None
+            self.denied = None
         else:
             selector = user.selectors[0]  # commands that need another selector fall back to Python
             self.readable, self.writable = selector.readable, selector.writable
@@ -548,7 +563,8 @@ class ClientConnection(Client):
         """Queue ``replies``, which complete all in-flight requests, and resume processing."""
         if self._messages is not None:
             self._write_messages()
-        self.busy, self._abandonable = False, None
+        self.busy = False
+        self._abandonable = None
         if self.memory_bytes and not self.in_transaction:
             self._memory.on_request_end(self)
         self._writer.add(replies)
@@ -593,11 +609,13 @@ class ClientConnection(Client):
 
     def _write_messages(self) -> bool:
         """Write a chunk of messages. Return True if none remain and the socket is writable."""
-        messages, writer = self._messages, self._writer
+        messages = self._messages
+        writer = self._writer
         if messages is None or writer or not writer.writable or not self._may_push():
             return False
         assert self.transport is not None
-        chunk, size = [], 0
+        chunk = []
+        size = 0
         while messages and size < CHUNK_BYTES:
             chunk.append(messages.popleft())
             size += len(chunk[-1])
@@ -627,7 +645,8 @@ class ClientConnection(Client):
                 self.server.traffic.sent_bytes += size
                 self.transport.writelines(chunks)
                 return
-        self.fastpath_eligible, start = False, 0
+        self.fastpath_eligible = False
+        start = 0
         for index in lazy_indexes:
             self._writer.add((chunks[start:index], chunks[index]))
             start = index + 1
@@ -755,10 +774,14 @@ class ClientConnection(Client):
 
     def check_timeouts(self) -> None:
         """Close the connection if it has been idle, stalled or lingering for too long."""
-        now, unsent, lingering_since = self.now(), self.unsent, self._lingering_since
+        now = self.now()
+        unsent = self.unsent
+        lingering_since = self._lingering_since
         self.sync_activity()
         if unsent != self._unsent:
-            self._unsent, self._read_at, self.last_active_at = unsent, now, now
+            self._unsent = unsent
+            self._read_at = now
+            self.last_active_at = now
         if unsent:
             if now - self._read_at > STALL_TIMEOUT_S:
                 self.abort()
@@ -772,7 +795,8 @@ class ClientConnection(Client):
 
     def stop_input(self) -> None:
         """Discard buffered and future input. In-flight requests still get their replies."""
-        self.input_stopped, self.fastpath_eligible = True, False
+        self.input_stopped = True
+        self.fastpath_eligible = False
         self.discard_input()
 
     def close_with(self, message: bytes) -> None:
@@ -827,7 +851,8 @@ class ClientConnection(Client):
     def close(self) -> None:
         """Stop accepting input, and close after replying to the requests already received."""
         self.release_input()
-        self.input_stopped, self.fastpath_eligible = True, False
+        self.input_stopped = True
+        self.fastpath_eligible = False
         self.resume_processing()
 
     # -- client information

@@ -172,8 +172,10 @@ class FastPath:
 
     def __init__(self, context: ServerContext, max_key_bytes: int | None = None) -> None:
         """``max_key_bytes`` is the protocol's own limit, if it has one."""
-        service, limits = context.service, context.limits
-        self._service, self._now = service, service.now
+        service = context.service
+        limits = context.limits
+        self._service = service
+        self._now = service.now
         self._timeout_s = limits.default_timeout
         self.seconds = 0.0
         """Latency of the most recently completed batch, in seconds, for use in metrics."""

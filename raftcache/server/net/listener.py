@@ -32,7 +32,8 @@ class Server[C: ClientConnection]:
     """The listeners and connections of one protocol."""
 
     def __init__(self, context: ServerContext, traffic: Traffic) -> None:
-        self.context, self.traffic = context, traffic
+        self.context = context
+        self.traffic = traffic
         self.connections: dict[C, None] = traffic.connections
         """Open connections, oldest first. The dictionary serves as an ordered set."""
         self.departed: WeakKeyDictionary[C, None] = WeakKeyDictionary()

@@ -86,11 +86,13 @@ class ReplyWriter:
 
     def resume(self) -> None:
         """Record that the transport's write buffer has drained."""
-        self.writable, self._uncopied = True, 0
+        self.writable = True
+        self._uncopied = 0
 
     def write(self, transport: asyncio.Transport, tick: Tick) -> None:
         """Write replies until one is unfinished, or the buffer or the tick is exhausted."""
-        queue, remaining = self._queue, TICK_BYTES
+        queue = self._queue
+        remaining = TICK_BYTES
         chunks: list[bytes] = []
         size = uncopied = 0
         while queue and self.writable:
@@ -116,7 +118,9 @@ class ReplyWriter:
             if size >= CHUNK_BYTES:
                 self._send(transport, chunks, size, uncopied)
                 remaining -= size
-                chunks, size, uncopied = [], 0, 0
+                chunks = []
+                size = 0
+                uncopied = 0
             if remaining <= 0 or tick.exhausted:
                 break
         if size:

@@ -29,8 +29,10 @@ class VisibleScan:
     """
 
     def __init__(self, user: User, database: int, start: int, limit: int, count: int) -> None:
-        self._user, self._database = user, database
-        self._limit, self._count = limit, count
+        self._user = user
+        self._database = database
+        self._limit = limit
+        self._count = count
         self._end = 0
         """The exclusive end position of the page, or 0 before the first result."""
         self.names: list[bytes] = []

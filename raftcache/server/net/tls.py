@@ -85,7 +85,9 @@ class TlsManager:
         on_files: Callable[[TlsFiles], object],
         peer_files: WatchedFiles[Any] | None = None,
     ) -> None:
-        self.runtime, self.settings, self._on_files = runtime, settings, on_files
+        self.runtime = runtime
+        self.settings = settings
+        self._on_files = on_files
         self.client_chains: dict[TlsTransport, list[CertificateId]] = {}
         """The certificates whose revocation closes each connection."""
         self.incoming = ssl.MemoryBIO()
@@ -118,7 +120,8 @@ class TlsManager:
         on_files(self.loaded.files)
 
     def _use(self, loaded: _Loaded) -> None:
-        files, now = loaded.files, self.runtime.now()
+        files = loaded.files
+        now = self.runtime.now()
         self._dropped_at = {
             host: at
             for host, at in (self._dropped_at | dict.fromkeys(self.loaded.files.hosts, now)).items()
@@ -178,7 +181,8 @@ class TlsManager:
             self._steps.append(step)
 
     def _run_steps(self) -> None:
-        steps, runtime = self._steps, self.runtime
+        steps = self._steps
+        runtime = self.runtime
         started = runtime.now()  # CPU time would understate their share of a CPU quota
         try:
             steps.popleft()()
@@ -202,7 +206,8 @@ class TlsTransport(asyncio.Transport, asyncio.BufferedProtocol):
 
     def __init__(self, shared: TlsManager, connection: ClientConnection) -> None:
         super().__init__()
-        self._shared, self._connection = shared, connection
+        self._shared = shared
+        self._connection = connection
         self._delayed = connection.server.context.clients.delayed
         self.network = ""
         self._incoming = shared.incoming
@@ -409,7 +414,9 @@ class TlsTransport(asyncio.Transport, asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._end_handshake()
         self._shared.client_chains.pop(self, None)
-        self._open, self._closing, self._shutdown = False, True, None
+        self._open = False
+        self._closing = True
+        self._shutdown = None
         self._unsent.clear()
         self._connection.connection_lost(exc)
 
@@ -488,12 +495,14 @@ class TlsTransport(asyncio.Transport, asyncio.BufferedProtocol):
         if not self._open:
             self.abort()
         elif not self._closing:
-            self._closing, self._shutdown = True, self._socket.close
+            self._closing = True
+            self._shutdown = self._socket.close
             self._socket.pause_reading()
             self._send()
 
     def abort(self) -> None:
-        self._open, self._closing = False, True
+        self._open = False
+        self._closing = True
         self._end_handshake()
         self._socket.abort()
 

@@ -38,7 +38,8 @@ def create_backup(nodes: FailoverClient, target: str, progress: BackupProgress) 
     Raises:
         BackupError: The cluster is unavailable, or ``target`` cannot be written.
     """
-    started, attempts_left = time.monotonic(), 1 if storage.is_stream(target) else MAX_ATTEMPTS
+    started = time.monotonic()
+    attempts_left = 1 if storage.is_stream(target) else MAX_ATTEMPTS
     while True:
         try:
             writer = _write_backup(nodes, target, progress)
@@ -53,7 +54,8 @@ def create_backup(nodes: FailoverClient, target: str, progress: BackupProgress) 
     destination = (
         "" if storage.is_standard_output(target) else f" to {storage.display_name(target)}"
     )
-    size, seconds = format_bytes(writer.bytes), time.monotonic() - started
+    size = format_bytes(writer.bytes)
+    seconds = time.monotonic() - started
     return f"Backed up {pluralize(writer.keys, 'key')}{destination}: {size} in {seconds:.1f} s."
 
 
@@ -80,7 +82,8 @@ def freeze_groups(nodes: FailoverClient) -> Iterator[Mapping[str, Any]]:
     A thread keeps the snapshots from timing out until the context exits.
     """
     backup = nodes.request_ok("POST", "/v1/backups").json
-    path, finished = f"/v1/backups/{backup['id']}", threading.Event()
+    path = f"/v1/backups/{backup['id']}"
+    finished = threading.Event()
 
     def renew(client: FailoverClient) -> None:
         with client:

@@ -72,7 +72,8 @@ class BackupWriter:
     """A backup encoder that passes its output to ``write``."""
 
     def __init__(self, write: Callable[[bytes], object], header: BackupHeader) -> None:
-        self._write, self._digest = write, hashlib.sha256()
+        self._write = write
+        self._digest = hashlib.sha256()
         self.keys = self.bytes = 0
         """Number of keys and bytes written so far."""
         self._write_bytes(MAGIC + _version.pack(VERSION))
@@ -110,7 +111,9 @@ class BackupReader:
     """
 
     def __init__(self, read: Callable[[int], bytes], name: str) -> None:
-        self._read, self._name, self._digest = read, name, hashlib.sha256()
+        self._read = read
+        self._name = name
+        self._digest = hashlib.sha256()
         self.keys = self.bytes = 0
         """Number of keys and bytes read so far."""
         if self._read_bytes(len(MAGIC), exactly=False) != MAGIC:
@@ -130,7 +133,8 @@ class BackupReader:
         """Yield each page with its records. ``max_page_bytes`` raises the default size limit."""
         limit = min(max(DEFAULT_MAX_FRAME_BYTES, max_page_bytes), MAX_FRAME_BYTES)
         while True:
-            digest, (kind, content) = self._digest.digest(), self._read_frame(limit)
+            digest = self._digest.digest()
+            kind, content = self._read_frame(limit)
             if kind != PAGE:
                 break
             try:
@@ -151,7 +155,8 @@ class BackupReader:
         kind, length = _frame_header.unpack(frame_header)
         if length > MAX_FRAME_BYTES:
             raise self._corruption_error("invalid frame length")
-        checksum, payload = self._read_bytes(_checksum.size), self._read_bytes(length)
+        checksum = self._read_bytes(_checksum.size)
+        payload = self._read_bytes(length)
         if checksum != _checksum.pack(crc32(payload, crc32(frame_header))):
             raise self._corruption_error("checksum mismatch")
         decompressor = zlib.decompressobj()
@@ -170,7 +175,8 @@ class BackupReader:
         return kind, content
 
     def _read_bytes(self, size: int, exactly: bool = True) -> bytes:
-        chunks, remaining = [], size
+        chunks = []
+        remaining = size
         while remaining and (chunk := self._read(min(remaining, _CHUNK_BYTES))):
             self._digest.update(chunk)
             chunks.append(chunk)

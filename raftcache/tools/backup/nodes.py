@@ -43,7 +43,8 @@ class FailoverClient:
     def clone(self, retry_timeout_s: float) -> FailoverClient:
         """Return a copy of this client that connects to the same nodes over its own connection."""
         other = FailoverClient(self._urls, retry_timeout_s)
-        other._cluster_id, other._explicit_urls = self._cluster_id, self._explicit_urls
+        other._cluster_id = self._cluster_id
+        other._explicit_urls = self._explicit_urls
         other._reached = self._reached
         return other
 
@@ -66,13 +67,16 @@ class FailoverClient:
 
         With ``at_most_once``, an unknown outcome raises the error instead of being retried.
         """
-        deadline, failures = time.monotonic() + self.retry_timeout_s, dict[str, str]()
+        deadline = time.monotonic() + self.retry_timeout_s
+        failures = dict[str, str]()
         while True:
-            url, unknown = self._urls[0], True
+            url = self._urls[0]
+            unknown = True
             try:
                 response = self._exchange(url, method, path, body, content_type)
             except http_client.UnavailableError as error:
-                failures[url], unknown = str(error), False
+                failures[url] = str(error)
+                unknown = False
             except (OSError, http.client.HTTPException) as error:
                 if (rejection := http_client.certificate_rejection_reason(error)) is not None:
                     raise BackupError(f"{url}: {rejection}") from None
@@ -153,7 +157,8 @@ class FailoverClient:
     def _send(
         self, url: str, method: str, path: str, body: bytes | None, content_type: str
     ) -> http_client.HttpResponse:
-        connection, headers = self._connection, dict(http_client.auth_headers())
+        connection = self._connection
+        headers = dict(http_client.auth_headers())
         assert connection is not None
         timeout_s = TIMEOUT_S
         if body is not None:

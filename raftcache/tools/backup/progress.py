@@ -18,8 +18,10 @@ class BackupProgress:
     """A progress line, updated in place on a terminal and otherwise printed periodically."""
 
     def __init__(self, quiet: bool) -> None:
-        self._quiet, self._terminal = quiet, sys.stderr.isatty()
-        self._step, self._next_update = "", 0.0
+        self._quiet = quiet
+        self._terminal = sys.stderr.isatty()
+        self._step = ""
+        self._next_update = 0.0
 
     def show(self, step: str, keys: int, size: int, total: int | None = None) -> None:
         """Report that ``keys`` of ``total`` keys and ``size`` bytes have been processed."""

@@ -192,7 +192,8 @@ class RestoreRequirements:
         for group in reversed(range(target["groups"], POINTS)):
             sizes[parent_of(group)] += sizes[group]
         for node in () if evict else target["nodes"]:
-            capacity, groups = node["capacity_bytes"], node["groups"]
+            capacity = node["capacity_bytes"]
+            groups = node["groups"]
             least = capacity // len(groups) // UNITS_PER_SHARE  # even an empty group keeps this
             if (needed := sum(max(least, sizes[group]) for group in groups)) > capacity:
                 raise BackupError(
@@ -206,8 +207,10 @@ class Restorer:
     """A writer that stores the pages of a backup in a cluster, in order."""
 
     def __init__(self, nodes: FailoverClient, evict: bool = False) -> None:
-        self._nodes, self._evict = nodes, evict
-        self._session, self._date_us = secrets.token_hex(16), 0
+        self._nodes = nodes
+        self._evict = evict
+        self._session = secrets.token_hex(16)
+        self._date_us = 0
         self._clock_offset_us: int | None = None
         """The cluster time at which the monotonic clock read 0."""
 

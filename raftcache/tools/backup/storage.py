@@ -185,7 +185,8 @@ class BackupSource:
     """A backup opened for reading."""
 
     def __init__(self, location: str, file: IO[bytes]) -> None:
-        self._location, self._file = location, file
+        self._location = location
+        self._file = file
         self.name = display_name(location)
 
     def read(self, size: int) -> bytes:

@@ -80,10 +80,13 @@ async def run_load(
     """Generate load on ``clients`` connections for ``warm_up`` seconds, then measure it."""
     connected = await _connect(client, addresses, run, clients)
     await _wait("warm-up", warm_up, run, progress)
-    cpu, started = time.process_time(), time.perf_counter()
-    run.report, run.recording = LoadResult(), True
+    cpu = time.process_time()
+    started = time.perf_counter()
+    run.report = LoadResult()
+    run.recording = True
     await _wait("measuring", seconds, run, progress)
-    run.recording, run.stopped = False, True
+    run.recording = False
+    run.stopped = True
     run.report.seconds = time.perf_counter() - started
     run.report.client_cpu_s = time.process_time() - cpu
     await asyncio.wait([each.ended for each in connected], timeout=5.0)

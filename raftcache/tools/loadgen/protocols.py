@@ -101,7 +101,8 @@ class RespClient(LoadClient):
         self._reader = hiredis.Reader()
 
     def begin(self, transport: asyncio.Transport) -> None:
-        user, password = configured_user(), configured_password()
+        user = configured_user()
+        password = configured_password()
         if user is None and password is None:
             super().begin(transport)
         else:
@@ -135,7 +136,8 @@ class HttpClient(LoadClient):
             self._missing_bytes -= len(data)
             if self._missing_bytes > 0:
                 return
-            data, self._chunks = b"".join(self._chunks), []
+            data = b"".join(self._chunks)
+            self._chunks = []
         while True:
             head = data.find(b"\r\n\r\n")
             if head < 0:
@@ -195,7 +197,8 @@ def http_message(
 
 def http_request(op: str, number: str, value: bytes) -> bytes:
     """Encode a set, get or increment request for the raftcache HTTP API."""
-    path, fields = f"/v1/keys/{key(op, number)}", auth_headers()
+    path = f"/v1/keys/{key(op, number)}"
+    fields = auth_headers()
     if op == "get":
         return http_message("GET", path, headers=fields)
     if op == "incr":

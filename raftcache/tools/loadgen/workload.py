@@ -91,7 +91,8 @@ def _templates(workload: Workload, encode: RequestEncoder, rng: random.Random) -
     if workload.name != "mixed":
         yield _template(workload.name, value, encode) * workload.pipeline
         return
-    read, write = _template("get", value, encode), _template("set", value, encode)
+    read = _template("get", value, encode)
+    write = _template("set", value, encode)
     for _ in range(_MIXED_TEMPLATES):
         is_read = (rng.random() < MIXED_READ_RATIO for _ in range(workload.pipeline))
         yield b"".join(read if reads else write for reads in is_read)

@@ -55,7 +55,8 @@ def test_snapshot_is_point_in_time_and_equal_for_both_tables(kind: str) -> None:
     servers = new_server(), new_server(table=Table)
     for server in servers:
         fill(server, kind, 1100)
-    before, chunks = snapshot_of(servers[1].machine), servers[0].machine.snapshot()
+    before = snapshot_of(servers[1].machine)
+    chunks = servers[0].machine.snapshot()
     fill(servers[0], kind, 50, start=2000)
     assert b"".join(chunks) == before != snapshot_of(servers[0].machine)
     restorer = SnapshotRestorer(Table)

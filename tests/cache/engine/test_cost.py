@@ -25,7 +25,8 @@ from raftcache.cache.ops import (
 
 MAX_BYTES = 2**23
 LONG = 2**20
-append, touch = Append(b"long", b"1234", MAX_BYTES), Append(b"long", b"", MAX_BYTES)
+append = Append(b"long", b"1234", MAX_BYTES)
+touch = Append(b"long", b"", MAX_BYTES)
 
 
 def work_of(*operations: Any) -> list[int]:

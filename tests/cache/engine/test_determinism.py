@@ -46,7 +46,8 @@ almost_valid_batches = st.tuples(
 def test_replicas_match_whether_or_not_the_entry_is_decoded(
     log: list[LogCommand],
 ) -> None:
-    leader, follower = Machine(), Machine()
+    leader = Machine()
+    follower = Machine()
     for batch in log:
         leader.apply(batch)
         follower.apply_payload(encode_command(batch))
@@ -79,7 +80,8 @@ def test_replicas_match_whether_or_not_the_entry_is_decoded(
     ]
 )
 def test_replicas_match_regardless_of_batching(log: list[LogCommand]) -> None:
-    whole, split = Machine(), Machine()
+    whole = Machine()
+    split = Machine()
     for batch in log:
         split.apply(LogCommand(batch.now_ms, batch.touched, ()))
         parts = [split.apply(LogCommand(batch.now_ms, (), (op,)))[0] for op in batch.ops]

@@ -41,7 +41,8 @@ def test_entry_expires_exactly_at_its_deadline() -> None:
 
 @given(st.lists(st.integers(-(2**63), 2**64 - 1)))
 def test_machine_time_never_decreases(readings: list[int]) -> None:
-    machine, highest = Machine(), 0
+    machine = Machine()
+    highest = 0
     for reading in readings:
         tick(machine, reading)
         assert machine.time_ms >= highest
@@ -51,7 +52,8 @@ def test_machine_time_never_decreases(readings: list[int]) -> None:
 @settings(deadline=None)
 @given(policies, logs(simple, max_batches=20))
 def test_expired_key_never_reappears_unless_written(policy: str, log: list[LogCommand]) -> None:
-    machine, expired = configured(policy), set[bytes]()
+    machine = configured(policy)
+    expired = set[bytes]()
     for batch in log:  # clock readings jump in both directions, as after leader changes
         results = machine.apply(batch)
         for op, result in zip(batch.ops, results, strict=True):

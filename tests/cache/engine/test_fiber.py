@@ -59,7 +59,8 @@ def suspend(tick: Tick, action: str, on_exit: Callable[[], object]) -> Callable[
 
 class Garbage:
     def __init__(self, finalizer: Callable[[], object]) -> None:
-        self.cycle, self.finalizer = self, finalizer
+        self.cycle = self
+        self.finalizer = finalizer
 
     def __del__(self) -> None:
         self.finalizer()
@@ -69,8 +70,10 @@ class Garbage:
 @pytest.mark.parametrize("frame", ["reader", "timer", "collector"])
 def test_greenlet_never_runs_inside_a_foreign_frame(frame: str, action: str) -> None:
     async def main(readable: socket.socket) -> list[str]:
-        loop, events = asyncio.get_running_loop(), list[str]()
-        tick, called = Tick(loop.time, loop.call_soon, loop.create_future), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        events = list[str]()
+        tick = Tick(loop.time, loop.call_soon, loop.create_future)
+        called = asyncio.Event()
 
         def begin() -> None:
             end = suspend(tick, action, lambda: events.append("greenlet"))
@@ -113,7 +116,8 @@ async def test_in_steps_cannot_be_advanced_outside_a_tick(
 
 
 def test_greenlet_of_a_closed_loop_is_not_unwound_by_the_collector() -> None:
-    held, events = list[object](), list[str]()
+    held = list[object]()
+    events = list[str]()
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
@@ -160,7 +164,8 @@ def test_cancel_unwinds_the_stack_and_ignores_a_late_result(tick: Tick, calls: l
 
 
 def test_meter_of_a_suspended_fiber_is_inactive(tick: Tick, calls: list[Any]) -> None:
-    inner, outer = Meter(), Meter()
+    inner = Meter()
+    outer = Meter()
 
     def function() -> None:
         wait(calls.append)

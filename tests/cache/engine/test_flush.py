@@ -28,12 +28,14 @@ def with_locks() -> Machine:
 
 @pytest.mark.parametrize("splitting", [False, True])
 def test_flush_keeps_locks_unchanged_in_both_tables(splitting: bool) -> None:
-    original, snapshots = with_locks(), set()
+    original = with_locks()
+    snapshots = set()
     for table_type in (Table, DEFAULT_TABLE):
         machine = restore_machine(snapshot_of(original), table_type=table_type)
         apply_ops(machine, *(Set(key, b"") for key in (b"a", b"lock", b"locks:a", b"z")))
         apply_ops(machine, *[Divide()] * splitting)
-        before, running = snapshot_of(machine), machine.snapshot()
+        before = snapshot_of(machine)
+        running = machine.snapshot()
         apply_ops(machine, FLUSH)
         assert b"".join(running) == before
         while machine.cache.reclaim(1000):
@@ -44,12 +46,14 @@ def test_flush_keeps_locks_unchanged_in_both_tables(splitting: bool) -> None:
 
 
 def test_flush_keeps_the_lock_of_a_prepared_transaction() -> None:
-    machine, writes = configured(), Atomic((Set(b"lock:a", b""), Set(b"a", b"")))
+    machine = configured()
+    writes = Atomic((Set(b"lock:a", b""), Set(b"a", b"")))
     apply_ops(machine, Prepare(b"txn", ((0, 100),), 100, writes), FLUSH, Decide(b"txn", 100, True))
     assert b"lock:a" in machine.cache.table and b"a" not in machine.cache.table
 
 
 def test_flush_moves_many_locks_in_steps() -> None:
-    machine, sizes = with_locks(), list[int]()
+    machine = with_locks()
+    sizes = list[int]()
     Meter(lambda: sizes.append(len(machine.cache))).run(apply_ops, machine, FLUSH)
     assert len(set(sizes)) > 3

@@ -22,7 +22,8 @@ from raftcache.cache.ops import Configure, Detach, Divide, Idempotent, Incr, Op,
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
 
-CLOCK_ORIGIN_MS, DAY_MS = 1_800_000_000_000, 86_400_000
+CLOCK_ORIGIN_MS = 1_800_000_000_000
+DAY_MS = 86_400_000
 
 
 class Group:
@@ -30,7 +31,9 @@ class Group:
 
     def __init__(self, error_ms: int = 0) -> None:
         self.machines = [Machine(), Machine(table_type=Table)]
-        self.time_ms, self.error_ms, self._names = 1000, error_ms, count()
+        self.time_ms = 1000
+        self.error_ms = error_ms
+        self._names = count()
         self.apply(Configure(0, "cache-lru", 1000, 2))
 
     @property
@@ -66,7 +69,8 @@ class Group:
 def test_dates_of_one_user_never_reject_writes_of_another(
     prefix: bytes, users: tuple[bytes, bytes]
 ) -> None:
-    group, (hostile, other) = Group(), (prefix + user for user in users)
+    group = Group()
+    hostile, other = (prefix + user for user in users)
     for number in range(400):
         offered = group.apply(group.dated(1 << 62, hostile)).number
         group.apply(group.dated(offered + CLIENT_AHEAD_US, hostile))
@@ -110,12 +114,14 @@ def test_group_that_started_with_fast_clocks_accepts_punctual_writes() -> None:
 
 
 def test_spare_date_must_follow_the_start_of_the_group() -> None:
-    group, start = Group(), 1000 * CLOCK_ORIGIN_MS + SPARE_OFFSET_US
+    group = Group()
+    start = 1000 * CLOCK_ORIGIN_MS + SPARE_OFFSET_US
     assert [group.accepts(group.dated(date)) for date in (start, start + 1)] == [False, True]
 
 
 def test_closed_present_offers_dates_that_all_groups_accept() -> None:
-    busy, idle = Group(), Group()
+    busy = Group()
+    idle = Group()
     busy.error_ms = 3_600_000
     busy.run(200, 30_000)
     busy.error_ms, idle.time_ms = 0, busy.time_ms
@@ -141,9 +147,11 @@ def test_child_inherits_closed_dates() -> None:
 def test_no_write_applies_twice_with_any_clock(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(horizons, "MAX_SPANS", 3)
     monkeypatch.setattr(horizons, "MAX_USERS", 2)
-    rng, group = random.Random(seed), Group()
+    rng = random.Random(seed)
+    group = Group()
     users = [CLIENT_PREFIX + user for user in (b"", b"a 1 ", b"b 2 ")[: 2 + seed % 2]]
-    sent, results = list[Idempotent](), dict[Idempotent, Result]()
+    sent = list[Idempotent]()
+    results = dict[Idempotent, Result]()
     for _ in range(400):
         group.time_ms += rng.choice((0, 1, 1000, 70_000))
         if rng.random() < 0.1:

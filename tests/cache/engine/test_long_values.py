@@ -80,10 +80,13 @@ def test_transaction_copies_an_edited_value_at_most_once(
 
 @tables
 def test_edit_does_not_affect_earlier_reads(table_type: type[Table]) -> None:
-    machine, old = Machine(table_type=table_type), bytes(SIZE)
+    machine = Machine(table_type=table_type)
+    old = bytes(SIZE)
     apply_ops(machine, Set(b"long", bytes(SIZE)), Expire(b"long", 50))
-    read, old_hash = apply_ops(machine, Get(b"long"))[0], hash(machine.read(b"long").value)
-    snapshot, before = machine.snapshot(), snapshot_of(machine)
+    read = apply_ops(machine, Get(b"long"))[0]
+    old_hash = hash(machine.read(b"long").value)
+    snapshot = machine.snapshot()
+    before = snapshot_of(machine)
     (copied,) = apply_ops(machine, Move(b"long", b"copy", copy=True))
     assert copied.status is Status.CREATED
     for index in range(3):

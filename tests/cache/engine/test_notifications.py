@@ -26,7 +26,8 @@ def events_of(machine: Machine, *ops: Any) -> list[str]:
 
 
 def test_notifications_of_transaction_survive_snapshot_between_phases() -> None:
-    machine, restorer = Machine(), SnapshotRestorer(DEFAULT_TABLE)
+    machine = Machine()
+    restorer = SnapshotRestorer(DEFAULT_TABLE)
     prepare = Prepare(b"t", ((0, 100), (1, 100)), 100, Atomic((Incr(b"k", 1),)))
     assert events_of(machine, configure(2**20), prepare) == []
     for chunk in machine.snapshot():

@@ -337,7 +337,8 @@ EQUAL = (Set(b"a", b"", 1), Set(b"a", b"", 1, 0, SOONER), Set(b"a", b"", 0, 0, S
 @given(logs(simple))
 @example([LogCommand(now_ms=0, touched=(), ops=EQUAL)])
 def test_results_match_the_model_without_a_budget(log: list[LogCommand]) -> None:
-    machine, model = Machine(), Model()
+    machine = Machine()
+    model = Model()
     for batch in log:
         model.now = max(model.now, batch.now_ms)
         assert machine.apply(batch) == [model.apply(op) for op in batch.ops]
@@ -362,7 +363,8 @@ def test_bitfield_read_past_the_end_changes_nothing(offset: int) -> None:
     """This also holds when the same operation writes another integer."""
     machine = Machine()
     apply_ops(machine, Set(b"k", b"\xff" * 8))
-    read, write = (b"GET", b"u10", b"%d" % offset), (b"SET", b"u8", b"8", b"5")
+    read = (b"GET", b"u10", b"%d" % offset)
+    write = (b"SET", b"u8", b"8", b"5")
     (result,) = apply_ops(machine, Execute("bitfield", b"k", read))
     expected = int(("1" * 64).ljust(900, "0")[offset : offset + 10], 2)
     assert result.value == b"*1\r\n:%d\r\n" % expected

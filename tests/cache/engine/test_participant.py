@@ -68,7 +68,8 @@ def test_session_lock_survives_snapshot_restore() -> None:
 
 
 def random_op(rng: random.Random) -> Any:
-    key, ttl_ms = b"k%d" % rng.randrange(12), rng.choice((0, 0, 3, 50))
+    key = b"k%d" % rng.randrange(12)
+    ttl_ms = rng.choice((0, 0, 3, 50))
     absent = rng.choice((None, None, Condition(Match.ABSENT)))
     value = rng.choice((b"1", b"x" * 40, b"y" * 5000))
     choices = (Set(key, value, ttl_ms, 0, absent), Incr(key), Delete(key), Expire(key, ttl_ms))
@@ -99,7 +100,8 @@ def random_entry(rng: random.Random, number: int) -> tuple[Any, ...]:
 @pytest.mark.parametrize("budget_bytes", [pytest.param(0, marks=pytest.mark.slow), 12_000])
 @comparing(Participant._reserve, apply_changes)
 def test_two_phase_commit_is_identical_in_c_and_python(policy: str, budget_bytes: int) -> None:
-    rng, machines = random.Random(budget_bytes), (Machine(), Machine(table_type=Table))
+    rng = random.Random(budget_bytes)
+    machines = (Machine(), Machine(table_type=Table))
     for machine in machines:
         assert apply_op(machine, Configure(budget_bytes, policy, 1000, 10)).status is Status.OK
     for number in range(400):

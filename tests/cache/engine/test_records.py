@@ -40,7 +40,8 @@ def store(
 
 @pytest.mark.parametrize("count", [3, 1500])
 def test_all_types_round_trip(count: int) -> None:
-    source, target = filled(count), Server()
+    source = filled(count)
+    target = Server()
     assert len(contents(source)) == 9
     assert {*store(target, pages_of(source))} == {(Status.OK, 0)}
     assert contents(target) == contents(source)
@@ -48,7 +49,8 @@ def test_all_types_round_trip(count: int) -> None:
 
 
 def test_restoring_a_page_twice_is_idempotent() -> None:
-    source, target = filled(1500), Server()
+    source = filled(1500)
+    target = Server()
     assert {*store(target, [x for page in pages_of(source) for x in (page, page)])} == {(0, 0)}
     assert contents(target) == contents(source)
 
@@ -63,7 +65,8 @@ def test_pages_respect_limits_unless_they_have_one_row() -> None:
 
 
 def test_restore_skips_expired_keys() -> None:
-    source, target = filled(3), Server()
+    source = filled(3)
+    target = Server()
     target.time_ms = 10_000
     store(target, pages_of(source))
     assert target.apply(Get(b"string")).ttl_ms == 40_000
@@ -76,7 +79,8 @@ def test_restore_skips_expired_keys() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("key", [b"list", b"set", b"hash", b"zset", b"stream"])
 def test_restore_skips_and_counts_records_of_deleted_key(key: bytes) -> None:
-    value, target = contents(filled(1100))[key][0], Server()
+    value = contents(filled(1100))[key][0]
+    target = Server()
     first, *others = pages([(key, value, 0, 0)])
     store(target, [first])
     target.apply(Delete(key))
@@ -127,7 +131,8 @@ def test_page_with_invalid_rows_changes_nothing(record: records.Record) -> None:
 def test_corrupt_page_is_rejected_or_yields_readable_values(
     damage: list[tuple[int, int]],
 ) -> None:
-    (page,), server = map(bytearray, pages_of(filled(3))), Server()
+    (page,) = map(bytearray, pages_of(filled(3)))
+    server = Server()
     for offset, byte in damage:
         page[offset % len(page)] = byte
     store(server, [bytes(page)])

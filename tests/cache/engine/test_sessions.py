@@ -75,7 +75,8 @@ def test_retry_returns_first_result_and_changes_nothing(
 
 @given(logs(simple), st.one_of(writes, atomics))
 def test_first_attempt_behaves_as_without_a_session(log: list[LogCommand], op: Any) -> None:
-    plain, with_session = Machine(), Machine()
+    plain = Machine()
+    with_session = Machine()
     for batch in log:
         plain.apply(batch)
         with_session.apply(batch)
@@ -192,7 +193,8 @@ def test_plain_record_outlasts_flush_and_lower_limits(change: Any) -> None:
 
 
 def test_prepared_session_is_stored_although_the_table_has_filled() -> None:
-    machine, part = configured(sessions=1), Atomic((Incr(b"k"),))
+    machine = configured(sessions=1)
+    part = Atomic((Incr(b"k"),))
     apply_op(machine, Prepare(b"t", (), 100, part, session=(b"a", 1, bytes(16))))
     apply_op(machine, incr(b"b"))
     apply_op(machine, Decide(b"t", 100, True))
@@ -215,7 +217,8 @@ def test_effects_are_outdated_once_their_session_is_no_longer_admitted(prefix: b
 
 @pytest.mark.parametrize("expires", [False, True])
 def test_dated_write_is_rejected_after_its_record_was_dropped(expires: bool) -> None:
-    machine, op = configured(sessions=1), incr(CLIENT_PREFIX + b"a", 5)
+    machine = configured(sessions=1)
+    op = incr(CLIENT_PREFIX + b"a", 5)
     apply_op(machine, op)
     other = Idempotent(CLIENT_PREFIX + b"b", 3, Delete(b"k"))
     apply_op(machine, *((Delete(b"k"), CLIENT_TTL_MS) if expires else (other,)))
@@ -235,7 +238,8 @@ def test_date_must_lie_between_group_creation_and_now() -> None:
 @pytest.mark.parametrize("prefix", [b"", CLIENT_PREFIX])
 def test_large_results_displace_only_each_other(prefix: bytes) -> None:
     machine = configured(budget=96 * 1024**2)
-    small, large = pop(machine, prefix + b"a", 1000), pop(machine, prefix + b"b", 100_000)
+    small = pop(machine, prefix + b"a", 1000)
+    large = pop(machine, prefix + b"b", 100_000)
     oversized = pop(machine, prefix + b"c", 4_500_000)
     assert apply_op(machine, oversized).status is Status.RESULT_DISCARDED
     assert apply_op(machine, large).value == bytes(100_000)

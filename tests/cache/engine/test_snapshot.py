@@ -135,7 +135,8 @@ def test_eviction_order_and_counts_survive_restore(policy: str) -> None:
 @each_policy
 @pytest.mark.parametrize("table_type", dict.fromkeys((DEFAULT_TABLE, Table)))
 def test_restored_machine_evicts_the_same_keys(policy: str, table_type: type[AnyTable]) -> None:
-    machine, writes = configured(policy, 5000), tuple(Set(b"%d" % n, b"") for n in range(70))
+    machine = configured(policy, 5000)
+    writes = tuple(Set(b"%d" % n, b"") for n in range(70))
     machine.apply(LogCommand(0, (), writes[:30]))
     machine.apply(LogCommand(0, (b"0", b"1", b"20") * 2, writes[30:60]))
     restored = restore_machine(snapshot_of(machine), table_type)

@@ -80,7 +80,8 @@ def test_replicas_stay_identical(
 
 @given(st.lists(strategies.sets), st.lists(strategies.simple | strategies.executes, max_size=20))
 def test_sweep_is_invisible(before: list[Any], during: list[Any]) -> None:
-    whole, divided = configured(), configured()
+    whole = configured()
+    divided = configured()
     for machine in (whole, divided):
         apply_ops(machine, *(Set(key, key) for key in KEYS[:10]), *before)
         machine.cache.table.changed = []
@@ -104,7 +105,8 @@ def test_divided_table_has_interface_of_table() -> None:
 
 
 def test_repeated_splits_follow_ring_and_keep_lru_order() -> None:
-    machines, keys = [configured(budget=100_000)], [*KEYS, *(b"job:" + key for key in KEYS)]
+    machines = [configured(budget=100_000)]
+    keys = [*KEYS, *(b"job:" + key for key in KEYS)]
     apply_ops(machines[0], *(Set(key, key) for key in keys))
     for child in range(1, 7):
         machines.append(split(machines[parent_of(child)], "job:"))
@@ -135,7 +137,8 @@ def test_sweep_step_is_bounded_by_bytes() -> None:
 
 
 def test_child_inherits_state() -> None:
-    parent, increment = configured(), Idempotent(b"session", 1, Incr(MOVED[0], 1))
+    parent = configured()
+    increment = Idempotent(b"session", 1, Incr(MOVED[0], 1))
     parent.apply(LogCommand(500, (), (), 1_000_000))
     first, lease, deleted, *_ = apply_ops(
         parent,
@@ -181,7 +184,8 @@ def test_child_has_own_copy_of_idempotency_records(table_type: type[AnyTable]) -
 @pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
 @pytest.mark.parametrize("shrinks", [False, True])
 def test_eviction_does_not_advance_sweep(table_type: type[AnyTable], shrinks: bool) -> None:
-    machine, old = Machine(table_type=table_type), [b"old%04d" % n for n in range(1700)]
+    machine = Machine(table_type=table_type)
+    old = [b"old%04d" % n for n in range(1700)]
     settings = replace(machine.settings, budget_bytes=200_000)
     apply_ops(machine, settings, Set(b"lock:a", b""), *(Set(key, b"") for key in old))
     pinned_bytes = machine.cache.table.pinned_bytes

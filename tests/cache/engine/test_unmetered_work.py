@@ -30,7 +30,8 @@ APPEND: Final = Append(b"k", b"y", 2**20)
 def test_lazy_reply_copies_only_what_it_returns(
     name: str, field: bytes, value: bytes, parsed: Any
 ) -> None:
-    fields, meter = Hash(), Meter()
+    fields = Hash()
+    meter = Meter()
     fields.put(field, value)
     meter.run(encode_reply, COMMANDS_BY_NAME[name].handler(fields, Args(), *parsed))
     assert meter.bytes < 1000
@@ -50,7 +51,8 @@ def test_log_entry_ends_after_edits_that_copy(
 ) -> None:
     """The leader's estimate does not account for a value that an in-flight entry creates."""
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", 4 * len(LONG))
-    machine, batch = Machine(table_type=table_type), CommandBatch(ops * 20)
+    machine = Machine(table_type=table_type)
+    batch = CommandBatch(ops * 20)
     machine.apply(LogCommand(1, (), (Set(b"k", LONG),)))
     (results,) = machine.apply_payload(encode_entry(1, (), [batch], 0), [batch])
     assert results[0].status is Status.OK
@@ -69,10 +71,12 @@ def test_log_entry_ends_after_edits_that_copy(
     ids=["add", "position", "hash", "empty search", "search"],
 )
 def test_geo_command_is_charged_for_its_arithmetic(line: str, steps: int) -> None:
-    machine, (name, *args) = Machine(), line.encode().split()
+    machine = Machine()
+    name, *args = line.encode().split()
     members = [arg for number in range(100) for arg in (b"1", b"1", b"%d" % number)]
     add = operation_for(COMMANDS_BY_NAME["geoadd"], (b"k", *members))
     overlay.apply(machine, LogCommand(1, (), (add,)))
-    view, call = overlay_on(machine, 1), operation_for(COMMANDS_BY_NAME[name.decode()], args)
+    view = overlay_on(machine, 1)
+    call = operation_for(COMMANDS_BY_NAME[name.decode()], args)
     assert view.evaluate(Atomic((call,))).status is Status.OK
     assert view.cache.meter.steps >= steps

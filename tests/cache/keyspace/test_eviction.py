@@ -125,7 +125,8 @@ class S3FifoModel:
             self.main.append(key)
         else:
             self.small.append(key)
-        self.freq[key], self.costs[key] = 0, cost
+        self.freq[key] = 0
+        self.costs[key] = cost
 
     def evict_small(self) -> None:
         while self.small:
@@ -161,7 +162,8 @@ accesses = st.lists(st.tuples(st.sampled_from("rrrwwwwdx"), st.integers(0, 39)),
 @settings(deadline=None, max_examples=EXAMPLES)
 @given(budget=st.integers(1500, 9000), log=accesses)
 def test_s3fifo_matches_its_reference_model(budget: int, log: list[tuple[str, int]]) -> None:
-    machine, reference = configured("allkeys-s3fifo", budget), S3FifoModel(budget)
+    machine = configured("allkeys-s3fifo", budget)
+    reference = S3FifoModel(budget)
     for action, number in log:
         key, value = KEYS[number], bytes(number * 13)  # a key's size never changes
         if action == "r":

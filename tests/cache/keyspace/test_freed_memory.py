@@ -77,7 +77,8 @@ def test_overwrites_do_not_leak_during_iteration(holder: Holder, table_type: typ
 def test_slow_snapshot_reader_sees_old_state_despite_later_snapshots() -> None:
     """An older snapshot takes over the values that it shares with a finished later one."""
     machine = Machine()
-    expected, readers = [], []
+    expected = []
+    readers = []
     for number in range(6):
         rewrite(machine, number)
         expected.append(b"".join(machine.snapshot()))

@@ -37,6 +37,7 @@ def test_glob_matches_like_redis(pattern: bytes, text: bytes, expected: bool) ->
 def test_glob_has_no_slow_patterns(part: bytes) -> None:
     """Compiling takes milliseconds, and matching a 1 KB key takes less."""
     pattern = (b"*" + part * MAX_PATTERN_BYTES)[: MAX_PATTERN_BYTES - 2] + b"b*"
-    compiled, text = Glob(pattern), b"a" * 1024
+    compiled = Glob(pattern)
+    text = b"a" * 1024
     assert normalized_ms(min(cpu_s(lambda: Glob(pattern)) for _ in range(3))) < 40
     assert normalized_ms(min(cpu_s(lambda: compiled.matches(text)) for _ in range(5))) < 4

@@ -170,7 +170,8 @@ def test_atomic_batch_is_all_or_nothing(
 def test_successful_atomic_batch_matches_individual_operations(
     ops: list[Any],
 ) -> None:
-    together, alone = Machine(), Machine()
+    together = Machine()
+    alone = Machine()
     [result] = together.apply(LogCommand(5, (), (Atomic(tuple(ops)),)))
     if result.status is Status.OK:
         assert list(result.parts) == alone.apply(LogCommand(5, (), tuple(ops)))

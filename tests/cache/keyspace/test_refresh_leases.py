@@ -57,7 +57,8 @@ def test_lease_is_denied_if_value_was_replaced_after_read() -> None:
 
 
 def test_revocation_by_prefix_ends_only_matching_leases_of_database_0() -> None:
-    machine, long_prefix = Machine(), b"p" * 255
+    machine = Machine()
+    long_prefix = b"p" * 255
     matching = (long_prefix, long_prefix + b"tail", b"\0d")
     others = (long_prefix[:-1], b"q" + long_prefix, b"\0db1:k")
     leases = [TakeRefreshLease(key, 0, 1000) for key in (*matching, *others)]

@@ -23,8 +23,10 @@ def random_bytes(random: Random) -> bytes:
 
 
 def change_by_key(random: Random, elements: Elements, model: list[Element]) -> None:
-    key, value = random_bytes(random), random_bytes(random)[:1]
-    rank, old = bisect_left(model, (key, b"")), dict(model).get(key)
+    key = random_bytes(random)
+    value = random_bytes(random)[:1]
+    rank = bisect_left(model, (key, b""))
+    old = dict(model).get(key)
     assert (elements.rank(key), elements.get(key)) == (rank, old)
     if random.random() < 0.7:
         assert elements.put(key, value) == old
@@ -35,11 +37,9 @@ def change_by_key(random: Random, elements: Elements, model: list[Element]) -> N
 
 
 def change_by_rank(random: Random, elements: Elements, model: list[Element]) -> None:
-    rank, new, draw = (
-        random.randint(0, len(model)),
-        (random_bytes(random), random_bytes(random)),
-        random.random(),
-    )
+    rank = random.randint(0, len(model))
+    new = (random_bytes(random), random_bytes(random))
+    draw = random.random()
     if draw < 0.6:
         elements.insert(rank, *new)
         model.insert(rank, new)
@@ -64,13 +64,15 @@ def test_elements_match_a_list_and_copies_are_independent(elements: Elements, by
     copies = []
     for _ in range(600):
         copies.append((elements, before := model))
-        elements, model = elements.copy(), model.copy()
+        elements = elements.copy()
+        model = model.copy()
         (change_by_key if by_key else change_by_rank)(random, elements, model)
         assert elements.changed == (model != before)
         assert len(elements) == len(model)
         assert elements.size == sum(len(key + value) for key, value in model)
         start, stop = (random.randrange(len(model) + 3) for _ in range(2))
-        part, key = model[start:stop], random_bytes(random)
+        part = model[start:stop]
+        key = random_bytes(random)
         assert elements.keys(start, stop) == [key for key, _ in part]
         assert elements.values(start, stop) == [value for _, value in part]
         assert list(walk(elements, start, stop)) == part

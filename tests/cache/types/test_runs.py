@@ -25,7 +25,8 @@ def test_sort_in_runs_equals_stable_sort(
     monkeypatch: pytest.MonkeyPatch, run_items: int, distinct: int, reverse: bool
 ) -> None:
     monkeypatch.setattr(runs, "RUN_ITEMS", run_items)
-    random, key = Random(distinct), itemgetter(0)
+    random = Random(distinct)
+    key = itemgetter(0)
     items = [(random.randrange(distinct), index) for index in range(9 * run_items + 1)]
     assert runs.sort_in_runs(items, key, reverse) == sorted(items, key=key, reverse=reverse)
     assert runs.sort_in_runs(items, None, reverse) == sorted(items, reverse=reverse)
@@ -34,7 +35,8 @@ def test_sort_in_runs_equals_stable_sort(
 def test_meter_pauses_at_same_charges_as_python() -> None:
     random = Random(0)
     costs = [(random.randrange(PAUSE_WORK // STEP_WORK // 2), 999) for _ in range(40)]
-    c_pauses, python_pauses = list[int](), list[int]()
+    c_pauses = list[int]()
+    python_pauses = list[int]()
     in_c = Meter(lambda: c_pauses.append(index))
     in_python = PythonMeter(lambda: python_pauses.append(index))
     for index, cost in enumerate(costs):  # noqa: B007

@@ -52,7 +52,8 @@ def exercise():
 
 
 async def exercise_asyncio():
-    key, client = f"near:{uuid.uuid4()}", cache.aio
+    key = f"near:{uuid.uuid4()}"
+    client = cache.aio
     async with client.watch(key) as events, client.lock(key + ":lock"):
         await anext(events)
         await client.get(key)

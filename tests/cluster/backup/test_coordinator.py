@@ -23,7 +23,8 @@ from tests.support.cluster.stage import Stage
 
 
 def start[T](stage: Stage, via: str, work: Coroutine[Any, Any, T]) -> list[asyncio.Task[T]]:
-    process, tasks = stage.node(via).process, list[asyncio.Task[T]]()
+    process = stage.node(via).process
+    tasks = list[asyncio.Task[T]]()
     process.call_soon(lambda: tasks.append(process.loop.create_task(work)))
     return tasks
 
@@ -94,9 +95,11 @@ def test_backup_includes_transaction_once_all_groups_voted_yes(
     included: bool,
 ) -> None:
     monkeypatch.setattr(transactions, "RECOVER_MS", 60_000)
-    source, destination = stage.key_of(0), stage.key_of(1)
+    source = stage.key_of(0)
+    destination = stage.key_of(1)
     stage.set(source, b"coin")
-    txn, voters = bytes(16), stage.node().transactions.voters([0, 1])
+    txn = bytes(16)
+    voters = stage.node().transactions.voters([0, 1])
     parts = [Atomic((Delete(source),)), Atomic((Set(destination, b"coin"),))]
     for group in voted:
         vote = stage.submit(Prepare(txn, voters, voters[group][1], parts[group]), group)
@@ -108,7 +111,8 @@ def test_backup_includes_transaction_once_all_groups_voted_yes(
 
 def test_backup_coordinator_crash_resumes_writes_and_frees_state() -> None:
     stage = Stage(size=3, groups=1)
-    leader, (coordinator_node, other) = stage.leader(0), stage.followers(0)
+    leader = stage.leader(0)
+    coordinator_node, other = stage.followers(0)
     start(
         stage,
         coordinator_node,
@@ -124,7 +128,8 @@ def test_backup_coordinator_crash_resumes_writes_and_frees_state() -> None:
 
 @pytest.mark.parametrize("written", [False, True])
 def test_backup_is_confirmed_only_if_the_group_is_unchanged(written: bool) -> None:
-    stage, replies = Stage(groups=1), list[BackupReply]()
+    stage = Stage(groups=1)
+    replies = list[BackupReply]()
     on_request = stage.node(stage.leader(0)).backups.frozen.on_request
     on_request(BackupRequest(1, "b", BackupStep.FREEZE, pause_ms=50), replies.append)
     stage.until(lambda: len(replies) == 1)
@@ -137,7 +142,8 @@ def test_backup_is_confirmed_only_if_the_group_is_unchanged(written: bool) -> No
 
 def test_backup_fails_on_deposed_leader() -> None:
     stage = Stage(groups=1)
-    old, other = stage.leader(0), stage.followers(0)[0]
+    old = stage.leader(0)
+    other = stage.followers(0)[0]
     stage.set(b"k", b"old")
     stage.isolate(old)
     with pytest.raises(BackupUnavailableError):

@@ -68,7 +68,8 @@ def assert_blocked(stage: Stage, name: str) -> None:
 @pytest.mark.parametrize(("size", "durable"), [(2, True), (3, False), (5, True)])
 def test_max_memory_of_one_node_evicts_nothing(size: int, durable: bool) -> None:
     stage = filled_cluster(size, durable=durable)
-    budget, placement = settings_of(stage).budget_bytes, [*stage.node().topology.placement]
+    budget = settings_of(stage).budget_bytes
+    placement = [*stage.node().topology.placement]
     restart(stage, "n1", max_memory=MB)
     stage.result(stage.node().balancer.transfer(0, "n1", stage.node().now() + 5))
     stage.wait(0.5)
@@ -93,7 +94,8 @@ def test_max_memory_of_first_node_after_full_restart_evicts_nothing() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_max_memory_of_joining_node_evicts_nothing(size: int) -> None:
-    stage, name = filled_cluster(size), f"n{size + 1}"
+    stage = filled_cluster(size)
+    name = f"n{size + 1}"
     budget = settings_of(stage).budget_bytes
     stage.cluster.join(name, {"max_memory": MB})
     stage.wait(4.0)

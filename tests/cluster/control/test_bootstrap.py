@@ -137,7 +137,8 @@ def test_blank_initial_members_isolated_from_grown_cluster_rejoin(
     new: tuple[str, ...], durable: bool
 ) -> None:
     stage = grown_cluster(len(new) - 1, new, durable=durable)
-    cluster, before = stage.cluster, ids(stage.cluster)
+    cluster = stage.cluster
+    before = ids(stage.cluster)
     assert stage.write(Set(b"key", b"old")).status is Status.CREATED
     cluster.network.block_all(bidirectional_links(cluster.initial_members, new), CutMode.REFUSE)
     restart_blank(cluster, cluster.initial_members)
@@ -170,7 +171,8 @@ def test_restarted_members_rejoin_while_their_group_has_a_majority(down: tuple[s
 def test_lost_group_restarts_on_request_if_most_members_are_blank() -> None:
     """The remaining members may have missed that the group has moved to new nodes."""
     stage = Stage(durable=False, size=5, groups=1, replication=3)
-    cluster, before = stage.cluster, ids(stage.cluster)
+    cluster = stage.cluster
+    before = ids(stage.cluster)
     term = stage.node().replicas[0].raft.log.term
     restart_blank(cluster, ("n1", "n2", "n3"))
     stage.wait(4.0)
@@ -300,7 +302,8 @@ def test_forced_recovery_is_advised_only_if_the_need_persists(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The replicas of a split's child briefly look like a group that has lost its majority."""
-    stage, reason = Stage(), None
+    stage = Stage()
+    reason = None
     monkeypatch.setattr(Reports, "needs_forced_recovery", lambda *_, **__: reason)
     with capture_logs() as logs:
         for reason in [None, "brief"] * 5:  # noqa: B007
@@ -313,7 +316,8 @@ def test_forced_recovery_is_advised_only_if_the_need_persists(
 def test_node_with_stale_data_does_not_confirm_the_membership_list() -> None:
     """With the outdated lists of n2 and n3, the blank n1 would restart a group that has moved."""
     stage = Stage(size=3, groups=1, replication=1)
-    cluster, old = stage.cluster, ("n1", "n2", "n3")
+    cluster = stage.cluster
+    old = ("n1", "n2", "n3")
     stage.write(Set(b"key", b"value"))
     stage.wait(0.5)
     copy = cluster.disks["n2"].contents()
@@ -340,7 +344,8 @@ def test_node_with_stale_data_does_not_confirm_the_membership_list() -> None:
 
 def test_blank_members_rejoin_before_a_connection_attempt_times_out() -> None:
     stage = Stage(durable=True, size=5, groups=1, replication=3)
-    cluster, before = stage.cluster, ids(stage.cluster)
+    cluster = stage.cluster
+    before = ids(stage.cluster)
     cluster.crash("n2", power=True)
     restart_blank(cluster, ("n4", "n5"))
     stage.until(lambda: len(cluster.nodes) == 4 and ids(cluster) == before, 2.5)

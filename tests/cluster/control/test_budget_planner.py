@@ -92,25 +92,30 @@ class Model:
     def write(self, number: int, cached: int = 0) -> None:
         group = self.groups[number]
         stored = min(group.waiting, group.budget - group.pinned)
-        group.pinned, group.waiting = group.pinned + stored, group.waiting - stored
+        group.pinned = group.pinned + stored
+        group.waiting = group.waiting - stored
         group.used = min(group.used + stored + cached, max(group.used, group.budget))
 
     def report(self, number: int) -> None:
-        group, view = self.groups[number], self.views[number]
+        group = self.groups[number]
+        view = self.views[number]
         self.views[number] = view._replace(
             nodes=group.nodes, demand=group.demand(), budget=group.budget, revision=group.log[-1][0]
         )
 
     def report_replica(self, number: int, node: str) -> None:
-        group, view = self.groups[number], self.views[number]
+        group = self.groups[number]
+        view = self.views[number]
         revision, budget = group.log[group.applied[node]]
         replica = ReplicaBudget(number, revision, max(budget, group.used))
         self.views[number] = view._replace(replicas={**view.replicas, node: replica})
 
     def random_step(self, rng: Random) -> None:
         number = rng.randrange(len(self.groups))
-        group, view = self.groups[number], self.views[number]
-        node, size = rng.choice(group.nodes), rng.randrange(max(self.capacities.values()) // 2)
+        group = self.groups[number]
+        view = self.views[number]
+        node = rng.choice(group.nodes)
+        size = rng.randrange(max(self.capacities.values()) // 2)
         match rng.randrange(16):
             case 0 | 1:
                 self.plan()

@@ -43,7 +43,8 @@ def start(**options: Any) -> Stage:
 
 
 def send(client: Client, commands: Iterable[Command], depth: int = 16) -> list[bytes]:
-    replies, remaining = [], iter(commands)
+    replies = []
+    remaining = iter(commands)
     while pipeline := [*islice(remaining, depth)]:
         replies += client.pipeline(*pipeline)
     return replies
@@ -118,7 +119,8 @@ def test_burst_into_empty_cluster_is_neither_rejected_nor_evicted(name: str) -> 
 def test_queue_displaces_cached_keys_and_returns_memory(options: dict[str, Any]) -> None:
     stage = start(**options)
     stage.wait(0.2)  # until the first grants have weighted the budgets by slots
-    client, shares = Client(stage, "n1"), budgets(stage)
+    client = Client(stage, "n1")
+    shares = budgets(stage)
     fill_cache(client, 3 * FULL)
     replies = push(client, FULL)
     stored = len(replies) - len(errors(replies))
@@ -185,7 +187,8 @@ def test_idle_cluster_logs_nothing() -> None:
 def test_writes_wait_only_once_for_an_unreachable_controller() -> None:
     stage = start(groups=2)
     stage.node(stage.leader(0)).replicas[0].proposer.pause()
-    key, value = stage.key_of(1), bytes(CAPACITY // 2 - 1000)
+    key = stage.key_of(1)
+    value = bytes(CAPACITY // 2 - 1000)
     stage.set(stage.key_of(1, 1), bytes(2000))
     waits = []
     for number in range(3):
@@ -198,8 +201,10 @@ def test_writes_wait_only_once_for_an_unreachable_controller() -> None:
 def test_writes_that_can_evict_do_not_keep_waiting_for_a_creeping_budget() -> None:
     machine, now, source = configured(budget=10 * len(VALUE)), 0, Mock()
     apply_ops(machine, *(Set(b"%d" % number, VALUE) for number in range(20)))
-    source.limit.return_value, source.expected_budget.return_value = (MB, ""), MB
-    tracker, held = DemandTracker(0, lambda: now, source, lambda: machine, Mock(), 1.7), 0
+    source.limit.return_value = (MB, "")
+    source.expected_budget.return_value = MB
+    tracker = DemandTracker(0, lambda: now, source, lambda: machine, Mock(), 1.7)
+    held = 0
     for now in range(1, 20):
         source.allocation.revision = now
         machine.settings = replace(machine.settings, budget_bytes=machine.settings.budget_bytes + 1)
@@ -241,7 +246,8 @@ def test_memory_of_a_lagging_replica_is_not_given_away() -> None:
 
 def test_budget_grows_while_a_replica_of_the_group_lags() -> None:
     stage = start()
-    client, group = Client(stage, "n1"), stage.slots.group_of(b"jobs")
+    client = Client(stage, "n1")
+    group = stage.slots.group_of(b"jobs")
     lagging = stage.node(next(x for x in stage.followers(group) if x != "n1"))
     lagging.peers.groups[group] = lambda *_: None
     for _ in range(2):
@@ -271,7 +277,8 @@ def test_transaction_on_two_groups_displaces_cached_keys() -> None:
 
 def test_node_removal_counts_on_a_raised_maxmemory() -> None:
     stage = start(size=2, replication=1, groups=2)
-    client, node = Client(stage, "n1"), stage.node("n1")
+    client = Client(stage, "n1")
+    node = stage.node("n1")
     assert client.pipeline(("CONFIG", "SET", "maxmemory", str(2 * CAPACITY))) == [OK]
     for group in range(2):
         assert not errors(push(client, FULL * 7 // 10, stage.key_of(group).decode()))
@@ -282,7 +289,8 @@ def test_node_removal_counts_on_a_raised_maxmemory() -> None:
 
 def test_node_removal_is_rejected_if_data_exceeds_a_lowered_maxmemory() -> None:
     stage = start(size=2, replication=1, groups=2)
-    client, node = Client(stage, "n1"), stage.node("n1")
+    client = Client(stage, "n1")
+    node = stage.node("n1")
     assert client.pipeline(("CONFIG", "SET", "maxmemory", str(CAPACITY // 2))) == [OK]
     for group in range(2):
         assert not errors(push(client, FULL * 35 // 100, stage.key_of(group).decode()))
@@ -321,7 +329,8 @@ def test_maxmemory_survives_redistribution_and_restart() -> None:
 
 def test_node_removal_moves_a_large_group_only_if_it_fits() -> None:
     stage = start(size=2, replication=1, groups=2)
-    client, node = Client(stage, "n1"), stage.node("n1")
+    client = Client(stage, "n1")
+    node = stage.node("n1")
     first, second = (stage.key_of(group).decode() for group in range(2))
     assert not errors(push(client, FULL * 7 // 10, first) + push(client, FULL * 7 // 10, second))
     stage.wait(1.5)
@@ -337,7 +346,8 @@ def test_node_removal_moves_a_large_group_only_if_it_fits() -> None:
 
 def test_write_that_fits_an_empty_node_is_out_of_memory_until_the_limit_is_raised() -> None:
     stage = start()
-    client, key = Client(stage, "n1"), stage.key_of(5)
+    client = Client(stage, "n1")
+    key = stage.key_of(5)
     assert not errors(push(client, FULL * 8 // 10, stage.key_of(4).decode()))
     stage.wait(1.5)
     assert stage.set(key, bytes(MB)).status is Status.OUT_OF_MEMORY

@@ -139,7 +139,8 @@ def test_rolling_restart_with_slow_starts_keeps_all_keys() -> None:
 def test_stop_without_reachable_members_is_bounded(second_signal: bool) -> None:
     stage = filled_cluster(2, 1, recovery_grace=2.0)
     stage.isolate("n1")
-    node, signal = stage.node(), asyncio.Event()
+    node = stage.node()
+    signal = asyncio.Event()
     waiting = node.runtime.spawn(node.graceful_stop.wait_until_safe(signal), "stop")
     stage.wait(1.5)
     assert not waiting.done() and node.not_ready_reason() == "the node is stopping"

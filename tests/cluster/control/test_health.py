@@ -80,7 +80,9 @@ def test_leadership_stays_if_all_disks_are_slow() -> None:
     stage = Stage(groups=1, durable=True)
     for disk in stage.cluster.disks.values():
         disk.sync_seconds = (0.25, 1.0)
-    before, leader, seen = term(stage), stage.leader(0), set[str]()
+    before = term(stage)
+    leader = stage.leader(0)
+    seen = set[str]()
     for _ in range(60):
         assert stage.set(b"key", b"value", leader).version
         seen.update(degraded(stage, leader))

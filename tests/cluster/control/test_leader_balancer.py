@@ -56,7 +56,8 @@ def test_balancer_backs_off_from_flapping_node(monkeypatch: pytest.MonkeyPatch) 
 
 def test_balancer_waits_for_large_command(monkeypatch: pytest.MonkeyPatch) -> None:
     stage = Stage(groups=1)
-    preferred, other = stage.leader(0), stage.followers(0)[0]
+    preferred = stage.leader(0)
+    other = stage.followers(0)[0]
     stage.lead(0, other)
     with monkeypatch.context() as patch:
         patch.setattr(Replica, "busy", True)
@@ -68,7 +69,9 @@ def test_balancer_waits_for_large_command(monkeypatch: pytest.MonkeyPatch) -> No
 def test_balancer_skips_unresponsive_node() -> None:
     """The node's connections are still open, and it recently reported that it is ready."""
     stage = Stage(groups=1)
-    key, preferred, other = stage.key_of(0), stage.leader(0), stage.followers(0)[0]
+    key = stage.key_of(0)
+    preferred = stage.leader(0)
+    other = stage.followers(0)[0]
     stage.wait(1.5 * BALANCE_INTERVAL_S)
     stage.lead(0, other)
     process = stage.cluster.process(preferred)
@@ -84,7 +87,8 @@ def test_balancer_skips_unresponsive_node() -> None:
 
 def test_manual_transfer_to_unresponsive_node_fails_fast() -> None:
     stage = Stage(groups=1)
-    leader, unresponsive = stage.leader(0), stage.followers(0)[0]
+    leader = stage.leader(0)
+    unresponsive = stage.followers(0)[0]
     process = stage.cluster.process(unresponsive)
     assert process is not None
     process.pause()

@@ -27,7 +27,8 @@ from tests.support.cluster.planner import (
 
 
 def budgets(cluster: ClusterState) -> list[int]:
-    count, nodes = hosted(cluster.placement), cluster.nodes
+    count = hosted(cluster.placement)
+    nodes = cluster.nodes
     return [min(nodes[x].memory_bytes // count[x] for x in each) for each in cluster.placement]
 
 
@@ -39,7 +40,8 @@ def test_plan_is_empty_for_default_initial_placement(count: int) -> None:
 
 def test_scale_out_adds_capacity_and_moves_only_new_shares() -> None:
     cluster = new_cluster(3)
-    first, found = sum(budgets(cluster)), []
+    first = sum(budgets(cluster))
+    found = []
     for name in ("n4", "n5", "n6"):
         cluster, moves = apply_plan(with_nodes(cluster, **{name: NodeState(240 * MB)}))
         targets = [move.target for move in moves if move.target]
@@ -148,7 +150,8 @@ def test_plan_replaces_dead_node_with_one_that_has_capacity() -> None:
 
 def test_repair_prefers_a_node_on_which_protected_keys_can_grow() -> None:
     placement = [("n1",), ("n2",), ("n3",), ("n3",)]
-    sizes, pinned = [100 * MB, 240 * MB, 120 * MB, 120 * MB], [100 * MB, 135 * MB, 0, 0]
+    sizes = [100 * MB, 240 * MB, 120 * MB, 120 * MB]
+    pinned = [100 * MB, 135 * MB, 0, 0]
     cluster = ClusterState(placement, new_cluster(3).nodes, 1, sizes, pinned=pinned)
     assert next(plan(with_nodes(cluster, n1=NodeState(240 * MB, leaving=True)))).target == "n3"
 

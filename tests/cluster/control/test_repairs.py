@@ -281,7 +281,8 @@ def test_raised_replication_factor_takes_effect() -> None:
 @pytest.mark.parametrize(("size", "groups"), [(4, 4), (5, 8), (6, 2)])
 def test_removal_evicts_about_as_much_as_it_reports(size: int, groups: int) -> None:
     stage = FullCache(size, groups=groups, dead_node_timeout=600.0).fill()
-    before, estimate = stage.stored_bytes(), stage.remove("n2")
+    before = stage.stored_bytes()
+    estimate = stage.remove("n2")
     stage.until(lambda: "n2" not in stage.cluster.member_list(), 9)
     stage.wait(1.1)
     assert estimate == pytest.approx(before - stage.stored_bytes(), abs=groups * max(SIZES))

@@ -41,7 +41,8 @@ def test_new_node_is_ready_after_failed_node_is_replaced(
     size: int, victim: str, power: bool
 ) -> None:
     """After a power failure, the new node joins before the failure is detected."""
-    stage, new = filled_cluster(size), f"n{size + 1}"
+    stage = filled_cluster(size)
+    new = f"n{size + 1}"
     stage.cluster.crash(victim, power=power)
     stage.cluster.join(new)
     until_ready(stage, new)

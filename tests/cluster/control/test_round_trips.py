@@ -24,7 +24,8 @@ def terms(stage: Stage) -> list[int]:
 
 
 def await_handover(stage: Stage, *nodes: str, limit_s: float = 6) -> None:
-    groups, others = range(stage.cluster.groups), {*stage.cluster.names} - {*nodes}
+    groups = range(stage.cluster.groups)
+    others = {*stage.cluster.names} - {*nodes}
     stage.until(lambda: {*map(stage.cluster.leader, groups)} <= others, limit_s)
 
 

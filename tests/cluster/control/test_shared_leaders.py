@@ -63,7 +63,8 @@ def test_sharing_adds_no_group_to_the_busiest_leader(replication: int, zones: in
             for move in plan(ClusterState((*grown,), nodes, replication, [0] * groups)):
                 grown[move.group] = move.voters
             for placement in initial, tuple(grown):
-                shared, spread = shared_leaders(placement), Counter(x[0] for x in placement)
+                shared = shared_leaders(placement)
+                spread = Counter(x[0] for x in placement)
                 assert all(x in voters for x, voters in zip(shared, placement, strict=True))
                 assert max(Counter(shared).values()) <= max(spread.values())
 

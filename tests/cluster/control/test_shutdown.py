@@ -68,7 +68,8 @@ def test_shutdown_of_two_nodes_waits_for_recovering_replicas() -> None:
     stage = Stage(durable=False, size=5, groups=1)
     for number in range(100):
         stage.set(b"key-%d" % number, bytes(30_000))
-    restarted, stopping = ("n1", "n2"), ("n3", "n4")
+    restarted = ("n1", "n2")
+    stopping = ("n3", "n4")
     for name in restarted:
         stage.cluster.crash(name, power=False)
     stage.cluster.network.bandwidth = 1e6
@@ -142,7 +143,8 @@ def test_shutdown_gives_requests_the_whole_grace_period() -> None:
     name = stage.followers(0)[0]
     stage.node(stage.leader(0)).pause_proposals(0, 3.0)
     (client := Client(stage, name)).send("INCR a")
-    header, body = "Content-Type: application/json", b'["INCR", "b"]'
+    header = "Content-Type: application/json"
+    body = b'["INCR", "b"]'
     request = PendingRequest(stage, name, "/v1/commands", header, method="POST", body=body)
     stage.wait(0.01)
     stage.cluster.stop(name, 4.0, lambda name: None)

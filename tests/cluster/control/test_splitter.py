@@ -71,7 +71,8 @@ def test_list_of_another_history_never_undoes_a_stage() -> None:
 def test_split_keeps_nodes_ready_and_divides_memory_by_slots() -> None:
     stage = filled(Stage(groups=1))
     stage.cluster.raise_groups(3)
-    capacity, reasons = stage.node().budgets.capacity("n1"), set()
+    capacity = stage.node().budgets.capacity("n1")
+    reasons = set()
 
     def balanced() -> bool:
         reasons.update(node.not_ready_reason() for node in stage.cluster.nodes.values())
@@ -233,7 +234,8 @@ def test_nodes_of_one_machine_never_share_a_group() -> None:
 
 def test_split_leaves_room_for_idempotency_keys() -> None:
     stage = Stage(groups=1, real_retention=True, max_memory="8mb", idempotency_key_ttl=8.0)
-    replicas, names = stage.node().replicas, (b"%01000d" % n for n in range(10_000))
+    replicas = stage.node().replicas
+    names = (b"%01000d" % n for n in range(10_000))
 
     def write() -> None:
         node = stage.node()

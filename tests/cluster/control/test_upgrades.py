@@ -16,7 +16,9 @@ from tests.support.cluster.stage import Stage
 
 pytestmark = pytest.mark.slow
 
-OLD, GOOD, BAD = __version__, "98.0.0", "99.0.0"
+OLD = __version__
+GOOD = "98.0.0"
+BAD = "99.0.0"
 TRIAL_S = 3.0
 BOTH_MODES = pytest.mark.parametrize("durable", [True, False], ids=["disk", "memory"])
 
@@ -46,7 +48,8 @@ class Rollout(Stage, Observer):
         self.set(self.key_of(1, 1), b"trigger")
 
     def install(self, name: str, release: str) -> None:
-        before, self.releases[name] = self.node(name), release
+        before = self.node(name)
+        self.releases[name] = release
         self.cluster.stop(name, 5.0, self.cluster.start)
         self.until(lambda: self.cluster.nodes.get(name, before) is not before and self.ready(), 30)
 
@@ -182,7 +185,8 @@ def test_trial_waits_for_a_slow_voter(monkeypatch: pytest.MonkeyPatch) -> None:
     stage = Rollout()
     stage.install("n2", GOOD)
     raft = stage.node(next(x for x in stage.followers(1) if x != "n2")).replicas[1].raft
-    send, delay_s = raft.network.send, 1.5 * TRIAL_S
+    send = raft.network.send
+    delay_s = 1.5 * TRIAL_S
 
     def delayed(node: str, message: Any) -> object:
         if type(message) is StateDigest and message.group == 1:

@@ -64,7 +64,8 @@ class UnreadyStage(Stage):
 def test_expiration_time_is_accurate_from_first_write(size: int) -> None:
     for group in range(size):
         stage = UnreadyStage(size=size, groups=size, replication=min(size, 3))
-        key, at_ms = stage.key_of(group), int((START_TIME + stage.scheduler.now + 5) * 1000)
+        key = stage.key_of(group)
+        at_ms = int((START_TIME + stage.scheduler.now + 5) * 1000)
         assert (
             4000 < stage.write(Set(key, b"v", at_ms=at_ms)).ttl_ms <= 5000 + CLOCK_ORIGIN_SLACK_MS
         )
@@ -154,7 +155,8 @@ def test_absolute_expiration_survives_a_leader_that_was_replaying_its_log() -> N
     stage.wait(30)
     stage.set(b"advances the clock", b"")
     stage.wait(0.5)
-    leader, followers = stage.leader(0), stage.followers(0)
+    leader = stage.leader(0)
+    followers = stage.followers(0)
     stage.cluster.crash(leader, power=True)
     stage.wait(0.01)
     replicas = [stage.node(name).replicas[0] for name in followers]

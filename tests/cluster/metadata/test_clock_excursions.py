@@ -82,7 +82,9 @@ def test_idle_group_counts_outage_after_boot_with_wrong_clocks(error_s: float) -
 @pytest.mark.usefixtures("short_delay")
 def test_version_increases_if_log_is_lost_after_excursion() -> None:
     stage = Stage(durable=False, groups=3, replication=1)
-    key, home, versions = stage.key_of(1), stage.leader(1), []
+    key = stage.key_of(1)
+    home = stage.leader(1)
+    versions = []
     for change in (begin_excursion, end_excursion):
         change(stage)
         restart(stage, names=[home])

@@ -43,11 +43,13 @@ WRITES: dict[str, list[Any]] = {
 @pytest.fixture
 def steps(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The number of entries that each step has evicted or classified."""
-    advance, found = replica.Replica.advance, []
+    advance = replica.Replica.advance
+    found = []
 
     def counted(self: replica.Replica, *args: Any) -> bool:
         table = self.machine.cache.table
-        evictions, unclassified = table.evictions, table.unclassified
+        evictions = table.evictions
+        unclassified = table.unclassified
         complete = advance(self, *args)
         found.append(max(table.evictions - evictions, unclassified - table.unclassified))
         return complete
@@ -100,9 +102,11 @@ def test_scan_waits_for_partly_applied_entry(
 ) -> None:
     """A key that becomes pinned is missing from the table while its write evicts."""
     stage = full_stage()
-    node, local = stage.node(), stage.node().replicas[0]
+    node = stage.node()
+    local = stage.node().replicas[0]
     stage.set(b"k", b"")
-    resume, scans = local.reader._scans._resume, list[Any]()
+    resume = local.reader._scans._resume
+    scans = list[Any]()
     monkeypatch.setattr(local.reader._scans, "_resume", lambda *args: scans.append(args))
     results: list[Result] = []
     node.submit(
@@ -122,8 +126,10 @@ def test_scan_waits_for_partly_applied_entry(
 @pytest.mark.parametrize("waiter", ["read", "scan", "snapshot"])
 def test_backlog_of_large_entries_starves_nothing(waiter: str, steps: list[int]) -> None:
     stage = full_stage(durable=True)
-    node, local = stage.node(), stage.node().replicas[0]
-    raft, results = local.raft, list[Result]()
+    node = stage.node()
+    local = stage.node().replicas[0]
+    raft = local.raft
+    results = list[Result]()
     stage.wait(1)
     for entry in range(4):
         ops = [CommandBatch([Set(b"%d:%d" % (entry, n), b"") for n in range(3 * STEP_ENTRIES)])]

@@ -19,7 +19,8 @@ from tests.support.cluster.stage import Stage
 @contextmanager
 def suspended(stage: Stage, name: str) -> Iterator[None]:
     """Hold back the jobs that a node starts."""
-    background, steps = stage.node(name).runtime.background, list[Callable[[], object]]()
+    background = stage.node(name).runtime.background
+    steps = list[Callable[[], object]]()
     with patch.object(background, "run", steps.append):
         yield
     for step in steps:
@@ -45,7 +46,8 @@ def test_check_snapshot_and_freeing_wait_for_the_scheduler() -> None:
 def test_write_expires_a_backlog_in_proportion_to_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "PURGES_PER_BATCH", 100)
     stage = Stage(durable=False)
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     tables = [replica.machine.cache.table for _, replica in stage.cluster.replicas(0)]
 
     def expired_by(value: bytes) -> int:
@@ -65,7 +67,8 @@ def test_write_expires_a_backlog_in_proportion_to_its_size(monkeypatch: pytest.M
 
 def test_filling_reserve_hurries_both_ends_of_a_transfer() -> None:
     stage = Stage(durable=False)
-    leader, follower = stage.node(stage.leader(0)), stage.node(stage.followers(0)[0])
+    leader = stage.node(stage.leader(0))
+    follower = stage.node(stage.followers(0)[0])
     stage.set(stage.key_of(0), b"v")
     stage.wait(0.2)
     assert not (leader.runtime.background.urgent or follower.runtime.background.urgent)
@@ -91,7 +94,8 @@ def test_freeing_skips_a_table_that_a_snapshot_needs() -> None:
     machine = Machine()
     ops = tuple(Set(b"%d" % number, b"v") for number in range(2000))
     machine.apply(LogCommand(1, (), ops))
-    table, snapshot = machine.cache.table, machine.snapshot()
+    table = machine.cache.table
+    snapshot = machine.snapshot()
     machine.apply(LogCommand(2, (), (Clear(), *ops, Clear())))
     assert not all(machine.reclaim(100) for _ in range(1000))
     assert [*machine.cache.discarded] == [table]

@@ -35,7 +35,8 @@ class TimedKey:
     """A key whose remaining TTL is compared with real time."""
 
     def __init__(self, stage: Stage, key: bytes = b"key") -> None:
-        self._stage, self._key = stage, key
+        self._stage = stage
+        self._key = key
         assert stage.set(key, b"v", ttl_ms=1000 * TTL_S).status is Status.CREATED
         self._expires_at = stage.scheduler.now + TTL_S
 
@@ -171,7 +172,8 @@ def test_step_during_election_of_running_replica_has_no_effect(partition_s: floa
 @also_busy
 def test_ttl_counts_outage_without_group_0() -> None:
     stage = Stage(groups=3, replication=1)
-    key, lost = TimedKey(stage, stage.key_of(1)), stage.leader(0)
+    key = TimedKey(stage, stage.key_of(1))
+    lost = stage.leader(0)
     home = stage.leader(1)
     stage.cluster.crash(lost, power=False)
     restart(stage, 100, [name for name in stage.cluster.names if name != lost])
@@ -195,7 +197,8 @@ def test_ttl_counts_outage_during_split() -> None:
 @also_busy
 def test_follower_reports_no_ttl_from_clock_of_snapshot() -> None:
     stage = Stage(groups=1)
-    key, name = TimedKey(stage), stage.followers(0)[0]
+    key = TimedKey(stage)
+    name = stage.followers(0)[0]
     stage.wait(3)
     replica = stage.node(name).replicas[0]
     replica.clock.reset(replica.machine.time_ms)
@@ -220,7 +223,8 @@ def test_ttl_counts_outage_before_cluster_time_steps_back(size: int) -> None:
 @also_busy
 def test_delayed_clock_samples_do_not_shorten_ttl() -> None:
     stage = Stage(groups=1)
-    key, leader = TimedKey(stage), stage.node(stage.leader(0))
+    key = TimedKey(stage)
+    leader = stage.node(stage.leader(0))
     stage.wait(1)
     for name in stage.followers(0):
         leader.clock.on_request(name, TimeRequest(0.0, leader.wall() - 5, leader.wall() - 5))

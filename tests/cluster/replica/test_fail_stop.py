@@ -110,7 +110,8 @@ def test_stopped_replica_serves_no_reads_and_takes_no_snapshots() -> None:
 
 def test_stopped_replica_with_the_longest_log_preserves_acknowledged_writes() -> None:
     stage = Stage(durable=False)
-    leader, (stopped, lagging) = stage.leader(1), stage.followers(1)
+    leader = stage.leader(1)
+    stopped, lagging = stage.followers(1)
     fail_next_entry(stage, stopped)
     stage.isolate(lagging)
     stage.node(leader).replicas[1].raft.snapshots.take = lambda: None  # type: ignore[method-assign]
@@ -162,7 +163,8 @@ def test_read_failure_does_not_stop_the_replica() -> None:
 @pytest.mark.parametrize("durable", [False, True])
 def test_listener_failure_is_a_gap_and_does_not_stop_the_replica(durable: bool) -> None:
     stage = Stage(durable=durable)
-    node, listener = stage.node(stage.followers(1)[0]), Mock(on_changes=fail)
+    node = stage.node(stage.followers(1)[0])
+    listener = Mock(on_changes=fail)
     node.replicas[1].listen(listener)
     submit(stage, b"new")
     stage.scheduler.run(stage.scheduler.now + 0.2)
@@ -212,7 +214,8 @@ def test_skip_entry_rejects_unsafe_requests() -> None:
 def test_forced_skip_repairs_a_replica_that_applied_the_entry() -> None:
     stage = Stage(restart_wait=0.5)  # a failed entry restarts the nodes while one is isolated
     stage.set(stage.key_of(1), b"old")
-    healthy, others = stage.leader(1), stage.followers(1)
+    healthy = stage.leader(1)
+    others = stage.followers(1)
     index = fail_next_entry(stage, *others)
     stage.set(stage.key_of(1), b"poison", via=healthy)
     stage.isolate(healthy)

@@ -32,7 +32,8 @@ def test_full_disks_reject_writes_immediately_and_serve_reads(
 @pytest.mark.parametrize("graceful", [False, True])
 @pytest.mark.parametrize("large", [False, True])
 def test_full_disks_serve_reads_after_election(stage: Stage, large: bool, graceful: bool) -> None:
-    cluster, key = stage.cluster, stage.key_of(0, 50)
+    cluster = stage.cluster
+    key = stage.key_of(0, 50)
     stage.set(key, b"kept")
     if large:
         for disk in cluster.disks.values():

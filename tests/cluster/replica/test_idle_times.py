@@ -11,7 +11,8 @@ from raftcache.cluster.replica.idle_times import IdleTimes
 
 def test_keys_of_an_earlier_leader_have_no_age_until_they_are_used() -> None:
     """Otherwise they would look young, and the other groups would evict keys to make room."""
-    machine, keys = Machine(), [b"%d" % number for number in range(1000)]
+    machine = Machine()
+    keys = [b"%d" % number for number in range(1000)]
     configure = Configure(10**6, "cache-lru", 1000, 1000)
     machine.apply(LogCommand(0, (), (configure, *(Set(key, b"") for key in keys))))
     sample = IdleTimes(machine.cache, 0.0)

@@ -109,7 +109,8 @@ def test_entry_without_changes_affects_only_reads_of_the_whole_keyspace(entry: b
 
 
 def test_entry_of_a_later_term_is_decoded_again() -> None:
-    changes, reads = UnappliedChanges(), CommandBatch([Get(b"k")])
+    changes = UnappliedChanges()
+    reads = CommandBatch([Get(b"k")])
     assert not changes.may_affect([(command(), 2, 1)], reads, 1)
     assert changes.may_affect([(command(Delete(b"k")), 2, 2)], reads, 1)
 
@@ -124,7 +125,8 @@ def take_lease(stage: Stage, name: str) -> None:
 
 
 def start(stage: Stage, op: Read | Write, via: str) -> list[Result]:
-    node, results = stage.node(via), list[Result]()
+    node = stage.node(via)
+    results = list[Result]()
     node.submit(RequestContext(node.now() + 5.0), (op,), results.extend, group=0)
     return results
 
@@ -186,7 +188,8 @@ CHANGES: dict[str, Callable[[Stage, str], object]] = {
 @pytest.mark.parametrize("change", CHANGES)
 def test_holder_waits_only_for_keys_that_it_has_yet_to_apply(change: str) -> None:
     stage = Stage(reads="lease")
-    key, other = stage.key_of(0), stage.key_of(0, 1)
+    key = stage.key_of(0)
+    other = stage.key_of(0, 1)
     stage.set(key, b"v")
     holder = stalled_holder(stage)
     CHANGES[change](stage, stage.leader(0))
@@ -301,7 +304,8 @@ def test_only_a_failed_holder_delays_writes(role: str, graceful: bool) -> None:
 
 def test_replica_gives_up_its_lease_after_its_last_read() -> None:
     stage = Stage(groups=1, reads="lease")
-    leader, holder = stage.leader(0), stage.followers(0)[0]
+    leader = stage.leader(0)
+    holder = stage.followers(0)[0]
     take_lease(stage, holder)
     stage.wait(IDLE_S - 0.1)
     assert replica_of(stage, holder).raft.leases.valid
@@ -312,7 +316,8 @@ def test_replica_gives_up_its_lease_after_its_last_read() -> None:
 
 def test_steady_reads_at_a_distant_follower_never_wait() -> None:
     stage = Stage(groups=1, reads="lease", leader_placement="spread")
-    leader, holder = stage.leader(0), stage.followers(0)[0]
+    leader = stage.leader(0)
+    holder = stage.followers(0)[0]
     for source in stage.cluster.names:
         for target in {*stage.cluster.names} - {source}:
             stage.cluster.network.delay(source, target, 0.015)
@@ -327,8 +332,10 @@ def test_steady_reads_at_a_distant_follower_never_wait() -> None:
 def test_node_with_repeated_pauses_delays_no_writes_while_it_is_slow() -> None:
     """It keeps up between its pauses, so its leader would grant it a lease before each."""
     stage = Stage(groups=1, reads="lease")
-    leader, holder = stage.leader(0), stage.followers(0)[0]
-    process, health = stage.cluster.process(holder), stage.node(holder).health
+    leader = stage.leader(0)
+    holder = stage.followers(0)[0]
+    process = stage.cluster.process(holder)
+    health = stage.node(holder).health
     assert process is not None
 
     def write_during_pause() -> float:

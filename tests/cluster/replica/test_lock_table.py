@@ -38,13 +38,16 @@ class Group:
     def propose(self, *ops: Prepare) -> list[Result]:
         """Log ``ops`` in an entry of their own, while no earlier entry ends."""
         raft = self.replica.raft
-        last, applied, results = raft.log.last_index, raft.applied_index, self.submit(*ops)
+        last = raft.log.last_index
+        applied = raft.applied_index
+        results = self.submit(*ops)
         self.stage.until(lambda: raft.log.last_index > last)
         assert raft.applied_index == applied
         return results
 
     def assert_pipeline_waits(self) -> None:
-        stage, machine = self.stage, self.replica.machine
+        stage = self.stage
+        machine = self.replica.machine
         assert not machine.participant.locks
         results = self.submit(Set(b"data", b"new"), Set(b"flag", b"new"))
         stage.wait(0.5)
@@ -89,7 +92,8 @@ def test_large_vote_locks_its_staged_keys(monkeypatch: pytest.MonkeyPatch, comma
 
 def test_new_leader_respects_vote_of_earlier_term() -> None:
     group = Group()
-    stage, followers = group.stage, [*map(group.stage.node, group.stage.followers(0))]
+    stage = group.stage
+    followers = [*map(group.stage.node, group.stage.followers(0))]
     group.propose(group.vote)
     last = group.replica.raft.log.last_index
     stage.until(lambda: any(x.replicas[0].raft.log.last_index == last for x in followers))

@@ -92,7 +92,8 @@ class Scene(Stage):
 
     def hold(self, keys: Iterable[bytes], holder: int = 0, group: int = 0) -> int:
         """Request copies, and return how many were granted."""
-        node, results = self.node(), list[Result]()
+        node = self.node()
+        results = list[Result]()
         ops = [AcquireLease(key, f"{holder:032x}.n1", "n1", f"user{holder}") for key in keys]
         node.submit(RequestContext(node.now() + 5), ops, results.extend, group=group)
         self.until(lambda: bool(results))
@@ -106,7 +107,8 @@ class Scene(Stage):
 
     def peak_until(self, done: Callable[[], bool]) -> float:
         """Return the highest ratio of the stored bytes to the budget."""
-        machine, ratios = self.replica.machine, list[float]()
+        machine = self.replica.machine
+        ratios = list[float]()
 
         def sample() -> bool:
             ratios.append(machine.stats.bytes / machine.settings.budget_bytes)
@@ -117,15 +119,14 @@ class Scene(Stage):
 
     def check_waits(self, waiting: list[Commands], prompt: list[Commands], via: str) -> None:
         """Send each pipeline on its own connection, all in one tick, while eviction lags."""
-        first, pipelines = Client(self, via), waiting + prompt
+        first = Client(self, via)
+        pipelines = waiting + prompt
         clients = [first.another() for _ in pipelines]
         for client, commands in zip(clients, waiting, strict=False):
             client.send(*commands)
         for _ in range(2):
-            pairs, started = (
-                [*zip(clients[len(waiting) :], prompt, strict=True)],
-                self.scheduler.now,
-            )
+            pairs = [*zip(clients[len(waiting) :], prompt, strict=True)]
+            started = self.scheduler.now
             for client, commands in pairs:
                 client.send(*commands)
             for client, commands in pairs:
@@ -139,7 +140,8 @@ class Scene(Stage):
 
     def lag(self) -> tuple[list[bytes], float]:
         """Make eviction wait for a holder. Return its keys and the end of its lease."""
-        keys, until = self.fill(0.9), self.scheduler.now + LEASE_S
+        keys = self.fill(0.9)
+        until = self.scheduler.now + LEASE_S
         assert self.hold(keys) == len(keys)
         assert self.set(b"session:large", bytes(self.table.budget // 3)).status is Status.CREATED
         return keys, until
@@ -149,7 +151,8 @@ class Scene(Stage):
 @pytest.mark.parametrize("policy", ["cache-lru", "allkeys-s3fifo", "cache-s3fifo", "volatile-lru"])
 def test_near_keys_are_evicted_ahead_of_need(policy: str) -> None:
     scene = Scene(policy=policy)
-    kept, keys = scene.fill(0.1, b"near:keep:", 10**6), list[bytes]()
+    kept = scene.fill(0.1, b"near:keep:", 10**6)
+    keys = list[bytes]()
     for _ in range(100):
         keys += scene.fill(0.02, ttl_ms=10**6)
         assert scene.within_budget()
@@ -348,13 +351,15 @@ def test_revocation_ends_the_wait_for_eviction(
 ) -> None:
     monkeypatch.setattr(sequencer, "suits_sequencer", lambda _: kind == "sequenced")
     scene = Scene(groups=2)
-    here, there = scene.key_of(0), scene.key_of(1)
+    here = scene.key_of(0)
+    there = scene.key_of(1)
     keys = scene.fill(2.5, b"near:{%b}" % here)
     scene.wait(RECENT_S)  # until plain writes have no quantum
     scene.hold(keys)
     scene.wait(0.3)  # for the touches of these reads
     scene.set(b"session:{%b}" % here, bytes(scene.table.budget // 3))
-    node, caller = scene.node(via), SimpleNamespace(disconnected=False, revoked=False)
+    node = scene.node(via)
+    caller = SimpleNamespace(disconnected=False, revoked=False)
     context = RequestContext(node.now() + 5, caller=caller)
     future = node.batch(context, [Set(here, b"v"), Set(there, b"v")], atomic=kind != "plain")
     scene.wait(0.2)
@@ -403,7 +408,8 @@ def test_waiting_transactions_hold_no_locks_and_delay_no_deletion(
         [("EVAL", DELETE, "2", f"{here}e", f"{there}e")],
         [("MSET", f"session:{here}f", "v", f"session:{there}f", "v")],
     ]
-    node, ops = scene.node(), [Set(f"{tag}g".encode(), b"v") for tag in (here, there)]
+    node = scene.node()
+    ops = [Set(f"{tag}g".encode(), b"v") for tag in (here, there)]
     batch = node.batch(RequestContext(node.now() + 5), ops, atomic=True)
     scene.check_waits(waiting, prompt, "n2")
     assert {each.status for each in scene.result(batch)} == {Status.CREATED}
@@ -437,7 +443,8 @@ def test_burst_stays_within_the_bound(policy: str, new_leader: bool) -> None:
     scene.hold(scene.fill(0.9, ttl_ms=10**6))
     if new_leader:
         scene.lead(0, "n3")
-    plain, evaluated = Client(scene, "n2"), Client(scene, "n1")
+    plain = Client(scene, "n2")
+    evaluated = Client(scene, "n1")
     plain.send(*(("SET", f"a{n}", VALUE, "EX", "9999") for n in range(60)))
     evaluated.send(("HDEL", "h", "f"), *(("SET", f"b{n}", VALUE, "EX", "9999") for n in range(60)))
     assert scene.peak_until(lambda: (plain.unread + evaluated.unread).count(b"+OK") == 120) < 1.1
@@ -458,7 +465,8 @@ def test_writers_share_the_room_while_the_budget_shrinks(monkeypatch: pytest.Mon
     monkeypatch.setattr(near_eviction, "MAX_KEYS", 1)
     scene = Scene()
     scene.fill(1.0)
-    limit, machine = scene.table.budget * 3 // 4, scene.replica.machine
+    limit = scene.table.budget * 3 // 4
+    machine = scene.replica.machine
     scene.submit(ConfigOverride(memory_limit=limit), 0)
     scene.until(lambda: scene.table.budget <= limit)
     for name in ("SET", "SADD"):
@@ -480,7 +488,8 @@ def test_eviction_keeps_pace_with_protected_writes(monkeypatch: pytest.MonkeyPat
 @also_busy
 def test_pipelined_writers_with_mixed_sizes_see_no_errors() -> None:
     scene = Scene()
-    first, sizes = Client(scene, "n2"), itertools.cycle((10, 300, 60_000, 5_000, 40, 20_000, 1))
+    first = Client(scene, "n2")
+    sizes = itertools.cycle((10, 300, 60_000, 5_000, 40, 20_000, 1))
     clients = {"SET": first, "APPEND": first.another(), "SADD": first.another()}
     for name, client in clients.items():
         client.send(*((name, f"near:{name}{n}", bytes(next(sizes))) for n in range(140)))
@@ -494,7 +503,8 @@ def test_pipelined_writers_with_mixed_sizes_see_no_errors() -> None:
 @pytest.mark.parametrize(("hot", "cold"), [(b"near:", b"page:"), (b"page:", b"near:")])
 def test_near_and_other_keys_share_one_order(hot: bytes, cold: bytes) -> None:
     scene = Scene()
-    unused, used = scene.fill(0.2, hot), scene.fill(0.5, hot)
+    unused = scene.fill(0.2, hot)
+    used = scene.fill(0.5, hot)
     for _ in range(6):
         scene.wait(2.5)
         scene.batch([*map(Get, used)])
@@ -542,7 +552,8 @@ def test_key_that_becomes_protected_while_its_eviction_waits_is_kept() -> None:
 
 def test_locked_keys_are_kept_and_delay_no_write() -> None:
     scene = Scene()
-    keys, until_ms = scene.fill(0.2), scene.replica.clock.now_ms() + 60_000
+    keys = scene.fill(0.2)
+    until_ms = scene.replica.clock.now_ms() + 60_000
     vote = Prepare(b"txn", ((0, until_ms),), until_ms, Atomic((*map(Get, keys),)), hold_ms=60_000)
     assert scene.submit(vote, 0).status is Status.OK
     scene.fill(1.5)

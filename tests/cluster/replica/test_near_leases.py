@@ -138,7 +138,8 @@ def test_write_waits_one_lease_and_delays_no_other_client(
     names |= {"<same>": new_key(stage, 0, "a"), "<other>": new_key(stage, 1, "a")}
     version = stage.set(names["<k>"].encode(), b"old").version
     assert acquire(stage, names["<k>"])
-    writer, started = Client(stage, "n2"), stage.scheduler.now
+    writer = Client(stage, "n2")
+    started = stage.scheduler.now
     bystanders = [writer.another() for _ in range(4)]
     writer.send(*(tuple(names.get(x, x) for x in each.split()) for each in commands))
     for _ in range(3):  # the first round shares its batches with the write
@@ -161,7 +162,9 @@ def test_write_waits_one_lease_and_delays_no_other_client(
 @also_busy
 def test_packed_transaction_waits_for_lease(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transactions, "LARGE_BYTES", 0)
-    key, other, client = new_key(stage), new_key(stage, 0, "a"), Client(stage, "n2")
+    key = new_key(stage)
+    other = new_key(stage, 0, "a")
+    client = Client(stage, "n2")
     client.pipeline(("MULTI",), ("SADD", other, "a"), ("SET", key, "new"))
     assert acquire(stage, key)
     with patch.object(packing, "unpack", wraps=packing.unpack) as unpack:
@@ -172,10 +175,13 @@ def test_packed_transaction_waits_for_lease(stage: Stage, monkeypatch: pytest.Mo
 @also_busy
 def test_lease_is_denied_while_a_write_is_in_flight() -> None:
     stage = start(leader_placement="follow")
-    key, leader = new_key(stage), stage.node()
+    key = new_key(stage)
+    leader = stage.node()
     assert acquire(stage, new_key(stage))
-    results, log = list[Result](), leader.raft_logs[0]
-    before, deadline = log.last_index, leader.now() + 5.0
+    results = list[Result]()
+    log = leader.raft_logs[0]
+    before = log.last_index
+    deadline = leader.now() + 5.0
     leader.submit(
         RequestContext(deadline),
         [AcquireLease(key.encode(), next(_holders), "n1", "ann")],
@@ -200,7 +206,8 @@ def test_isolated_leader_grants_no_lease() -> None:
 
 @also_busy
 def test_restore_waits_for_lease(stage: Stage) -> None:
-    key, first = new_key(stage), new_key(stage, 0, "a").encode()
+    key = new_key(stage)
+    first = new_key(stage, 0, "a").encode()
     page = msgspec.msgpack.encode(
         [StringRecord(key=x, value=b"v", expires_ms=0, flags=0) for x in (first, key.encode())]
     )
@@ -211,7 +218,9 @@ def test_restore_waits_for_lease(stage: Stage) -> None:
 
 @also_busy
 def test_blocked_client_waits_for_lease_on_destination(stage: Stage) -> None:
-    source, destination, consumer = new_key(stage, 0, "a"), new_key(stage), Client(stage, "n2")
+    source = new_key(stage, 0, "a")
+    destination = new_key(stage)
+    consumer = Client(stage, "n2")
     consumer.send(("BLMOVE", source, destination, "LEFT", "LEFT", "0"))
     stage.wait(0.05)
     assert acquire(stage, destination)
@@ -225,8 +234,10 @@ def test_copy_granted_while_effects_are_staged_is_revoked(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staging, "STAGE_ITEMS", 1)
-    key, others = new_key(stage), [new_key(stage, 0, "a") for _ in range(30)]
-    client, replica = Client(stage, "n1"), stage.node().replicas[0]
+    key = new_key(stage)
+    others = [new_key(stage, 0, "a") for _ in range(30)]
+    client = Client(stage, "n1")
+    replica = stage.node().replicas[0]
     client.send(("EVAL", SET_ALL, "1", others[0], key, *others))
     stage.until(lambda: bool(replica.machine.cache.staged))
     assert acquire(stage, key)
@@ -236,7 +247,9 @@ def test_copy_granted_while_effects_are_staged_is_revoked(
 
 @also_busy
 def test_delayed_pipeline_keeps_its_order(stage: Stage) -> None:
-    key, other, client = new_key(stage), new_key(stage, 0, "a"), Client(stage, "n2")
+    key = new_key(stage)
+    other = new_key(stage, 0, "a")
+    client = Client(stage, "n2")
     assert acquire(stage, key)
     client.send(("SET", key, "1"), ("SET", other, "1"), ("GET", key))
     client.another().send(("SET", new_key(stage, 0, "a"), "1"))
@@ -247,7 +260,9 @@ def test_delayed_pipeline_keeps_its_order(stage: Stage) -> None:
 
 @also_busy
 def test_reads_and_watched_keys_revoke_nothing(stage: Stage) -> None:
-    key, other, client = new_key(stage), new_key(stage, 0, "a"), Client(stage, "n2")
+    key = new_key(stage)
+    other = new_key(stage, 0, "a")
+    client = Client(stage, "n2")
     assert acquire(stage, key)
     commands = [("SET", other, "1"), ("GET", key), ("WATCH", key), ("MULTI",), ("GET", key)]
     commands += [("SET", other, "2"), ("EXEC",), ("EVAL", "redis.call('GET', KEYS[1])", "1", key)]
@@ -256,7 +271,8 @@ def test_reads_and_watched_keys_revoke_nothing(stage: Stage) -> None:
 
 @also_busy
 def test_acknowledgment_ends_the_wait(stage: Stage) -> None:
-    key, node = new_key(stage), stage.node("n3")
+    key = new_key(stage)
+    node = stage.node("n3")
     holder = node.holders.open()
     op = AcquireLease(key.encode(), holder.id, "n3")
     (first,) = stage.submit(op, 0).parts
@@ -278,8 +294,10 @@ def test_acknowledgment_ends_the_wait(stage: Stage) -> None:
 
 @also_busy
 def test_writes_wait_for_the_revocation_of_their_own_key(stage: Stage) -> None:
-    node, holder = stage.node(), stage.node().holders.open()
-    acknowledged, ignored = new_key(stage), new_key(stage)
+    node = stage.node()
+    holder = stage.node().holders.open()
+    acknowledged = new_key(stage)
+    ignored = new_key(stage)
     for key in (acknowledged, ignored):
         assert acquire(stage, key, holder.id)
     writes = []
@@ -300,12 +318,14 @@ def test_writes_wait_for_the_revocation_of_their_own_key(stage: Stage) -> None:
 
 @also_busy
 def test_holder_that_keeps_reading_is_not_renewed_and_loses_its_session(stage: Stage) -> None:
-    key, other, holder, node = new_key(stage), new_key(stage), next(_holders), stage.node()
-    first, timeouts = acquire(stage, key, holder), node.holders.counters.timeouts["ann"]
-    write, started = (
-        node.write(RequestContext(node.now() + 5), Set(key.encode(), b"v")),
-        stage.scheduler.now,
-    )
+    key = new_key(stage)
+    other = new_key(stage)
+    holder = next(_holders)
+    node = stage.node()
+    first = acquire(stage, key, holder)
+    timeouts = node.holders.counters.timeouts["ann"]
+    write = node.write(RequestContext(node.now() + 5), Set(key.encode(), b"v"))
+    started = stage.scheduler.now
     while not write.done():
         stage.wait(0.02)
         grant = acquire(stage, other, holder)
@@ -323,9 +343,13 @@ def test_revocation_of_all_copies_delays_no_write_to_other_keys(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(near_leases, "MAX_REVOKED_BYTES", 0)
-    key, held, other, holder = new_key(stage), new_key(stage), new_key(stage), next(_holders)
+    key = new_key(stage)
+    held = new_key(stage)
+    other = new_key(stage)
+    holder = next(_holders)
     assert acquire(stage, key, holder) and acquire(stage, held, holder)
-    node, started = stage.node(), stage.scheduler.now
+    node = stage.node()
+    started = stage.scheduler.now
     node.write(RequestContext(node.now() + 5), Set(key.encode(), b"v"))
     stage.wait(0.02)
     assert duration(stage, lambda: stage.set(other.encode(), b"v")) < PROMPT_S
@@ -335,7 +359,8 @@ def test_revocation_of_all_copies_delays_no_write_to_other_keys(
 
 @also_busy
 def test_only_strings_and_missing_keys_with_the_prefix_are_granted(stage: Stage) -> None:
-    collection, expiring = new_key(stage), new_key(stage)
+    collection = new_key(stage)
+    expiring = new_key(stage)
     Client(stage, "n1").pipeline(("RPUSH", collection, "a"), ("SET", expiring, "v", "PX", "10000"))
     assert acquire(stage, collection) is None
     assert acquire(stage, new_key(stage, 0, "a")) is None
@@ -358,7 +383,9 @@ def test_new_leader_delays_only_writes_to_cacheable_keys() -> None:
 def test_sessions_stay_within_limits_and_vanish(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(near_leases, "IDLE_LEASES", 4)
     stage = start(max_near_cache_memory=2 * 4000, max_near_cache_holders=2)
-    small, large, key = next(_holders), next(_holders), new_key(stage)
+    small = next(_holders)
+    large = next(_holders)
+    key = new_key(stage)
     first = acquire(stage, key, small)
     assert acquire(stage, key, large) and acquire(stage, key) is None
     granted = [acquire(stage, new_key(stage), large) for _ in range(30)]
@@ -387,7 +414,8 @@ _writes = _simple | st.builds(Atomic, st.tuples(_simple, _simple))
 
 @given(st.lists(_writes | st.builds(Idempotent, _keys, st.just(1), _writes), max_size=6))
 def test_find_prefixed_writes_misses_no_write(ops: list[Any]) -> None:
-    prefixes, batch = (b"near:", b"x"), CommandBatch(ops)
+    prefixes = (b"near:", b"x")
+    batch = CommandBatch(ops)
     expected = {index for index, op in enumerate(ops) if written_keys(op, prefixes)}
     for each in (batch, decode_commands(batch.encode())):
         assert expected <= {*find_prefixed_writes(each, prefixes)}
@@ -402,7 +430,8 @@ def test_find_prefixed_writes_rules_out_reads_and_other_keys() -> None:
 def test_settings_that_waited_for_a_lease_overtake_writes_that_wait_for_memory() -> None:
     """The settings carry the larger budget, so they must not queue behind those writes."""
     stage = start(leader_placement="follow", max_memory=4 * 2**20, max_value_bytes=2**21)
-    replica, results = stage.node("n1").replicas[1], list[Result]()
+    replica = stage.node("n1").replicas[1]
+    results = list[Result]()
     stage.wait(1.0)
     assert acquire(stage, new_key(stage, 1)) is not None
     for node in stage.cluster.nodes.values():
@@ -419,7 +448,8 @@ def test_settings_that_waited_for_a_lease_overtake_writes_that_wait_for_memory()
 
 
 def test_timeouts_are_counted_for_a_bounded_number_of_users(stage: Stage) -> None:
-    key, timeouts = new_key(stage), stage.node().holders.counters.timeouts
+    key = new_key(stage)
+    timeouts = stage.node().holders.counters.timeouts
     stage.wait(4 * LEASE_S)  # until the leases of earlier tests have been counted
     timeouts.clear()
     timeouts.update(f"user-{number}" for number in range(256))
@@ -432,7 +462,8 @@ def test_timeouts_are_counted_for_a_bounded_number_of_users(stage: Stage) -> Non
 @also_busy
 @pytest.mark.parametrize("line", ["EVAL redis.call('SET',KEYS[1],1) 1 {}", "HSET {} f v"])
 def test_pipeline_waits_one_lease_for_holders_that_renew(stage: Stage, line: str) -> None:
-    keys, client = [new_key(stage) for _ in range(4)], Client(stage, "n2")
+    keys = [new_key(stage) for _ in range(4)]
+    client = Client(stage, "n2")
     assert all(acquire(stage, key) for key in keys)
     client.send(*(tuple(line.format(key).split()) for key in keys))
     stage.wait(LEASE_S / 2)

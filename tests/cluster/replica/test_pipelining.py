@@ -26,7 +26,8 @@ class Load:
 
     def __init__(self, round_trip_s: float, sync_s: float = 0.0002, **options: Any) -> None:
         self.stage = stage = Stage(groups=1, real_retention=True, election_timeout=1, **options)
-        self.leader, (self.near, self.far) = stage.leader(0), stage.followers(0)
+        self.leader = stage.leader(0)
+        self.near, self.far = stage.followers(0)
         self.raft = stage.node(self.leader).replicas[0].raft
         self.round_trip_s = round_trip_s
         stage.cluster.network.transit_time = self._transit_time  # type: ignore[method-assign]
@@ -45,7 +46,8 @@ class Load:
             self.stage.write(SMALL, self.leader)
 
     def send(self, requests: list[list[Write]], via: str = "", rate: float = 300) -> None:
-        node, rng = self.stage.node(via or self.leader), random.Random(0)
+        node = self.stage.node(via or self.leader)
+        rng = random.Random(0)
         for ops in requests:
             node.submit(
                 RequestContext(node.now() + 10),

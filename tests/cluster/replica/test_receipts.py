@@ -62,7 +62,8 @@ def send(stage: Stage, via: str, ops: Sequence[Any]) -> list[Result]:
 
 def lose_reply(stage: Stage, via: str, ops: Sequence[Any]) -> list[Result]:
     """Like ``send``, but return when the leader's reply has been dropped."""
-    forwarder, dropped = stage.node(via).router.forwarder, []
+    forwarder = stage.node(via).router.forwarder
+    dropped = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(forwarder, "on_reply", lambda _, reply: dropped.append(reply))
         results = send(stage, via, ops)
@@ -102,7 +103,8 @@ def test_partly_applied_pipeline_completes_in_order(
 
 @pytest.mark.parametrize("kind", ["plain", "evaluated"])
 def test_write_in_flight_at_reconnection_is_applied_once(stage: Stage, kind: str) -> None:
-    leader, via = stage.leader(0), stage.followers(0)[0]
+    leader = stage.leader(0)
+    via = stage.followers(0)[0]
     raft = stage.node(leader).replicas[0].raft
     term = raft.log.term
     for disk in stage.cluster.disks.values():
@@ -116,7 +118,8 @@ def test_write_in_flight_at_reconnection_is_applied_once(stage: Stage, kind: str
 
 
 def test_attempt_of_earlier_term_is_not_logged(stage: Stage) -> None:
-    replica, outcomes = stage.node(stage.leader(0)).replicas[0], []
+    replica = stage.node(stage.leader(0)).replicas[0]
+    outcomes = []
     batch = Batch(0, BatchKind.WRITE, lambda _, outcome, __: outcomes.append(outcome))
     batch.ops = CommandBatch([Incr(KEY)])
     batch.receipts = (WriteReceipt(Attempt(1, 1, 1, replica.raft.log.term - 1, 0)),)
@@ -189,7 +192,8 @@ def test_receipts_are_retained_only_while_needed(
 def test_write_of_disconnected_client_is_not_resubmitted(stage: Stage) -> None:
     via = stage.followers(0)[0]
     stage.isolate(stage.leader(0))
-    context, results = RequestContext(stage.node(via).now() + 5.0), list[Result]()
+    context = RequestContext(stage.node(via).now() + 5.0)
+    results = list[Result]()
     stage.node(via).submit(context, [Incr(KEY)], results.extend)
     stage.wait(0.01)
     context.abandoned = True
@@ -255,7 +259,8 @@ def test_inherited_recovery_term_does_not_make_outcome_unknown(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     split_after_forced_recovery(stage, monkeypatch)
-    via, slots = stage.followers(1)[0], stage.node("n3").topology.slots
+    via = stage.followers(1)[0]
+    slots = stage.node("n3").topology.slots
     key = next(x for x in (b"%d" % n for n in range(100)) if slots.group_of(x) == 1)
     stage.isolate(stage.leader(1))
     assert count_in(stage.write(Incr(key), via)) == 1

@@ -33,7 +33,8 @@ def test_replicas_have_identical_state(stage: Stage) -> None:
 
 @also_busy
 def test_expired_key_stays_expired_after_failover(stage: Stage) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     survivor = stage.followers(0)[0]
     stage.set(key, b"v", ttl_ms=1000)
     assert 900 < stage.read(key).ttl_ms <= 1000
@@ -63,7 +64,8 @@ def test_lease_read_does_not_reveal_an_uncommitted_expiration(native: bool) -> N
 @also_busy
 def test_group_clock_continues_after_idle_leader_crash(stage: Stage) -> None:
     """The new leader continues from the last time that it received, not from the last log entry."""
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     survivor = stage.followers(0)[0]
     stage.set(key, b"v", ttl_ms=10_000)
     stage.wait(8.0)
@@ -78,7 +80,8 @@ def test_restarted_node_learns_clock_of_idle_group(stage: Stage) -> None:
     """Nothing is written meanwhile, so with time only in log entries the key would live 8 s
     longer.
     """
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     stage.set(key, b"v", ttl_ms=10_000)
     stage.wait(8.0)
     for name in stage.followers(0):
@@ -107,7 +110,8 @@ def test_ttl_ignores_system_clock_jumps(stage: Stage) -> None:
 
 def test_reads_update_lru_order_on_all_replicas(stage: Stage) -> None:
     """The LRU order survives a failover even though reads have no log entries of their own."""
-    old, recent = stage.key_of(0, 0), stage.key_of(0, 1)
+    old = stage.key_of(0, 0)
+    recent = stage.key_of(0, 1)
     stage.set(old, b"v")
     stage.set(recent, b"v")
     stage.read(old)
@@ -136,7 +140,8 @@ def test_settings_are_replicated_from_leader(stage: Stage) -> None:
 @pytest.mark.parametrize("reads", ["quorum", "lease"])
 def test_isolated_leader_serves_no_reads_after_failover(reads: str) -> None:
     stage = Stage(reads=reads)
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     other = stage.followers(0)[0]
     stage.set(key, b"old")
     assert stage.read(key, leader).value == b"old"
@@ -154,9 +159,11 @@ def test_reelected_leader_does_not_wait_for_lost_entries(stage: Stage) -> None:
     """Entries proposed during the partition have indexes that the log may not reach for a long
     time.
     """
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     stage.isolate(leader)
-    node, results = stage.node(leader), list[Result]()
+    node = stage.node(leader)
+    results = list[Result]()
     for _ in range(8):
         node.submit(RequestContext(node.now() + 0.5), [Set(key, b"lost")] * 100, results.extend)
         stage.wait(0.01)
@@ -195,7 +202,8 @@ def test_isolated_follower_serves_only_unbounded_stale_reads(stage: Stage) -> No
 
 def test_recovering_follower_forwards_bounded_stale_reads() -> None:
     stage = Stage(durable=False)
-    key, follower = stage.key_of(0), stage.followers(0)[0]
+    key = stage.key_of(0)
+    follower = stage.followers(0)[0]
     stage.set(key, b"1")
     for number in range(1, 100):
         stage.set(stage.key_of(0, number), bytes(30_000))
@@ -263,7 +271,8 @@ def test_wiped_node_does_not_vote_until_recovered() -> None:
     had it.
     """
     stage = Stage()
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     wiped, lagging = stage.followers(0)
     stage.isolate(lagging)
     stage.wait(1.0)

@@ -283,7 +283,8 @@ def test_follower_without_state_votes_and_is_repaired_by_the_next_leader() -> No
 
 @pytest.mark.skipif(not ENABLED, reason="only the C table reports retained values")
 def test_backup_is_aborted_when_retained_values_exceed_the_reserve() -> None:
-    stage, replies = make_stage(), list[BackupReply]()
+    stage = make_stage()
+    replies = list[BackupReply]()
     retain(stage, "n1", 2 * RESERVE)
     backups = stage.node().backups.frozen
     backups.on_request(BackupRequest(1, "b", BackupStep.FREEZE, 0, pause_ms=100), replies.append)
@@ -312,8 +313,10 @@ def test_full_reserve_delays_writes_until_slow_local_work_ends(
 ) -> None:
     stage = make_stage(durable=True)
     write(stage, 5)
-    node, results = stage.node(), list[Result]()
-    replica, resumed = node.replicas[0], node.runtime.future()
+    node = stage.node()
+    results = list[Result]()
+    replica = node.replicas[0]
+    resumed = node.runtime.future()
 
     async def store_slowly(*_: object) -> bool:
         await resumed
@@ -340,7 +343,8 @@ def test_full_reserve_delays_writes_until_slow_local_work_ends(
 def test_stalled_local_snapshots_are_logged_and_do_not_block_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    stage, log = make_stage(durable=True), Mock()
+    stage = make_stage(durable=True)
+    log = Mock()
     monkeypatch.setattr(reserve, "_log", log)
     write(stage, 5)
     for name, node in stage.cluster.nodes.items():
@@ -453,7 +457,8 @@ def test_catching_up_waits_for_snapshots_if_the_wal_is_too_large(
     overwrite(stage, 400)
     stage.cluster.start("n3")
     stage.until(lambda: "n3" in stage.cluster.nodes)
-    follower, data = raft_of(stage, "n3"), stage.node("n3").data
+    follower = raft_of(stage, "n3")
+    data = stage.node("n3").data
     assert data is not None
     data.wal.max_history_bytes = 4 * MB
     stage.cluster.network.delay("n3", "n1", 0.01)
@@ -502,7 +507,8 @@ def test_follower_that_cannot_keep_up_with_applying_limits_its_backlog(
 ) -> None:
     stage = make_stage(durable=durable)
     write(stage, 1)
-    follower, term = raft_of(stage, "n3"), raft_of(stage).log.term
+    follower = raft_of(stage, "n3")
+    term = raft_of(stage).log.term
     with monkeypatch.context() as patch:
         patch.setattr(follower, "_apply", lambda: None)
         overwrite(stage, 300)
@@ -515,7 +521,8 @@ def test_follower_that_cannot_keep_up_with_applying_limits_its_backlog(
 def test_backlog_waits_for_a_snapshot_that_fills_the_reserve() -> None:
     stage = make_stage(durable=True)
     write(stage, 1)
-    follower, term = raft_of(stage, "n3"), raft_of(stage).log.term
+    follower = raft_of(stage, "n3")
+    term = raft_of(stage).log.term
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(follower, "_apply", lambda: None)
         overwrite(stage, 60)

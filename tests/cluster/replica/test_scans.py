@@ -107,7 +107,9 @@ def test_paused_scan_continues_in_replaced_table(in_key_order: bool) -> None:
 
 
 def test_scan_pauses_when_the_tick_is_exhausted(monkeypatch: pytest.MonkeyPatch) -> None:
-    stage, tick, results = Stage(size=1, groups=1, durable=False), BusyTick(), list[Result]()
+    stage = Stage(size=1, groups=1, durable=False)
+    tick = BusyTick()
+    results = list[Result]()
     stage.batch([Set(b"%d" % number, b"v") for number in range(3 * KEYS_PER_TIME_CHECK)])
     node = stage.node()
     monkeypatch.setattr(node.runtime.tick, "defer", tick.defer)
@@ -140,8 +142,10 @@ def test_scan_examines_only_keys_with_prefix(database: int, in_key_order: bool) 
 
 
 def test_full_scan_ends_although_writer_stays_ahead() -> None:
-    keys, found = [b"p:a", *(b"p:z%d" % number for number in range(100))], list[bytes]()
-    machine, scan = machine_with([*keys, b"other"]), FullScan(Scan(0, 10, prefix=b"p:"), [FULL_ARC])
+    keys = [b"p:a", *(b"p:z%d" % number for number in range(100))]
+    found = list[bytes]()
+    machine = machine_with([*keys, b"other"])
+    scan = FullScan(Scan(0, 10, prefix=b"p:"), [FULL_ARC])
     for step, (op, _) in enumerate(scan):
         assert step < 500
         machine.apply(
@@ -166,8 +170,10 @@ def test_flush_memory_is_freed_without_writes(stage: Stage) -> None:
 
 
 def test_short_scans_share_a_turn_beside_long_work() -> None:
-    stage, results = Stage(size=1, groups=1, durable=False), list[Result]()
-    node, answered = stage.node(), set[int]()
+    stage = Stage(size=1, groups=1, durable=False)
+    results = list[Result]()
+    node = stage.node()
+    answered = set[int]()
 
     def long_work() -> None:
         answered.add(len(results))

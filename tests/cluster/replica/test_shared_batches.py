@@ -13,7 +13,8 @@ from tests.support.cluster.writes import entries
 def test_clients_of_one_batch_share_the_next_batch(stage: Stage) -> None:
     """One client takes two more event-loop ticks than the other to send its next write."""
     via = stage.leader(0)
-    node, runtime = stage.node(via), stage.node(via).runtime
+    node = stage.node(via)
+    runtime = stage.node(via).runtime
     keys = [stage.key_of(0, number) for number in range(4)]
     second: list[asyncio.Future[Result]] = []
 

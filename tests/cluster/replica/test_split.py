@@ -102,7 +102,8 @@ def check_finished(stage: Stage, keys: Iterable[bytes] = KEYS, groups: int = 2) 
 @pytest.mark.parametrize("durable", [False, True])
 def test_healthy_splits_transfer_no_snapshot(durable: bool) -> None:
     stage = splitting(durable=durable, groups=4)
-    before, started = stage.read(MOVED[0]), stage.scheduler.now
+    before = stage.read(MOVED[0])
+    started = stage.scheduler.now
     check_finished(stage, groups=4)
     assert not any(x.raft.snapshots.sent for n in range(4) for _, x in stage.cluster.replicas(n))
     after = stage.read(MOVED[0])
@@ -185,7 +186,8 @@ def test_recovery_and_parents_snapshot_wait_for_child(monkeypatch: pytest.Monkey
         parent.raft.log.trim(parent.raft.applied_index, 0, None)
     stage.cluster.start("n3")
     stage.wait(3)
-    parent, child = replica(stage, "n3", 0), replica(stage, "n3", 1)
+    parent = replica(stage, "n3", 0)
+    child = replica(stage, "n3", 1)
     assert parent.split.deferring and not parent.raft.snapshots.received
     assert child.raft.fail_stop.waiting and child.raft.recovery.active
     monkeypatch.undo()

@@ -31,7 +31,8 @@ def small_stages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def submit(stage: Stage, via: str, op: Any, extensible: bool = False) -> list[Result]:
-    node, results = stage.node(via), list[Result]()
+    node = stage.node(via)
+    results = list[Result]()
     node.submit(RequestContext(node.now() + 2, extensible), (op,), results.extend)
     return results
 
@@ -41,7 +42,8 @@ def machines(stage: Stage) -> list[Machine]:
 
 
 def test_staged_effects_are_installed_on_every_replica(stage: Stage) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     log = stage.node(leader).replicas[0].raft.log
     before = log.last_index
     results = submit(stage, stage.followers(0)[0], call("sadd", key, *MEMBERS))
@@ -51,7 +53,8 @@ def test_staged_effects_are_installed_on_every_replica(stage: Stage) -> None:
 
 
 def test_large_prepare_behind_other_prepares_keeps_its_stages(stage: Stage) -> None:
-    node, results = stage.node(stage.leader(0)), list[Result]()
+    node = stage.node(stage.leader(0))
+    results = list[Result]()
     until_ms = node.replicas[0].clock.now_ms() + 5000
     for number, members in enumerate((MEMBERS[:1], MEMBERS, MEMBERS)):
         part = Atomic((call("sadd", stage.key_of(0, number), *members),))
@@ -69,7 +72,8 @@ def test_snapshot_includes_staged_effects(stage: Stage) -> None:
 
 
 def test_staged_effects_are_discarded_after_a_leader_change(stage: Stage) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     others = [stage.node(name).replicas[0] for name in stage.followers(0)]
     submit(stage, leader, call("sadd", key, *MEMBERS, *[b"%d" % n for n in range(3000)]))
     stage.until(lambda: any(each.machine.cache.staged for each in others))
@@ -82,8 +86,11 @@ def test_staged_effects_are_discarded_after_a_leader_change(stage: Stage) -> Non
 def test_read_waits_for_a_partly_applied_entry(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keys, leader = [stage.key_of(0, number) for number in range(20)], stage.leader(0)
-    node, seen, advance = stage.node(leader), list[Result](), replica.Replica.advance
+    keys = [stage.key_of(0, number) for number in range(20)]
+    leader = stage.leader(0)
+    node = stage.node(leader)
+    seen = list[Result]()
+    advance = replica.Replica.advance
 
     def advance_and_read(self: replica.Replica, *args: Any) -> bool:
         complete = advance(self, *args)
@@ -103,7 +110,8 @@ def test_read_waits_for_a_partly_applied_entry(
 
 @pytest.mark.parametrize("at_leader", [True, False])
 def test_long_evaluation_extends_only_default_timeouts(stage: Stage, at_leader: bool) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     via = leader if at_leader else stage.followers(0)[0]
 
     def slow_script(op: Eval, overlay: Overlay) -> Result:
@@ -124,8 +132,10 @@ def test_long_evaluation_extends_only_default_timeouts(stage: Stage, at_leader: 
 def test_staging_extends_timeouts_only_while_stages_are_stored(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
-    node, propose = stage.node(leader), proposer.Proposer.propose_stage
+    key = stage.key_of(0)
+    leader = stage.leader(0)
+    node = stage.node(leader)
+    propose = proposer.Proposer.propose_stage
 
     def propose_slowly(self: proposer.Proposer, *args: Any) -> None:
         node.runtime.call_later(0.15, propose, self, *args)
@@ -145,9 +155,11 @@ def test_notifications_survive_a_timer_while_an_entry_is_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     stage = Stage(durable=False, size=1, groups=1, notify_keyspace_events="KA")
-    node, client = stage.node("n1"), Client(stage, "n1")
+    node = stage.node("n1")
+    client = Client(stage, "n1")
     client.pipeline(("PSUBSCRIBE", "__keyspace@0__:*"))
-    local, interrupted = node.replicas[0], list[object]()
+    local = node.replicas[0]
+    interrupted = list[object]()
     advance = local.advance
 
     def advance_then_run_timer(*args: Any) -> bool:

@@ -75,7 +75,8 @@ def test_corruption_of_any_state_is_repaired(role: str) -> None:
     stage = filled_cluster()
     for kind, corrupt in CORRUPTIONS.items():
         victim = stage.leader(1) if role == "leader" else stage.followers(1)[0]
-        fail_stop, good = stage.node(victim).replicas[1].raft.fail_stop, states(stage)
+        fail_stop = stage.node(victim).replicas[1].raft.fail_stop
+        good = states(stage)
         corrupt(machine_of(stage, victim))
         stage.until(lambda: fail_stop.stop is not None)  # noqa: B023
         assert "state differs" in (stage.node(victim).not_ready_reason() or ""), kind
@@ -87,7 +88,8 @@ def test_corruption_of_any_state_is_repaired(role: str) -> None:
 def test_diverged_replica_stays_stopped_across_a_restart() -> None:
     stage = filled_cluster(durable=True)
     victim = stage.followers(1)[0]
-    raft, good = stage.node(victim).replicas[1].raft, states(stage)
+    raft = stage.node(victim).replicas[1].raft
+    good = states(stage)
     CORRUPTIONS["value"](machine_of(stage, victim))
     raft.runtime.spawn(raft.snapshots.store(), "store the corrupted state")
     stage.until(lambda: raft.fail_stop.stop is not None)

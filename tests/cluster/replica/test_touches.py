@@ -44,7 +44,8 @@ def read(recency: Recency, stored: Table, keys: range) -> None:
 
 def test_touches_are_due_after_interval_or_when_many() -> None:
     clock = Clock()
-    recency, stored = Recency(clock.now, INTERVAL_S, TokenBucket(INTERVAL_S)), table(*range(2000))
+    recency = Recency(clock.now, INTERVAL_S, TokenBucket(INTERVAL_S))
+    stored = table(*range(2000))
     read(recency, stored, range(3))
     assert not recency.due
     clock.now_s += INTERVAL_S
@@ -57,7 +58,8 @@ def test_touches_are_due_after_interval_or_when_many() -> None:
 
 def test_touches_per_log_entry_are_bounded() -> None:
     clock = Clock()
-    recency, stored = Recency(clock.now, INTERVAL_S, TokenBucket(INTERVAL_S)), table(*range(2000))
+    recency = Recency(clock.now, INTERVAL_S, TokenBucket(INTERVAL_S))
+    stored = table(*range(2000))
     read(recency, stored, range(2 * MAX_TOUCHES_PER_ENTRY + 1))
     taken = [recency.take() for _ in range(4)]
     assert [len(keys) for keys in taken] == [MAX_TOUCHES_PER_ENTRY, MAX_TOUCHES_PER_ENTRY, 1, 0]
@@ -68,7 +70,8 @@ def test_touches_per_log_entry_are_bounded() -> None:
 
 def test_touch_is_recorded_again_for_recreated_key() -> None:
     clock = Clock()
-    recency, stored = Recency(clock.now, INTERVAL_S, TokenBucket(INTERVAL_S)), table(*range(2000))
+    recency = Recency(clock.now, INTERVAL_S, TokenBucket(INTERVAL_S))
+    stored = table(*range(2000))
     read(recency, stored, range(3))
     assert len(recency.take()) == 3
     stored.remove(b"1")
@@ -79,7 +82,8 @@ def test_touch_is_recorded_again_for_recreated_key() -> None:
 
 def test_touch_is_recorded_again_after_cache_turnover() -> None:
     clock = Clock()
-    recency, stored = Recency(clock.now, INTERVAL_S, TokenBucket(INTERVAL_S)), table(*range(2000))
+    recency = Recency(clock.now, INTERVAL_S, TokenBucket(INTERVAL_S))
+    stored = table(*range(2000))
     read(recency, stored, range(3))
     recorded = [len(recency.take())]
     for number in range(8):

@@ -27,14 +27,14 @@ class Read:
     disconnected = revoked = False
 
     def __init__(self, stage: Stage, via: str, key: bytes = b"k", timeout_s: float = 5.0) -> None:
-        self._stage, self.results, node = stage, list[Result](), stage.node(via)
+        self._stage = stage
+        self.results = list[Result]()
+        node = stage.node(via)
         callers: Any = SimpleNamespace(clients=lambda: [self], max_staleness_s=None)
         callers.pipeline_lengths = lambda: [1]
         arc = node.topology.slots.arcs[node.topology.slots.group_of(key)]
-        ops, context = (
-            CommandBatch([Get(key)]),
-            RequestContext(node.now() + timeout_s, extensible=True),
-        )
+        ops = CommandBatch([Get(key)])
+        context = RequestContext(node.now() + timeout_s, extensible=True)
         node.submit_batch(context, arc, ops, callers, self.results.extend, BatchKind.READ)
 
     def result(self) -> Result:
@@ -54,7 +54,8 @@ def stage() -> Stage:
 @contextmanager
 def held_confirmation(stage: Stage, via: str, key: bytes = b"k") -> Iterator[Read]:
     """Start a read in group 0, and confirm it on exit."""
-    node, held = stage.node(via), list[Callable[[bool], None]]()
+    node = stage.node(via)
+    held = list[Callable[[bool], None]]()
     with patch.object(node.replicas[0].raft.reads, "confirm", held.append):
         read = Read(stage, via, key)
     yield read
@@ -82,7 +83,8 @@ def test_round_names_only_the_groups_being_read_and_waits_for_no_lost_one(size: 
 def test_read_is_counted_and_limited(via: str) -> None:
     stage = Stage(groups=1, durable=False)
     stage.lead(0, "n1")
-    router, metrics = stage.node(via).router, stage.node(via).group_metrics[0]
+    router = stage.node(via).router
+    metrics = stage.node(via).group_metrics[0]
     router.limits = router.limits.model_copy(update={"max_queued_operations": 1})
     before = metrics.read_seconds.count
     read = Read(stage, via)
@@ -100,7 +102,8 @@ def test_declined_lease_read_counts_no_hit_or_miss() -> None:
     stage.set(b"brief", b"v", ttl_ms=60_000)
     Read(stage, follower).result()
     stage.until(lambda: replica.raft.leases.valid)
-    ops, before = CommandBatch([Get(b"k"), Get(b"brief")]), replica.machine.stats
+    ops = CommandBatch([Get(b"k"), Get(b"brief")])
+    before = replica.machine.stats
     with patch.object(replica.clock, "now_ms", return_value=replica.clock.now_ms() + 60_000):
         assert replica.reader.read_now(replica.arc, ops, BatchKind.READ, None) is None
     assert replica.machine.stats == before
@@ -124,7 +127,8 @@ def test_read_ends_at_shutdown(stage: Stage) -> None:
 
 
 def test_reads_of_a_revoked_client_are_dropped(stage: Stage) -> None:
-    earlier, other = Read(stage, "n1"), Read(stage, "n1")
+    earlier = Read(stage, "n1")
+    other = Read(stage, "n1")
     earlier.revoked = True
     stage.node().revocations.begin()
     assert (earlier.result(), other.result().value) == (REVOKED, b"v")
@@ -134,7 +138,8 @@ def test_reads_of_a_revoked_client_are_dropped(stage: Stage) -> None:
 
 def test_read_is_not_served_after_a_failed_confirmation(stage: Stage) -> None:
     stage.isolate("n1")
-    read, raft = Read(stage, "n1", timeout_s=0.1), stage.node().replicas[0].raft
+    read = Read(stage, "n1", timeout_s=0.1)
+    raft = stage.node().replicas[0].raft
     stage.node().replicas[0].clock.sync(raft.log.term, 1)
     raft.on_message("n2", wire.TermNotice(0, raft.log.term + 1))
     assert read.result().status is Status.UNAVAILABLE

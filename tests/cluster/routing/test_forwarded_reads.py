@@ -26,7 +26,8 @@ from tests.support.cluster.transactions import leave_prepared
 
 PROMPT_S = 0.03
 """Simulated time that exceeds a few round trips, but no timeout."""
-READ, STALE_READ = BatchKind.READ, BatchKind.STALE_READ
+READ = BatchKind.READ
+STALE_READ = BatchKind.STALE_READ
 
 
 class Pipeline:
@@ -43,7 +44,9 @@ class Pipeline:
         kind: BatchKind = READ,
         max_staleness_s: float | None = None,
     ) -> None:
-        self._stage, self._ops, node = stage, CommandBatch([*map(Get, keys)]), stage.node(via)
+        self._stage = stage
+        self._ops = CommandBatch([*map(Get, keys)])
+        node = stage.node(via)
         self.results: dict[int, Result] = {}
         callers: Any = SimpleNamespace(
             clients=lambda: [self] * len(keys), pipeline_lengths=lambda: [len(keys)]
@@ -69,7 +72,8 @@ class Remote:
         self.stage = stage = Stage(size=size, groups=groups, replication=3, **options)
         self.voters = stage.node().topology.placement[0]
         self.outsiders = [name for name in stage.cluster.names if name not in self.voters]
-        self.leader, self.key = self.voters[0], stage.key_of(0)
+        self.leader = self.voters[0]
+        self.key = stage.key_of(0)
         stage.lead(0, self.leader)
         stage.set(self.key, b"v")
         stage.wait(3.0)  # until all nodes have reported that they are ready
@@ -110,7 +114,8 @@ def remote() -> Remote:
 
 @pytest.mark.parametrize("path", ["fast", "slow", "fast and stale", "slow and stale"])
 def test_reads_are_divided_evenly_among_the_replicas(path: str) -> None:
-    remote, served = Remote(size=9, durable=False), Counter[str]()
+    remote = Remote(size=9, durable=False)
+    served = Counter[str]()
     stage = remote.stage
     for name in remote.voters:
         reader = stage.node(name).replicas[0].reader
@@ -144,7 +149,8 @@ def test_read_replica_is_in_the_own_zone(hosts: bool) -> None:
 def test_unhealthy_replica_is_not_chosen_unless_all_are(
     remote: Remote, change: dict[str, Any]
 ) -> None:
-    leaders, unhealthy = remote.router.leaders, {remote.follower}
+    leaders = remote.router.leaders
+    unhealthy = {remote.follower}
     report_of = leaders._report_of
     leaders._report_of = lambda x: replace(report_of(x), **change if x in unhealthy else {})
     remote.stage.until(lambda: remote.choice(remote.via) not in ("", remote.follower))
@@ -339,10 +345,13 @@ def test_shared_batch_stays_too_small_to_wait_for_a_lock_as_a_whole(remote: Remo
 
 def test_locked_key_delays_only_its_own_pipeline() -> None:
     remote = Remote(groups=2)
-    locked, free = leave_prepared(remote.stage), remote.stage.key_of(0, 1)
+    locked = leave_prepared(remote.stage)
+    free = remote.stage.key_of(0, 1)
     remote.stage.set(free, b"w")
     remote.read(free)
-    before, blocked, after = remote.read(free), remote.read(locked, free), remote.read(free, free)
+    before = remote.read(free)
+    blocked = remote.read(locked, free)
+    after = remote.read(free, free)
     assert (before.values(), after.values()) == ([b"w"], [b"w", b"w"])
     assert (remote.follower, 5) in remote.sent and not blocked.results
     assert remote.read(free).values() == [b"w"]
@@ -353,7 +362,8 @@ def test_revocation_fails_only_its_own_reads_in_a_shared_batch(
     remote: Remote, is_waiting: bool
 ) -> None:
     remote.hold_next_batch()
-    kept, revoked = remote.read(), remote.read()
+    kept = remote.read()
+    revoked = remote.read()
     if not is_waiting:
         remote.stage.until(lambda: len(remote.sent) == 2)
     revoked.revoked = True
@@ -365,7 +375,8 @@ def test_revocation_fails_only_its_own_reads_in_a_shared_batch(
 
 def test_abandoned_read_is_dropped_from_a_parked_shared_batch(remote: Remote) -> None:
     remote.hold_next_batch()
-    kept, abandoned = remote.read(), remote.read()
+    kept = remote.read()
+    abandoned = remote.read()
     abandoned.disconnected = True
     with patch.object(remote.router.forwarder, "send", return_value=False):
         remote.stage.wait(2 * MAX_WAIT_S)

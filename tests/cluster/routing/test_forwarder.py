@@ -28,7 +28,8 @@ class StubPeers:
     def __init__(self) -> None:
         self.incarnations = {"b": 7}
         self.sent: list[tuple[str, wire.Message]] = []
-        self.silence, self.slack_s = float("inf"), 0.0
+        self.silence = float("inf")
+        self.slack_s = 0.0
 
     def silence_s(self, node: str) -> float:
         return self.silence
@@ -51,7 +52,8 @@ class StubRuntime:
     """Stub of ``Runtime``. ``calls`` holds the callbacks scheduled with ``call_soon``."""
 
     def __init__(self) -> None:
-        self.time, self.random = 100.0, random.Random(0)
+        self.time = 100.0
+        self.random = random.Random(0)
         self.calls: list[Any] = []
 
     def now(self) -> float:
@@ -184,7 +186,8 @@ def test_slow_node_that_sends_data_is_not_marked_unresponsive() -> None:
 def test_overdue_reply_is_canceled_once_its_leader_is_deposed(
     kind: BatchKind, silence_s: float
 ) -> None:
-    node, outcomes = StubNode(), []
+    node = StubNode()
+    outcomes = []
     batch = Batch(0, kind, lambda _, outcome, __: outcomes.append(outcome), 200.0)
     batch.ops.extend([Delete(b"k")])
     assert node.forwarder.send("b", batch)
@@ -199,7 +202,8 @@ def test_overdue_reply_is_canceled_once_its_leader_is_deposed(
 def test_abandoned_forward_frees_its_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forwarder, "FRAGMENT_BYTES", 1)
     monkeypatch.setattr(forwarder, "_MIN_FRAGMENTS", 1)
-    sender, receiver = StubNode(), StubNode()
+    sender = StubNode()
+    receiver = StubNode()
     forward_batch(sender).finished = True
     while sender.runtime.calls:
         sender.runtime.calls.pop(0)()
@@ -213,11 +217,13 @@ def test_abandoned_forward_frees_its_fragments(monkeypatch: pytest.MonkeyPatch) 
 def test_fragments_suspend_timeout_without_restarting_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forwarder, "FRAGMENT_BYTES", 1)
     monkeypatch.setattr(forwarder, "_MIN_FRAGMENTS", 1)
-    node, sending_s = StubNode(), 0.0
+    node = StubNode()
+    sending_s = 0.0
     batch = forward_batch(node)
     while node.runtime.calls:
         node.runtime.calls.pop(0)()
-    batch.deadline, batch.extensible_until = node.runtime.time + 0.5, node.runtime.time + 100
+    batch.deadline = node.runtime.time + 0.5
+    batch.extensible_until = node.runtime.time + 100
     assert node.forwarder.send("b", batch)  # a retry, after most of the timeout has passed
     while node.runtime.calls:
         node.runtime.time += 0.25

@@ -47,10 +47,12 @@ def test_oversized_operation_is_rejected_with_one_node_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     stage = Stage(groups=1, durable=False, **SETTINGS)
-    leader, (follower, down) = stage.leader(0), stage.followers(0)
+    leader = stage.leader(0)
+    follower, down = stage.followers(0)
     stage.cluster.crash(down, power=False)
     stage.wait(1.0)
-    lost, sizes = count_disconnects(stage, monkeypatch), log_sizes(stage)
+    lost = count_disconnects(stage, monkeypatch)
+    sizes = log_sizes(stage)
     watched = tuple((b"%1000d" % number, 0) for number in range(200))
     for op in (
         Atomic((Set(b"k", bytes(1_000_000)),), watched=watched),

@@ -85,7 +85,8 @@ def test_forwarded_read_returns_many_large_values() -> None:
 
 def test_chunked_read_is_retried_after_leader_crash() -> None:
     stage, name, keys = filled_cluster()
-    node, group = stage.node(name), stage.slots.group_of(keys[0])
+    node = stage.node(name)
+    group = stage.slots.group_of(keys[0])
     keys = [*keys * 10, b"{%b}missing" % keys[0]]
     pending = node.batch(RequestContext(node.now() + 5.0), [Get(key) for key in keys])
     leader = stage.leader(group)
@@ -120,7 +121,8 @@ def test_chunked_read_is_atomic() -> None:
     write.
     """
     stage, name, keys = filled_cluster()
-    node, writer = stage.node(name), stage.node(stage.leader(stage.slots.group_of(keys[0])))
+    node = stage.node(name)
+    writer = stage.node(stage.leader(stage.slots.group_of(keys[0])))
     pending = node.batch(RequestContext(node.now() + 5.0), [Get(key) for key in keys * 10])
     written = [
         writer.write(
@@ -189,7 +191,8 @@ def test_retry_with_another_reply_limit_is_recognized(groups: int) -> None:
     stage = Stage(durable=False)
     ops = tuple(Append(stage.key_of(number % groups, number), b"x", 9) for number in range(2))
     for name, limit in (("n1", 1000), ("n2", 2000)):
-        node, results = stage.node(name), list[Result]()
+        node = stage.node(name)
+        results = list[Result]()
         once = Idempotent(b"session", 1, Atomic(ops, max_reply_bytes=limit))
         node.atomically(RequestContext(node.now() + 5.0), once, results.extend)
         stage.wait(1.0)

@@ -216,7 +216,8 @@ def test_effects_limit_follows_the_smallest_replica(uneven: Stage) -> None:
 
 def test_small_read_does_not_wait_with_a_large_one_in_its_batch() -> None:
     stage = Stage(size=1, groups=1, durable=False)
-    node, ballast = stage.node(), bytes(2**20)
+    node = stage.node()
+    ballast = bytes(2**20)
     stage.set(b"long", bytes(50_000))
     node.client_memory.resize(len(ballast))
     node.client_memory.has_unread_backlog = lambda: True

@@ -150,7 +150,8 @@ def test_only_groups_without_majority_fail_fast_on_any_node() -> None:
 
 def test_isolated_replica_serves_stale_reads() -> None:
     stage = Stage()
-    key, via = stage.key_of(0), stage.followers(0)[0]
+    key = stage.key_of(0)
+    via = stage.followers(0)[0]
     stage.set(key, b"x")
     stage.wait(0.5)
     stage.isolate(via)

@@ -29,7 +29,8 @@ def submit(
     stage: Stage, via: str, ops: list[Any], context: RequestContext | None = None
 ) -> list[Any]:
     """Submit a request and return a list to which its results are appended as one item."""
-    node, completed = stage.node(via), list[Sequence[Result]]()
+    node = stage.node(via)
+    completed = list[Sequence[Result]]()
     node.submit(
         context or RequestContext(node.now() + TIMEOUT_S, extensible=True), ops, completed.append
     )
@@ -48,7 +49,8 @@ def run(
 @pytest.mark.parametrize("at_leader", [True, False])
 def test_pipeline_is_applied_once_and_in_order(stage: Stage, at_leader: bool) -> None:
     via = stage.leader(0) if at_leader else stage.followers(0)[0]
-    key, counter = stage.key_of(0), stage.key_of(0, 1)
+    key = stage.key_of(0)
+    counter = stage.key_of(0, 1)
     reads = [call("lindex", key, b"-1"), call("llen", key), call("hlen", key)]
     steps = [[call("rpush", key, b"%d" % n), Incr(counter), *reads] for n in range(1, 9)]
     results = run(stage, via, [op for ops in steps for op in ops])
@@ -60,7 +62,8 @@ def test_pipeline_is_applied_once_and_in_order(stage: Stage, at_leader: bool) ->
 
 
 def test_batch_that_the_state_machine_cuts_off_is_applied_once(stage: Stage) -> None:
-    keys, size = [stage.key_of(0, number) for number in range(3)], state_machine.MIN_EDIT_BYTES
+    keys = [stage.key_of(0, number) for number in range(3)]
+    size = state_machine.MIN_EDIT_BYTES
     for key in keys:
         stage.set(key, bytes(size))
     context = RequestContext(stage.node(stage.leader(0)).now() + 0.1, extensible=True)
@@ -84,7 +87,8 @@ def test_deferred_read_returns_the_state_at_its_position(
 def test_timeout_restarts_while_a_pipeline_makes_progress(
     stage: Stage, name: str, extensible: bool
 ) -> None:
-    key, via = stage.key_of(0), stage.followers(0)[0]
+    key = stage.key_of(0)
+    via = stage.followers(0)[0]
     started = stage.node(via).now()
     run(stage, via, [call(name, key, b"0")])
     timeout_s = 5 * (stage.node(via).now() - started)
@@ -99,7 +103,8 @@ def test_timeout_restarts_while_a_pipeline_makes_progress(
 
 
 def test_other_requests_do_not_wait_for_an_expensive_pipeline(stage: Stage) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     long = submit(stage, leader, [call("rpush", key, b"x")] * 40)
     (result,) = run(
         stage, leader, [call("rpush", key, b"y")], RequestContext(stage.node(leader).now() + 1)
@@ -108,7 +113,8 @@ def test_other_requests_do_not_wait_for_an_expensive_pipeline(stage: Stage) -> N
 
 
 def test_buffered_pipeline_replies_are_bounded(stage: Stage) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     stage.node(leader).client_memory.resize(540)
     run(stage, leader, [call("rpush", key, *[bytes(100)] * 9)])
     *pops, other = run(stage, leader, [*[call("lpop", key)] * 9, Get(stage.key_of(0, 1))])
@@ -121,7 +127,9 @@ def test_long_reads_between_writes_are_spread_over_log_entries(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The reads of one entry share a size limit, and cannot be repeated after later writes."""
-    key, leader, value = stage.key_of(0), stage.leader(0), bytes(2**16)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
+    value = bytes(2**16)
     limit = stage.node(leader).router.limits.max_response_bytes
     run(stage, leader, [call("hset", key, b"f", value)])
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", 2**30)

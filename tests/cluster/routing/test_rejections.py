@@ -35,7 +35,8 @@ def test_rejected_write_names_its_group_and_is_counted_once(native: bool) -> Non
     client = Client(stage, name, front_end(stage, name, native))
     client.pipeline(("SET", other, VALUE * 2), ("RPUSH", source, "a"))
     fill(stage, 1)
-    large, size = VALUE * 2, str(2 * len(VALUE))
+    large = VALUE * 2
+    size = str(2 * len(VALUE))
     many = [each for n in range(5000) for each in (b"{%b}%d" % (new, n), b"v")]
     too_large_script = ("EVAL", SET_ALL, "30", *many[:60:2], size)
     requests: list[list[tuple[bytes | str, ...]]] = [
@@ -64,7 +65,8 @@ def test_rejected_write_names_its_group_and_is_counted_once(native: bool) -> Non
 def test_http_and_memcached_errors_name_the_group() -> None:
     stage = small_stage(policy="noeviction")
     fill(stage, 1)
-    before, key = rejections(stage)[1], stage.key_of(1, 900)
+    before = rejections(stage)[1]
+    key = stage.key_of(1, 900)
     ops = Set(stage.key_of(0), b"1"), Set(key, VALUE * 2)
     full = stage.batch(ops, atomic=True)[1]
     too_large = stage.set(key, bytes(2**20))
@@ -87,7 +89,8 @@ def test_local_write_in_doubt_is_not_reported_as_out_of_memory(
 ) -> None:
     stage = small_stage(policy="noeviction")
     fill(stage, 1)
-    op, via = Idempotent(b"session", 0, Set(stage.key_of(1, 900), VALUE)), stage.leader(1)
+    op = Idempotent(b"session", 0, Set(stage.key_of(1, 900), VALUE))
+    via = stage.leader(1)
     assert stage.write(op, via).status is Status.OUT_OF_MEMORY
 
     def delay(batch: Batch) -> None:

@@ -39,7 +39,8 @@ def test_multi_group_batch_returns_results_in_order(stage: Stage) -> None:
 
 
 def test_atomic_batch_is_all_or_nothing_across_groups(stage: Stage) -> None:
-    good, bad = stage.key_of(0), stage.key_of(1)
+    good = stage.key_of(0)
+    bad = stage.key_of(1)
     results = stage.batch(
         [
             Set(good, b"1"),
@@ -93,21 +94,24 @@ def test_write_without_leader_is_unavailable(
 
 
 def test_write_on_isolated_leader_is_unknown(stage: Stage) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     stage.isolate(leader)
     assert stage.write(Set(key, b"x"), leader, 0.3).status is Status.UNKNOWN
 
 
 def test_partially_proposed_batch_is_unknown(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", 1)
-    key, node = stage.key_of(0), stage.node(stage.leader(0))
+    key = stage.key_of(0)
+    node = stage.node(stage.leader(0))
     stage.isolate(node.name)
     future = node.batch(RequestContext(node.now() + 0.3), [Set(key, b"1"), Set(key, b"2")])
     assert [result.status for result in stage.result(future)] == [Status.UNKNOWN] * 2
 
 
 def test_writes_continue_after_leader_crash(stage: Stage) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     stage.set(key, b"before")
     survivor = stage.followers(0)[0]
     stage.cluster.crash(leader, power=True)
@@ -125,7 +129,8 @@ def crash_before_reply(stage: Stage, leader: str) -> None:
 
 def test_idempotent_increment_is_applied_once_after_failover(stage: Stage) -> None:
     """The leader crashes before replying. The session makes it safe for the router to retry."""
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     via = stage.followers(0)[0]
     node = stage.node(via)
     pending = [
@@ -142,7 +147,8 @@ def test_read_before_idempotent_write_never_sees_it(stage: Stage) -> None:
     """The leader crashes before replying. Retrying the whole batch would order the read after the
     write.
     """
-    keys, leader = [stage.key_of(0, number) for number in range(20)], stage.leader(0)
+    keys = [stage.key_of(0, number) for number in range(20)]
+    leader = stage.leader(0)
     node = stage.node(stage.followers(0)[0])
     pending = [
         node.batch(
@@ -158,7 +164,8 @@ def test_read_before_idempotent_write_never_sees_it(stage: Stage) -> None:
 def test_non_idempotent_write_with_unknown_outcome_is_not_retried(
     stage: Stage,
 ) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     via = stage.followers(0)[0]
     node = stage.node(via)
     pending = [node.write(RequestContext(node.now() + 5.0), Incr(key)) for _ in range(20)]
@@ -172,7 +179,8 @@ def test_non_idempotent_write_with_unknown_outcome_is_not_retried(
 
 
 def test_leadership_transfer_fails_no_requests(stage: Stage) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     target = stage.followers(0)[1]
     node = stage.node(stage.followers(0)[0])
     pending = []
@@ -198,7 +206,8 @@ def test_transfer_rejects_unknown_group_or_node(
 
 @pytest.mark.parametrize("via", ["n1", "n2", "n3"])
 def test_transfer_to_current_leader_is_a_no_op(stage: Stage, via: str) -> None:
-    leader, node = stage.leader(0), stage.node(via)
+    leader = stage.leader(0)
+    node = stage.node(via)
     term = node.replicas[0].raft.log.term
     future = node.balancer.transfer(0, leader, node.now() + 1.0)
     assert stage.result(future).status is Status.OK
@@ -258,7 +267,8 @@ def test_non_replica_finds_new_leader_after_partition(
     """The connection to the old leader times out only after 4 s. Found by the container cluster
     tests.
     """
-    key, via = five_nodes.key_of(0), non_replica(five_nodes, 0)
+    key = five_nodes.key_of(0)
+    via = non_replica(five_nodes, 0)
     five_nodes.set(key, b"old", via)
     isolate_leader(five_nodes, 0)
     node = five_nodes.node(via)
@@ -278,7 +288,8 @@ def test_write_is_not_sent_to_unresponsive_leader(five_nodes: Stage, announced: 
     """Such a write would end as ``UNKNOWN``. No request has been sent to the leader since the
     partition.
     """
-    key, via = five_nodes.key_of(0), non_replica(five_nodes, 0)
+    key = five_nodes.key_of(0)
+    via = non_replica(five_nodes, 0)
     five_nodes.set(key, b"old", via)
     node = five_nodes.node(via)
     if not announced:
@@ -292,7 +303,8 @@ def test_write_is_not_sent_to_unresponsive_leader(five_nodes: Stage, announced: 
 
 
 def test_requests_are_retried_on_new_leader(five_nodes: Stage) -> None:
-    key, via = five_nodes.key_of(0), non_replica(five_nodes, 0)
+    key = five_nodes.key_of(0)
+    via = non_replica(five_nodes, 0)
     five_nodes.set(key, b"1", via)
     five_nodes.isolate(five_nodes.leader(0))
     node = five_nodes.node(via)
@@ -309,7 +321,8 @@ def test_requests_are_retried_on_new_leader(five_nodes: Stage) -> None:
 
 def test_slow_leader_is_retried(five_nodes: Stage) -> None:
     """The other replicas cannot serve the requests, because the slow node still leads."""
-    key, via = five_nodes.key_of(0), non_replica(five_nodes, 0)
+    key = five_nodes.key_of(0)
+    via = non_replica(five_nodes, 0)
     five_nodes.set(key, b"1", via)
     leader = five_nodes.leader(0)
     for name in five_nodes.cluster.names:
@@ -328,9 +341,12 @@ def test_follower_rejection_carries_leader_hint(five_nodes: Stage) -> None:
     """Without the hint, random guessing may take a dozen attempts. Found by the simulator with seed
     1300397.
     """
-    key, via, leader = five_nodes.key_of(0), non_replica(five_nodes, 0), five_nodes.leader(0)
+    key = five_nodes.key_of(0)
+    via = non_replica(five_nodes, 0)
+    leader = five_nodes.leader(0)
     five_nodes.set(key, b"v", via)
-    node, counts = five_nodes.node(via), five_nodes.node(via).group_metrics[0]
+    node = five_nodes.node(via)
+    counts = five_nodes.node(via).group_metrics[0]
     for follower in node.topology.placement[0]:
         if follower != leader:
             node.router.leaders.on_rejection(leader, 0, follower, no_leader_expected=False)
@@ -346,7 +362,8 @@ def test_follower_serves_reads_locally(size: int, extra_rounds: int) -> None:
     a majority.
     """
     stage = Stage(size=size, groups=1)
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     stage.set(key, b"x", leader)
     reads = stage.node(leader).replicas[0].raft.reads
     before = reads.rounds
@@ -365,7 +382,8 @@ def test_follower_forwards_read_of_expired_key(stage: Stage) -> None:
 
     Other reads of the same event-loop tick are still served.
     """
-    key, other = stage.key_of(0), stage.key_of(0, 1)
+    key = stage.key_of(0)
+    other = stage.key_of(0, 1)
     stage.set(key, b"x", ttl_ms=300)
     stage.set(other, b"y")
     (via, *_) = stage.followers(0)
@@ -388,7 +406,8 @@ def test_follower_forwards_read_of_expired_key(stage: Stage) -> None:
 
 
 def test_lagging_follower_forwards_reads(stage: Stage) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     (via, *_) = stage.followers(0)
     stage.set(key, b"x")
     node = stage.node(via)

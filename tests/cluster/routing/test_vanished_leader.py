@@ -45,7 +45,9 @@ class Incrementer:
 @pytest.mark.parametrize("durable", [True, False])
 def test_vanished_leader_fails_no_write(durable: bool) -> None:
     stage = Stage(groups=1, durable=durable)
-    key, leader, via = stage.key_of(0), stage.leader(0), stage.followers(0)[0]
+    key = stage.key_of(0)
+    leader = stage.leader(0)
+    via = stage.followers(0)[0]
     client = Incrementer(stage, via, key)
     client.run(0.1)
     stage.isolate(leader)

@@ -34,7 +34,9 @@ def follower_client(stage: Stage) -> Client:
 @pytest.mark.parametrize("command", [("COPY",), ("ZUNION", "2")], ids=["write", "read"])
 def test_cross_group_command_is_not_starved_by_writes(command: tuple[str, ...]) -> None:
     stage = Stage()
-    client, hot, other = follower_client(stage), stage.key_of(0), stage.key_of(1)
+    client = follower_client(stage)
+    hot = stage.key_of(0)
+    other = stage.key_of(1)
     results: list[Result] = []
     write = operation_for(COMMANDS_BY_NAME["zincrby"], (hot, b"1", b"member"), 0, False)
     for _ in range(3):

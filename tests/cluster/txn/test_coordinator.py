@@ -47,7 +47,8 @@ def test_transaction_writes_are_visible_in_all_groups(stage: Stage) -> None:
 
 
 def test_transaction_msetnx_is_atomic_across_groups(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     assert (
         run_transaction(stage, Atomic((SetMany(((one, b"1"), (two, b"2"))),))).status is Status.OK
     )
@@ -61,7 +62,8 @@ def test_transaction_msetnx_is_atomic_across_groups(stage: Stage) -> None:
 
 
 def test_transaction_aborts_if_watched_key_in_other_group_changed(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     stage.write(Set(one, b"1"))
     version = stage.read(one).version
     stage.write(Set(one, b"2"))
@@ -71,7 +73,8 @@ def test_transaction_aborts_if_watched_key_in_other_group_changed(stage: Stage) 
 
 
 def test_transaction_retry_in_same_session_returns_first_result(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     op = Idempotent(b"session", 0, Atomic((Incr(one), Incr(two, 5))))
     first, second = start_transaction(stage, op, "n1"), start_transaction(stage, op, "n2")
     stage.until(lambda: bool(first) and bool(second))
@@ -95,7 +98,8 @@ def test_rejected_transaction_is_not_applied_by_delayed_attempt(stage: Stage, fa
 
 
 def test_transaction_retry_is_stale_once_any_group_has_a_later_write(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     op = Idempotent(b"session", 0, Atomic((Incr(one), Incr(two))))
     run_transaction(stage, op)
     stage.write(Idempotent(b"session", 1, Incr(two)))
@@ -112,7 +116,8 @@ def test_transaction_transfers_preserve_total_balance(seed: int, stage: Stage) -
         run_transaction(stage, Atomic(tuple(Set(key, b"100") for key in accounts))).status
         is Status.OK
     )
-    transfers, sums = [], []
+    transfers = []
+    sums = []
     for _ in range(100):
         source, target = rng.sample(accounts, 2)
         amount = rng.randrange(1, 10)
@@ -161,7 +166,8 @@ def test_read_only_transaction_without_reply_is_unavailable(
     """This holds even if the read fell back to locking after conflicts. Found by the simulator."""
     monkeypatch.setattr(coordinator, "READ_ATTEMPTS", 0)
     monkeypatch.setattr(coordinator, "buggify", lambda name: name == "lock-free read conflicts")
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     stage.lead(0, "n2")
     stage.lead(1, "n3")
     stage.until(lambda: stage.leader(0) == "n2" and stage.leader(1) == "n3")
@@ -175,7 +181,8 @@ def test_read_only_transaction_without_reply_is_unavailable(
 
 @also_busy
 def test_operation_on_locked_key_waits_for_transaction(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     stage.write(Set(one, b"1"))
     leader = stage.cluster.nodes[stage.leader(0)]
     result = start_transaction(stage, Atomic((Incr(one), Set(two, b"x"))))
@@ -188,7 +195,8 @@ def test_operation_on_locked_key_waits_for_transaction(stage: Stage) -> None:
 
 
 def test_leaders_recover_transaction_of_crashed_coordinator(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     stage.lead(0, "n2")
     stage.lead(1, "n3")
     stage.until(lambda: stage.leader(0) == "n2" and stage.leader(1) == "n3")
@@ -202,9 +210,11 @@ def test_leaders_recover_transaction_of_crashed_coordinator(stage: Stage) -> Non
 
 def test_transaction_aborts_if_a_group_returns_after_voting_deadline() -> None:
     stage = Stage(replication=1)
-    name, absent = stage.leader(0), stage.leader(1)
+    name = stage.leader(0)
+    absent = stage.leader(1)
     until_ms = stage.node(name).replicas[0].clock.now_ms() + 500
-    groups, part = ((0, until_ms), (1, until_ms)), Atomic((Set(stage.key_of(0), b"x"),))
+    groups = ((0, until_ms), (1, until_ms))
+    part = Atomic((Set(stage.key_of(0), b"x"),))
     assert stage.submit(Prepare(b"t" * 16, groups, until_ms, part), 0).status is Status.OK
     stage.isolate(absent)
     stage.wait(2 * STEP_TIMEOUT_S)  # the first recovery fails
@@ -217,7 +227,8 @@ def test_transaction_aborts_if_a_group_returns_after_voting_deadline() -> None:
 def test_group_discards_vote_that_other_groups_discarded(stage: Stage) -> None:
     """The coordinator crashed before it released this group's vote."""
     until_ms = stage.node().replicas[0].clock.now_ms() + 500
-    groups, part = ((0, until_ms), (1, until_ms)), Atomic((Set(stage.key_of(0), b"x"),))
+    groups = ((0, until_ms), (1, until_ms))
+    part = Atomic((Set(stage.key_of(0), b"x"),))
     assert stage.submit(Prepare(b"t" * 16, groups, until_ms, part), 0).status is Status.OK
     assert stage.submit(Decide(b"t" * 16, until_ms, commit=True), 0).status is Status.OK
     assert not transactions_settled(stage)
@@ -226,7 +237,8 @@ def test_group_discards_vote_that_other_groups_discarded(stage: Stage) -> None:
 
 
 def test_transactions_of_crashed_coordinator_do_not_block_serially(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     stage.lead(0, "n2")
     stage.lead(1, "n3")
     stage.until(lambda: stage.leader(0) == "n2" and stage.leader(1) == "n3")
@@ -241,14 +253,16 @@ def test_transactions_of_crashed_coordinator_do_not_block_serially(stage: Stage)
 
 
 def test_batch_that_waits_for_a_lock_releases_its_queued_bytes(stage: Stage) -> None:
-    locked, free = leave_prepared(stage), stage.key_of(0, 1)
+    locked = leave_prepared(stage)
+    free = stage.key_of(0, 1)
     results = stage.batch([Set(free, b"x"), Set(locked, b"x")], "n3")
     assert [result.status for result in results] == [Status.CREATED, Status.UNAVAILABLE]
     stage.until(lambda: stage.node("n3").router.bytes == 0)
 
 
 def test_count_and_clear_include_keys_of_pending_transactions(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     leader = stage.cluster.nodes[stage.leader(0)]
     result = start_transaction(stage, Atomic((Set(one, b"1"), Set(two, b"2"))))
     stage.until(lambda: bool(leader.replicas[0].machine.participant.locks))
@@ -262,7 +276,8 @@ def test_count_and_clear_include_keys_of_pending_transactions(stage: Stage) -> N
 
 
 def test_only_operations_on_locked_keys_wait(stage: Stage) -> None:
-    locked, free = leave_prepared(stage), stage.key_of(0, 1)
+    locked = leave_prepared(stage)
+    free = stage.key_of(0, 1)
     node = stage.node("n1")
     deadline = node.now() + 4.0
     blocked = [
@@ -298,7 +313,8 @@ def test_timed_out_write_is_never_applied(stage: Stage, via: str, timeout_s: flo
 @pytest.mark.parametrize("keys", [(0,), (0, 1)])
 def test_request_past_its_deadline_is_not_applied(stage: Stage, keys: tuple[int, ...]) -> None:
     """The deadline has passed before the request is submitted."""
-    node, names = stage.node(), [stage.key_of(group) for group in keys]
+    node = stage.node()
+    names = [stage.key_of(group) for group in keys]
     one = Atomic(tuple(Incr(name) for name in names))
     for submit, ops in (node.submit, tuple(one.ops)), (node.atomically, one):
         results: list[Result] = []

@@ -80,7 +80,8 @@ def test_votes_are_kept_until_every_group_has_the_commit(stage: Stage) -> None:
 
 
 def test_idempotent_write_stays_unknown_if_its_retries_fail(stage: Stage) -> None:
-    node, machine = stage.node("n3"), stage.node("n2").replicas[1].machine
+    node = stage.node("n3")
+    machine = stage.node("n2").replicas[1].machine
     empty = machine.stats.bytes
     written = node.write(
         RequestContext(node.now() + 1.0), Idempotent(b"session", 1, Incr(stage.key_of(1)))

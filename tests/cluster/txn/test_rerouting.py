@@ -96,7 +96,8 @@ def delayed(target: Any, name: str) -> Iterator[list[Any]]:
 
 def submit(stage: Stage, via: str, *ops: Any, **options: Any) -> Callable[[], list[Result]]:
     """Submit ``ops``, and return a function that waits for their results."""
-    node, results = stage.node(via), list[Result]()
+    node = stage.node(via)
+    results = list[Result]()
     node.submit(RequestContext(node.now() + 5.0), ops, results.extend, **options)
 
     def wait() -> list[Result]:
@@ -113,7 +114,8 @@ def values(stage: Stage, *keys: bytes) -> list[bytes | None]:
 @pytest.mark.parametrize("native", sorted({False, ENABLED}))
 @pytest.mark.parametrize("place", ["router", "replica", "evaluator", "sequencer"])
 def test_delayed_commands_keep_their_results(place: str, native: bool) -> None:
-    stage, checks = new_stage(), []
+    stage = new_stage()
+    checks = []
     replica = stage.node().replicas[PARENT]
     method = {
         "router": (stage.node("n2").router, "_dispatch"),
@@ -139,7 +141,8 @@ def test_delayed_commands_keep_their_results(place: str, native: bool) -> None:
 @pytest.mark.parametrize("last", [("EXISTS", "0"), ("RENAME", "0", "moved")])
 def test_large_transaction_is_divided_again(last: tuple[str, ...]) -> None:
     """With ``RENAME``, the transaction is a ``Packed``, and otherwise it has many slices."""
-    stage, keys = new_stage(groups=1), [b"%d" % x for x in range(MAX_ATOMIC_OPERATIONS + 1)]
+    stage = new_stage(groups=1)
+    keys = [b"%d" % x for x in range(MAX_ATOMIC_OPERATIONS + 1)]
     client = Client(stage, "n2")
     client.pipeline(("MULTI",), ("MSET", *(x for key in keys for x in (key, key))), last)
     with delayed(stage.node("n2").router, "_dispatch"):
@@ -151,7 +154,9 @@ def test_large_transaction_is_divided_again(last: tuple[str, ...]) -> None:
 
 def test_open_connections_of_all_protocols_adopt_the_new_map() -> None:
     stage = new_stage(groups=1, native=ENABLED, default_timeout=5.0)
-    key, node, clients = stage.key_of(OTHER), stage.node("n2"), []
+    key = stage.key_of(OTHER)
+    node = stage.node("n2")
+    clients = []
     requests = {
         "http": b"POST /v1/keys/%b/incr HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n" % key,
         "resp": b"*2\r\n$4\r\nINCR\r\n$%d\r\n%b\r\n" % (len(key), key),
@@ -237,7 +242,8 @@ def test_watch_spans_a_split() -> None:
 
 
 def test_outdated_plans_are_rerouted_or_rejected() -> None:
-    stage, counts = Stage(groups=3, durable=False), list[Result]()
+    stage = Stage(groups=3, durable=False)
+    counts = list[Result]()
     a, b = stage.key_of(PARENT), stage.key_of(CHILD)
     submit(stage, "n2", SetMany(((a, b"1"), (b, b"2"))))()
     assert values(stage, a, b) == [b"1", b"2"]
@@ -258,7 +264,8 @@ def test_outdated_plans_are_rerouted_or_rejected() -> None:
 
 def test_node_without_replica_learns_of_a_split_from_the_rejection() -> None:
     stage = new_stage(groups=1, size=4, replication=3)
-    node, key = stage.node("n4"), stage.key_of(OTHER)
+    node = stage.node("n4")
+    key = stage.key_of(OTHER)
     with patch.object(node.topology, "advance_slots"):
         split(stage, 2)
     assert node.topology.slots.groups == 1
@@ -273,8 +280,10 @@ def lose_replies(calls: list[Any]) -> None:
 
 @pytest.mark.parametrize("lost", ["write", "vote", "transaction"])
 def test_reply_lost_before_a_split_is_recovered_from_the_parent(lost: str) -> None:
-    stage, results = new_stage(), list[Result]()
-    node, deadline = stage.node("n2"), stage.node("n2").now() + 5.0
+    stage = new_stage()
+    results = list[Result]()
+    node = stage.node("n2")
+    deadline = stage.node("n2").now() + 5.0
     a, b, c = (stage.key_of(group) for group in GROUPS.values())
     with delayed(stage.node().router.forwarder, "_send_reply") as calls:
         if lost == "write":
@@ -296,8 +305,10 @@ def test_reply_lost_before_a_split_is_recovered_from_the_parent(lost: str) -> No
 
 
 def test_resolver_with_an_old_map_finds_votes_of_the_child() -> None:
-    stage, results = new_stage(), list[Result]()
-    node, key = stage.node("n2"), stage.key_of(CHILD)
+    stage = new_stage()
+    results = list[Result]()
+    node = stage.node("n2")
+    key = stage.key_of(CHILD)
     with patch.object(node.topology, "advance_slots"):
         split(stage)
         with delayed(stage.node().router.forwarder, "_send_reply") as calls:
@@ -326,7 +337,8 @@ def test_no_vote_requested_before_adopt_is_kept() -> None:
 
 def test_cross_group_evaluation_is_repeated_after_a_split() -> None:
     stage = new_stage()
-    b, c = stage.key_of(CHILD), stage.key_of(OTHER)
+    b = stage.key_of(CHILD)
+    c = stage.key_of(OTHER)
     stage.set(b, b"1")
     prefetch = cross_group_overlay.KeyReader.prefetch
 
@@ -344,7 +356,8 @@ def test_cross_group_evaluation_is_repeated_after_a_split() -> None:
 
 def test_cross_group_command_runs_during_the_sweep() -> None:
     stage = new_stage()
-    b, c = stage.key_of(CHILD), stage.key_of(OTHER)
+    b = stage.key_of(CHILD)
+    c = stage.key_of(OTHER)
     stage.set(b, b"1")
     stage.cluster.raise_groups(3)
     stage.until(lambda: stage.node().replicas[PARENT].machine.cache.outgoing is not None)

@@ -71,7 +71,8 @@ def numbers(result: Result) -> list[int]:
 
 def start_clients(stage: Stage, via: str, native: bool) -> Callable[[], None]:
     """Start every kind of transaction, and return a function that checks the results."""
-    server, clients = front_end(stage, via, native), []
+    server = front_end(stage, via, native)
+    clients = []
     for number, pipeline in enumerate(PIPELINES, start=10):
         keys = {"a": (0, number), "b": (1, number), "c": (0, number + 20)}
         commands = [
@@ -107,7 +108,8 @@ def withhold_replies(stage: Stage) -> None:
 
 def withhold_prepares(stage: Stage, name: str, group: int) -> list[Callable[[], None]]:
     """Keep a node from sending ``Prepare`` to ``group``. Each returned callback sends one."""
-    router, held = stage.node(name).router, list[Callable[[], None]]()
+    router = stage.node(name).router
+    held = list[Callable[[], None]]()
     original = router.submit
 
     def submit(context: RequestContext, ops: Any, *args: Any, **options: Any) -> None:
@@ -122,7 +124,8 @@ def withhold_prepares(stage: Stage, name: str, group: int) -> list[Callable[[], 
 
 def after_lost_reply(stage: Stage, *ops: Atomic) -> list[Result]:
     """Return the results of a pipeline whose sequencer fails just before its reply."""
-    node, results = stage.node(stage.followers(0)[0]), list[Result]()
+    node = stage.node(stage.followers(0)[0])
+    results = list[Result]()
     withhold_replies(stage)
     node.sequence(RequestContext(node.now() + 5.0), ops, results.extend)
     stage.wait(0.2)
@@ -187,7 +190,8 @@ def test_resolver_repeats_transaction_that_lacks_a_vote(stage: Stage) -> None:
 
 
 def test_resolver_keeps_rejection_that_precedes_a_commit(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     stage.set(one, b"text")
     results = after_lost_reply(stage, increments(stage), Atomic((Set(one, b"5"), Set(two, b"5"))))
     assert [each.status for each in results] == [Status.NOT_AN_INTEGER, Status.OK]
@@ -206,7 +210,8 @@ def test_resolver_reports_unknown_after_receipts_were_discarded(
 
 
 def test_oversized_reply_affects_no_other_transaction_of_its_epoch(stage: Stage) -> None:
-    large, ops = stage.key_of(1, 1), increments(stage).ops
+    large = stage.key_of(1, 1)
+    ops = increments(stage).ops
     stage.set(large, bytes(vote_receipts.MAX_RESULT_BYTES + 1))
     first, second = after_lost_reply(stage, Atomic((*ops, Get(large)), True), Atomic(ops, True))
     assert (first.status, numbers(second)) == (Status.UNKNOWN, [2, 2])
@@ -222,7 +227,8 @@ def test_missing_vote_is_resolved(stage: Stage, monkeypatch: pytest.MonkeyPatch,
 @pytest.mark.parametrize("via", ["n1", "n2"])
 def test_missing_vote_is_awaited_until_the_deadline(stage: Stage, via: str) -> None:
     stage.lead(0, "n1")
-    node, results = stage.node(via), list[Result]()
+    node = stage.node(via)
+    results = list[Result]()
     for each in stage.cluster.nodes.values():
         each.peers.groups[1] = lambda *message: None
     node.atomically(RequestContext(node.now() + 20.0), increments(stage), results.extend)
@@ -237,7 +243,8 @@ def test_missing_vote_is_awaited_until_the_deadline(stage: Stage, via: str) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("last", [("PING",), ("EVAL", "return 1", "0")])
 def test_large_transaction_survives_failover(stage: Stage, last: tuple[str, ...]) -> None:
-    count, client = MAX_ATOMIC_OPERATIONS + 1, Client(stage, stage.followers(0)[0])
+    count = MAX_ATOMIC_OPERATIONS + 1
+    client = Client(stage, stage.followers(0)[0])
     participant = stage.node(stage.leader(0)).replicas[0].machine.participant
     withhold_replies(stage)
     client.send(("MULTI",), *(("INCR", f"k{number}") for number in range(count)), last)
@@ -250,7 +257,9 @@ def test_large_transaction_survives_failover(stage: Stage, last: tuple[str, ...]
 
 def test_resolved_transactions_publish_their_messages(stage: Stage) -> None:
     client = Client(stage, stage.followers(0)[0])
-    subscriber, one, two = client.another(), stage.key_of(0), stage.key_of(1)
+    subscriber = client.another()
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     subscriber.pipeline(("SUBSCRIBE", "done"))
     withhold_replies(stage)
     client.send(("MULTI",), ("INCR", one), ("INCR", two), ("PUBLISH", "done", "multi"), ("EXEC",))
@@ -263,7 +272,8 @@ def test_resolved_transactions_publish_their_messages(stage: Stage) -> None:
 def test_coordinator_gets_results_after_recovery_has_finished(stage: Stage) -> None:
     stage.lead(0, "n1")
     stage.lead(1, "n2")
-    node, results = stage.node("n3"), list[Result]()
+    node = stage.node("n3")
+    results = list[Result]()
     on_reply, node.router.forwarder.on_reply = node.router.forwarder.on_reply, lambda *_: None
     node.transactions.begin(RequestContext(node.now() + 5.0), increments(stage), results.extend)
     stage.until(lambda: not transactions_settled(stage))
@@ -278,7 +288,9 @@ def test_coordinator_gets_results_after_recovery_has_finished(stage: Stage) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_pipelines_apply_once_and_in_order_while_fences_race_with_votes(seed: int) -> None:
-    stage, rng, length = Stage(groups=3), random.Random(seed), 12
+    stage = Stage(groups=3)
+    rng = random.Random(seed)
+    length = 12
     pending: list[list[Result]] = []
     for number, via in enumerate(stage.cluster.names * 3):
         keys = tuple(stage.key_of(group, number) for group in rng.sample(range(3), 2))
@@ -303,8 +315,11 @@ def test_pipelines_apply_once_and_in_order_while_fences_race_with_votes(seed: in
 
 
 def test_resolver_recovers_large_jobs_moved_across_groups(stage: Stage) -> None:
-    client, job = Client(stage, stage.followers(0)[0]), bytes(1024 * 1024)
-    source, target, workers = stage.key_of(0), stage.key_of(1), [client, client.another()]
+    client = Client(stage, stage.followers(0)[0])
+    job = bytes(1024 * 1024)
+    source = stage.key_of(0)
+    target = stage.key_of(1)
+    workers = [client, client.another()]
     client.pipeline(("RPUSH", source, job, job, "last"))
     withhold_replies(stage)
     for worker in workers:
@@ -321,7 +336,9 @@ def test_vote_receipts_outlast_a_burst_of_large_results(stage: Stage) -> None:
     stage.lead(1, "n2")
     stage.set(large := stage.key_of(1, 2), bytes(200_000))
     withhold_replies(stage)
-    results, node, burst = start_transaction(stage, increments(stage), "n3"), stage.node("n3"), []
+    results = start_transaction(stage, increments(stage), "n3")
+    node = stage.node("n3")
+    burst = []
     op = Atomic((*increments(stage, 1).ops, Get(large)))
     node.sequence(RequestContext(node.now() + 5.0), [op] * 15, burst.extend, group=1)
     stage.until(lambda: bool(burst))
@@ -349,7 +366,8 @@ def test_resolver_waits_for_undeclared_voter(is_script: bool) -> None:
     stage = Stage(groups=3)
     stage.lead(0, "n1")
     stage.lead(2, "n1")
-    client, (one, two, three) = Client(stage, "n2"), map(stage.key_of, range(3))
+    client = Client(stage, "n2")
+    one, two, three = map(stage.key_of, range(3))
     withhold_replies(stage)
     if is_script:
         client.send(("EVAL", "return redis.call('INCR',ARGV[1])", "2", one, two, three))
@@ -371,7 +389,9 @@ def test_resolver_waits_for_undeclared_voter(is_script: bool) -> None:
 def test_missing_vote_is_resolved_after_large_results(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node, results, key = stage.node(stage.followers(0)[0]), list[Result](), stage.key_of(0, 1)
+    node = stage.node(stage.followers(0)[0])
+    results = list[Result]()
+    key = stage.key_of(0, 1)
     stage.set(key, bytes(100))
     monkeypatch.setattr(forwarder, "MAX_CHUNK_BYTES", 99)
     monkeypatch.setattr(coordinator, "buggify", lambda name: name == "vote reply lost")
@@ -384,7 +404,8 @@ def test_missing_vote_is_resolved_after_large_results(
 @pytest.mark.parametrize("cause", [Status.PRECONDITION_FAILED, Status.OUT_OF_MEMORY])
 def test_resolver_reports_rejection_whose_reply_was_lost(cause: Status) -> None:
     stage = Stage(max_memory="2mb", policy="noeviction")
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     watched = ((two, stage.set(two, b"old").version),)
     if cause is Status.PRECONDITION_FAILED:
         stage.set(two, b"new")
@@ -407,13 +428,15 @@ def test_fence_in_the_far_future_blocks_no_transaction(stage: Stage) -> None:
 def test_resolver_retries_only_with_enough_time(
     stage: Stage, timeout_s: float, status: Status
 ) -> None:
-    leader, node = stage.node(stage.leader(0)), stage.node(stage.followers(0)[0])
+    leader = stage.node(stage.leader(0))
+    node = stage.node(stage.followers(0)[0])
 
     def fail_once(batch: Batch) -> None:
         leader.router.forwarder.to_sequencer = leader.sequencer.submit
         batch.end_attempt(ProposalOutcome.UNKNOWN)
 
-    leader.router.forwarder.to_sequencer, results = fail_once, list[Result]()
+    leader.router.forwarder.to_sequencer = fail_once
+    results = list[Result]()
     node.sequence(RequestContext(node.now() + timeout_s), (increments(stage),), results.extend)
     stage.until(lambda: bool(results))
     assert results[0].status is status
@@ -424,7 +447,8 @@ def test_missing_vote_is_awaited_while_disks_are_full(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, via: str
 ) -> None:
     stage.lead(0, "n1")
-    node, results = stage.node(via), list[Result]()
+    node = stage.node(via)
+    results = list[Result]()
     with monkeypatch.context() as full:
 
         def buggify(name: str) -> bool:
@@ -446,7 +470,8 @@ def test_lost_vote_of_a_group_with_an_unknown_clock_is_resolved() -> None:
     stage.write(Set(stage.key_of(1, 1), b"advances the clock"))
     (name,) = [x for x in stage.cluster.names if 1 not in stage.node(x).replicas]
     stage.lead(0, name)
-    router, lost = stage.node(name).router, list[Prepare]()
+    router = stage.node(name).router
+    lost = list[Prepare]()
     original = router.submit
 
     def submit(context: RequestContext, ops: Any, finish: Any, *args: Any, **options: Any) -> None:
@@ -467,14 +492,16 @@ def with_outdated_reading(remaining_ms: int) -> tuple[Stage, str]:
     stage.wait(coordinator.LIFETIME_MS / 1000 + 1)
     (name,) = [x for x in stage.cluster.names if 1 not in stage.node(x).replicas]
     stage.lead(0, name)
-    node, time_ms = stage.node(name), stage.node(stage.leader(1)).replicas[1].clock.now_ms()
+    node = stage.node(name)
+    time_ms = stage.node(stage.leader(1)).replicas[1].clock.now_ms()
     node.transactions._clocks[1] = time_ms - coordinator.LIFETIME_MS + remaining_ms, node.now()
     return stage, name
 
 
 def lose_vote(stage: Stage, name: str, resent_after_s: float) -> list[Result]:
     """Lose the reply with group 1's next yes vote, and add it to the returned list."""
-    node, lost = stage.node(name), list[Result]()
+    node = stage.node(name)
+    lost = list[Result]()
     original = node.router._attempt_ended
 
     def attempt_ended(batch: Batch, outcome: ProposalOutcome, results: Results) -> None:
@@ -531,7 +558,8 @@ def test_transaction_renews_an_outdated_clock_reading(remaining_ms: int) -> None
 def test_vote_resent_before_its_deadline_is_valid_commits_once() -> None:
     """The resent request is rejected as too early, and the delayed original arrives in time."""
     stage, name = with_outdated_reading(MAX_AHEAD_MS + 300)
-    node, delayed = stage.node(name), list[Prepare]()
+    node = stage.node(name)
+    delayed = list[Prepare]()
     original = node.router._attempt_ended
 
     def attempt_ended(batch: Batch, outcome: ProposalOutcome, results: Results) -> None:

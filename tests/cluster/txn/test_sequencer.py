@@ -54,11 +54,9 @@ def silence(stage: Stage, group: int) -> None:
 
 
 def test_paused_sequencer_drops_transaction_that_its_sender_gave_up(stage: Stage) -> None:
-    keys, sequencer, via = (
-        (stage.key_of(0), stage.key_of(1)),
-        stage.leader(0),
-        stage.followers(0)[0],
-    )
+    keys = (stage.key_of(0), stage.key_of(1))
+    sequencer = stage.leader(0)
+    via = stage.followers(0)[0]
     process = stage.node(sequencer).process
     process.pause()
     node = stage.node(via)
@@ -90,7 +88,8 @@ def test_epoch_overlaps_previous_one_only_if_their_keys_differ(
 ) -> None:
     stage.lead(0, "n1")
     stage.lead(1, "n1")
-    node, results = stage.node("n1"), list[Result]()
+    node = stage.node("n1")
+    results = list[Result]()
     first, second = (increments(stage.key_of(0, n), stage.key_of(1, n)) for n in (0, 1 - same_keys))
 
     def on_first(_: object) -> None:
@@ -105,7 +104,8 @@ def test_epoch_overlaps_previous_one_only_if_their_keys_differ(
 
 
 def test_conditional_transaction_fails_without_affecting_others(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     blind = increments(one, two)
     conditional = Atomic((Incr(one), Set(two, b"x", condition=Condition(Match.ABSENT))))
     watching = Atomic(blind.ops, True, watched=((one, 0),))
@@ -117,7 +117,8 @@ def test_conditional_transaction_fails_without_affecting_others(stage: Stage) ->
 
 
 def test_failed_condition_of_a_delete_aborts_its_transaction(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     conditional = Atomic((Delete(one), Delete(two, condition=Condition(Match.ABSENT))))
     results = results_of(stage, increments(one, two), conditional)
     assert [result.status for result in results] == [Status.OK, Status.PRECONDITION_FAILED]
@@ -125,7 +126,9 @@ def test_failed_condition_of_a_delete_aborts_its_transaction(stage: Stage) -> No
 
 
 def test_epoch_applies_reply_limit_to_each_transaction(stage: Stage) -> None:
-    one, two, large = stage.key_of(0), stage.key_of(1), stage.key_of(1, 1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
+    large = stage.key_of(1, 1)
     stage.set(large, bytes(400))
     fits = Atomic((Incr(one), Get(large), Get(large)), True, (), 1000)
     exceeds = Atomic((Incr(one), Incr(two), *[Get(large)] * 3), True, (), 1000)
@@ -140,7 +143,8 @@ def test_epoch_applies_reply_limit_to_each_transaction(stage: Stage) -> None:
 
 @also_busy
 def test_expired_transaction_does_not_fail_its_epoch(stage: Stage) -> None:
-    node, op = stage.node(stage.leader(0)), increments(stage.key_of(0), stage.key_of(1))
+    node = stage.node(stage.leader(0))
+    op = increments(stage.key_of(0), stage.key_of(1))
     hurried: list[Result] = []
     node.atomically(RequestContext(node.now() + 1e-6), op, hurried.extend)
     assert results_of(stage, op)[0].status is Status.OK
@@ -148,8 +152,10 @@ def test_expired_transaction_does_not_fail_its_epoch(stage: Stage) -> None:
 
 
 def test_epoch_does_not_apply_transaction_long_after_its_timeout(stage: Stage) -> None:
-    node, replica = stage.node(stage.leader(0)), stage.node(stage.leader(1)).replicas[1]
-    keys, hurried = (stage.key_of(0, 1), stage.key_of(1, 1)), list[Result]()
+    node = stage.node(stage.leader(0))
+    replica = stage.node(stage.leader(1)).replicas[1]
+    keys = (stage.key_of(0, 1), stage.key_of(1, 1))
+    hurried = list[Result]()
     replica.proposer.pause()
     node.atomically(RequestContext(node.now() + 0.1), increments(*keys), hurried.extend)
     patient = start_transaction(
@@ -179,15 +185,20 @@ def test_transactions_survive_loss_of_another_group(lost: int) -> None:
 @pytest.mark.parametrize("busy", [0, 2])
 def test_large_command_delays_only_transactions_on_its_group(busy: int) -> None:
     stage = Stage(groups=3)
-    node, leader = stage.node(stage.leader(0)), stage.node(stage.leader(busy))
-    one, two, delayed = stage.key_of(1), stage.key_of(2 - busy), stage.key_of(busy)
+    node = stage.node(stage.leader(0))
+    leader = stage.node(stage.leader(busy))
+    one = stage.key_of(1)
+    two = stage.key_of(2 - busy)
+    delayed = stage.key_of(busy)
     duration_s = node.router.limits.default_timeout + 2.0
 
     def run_script(op: Eval, overlay: Overlay) -> Result:
         wait(lambda finish: leader.runtime.call_later(duration_s, finish, None))
         return overlay.evaluate(Incr(op.key))
 
-    leader.redis.run_script, large, waiting = run_script, list[Result](), list[Result]()
+    leader.redis.run_script = run_script
+    large = list[Result]()
+    waiting = list[Result]()
     leader.submit(
         RequestContext(leader.now() + 1.0, extensible=True), (Eval(delayed, b""),), large.extend
     )
@@ -228,7 +239,8 @@ def test_unacknowledged_decision_delays_only_transactions_on_its_group() -> None
 def test_collection_commands_are_not_starved_by_epochs(stage: Stage, via: str) -> None:
     stage.lead(0, "n1")
     stage.lead(1, "n1")
-    node, one = stage.node("n1"), stage.key_of(0)
+    node = stage.node("n1")
+    one = stage.key_of(0)
     push = operation_for(COMMANDS_BY_NAME["rpush"], (one, b"x"))
     op = Atomic((push, Incr(stage.key_of(1))), True)
 
@@ -245,7 +257,8 @@ def test_collection_commands_are_not_starved_by_epochs(stage: Stage, via: str) -
 
 def test_crash_of_sequencer_is_reported_as_unknown_outcome(stage: Stage) -> None:
     stage.lead(0, "n2")
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     result = start_transaction(stage, increments(one, two), "n1")
     stage.until(lambda: bool(stage.node("n2").replicas[0].machine.participant.prepared))
     stage.cluster.crash("n2", power=False)
@@ -258,7 +271,8 @@ def test_crash_of_sequencer_is_reported_as_unknown_outcome(stage: Stage) -> None
 def test_single_key_commands_are_not_starved_by_epochs(stage: Stage, via: str) -> None:
     stage.lead(0, "n1")
     stage.lead(1, "n1")
-    node, one = stage.node("n1"), stage.key_of(0)
+    node = stage.node("n1")
+    one = stage.key_of(0)
     op = Atomic((Incr(one), Incr(stage.key_of(1)), Set(stage.key_of(0, 1), bytes(70_000))), True)
 
     def repeat(_: object = None) -> None:
@@ -277,7 +291,8 @@ def test_single_key_commands_are_not_starved_by_epochs(stage: Stage, via: str) -
 def test_pipeline_of_transactions_and_plain_commands_is_one_epoch(native: bool) -> None:
     stage = Stage(native=native)
     client = Client(stage, "n2", front_end(stage, "n2", native))
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     client.pipeline(("GET", one))
     replies = client.pipeline(
         ("MSET", one, "1", two, "x"),
@@ -304,7 +319,8 @@ def test_pipeline_of_transactions_and_plain_commands_is_one_epoch(native: bool) 
 def test_pipeline_keeps_order_when_its_epoch_runs_out_of_memory(native: bool) -> None:
     stage = Stage(native=native, policy="noeviction")
     client = Client(stage, "n2", front_end(stage, "n2", native))
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     assert client.pipeline(("CONFIG", "SET", "maxmemory", "2mb")) == [b"+OK\r\n"]
     number = 1
     while stage.set(stage.key_of(1, number), bytes(20_000)).status is Status.CREATED:
@@ -326,7 +342,8 @@ def test_pipeline_keeps_order_when_its_epoch_runs_out_of_memory(native: bool) ->
 def test_client_does_not_wait_for_transaction_of_another_client(native: bool) -> None:
     stage = Stage(groups=3, native=native)
     client = Client(stage, "n2", front_end(stage, "n2", native))
-    stranded, keys = client.another(), [stage.key_of(group) for group in range(3)]
+    stranded = client.another()
+    keys = [stage.key_of(group) for group in range(3)]
     for each in (client, stranded):
         each.pipeline(("GET", keys[0]))
     silence(stage, 2)
@@ -362,7 +379,8 @@ def test_mget_in_one_group_waits_as_a_whole_for_a_locked_key(
     native: bool, via: str, writes: bool
 ) -> None:
     stage = Stage(native=native)
-    client, free = Client(stage, via, front_end(stage, via, native)), stage.key_of(0, 1)
+    client = Client(stage, via, front_end(stage, via, native))
+    free = stage.key_of(0, 1)
     client.pipeline(("SET", free, "old"))
     locked = leave_prepared(stage)
     stage.wait(0.05)

@@ -105,7 +105,8 @@ def test_sliced_transaction_is_atomic_after_coordinator_crash(stage: Stage, afte
 
 def test_sliced_transaction_past_its_deadline_is_not_started(stage: Stage) -> None:
     """The extra time for slices must not extend a deadline that has already passed."""
-    node, results = stage.node(), list[Result]()
+    node = stage.node()
+    results = list[Result]()
     op = Atomic(tuple(Set(key, b"late") for key in KEYS))
     node.atomically(RequestContext(node.now() - 0.1), op, results.extend)
     stage.until(lambda: bool(results))

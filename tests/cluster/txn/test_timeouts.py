@@ -32,7 +32,9 @@ def copy_slowly(stage: Stage, monkeypatch: pytest.MonkeyPatch, extensible: bool)
     stage.lead(0, "n1")
     stage.lead(1, "n2")
     stage.write(call("sadd", stage.key_of(1), b"a", b"b"))
-    build, node, results = ReplyBuilder.write, stage.node("n3"), list[Result]()
+    build = ReplyBuilder.write
+    node = stage.node("n3")
+    results = list[Result]()
     monkeypatch.setattr(export, "_IMMEDIATE_EXPORT_BYTES", 0)
     monkeypatch.setattr(KeyReader, "has_replica", lambda reader, key: False)
     monkeypatch.setattr(stage.node("n1").router, "_replicas", {0: stage.node("n1").replicas[0]})
@@ -99,8 +101,11 @@ def lock_keys(stage: Stage, is_large: bool = True) -> tuple[bytes, bytes, bytes]
     """
     stage.lead(0, "n1")
     stage.lead(1, "n2")
-    one, two, members = stage.key_of(0), stage.key_of(1), stage.key_of(0, 1)
-    node, committed = stage.node("n3"), list[Result]()
+    one = stage.key_of(0)
+    two = stage.key_of(1)
+    members = stage.key_of(0, 1)
+    node = stage.node("n3")
+    committed = list[Result]()
     decide = node.transactions.decide
 
     async def decide_slowly(*args: Any, **options: Any) -> None:
@@ -137,7 +142,9 @@ def test_only_locks_of_a_large_transaction_extend_timeouts(
 ) -> None:
     monkeypatch.setattr(coordinator.Transactions, "_recover_overdue", lambda *_: None)
     one, two, members = lock_keys(stage, is_large)
-    node, waiting, explicit = stage.node(via), list[Result](), list[Result]()
+    node = stage.node(via)
+    waiting = list[Result]()
+    explicit = list[Result]()
     deadline = node.now() + TIMEOUT_S
     for op in (Get(one), Set(two, b"2"), call("sunionstore", members, members)):
         node.submit(RequestContext(deadline, extensible=True), (op,), waiting.extend)
@@ -154,7 +161,8 @@ def test_only_locks_of_a_large_transaction_extend_timeouts(
 def test_validation_of_many_keys_does_not_use_up_the_timeout(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    runtime, client = stage.node().runtime, Client(stage, "n1")
+    runtime = stage.node().runtime
+    client = Client(stage, "n1")
     defer = type(runtime.tick).defer
 
     def defer_slowly(self: Any, callback: Any, **options: Any) -> None:
@@ -175,7 +183,9 @@ def test_wide_transaction_of_a_failed_coordinator_is_recovered_within_the_timeou
 ) -> None:
     stage = Stage(groups=64)
     stage.wait(0.5)
-    failed, survivor, decided = stage.leader(0), stage.followers(0)[0], list[object]()
+    failed = stage.leader(0)
+    survivor = stage.followers(0)[0]
+    decided = list[object]()
 
     async def withhold_decision(*args: Any, **_: Any) -> None:
         decided.append(args)

@@ -21,7 +21,8 @@ from raftcache.cluster.usage.summary import Summary
 from raftcache.cluster.usage.traffic import EVICTIONS, FIGURES, HITS, MISSES, WRITES, Traffic
 from raftcache.native import ENABLED
 
-HIT, MISS = Result(Status.OK, 1), Result(Status.NOT_FOUND)
+HIT = Result(Status.OK, 1)
+MISS = Result(Status.NOT_FOUND)
 CALLERS: Any = None
 
 
@@ -83,7 +84,8 @@ def test_rare_large_writes_among_small_ones(traffic: Traffic) -> None:
 
 def test_evictions_of_a_tenth_of_the_keys(traffic: Traffic) -> None:
     cache = Cache()
-    cache.table.budget, cache.table.on_eviction = 2000, traffic.on_eviction
+    cache.table.budget = 2000
+    cache.table.on_eviction = traffic.on_eviction
     for number in range(50_000):
         cache.store(b"%b:%d" % (b"a" if number % 10 else b"b", number), Entry(b"", 1))
     assert traffic.evictions.stride > 10
@@ -151,7 +153,8 @@ def test_skewed_sizes_are_exact_among_distinct_prefixes() -> None:
 
 
 def test_growing_key_is_listed_once() -> None:
-    cache, summary = Cache(), Summary(0, b"")
+    cache = Cache()
+    summary = Summary(0, b"")
     cache.store(b"a:1", Entry(b"", 1))
     for _ in summary.add_keys(PREFIXES, cache, POINTS):
         cache.store(b"a:1", Entry(b"longer", 2))

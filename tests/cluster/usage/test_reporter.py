@@ -105,7 +105,8 @@ def test_keys_and_evictions_count_once_across_leaders() -> None:
         stage.lead(0, leader)
         for number in range(40):
             stage.set(f"a:{leader}{number}".encode(), bytes(100_000))
-    stats, (row,) = stage.node("n3").replicas[0].machine.stats, report(stage)["prefixes"]
+    stats = stage.node("n3").replicas[0].machine.stats
+    (row,) = report(stage)["prefixes"]
     assert stats.evictions > 80
     assert (row["keys"], row["bytes"]) == (stats.entries, stats.bytes)
     assert (row["writes"], row["evictions"]) == (120, stats.evictions)

@@ -17,8 +17,10 @@ from raftcache.cluster.watch.history import RECORD_BYTES, ChangeHistory
 from raftcache.config.limits import MAX_GROUPS
 
 CONTEXT = context_of("cluster", b"key")
-FIRST, NEW_TERM = ChangeRecord(12, 1, 6, b"a"), ChangeRecord(14, 2, 6)
-SECOND, END = ChangeRecord(15, 2, 7, b"b"), ChangeRecord(17, 2, 7)
+FIRST = ChangeRecord(12, 1, 6, b"a")
+NEW_TERM = ChangeRecord(14, 2, 6)
+SECOND = ChangeRecord(15, 2, 7, b"b")
+END = ChangeRecord(17, 2, 7)
 
 
 def history() -> ChangeHistory:

@@ -63,7 +63,8 @@ def test_stream_reports_eviction() -> None:
 def test_stream_resumes_on_any_node_after_its_node_is_killed() -> None:
     stage = Stage(durable=False, size=5, groups=1, replication=3)
     leader = stage.leader(0)
-    stream, others = watch(stage, leader, ALL), stage.followers(0)
+    stream = watch(stage, leader, ALL)
+    others = stage.followers(0)
     stage.cluster.crash(leader, power=False)
     stage.wait(1.0)
     expected = [change(stage, key, others[0]) for key in (b"a", b"b", b"a")]
@@ -84,9 +85,11 @@ def test_stream_continues_through_failover_without_resync() -> None:
 
 def test_stream_continues_through_replica_move_without_resync() -> None:
     stage = Stage(durable=False, size=4, groups=1, replication=3)
-    (spare,), node = without_replica(stage), stage.node(stage.leader(0))
+    (spare,) = without_replica(stage)
+    node = stage.node(stage.leader(0))
     leaving = next(name for name in stage.followers(0) if name != spare)
-    stream, expected = watch(stage, spare, ALL), list[dict[bytes, int]]()
+    stream = watch(stage, spare, ALL)
+    expected = list[dict[bytes, int]]()
     node.removals.submit(RemoveRequest((leaving,)), node.now() + 5)
     while not stage.node(spare).replicas or len(expected) < 20:
         expected.append(change(stage, b"a", spare))
@@ -97,7 +100,8 @@ def test_stream_continues_through_replica_move_without_resync() -> None:
 
 def test_stream_bridges_snapshot_with_history_of_leader() -> None:
     stage = Stage(durable=False, groups=1)
-    leader, follower = stage.leader(0), stage.followers(0)[0]
+    leader = stage.leader(0)
+    follower = stage.followers(0)[0]
     stream = watch(stage, follower, ALL)
     limit_log(stage.node(leader).replicas[0].raft, 100_000)
     stage.isolate(follower)
@@ -122,7 +126,8 @@ def test_stream_ends_on_cut_off_node() -> None:
 
 def test_cursor_of_other_stream_or_from_the_future_causes_resync() -> None:
     stage = Stage(durable=False, size=1, groups=1)
-    cursor, node = watch(stage, "n1", "key=a").cursor, stage.node()
+    cursor = watch(stage, "n1", "key=a").cursor
+    node = stage.node()
     context = context_of(node.peers.membership.cluster_id, b"a", False, 0)
     end = node.watches.recorder.history(0).end
     assert (
@@ -143,7 +148,8 @@ def test_cursor_of_other_stream_or_from_the_future_causes_resync() -> None:
 def test_forced_recovery_invalidates_all_earlier_cursors() -> None:
     """A client whose cursor precedes the lost entries may still have read their values."""
     stage = Stage(durable=False, groups=1)
-    leader, (survivor, other) = stage.leader(0), stage.followers(0)
+    leader = stage.leader(0)
+    survivor, other = stage.followers(0)
     stream = watch(stage, leader, ALL)
     before = stream.cursor
     stage.isolate(survivor)
@@ -163,7 +169,8 @@ def test_forced_recovery_invalidates_all_earlier_cursors() -> None:
 def test_restored_disk_invalidates_cursor_with_reused_term() -> None:
     stage = Stage(size=1, groups=1)
     stage.cluster.crash("n1", power=True)
-    copy, streams = stage.cluster.disks["n1"].contents(), list[PendingRequest]()
+    copy = stage.cluster.disks["n1"].contents()
+    streams = list[PendingRequest]()
     for key in (b"lost", b"new"):
         if streams:
             stage.cluster.restore("n1", copy)
@@ -186,7 +193,8 @@ def test_new_stream_waits_for_leader_until_its_timeout() -> None:
 
 def test_group_that_restarts_empty_causes_resync() -> None:
     stage = Stage(durable=False, groups=1, replication=1)
-    holder, other = stage.leader(0), without_replica(stage)[0]
+    holder = stage.leader(0)
+    other = without_replica(stage)[0]
     stream = watch(stage, other, ALL)
     before = stream.cursor
     stage.cluster.crash(holder, power=False)
@@ -248,7 +256,8 @@ def test_replay_is_written_in_bounded_pieces(monkeypatch: pytest.MonkeyPatch) ->
 def test_history_is_bounded_and_old_cursor_causes_resync() -> None:
     stage = Stage(durable=False, size=1, groups=1, max_watch_history=1000)
     stream = watch(stage, "n1", ALL)
-    before, expected = stream.cursor, [change(stage, b"a") for _ in range(10)]
+    before = stream.cursor
+    expected = [change(stage, b"a") for _ in range(10)]
     assert stream.summary() == expected
     assert 0 < stage.node().watches.counters.history_bytes() <= 1000
     assert resume(stage, "n1", ALL, before).summary() == ["too-old"]
@@ -256,7 +265,8 @@ def test_history_is_bounded_and_old_cursor_causes_resync() -> None:
 
 def test_unread_stream_is_bounded_and_does_not_affect_others() -> None:
     stage = Stage(durable=False, size=1, groups=1, max_watch_buffer="100kb")
-    stalled, reading = watch(stage, "n1", ALL), watch(stage, "n1", ALL)
+    stalled = watch(stage, "n1", ALL)
+    reading = watch(stage, "n1", ALL)
     stalled.set_reading(False)
     for _ in range(30):
         stage.batch([Set(b"%01000d" % number, b"v") for number in range(10)])
@@ -286,7 +296,8 @@ def test_stream_continues_if_its_source_detaches_during_a_confirmation(
     """A source that restarts its history detaches from the replica and attaches to it again."""
     stage = Stage(durable=False, size=4, groups=1, replication=3)
     (spare,) = without_replica(stage)
-    stream, synchronize = watch(stage, spare, ALL), Recorder._synchronize
+    stream = watch(stage, spare, ALL)
+    synchronize = Recorder._synchronize
 
     def reattach_once(self: Recorder, recording: Any, *arguments: Any) -> bool:
         if recording.readers:

@@ -29,8 +29,22 @@ from tests.support.memcached.server import (
     Wire,
 )
 
-GET, SET, ADD, REPLACE, DELETE, INCR, DECR, FLUSH = 0, 1, 2, 3, 4, 5, 6, 8
-SETQ, ADDQ, DELETEQ, INCRQ, TOUCH, GAT, GATQ, GATK = 0x11, 0x12, 0x14, 0x15, 0x1C, 0x1D, 0x1E, 0x23
+GET = 0
+SET = 1
+ADD = 2
+REPLACE = 3
+DELETE = 4
+INCR = 5
+DECR = 6
+FLUSH = 8
+SETQ = 0x11
+ADDQ = 0x12
+DELETEQ = 0x14
+INCRQ = 0x15
+TOUCH = 0x1C
+GAT = 0x1D
+GATQ = 0x1E
+GATK = 0x23
 FLAGS = struct.pack("!II", 5, 60)
 MINUTE = struct.pack("!I", 60)
 FIVE = struct.pack("!I", 5)
@@ -170,7 +184,8 @@ async def test_binary_sasl_authentication(served: MemcachedFixture) -> None:
     ]
 
 
-QUIT, QUITQ = 0x07, 0x17
+QUIT = 0x07
+QUITQ = 0x17
 QUIT_REPLIES = {
     request(QUIT): FRAME.pack(0x81, QUIT, 0, 0, 0, 0, 0, 7, 0),
     request(QUITQ): b"",

@@ -150,7 +150,8 @@ async def test_mg_chooses_one_client_to_replace_stale_value(served: MemcachedFix
 
 
 async def test_md_with_invalidate_ends_lease_on_missing_key(served: MemcachedFixture) -> None:
-    node, acquire = served.node, TakeRefreshLease(b"leased", 0, 60_000)
+    node = served.node
+    acquire = TakeRefreshLease(b"leased", 0, 60_000)
     assert (await node.write(RequestContext(node.now() + 60), acquire)).status is Status.CREATED
     assert await served.exchange("md leased I\r\n") == b"NF\r\n"
     assert (await node.write(RequestContext(node.now() + 60), acquire)).status is Status.CREATED

@@ -32,7 +32,8 @@ async def test_half_closed_client_gets_its_replies(served: MemcachedFixture) -> 
 
 
 async def test_slow_node_still_replies(served: MemcachedFixture) -> None:
-    now, ticks = served.node.now, itertools.count()
+    now = served.node.now
+    ticks = itertools.count()
     served.node.now = lambda: now() + next(ticks) / 10
     wire = await served.connect()
     assert await wire.exchange("get a\r\n" * 20) == b"END\r\n" * 20
@@ -67,7 +68,8 @@ async def test_unterminated_line_gets_error(served: MemcachedFixture) -> None:
 async def test_slow_reader_gets_all_replies_and_blocks_no_other_client(
     served: MemcachedFixture,
 ) -> None:
-    size, times = 100_000, 400
+    size = 100_000
+    times = 400
     wire = await served.connect()
     assert await wire.exchange(f"set a 0 0 {size}\r\n{'x' * size}\r\n") == b"STORED\r\n"
     wire.writer.write(b"get a\r\n" * times)
@@ -79,7 +81,8 @@ async def test_slow_reader_gets_all_replies_and_blocks_no_other_client(
 
 async def test_replies_are_written_no_faster_than_client_reads(served: MemcachedFixture) -> None:
     """Otherwise a pipeline of reads would exceed the memory budget and get its client evicted."""
-    size, times = 100_000, 200
+    size = 100_000
+    times = 200
     wire = await served.connect()
     assert await wire.exchange(f"set a 0 0 {size}\r\n{'x' * size}\r\n") == b"STORED\r\n"
     served.clients.memory.max_bytes = 2_000_000

@@ -40,13 +40,15 @@ def run(data: bytes) -> None:
         if args and not any(SILENT.fullmatch(arg) for arg in args[:2]):
             commands.append(command(*args))
     stage, server = shared_server()
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     connection.data_received(RESET_COMMANDS + b"".join(commands))
     connection.eof_received()
     stage.until(lambda: client.closed)
     connection.connection_lost(None)
-    replies, offset = client.data, 0
+    replies = client.data
+    offset = 0
     for _ in range(len(commands) + 2):
         end = end_of_reply(replies, offset)
         assert end is not None, "a command got no reply"

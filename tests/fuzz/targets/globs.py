@@ -15,18 +15,22 @@ def run(data: bytes) -> None:
 
 def reference_match(pattern: bytes, key: bytes) -> bool:
     """Match by tracking the set of key offsets that are reachable after each pattern item."""
-    ends, offset = {0}, 0
+    ends = {0}
+    offset = 0
     while offset < len(pattern):
         char = pattern[offset]
         offset += 1
         if char == ord("*"):
             ends = set(range(min(ends, default=len(key) + 1), len(key) + 1))
             continue
-        accepted, negated = {char}, False
+        accepted = {char}
+        negated = False
         if char == ord("?"):
-            accepted, negated = set(), True
+            accepted = set()
+            negated = True
         elif char == ord("\\") and offset < len(pattern):
-            accepted, offset = {pattern[offset]}, offset + 1
+            accepted = {pattern[offset]}
+            offset = offset + 1
         elif char == ord("["):
             negated = pattern[offset : offset + 1] == b"^"
             accepted, offset = parse_class(pattern, offset + negated)

@@ -21,7 +21,8 @@ MAX_BUFFERED_BYTES = FRAME.size + MAX_LINE_BYTES + MAX_VALUE_BYTES
 
 def run(data: bytes) -> None:
     rng = random.Random(data)
-    offset, chunks = 0, []
+    offset = 0
+    chunks = []
     while offset < len(data):
         chunks.append(data[offset : offset + rng.choice((1, 7, 50, 500))])
         offset += len(chunks[-1])
@@ -30,11 +31,9 @@ def run(data: bytes) -> None:
 
 def parse_chunks(chunks: list[bytes]) -> list[MemcachedCommand | None]:
     """Return the parsed commands, ending with None if a line is too long."""
-    parser, found, received = (
-        MemcachedParser(MAX_LINE_BYTES, MAX_VALUE_BYTES),
-        list[MemcachedCommand | None](),
-        0,
-    )
+    parser = MemcachedParser(MAX_LINE_BYTES, MAX_VALUE_BYTES)
+    found = list[MemcachedCommand | None]()
+    received = 0
     for chunk in chunks:
         parser.feed(chunk)
         received += len(chunk)

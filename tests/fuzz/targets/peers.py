@@ -116,7 +116,8 @@ def create_node(tls: Tls | None = None) -> tuple[Peers, Events]:
 
 def accept_connection(peers: Peers) -> tuple[PeerLink, RecordingTransport]:
     """Simulate an inbound connection."""
-    link, transport = PeerLink(peers, None), RecordingTransport()
+    link = PeerLink(peers, None)
+    transport = RecordingTransport()
     link.connection_made(cast(asyncio.BaseTransport, transport))
     return link, transport
 

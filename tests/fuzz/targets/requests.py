@@ -37,7 +37,8 @@ class StatusRecorder:
 @cache
 def front_end() -> tuple[asyncio.Runner, FakeService, HttpServer, StatusRecorder]:
     """Create an HTTP server with small limits, backed by an in-memory fake service."""
-    runner, recorder = asyncio.Runner(), StatusRecorder()
+    runner = asyncio.Runner()
+    recorder = StatusRecorder()
 
     async def create_server() -> tuple[FakeService, HttpServer]:
         service = FakeService()
@@ -69,7 +70,8 @@ def outcome(chunks: list[bytes]) -> list[int]:
 
 async def send_and_wait(server: HttpServer, chunks: list[bytes]) -> None:
     """Send ``chunks`` followed by EOF, and wait for the server to close the connection."""
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     for chunk in filter(None, chunks):
         connection.data_received(chunk)

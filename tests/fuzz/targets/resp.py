@@ -19,7 +19,8 @@ def run(data: bytes) -> None:
     rng = random.Random(data)
     for unauthenticated in (False, True):
         whole = parse_chunks([data], unauthenticated)
-        offset, chunks = 0, []
+        offset = 0
+        chunks = []
         while offset < len(data):
             chunks.append(data[offset : offset + rng.choice((1, 7, 50, 500))])
             offset += len(chunks[-1])
@@ -28,11 +29,9 @@ def run(data: bytes) -> None:
 
 def parse_chunks(chunks: list[bytes], unauthenticated: bool) -> list[list[bytes] | str]:
     """Return the parsed commands, with an error message in place of each rejected one."""
-    parser, found, received = (
-        Parser(MAX_VALUE_BYTES, MAX_COMMAND_BYTES),
-        list[list[bytes] | str](),
-        0,
-    )
+    parser = Parser(MAX_VALUE_BYTES, MAX_COMMAND_BYTES)
+    found = list[list[bytes] | str]()
+    received = 0
     for chunk in chunks:
         parser.feed(chunk)
         received += len(chunk)

@@ -18,7 +18,8 @@ def run(data: bytes) -> None:
     """
     if not data or PASSWORD in data or TOKEN in data:
         return
-    selector, text = data[0], data[1:]
+    selector = data[0]
+    text = data[1:]
     server = node(selector & 1 != 0)
     port = list(READ)[(selector >> 2) % len(READ)]
     if selector & 2:

@@ -11,7 +11,9 @@ from tests.support.cluster.stage import Stage
 from tests.support.native.http import HttpClient, create_server
 from tests.support.resp.simulated_client import Client, front_end
 
-OK, OLD, NEW = b"+OK\r\n", b"$3\r\nold\r\n", b"$3\r\nnew\r\n"
+OK = b"+OK\r\n"
+OLD = b"$3\r\nold\r\n"
+NEW = b"$3\r\nnew\r\n"
 STALE = "consistency=stale"
 on_both_paths = pytest.mark.parametrize("native", [True, False])
 
@@ -29,7 +31,8 @@ def stage() -> Stage:
 
 def record_batches(stage: Stage, name: str) -> list[tuple[BatchKind, float | None, int]]:
     """Return a list that receives the kind, bound and length of each batch of the fast path."""
-    router, batches = stage.node(name).router, []
+    router = stage.node(name).router
+    batches = []
     submit = router.submit_batch
 
     def record(*args: Any) -> None:
@@ -87,7 +90,8 @@ def test_isolated_replica_serves_http_reads_within_their_bound(
     stage: Stage, native: bool, query: str, status: int
 ) -> None:
     """The read is pipelined between two unbounded ones, whose level it must not adopt."""
-    key, client = stage.key_of(0), HttpClient(stage, create_server(stage, native, "n2"))
+    key = stage.key_of(0)
+    client = HttpClient(stage, create_server(stage, native, "n2"))
     stage.stale(key, "n2", 0.0)
     stage.isolate("n2")
     stage.set(key, b"new")
@@ -113,7 +117,8 @@ def test_follower_serves_every_form_of_read_after_readonly(stage: Stage, native:
     a, b = stage.key_of(0), stage.key_of(1)
     Client(stage, "n1").pipeline(("HSET", "h", "f", "old"))
     stage.wait(0.5)
-    client, batches = read_only_client(stage, "n2", native), record_batches(stage, "n2")
+    client = read_only_client(stage, "n2", native)
+    batches = record_batches(stage, "n2")
     reads = {
         ("GET", a): OLD,
         ("MGET", a, b): b"*2\r\n" + OLD + OLD,
@@ -131,7 +136,8 @@ def test_follower_serves_every_form_of_read_after_readonly(stage: Stage, native:
 
 @on_both_paths
 def test_readonly_bound_holds_on_an_isolated_replica(stage: Stage, native: bool) -> None:
-    key, client = stage.key_of(0), read_only_client(stage, "n2", native)
+    key = stage.key_of(0)
+    client = read_only_client(stage, "n2", native)
     assert client.pipeline(("GET", key)) == [OLD]
     stage.isolate("n2")
     stage.set(key, b"new")
@@ -143,7 +149,8 @@ def test_readonly_bound_holds_on_an_isolated_replica(stage: Stage, native: bool)
 
 @pytest.mark.parametrize("switch", ["READWRITE", "RESET"])
 def test_reads_are_linearizable_again_after_readonly(stage: Stage, switch: str) -> None:
-    key, client = stage.key_of(0), read_only_client(stage, "n1", True)
+    key = stage.key_of(0)
+    client = read_only_client(stage, "n1", True)
     batches = record_batches(stage, "n1")
     for command in ("GET", key), (switch,), ("GET", key):
         client.pipeline(command)
@@ -151,7 +158,9 @@ def test_reads_are_linearizable_again_after_readonly(stage: Stage, switch: str) 
 
 
 def test_read_after_readonly_joins_the_writes_of_its_pipeline(stage: Stage) -> None:
-    a, b, client = stage.key_of(0), stage.key_of(1), read_only_client(stage, "n1", True)
+    a = stage.key_of(0)
+    b = stage.key_of(1)
+    client = read_only_client(stage, "n1", True)
     batches = record_batches(stage, "n1")
     replies = client.pipeline(("GET", a), ("SET", a, "new"), ("MGET", a, b))
     assert replies == [OLD, OK, b"*2\r\n" + NEW + OLD]
@@ -164,7 +173,8 @@ def test_node_without_a_replica_forwards_stale_reads() -> None:
     stage.set(b"k", b"old")
     stage.wait(1.5)
     redis = read_only_client(stage, name, True)
-    http, batches = HttpClient(stage, create_server(stage, True, name)), record_batches(stage, name)
+    http = HttpClient(stage, create_server(stage, True, name))
+    batches = record_batches(stage, name)
     http.send("GET", f"/v1/keys/k?{STALE}")
     assert http.receive().endswith(b"old")
     assert redis.pipeline(("GET", "k")) == [OLD]

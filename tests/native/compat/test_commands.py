@@ -104,10 +104,8 @@ class OperationGenerator:
         self.random = random = Random(seed)
         self._members = 5 if small else random.choice((5, 200, 2000))
         self._max_args = 3 if small else random.choice((1, 3, 140))
-        self._string_share, self._long_share = (
-            random.choice((0, 0.001, 0.5)),
-            random.choice((0, 0.001, 0.1)),
-        )
+        self._string_share = random.choice((0, 0.001, 0.5))
+        self._long_share = random.choice((0, 0.001, 0.1))
 
     def member(self) -> bytes:
         random = self.random
@@ -155,7 +153,8 @@ class OperationGenerator:
     def operation(self) -> Op:
         random = self.random
         if random.random() < 0.04:
-            key, ttl_ms = self.key(random.choice("hlszx")), random.choice((0, 3, 50, 100_000))
+            key = self.key(random.choice("hlszx"))
+            ttl_ms = random.choice((0, 3, 50, 100_000))
             others = Delete(key), Set(key, b"v", 5), Set(b"%d" % random.randrange(50), bytes(200))
             return random.choice((Expire(key, ttl_ms), Expire(key, ttl_ms), *others))
         name = random.choice(
@@ -186,7 +185,8 @@ def read(machine: Machine, now_ms: int, ops: list[Op]) -> tuple[list[Result], bo
 def compare(seed: int, entries: int) -> None:
     """Apply random entries to a C and a Python leader, each with a follower of the other kind."""
     generator = OperationGenerator(seed)
-    random, now_ms = generator.random, 1
+    random = generator.random
+    now_ms = 1
     machines = Machine(), Machine(table_type=Table), Machine(table_type=Table), Machine()
     native, python_follower, python, native_follower = machines
     held: list[tuple[Any, bytes]] = []
@@ -194,7 +194,8 @@ def compare(seed: int, entries: int) -> None:
     for number in range(entries):
         ops = [generator.operation() for _ in range(random.randint(1, 12))]
         if number % 100 == 0:
-            budget, keep = random.choice((0, 0, 6_000, 60_000)), random.choice(((), (b"h",)))
+            budget = random.choice((0, 0, 6_000, 60_000))
+            keep = random.choice(((), (b"h",)))
             ops.append(Configure(budget, random.choice([*RULES]), 1000, 10, no_evict_prefixes=keep))
         now_ms += random.choice((0, 0, 1, 20))
         results = apply(native, now_ms, *ops, followers=[python_follower])
@@ -224,7 +225,8 @@ def compare(seed: int, entries: int) -> None:
 )
 def test_shortcut_command_matches_python(name: str) -> None:
     """Each call meets a missing key and a small collection, which one machine builds for both."""
-    native, python = Machine(), Machine(table_type=Table)
+    native = Machine()
+    python = Machine(table_type=Table)
     generator = OperationGenerator(0, small=True)
     fill, *elements = SMALL_COLLECTIONS[name[0].replace("r", "l")].split()
     filling = call(fill, b"k", *map(str.encode, elements))
@@ -275,7 +277,8 @@ def test_encoding_conversion_matches_python(count: int, last: bytes) -> None:
 
 
 def test_work_limit_rejects_same_commands_as_python() -> None:
-    long, machines = bytes(2**21), (Machine(), Machine(table_type=Table))
+    long = bytes(2**21)
+    machines = (Machine(), Machine(table_type=Table))
     writes = call("rpush", b"l", long), call("zadd", b"z", b"1", long), call("lpop", b"l")
     for machine in machines:
         apply(machine, 1, writes[0])
@@ -297,7 +300,8 @@ def test_stream_trimming_matches_python(count: int, size: int) -> None:
 
 def test_supported_commands_do_not_fall_back_to_python(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first queue is an exception, because it enables eviction protection in the cache."""
-    machine, python_calls = Machine(), Counter[str]()
+    machine = Machine()
+    python_calls = Counter[str]()
     apply(machine, 1, call("lpush", b"first", b"a"))
     for name, known in COMMANDS_BY_NAME.items():
         counting = replace(known, handler=lambda _, args, *more: python_calls.update([args.name]))
@@ -312,7 +316,8 @@ def test_supported_commands_do_not_fall_back_to_python(monkeypatch: pytest.Monke
 
 
 def test_python_table_stores_python_elements() -> None:
-    machine, restoring = Machine(table_type=Table), SnapshotRestorer(Table)
+    machine = Machine(table_type=Table)
+    restoring = SnapshotRestorer(Table)
     apply(machine, 1, call("rpush", b"l", b"a"))
     restoring.add(b"".join(machine.snapshot()))
     for each in machine, restoring.finish():
@@ -321,7 +326,8 @@ def test_python_table_stores_python_elements() -> None:
 
 
 def test_collection_memory_is_freed_with_machine() -> None:
-    machine, generator = Machine(), OperationGenerator(1)
+    machine = Machine()
+    generator = OperationGenerator(1)
     before = live_blocks()
     apply(machine, 1, *(generator.operation() for _ in range(300)))
     filled = live_blocks()  # another test's objects may have been freed since ``before``

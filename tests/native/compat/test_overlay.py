@@ -62,12 +62,16 @@ def simple(random: Random) -> Any:
     def rarely(usual: Any, *others: Any) -> Any:
         return random.choice(others) if random.random() < 0.1 else usual
 
-    key, value, field = random.choice(KEYS), random.choice(VALUES), b"%d" % random.randrange(3)
+    key = random.choice(KEYS)
+    value = random.choice(VALUES)
+    field = b"%d" % random.randrange(3)
     ttl_ms = rarely(random.choice((0, 5, 1000)), -1, 2**53, 2**53 + 1)
-    at_ms, get = rarely(0, 1, CLOCK_ORIGIN_MS + 10**6), rarely(False, True)
+    at_ms = rarely(0, 1, CLOCK_ORIGIN_MS + 10**6)
+    get = rarely(False, True)
     condition = rarely(None, *map(Condition, (Match.EXISTS, Match.ABSENT, Match.PERSISTENT)))
     lease = Condition(Match.REFRESH_LEASE, tuple(range(500)))
-    flags, keep_ttl = rarely(0, 7, 2**32), rarely(False, True)
+    flags = rarely(0, 7, 2**32)
+    keep_ttl = rarely(False, True)
     pair = key, random.choice(KEYS)
     ends = random.choice((b"left", b"RIGHT")), rarely(b"Left", b"right", b"up")
     return random.choice(
@@ -111,7 +115,8 @@ def run_script(op: Eval, overlay: Overlay) -> Result:
 
 def outcome(overlay: Overlay, op: Any) -> Any:
     """Return the result of ``op`` with the keys and bytes that it wrote, or its exception."""
-    overlay.changed, written = [], overlay.written
+    overlay.changed = []
+    written = overlay.written
     try:
         return overlay.evaluate(op), overlay.changed, overlay.written - written
     except (KeyLockedError, CrossGroupError) as error:
@@ -133,12 +138,14 @@ def changes_of(machine: Machine, effects: Effects) -> set[Change]:
 @pytest.mark.parametrize("seed", seeds(6, 16))
 @comparing(Overlay._evaluate, Overlay._change_of)
 def test_shortcut_overlay_results_and_effects_match_python(seed: int) -> None:
-    random, machine = Random(seed), Machine()
+    random = Random(seed)
+    machine = Machine()
     machine.participant.locks[b"locked"] = b"txn"
     for now_ms in range(1, 400, 3):
         first: list[Any] = []
         if now_ms % 60 == 1:
-            budget, policy = random.choice((0, 10**6, 1500)), ("noeviction", "allkeys-lru")
+            budget = random.choice((0, 10**6, 1500))
+            policy = ("noeviction", "allkeys-lru")
             first.append(Configure(budget, random.choice(policy), 1000, 10))
         if random.random() < 0.1:
             entry = machine.cache.table.get(key := random.choice(KEYS))
@@ -150,7 +157,8 @@ def test_shortcut_overlay_results_and_effects_match_python(seed: int) -> None:
         native.run_script = python.run_script = run_script
         for op in [operation(random) for _ in range(random.randint(1, 12))]:
             assert outcome(native, op) == outcome(python, op), op
-        effects, expected = native.effects(), python.effects()
+        effects = native.effects()
+        expected = python.effects()
         # A rollback reorders the changes, and C has nothing to roll back after an exception.
         assert changes_of(machine, effects) == changes_of(machine, expected)
         assert effects == replace(expected, changes=effects.changes)
@@ -162,7 +170,8 @@ def test_shortcut_list_move_matches_python(ends: tuple[bytes, ...]) -> None:
     name = "lmove" if ends else "rpoplpush"
     native, python = (overlay_on(Machine(), 1) for _ in range(2))
     python._native = None
-    move, read = ExecuteMany(name, b"a", (b"a", b"b", *ends)), Query("lrange", b"b", (b"0", b"-1"))
+    move = ExecuteMany(name, b"a", (b"a", b"b", *ends))
+    read = Query("lrange", b"b", (b"0", b"-1"))
     with comparing(COMMANDS_BY_NAME[name]):
         for op in Execute("rpush", b"a", (b"1", b"2")), move, move, move, read:
             assert outcome(native, op) == outcome(python, op), op
@@ -180,7 +189,8 @@ def test_cluster_overlay_reads_match_python(seed: int) -> None:
     """A read from the leader returns another value, which reveals where a key came from."""
 
     def submit(context: RequestContext, ops: Any, finish: Any, read_kind: Any) -> None:
-        missing, found = Result(Status.NOT_FOUND), Result(Status.OK, 999, b"remote")
+        missing = Result(Status.NOT_FOUND)
+        found = Result(Status.OK, 999, b"remote")
         finish([missing if int(op.key) % 2 else found for op in ops])
 
     def new_machine() -> Machine:
@@ -199,7 +209,8 @@ def test_cluster_overlay_reads_match_python(seed: int) -> None:
         return ClusterOverlay(reader, Machine().cache, CLOCK_ORIGIN_MS, Claim(Allowance()))
 
     def compare() -> None:
-        native, python = new_overlay(), new_overlay()
+        native = new_overlay()
+        python = new_overlay()
         assert native._native
         python._native = None
         for key in random.choices(keys, k=400):
@@ -209,9 +220,12 @@ def test_cluster_overlay_reads_match_python(seed: int) -> None:
             assert native.evaluate(op) == python.evaluate(op), op
         assert native.parts() == python.parts()
 
-    random, keys = Random(seed), [b"%d" % number for number in range(200)]
-    machines, transactions = [new_machine(), new_machine()], Mock(slots=SlotMap(3))
-    transactions.router.submit, transactions.router.limits.work.size = submit, 2**30
+    random = Random(seed)
+    keys = [b"%d" % number for number in range(200)]
+    machines = [new_machine(), new_machine()]
+    transactions = Mock(slots=SlotMap(3))
+    transactions.router.submit = submit
+    transactions.router.limits.work.size = 2**30
     replicas = {
         group: Mock(machine=machine, applying=False, clock=Mock(now_ms=lambda: 2))
         for group, machine in enumerate(machines)
@@ -235,7 +249,8 @@ def test_overlay_evaluates_common_operations_in_c() -> None:
 
 
 def test_overlay_leaks_no_references() -> None:
-    random, machine = Random(1), Machine()
+    random = Random(1)
+    machine = Machine()
     ops = [operation(random) for _ in range(500)]
 
     def blocks_after_evaluation() -> int:

@@ -23,7 +23,8 @@ scalars = st.one_of(
 
 
 def aggregates(items: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    lists, pairs = st.lists(items, max_size=5), st.lists(st.tuples(items, items), max_size=3)
+    lists = st.lists(items, max_size=5)
+    pairs = st.lists(st.tuples(items, items), max_size=3)
     return st.one_of(
         lists,
         lists.map(tuple),

@@ -185,7 +185,8 @@ def test_resp_value_is_never_executed_as_commands(value: bytes, data: st.DataObj
     For example, redis-py sends a large value in a separate write.
     """
     stage, server = shared_server(True)
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     sent = command("SET", "stored", value)
     start = sent.index(value)
@@ -206,7 +207,8 @@ def test_common_collection_commands_are_not_planned_in_python(
 ) -> None:
     """The first command is an exception: it enables them once all nodes support them."""
     stage, server = shared_server(True)
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     for first in command("FLUSHALL"), command("SELECT", database), command("LPOP", "l"):
         connection.data_received(first)
@@ -225,7 +227,8 @@ def test_common_collection_commands_are_not_planned_in_python(
 def test_busy_node_reports_transaction_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python renders the reply if a command fails, and must not wait for the next tick to do so."""
     stage, server = shared_server(True, 1)
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     monkeypatch.setattr(Tick, "exhausted", property(lambda tick: True))
     sent = [("MULTI",), ("SET", "a", "x"), ("INCR", "a"), ("GET", "a"), ("EXEC",)]
@@ -259,7 +262,8 @@ def test_long_pipelines_get_all_replies() -> None:
 @pytest.mark.compat
 def test_resp_large_values_respect_backpressure() -> None:
     stage, server = shared_server(True, 1)
-    client, connection = SlowReader(), server.connection()
+    client = SlowReader()
+    connection = server.connection()
     client.connection = connection
     connection.connection_made(cast(Any, client))
     value = "x" * 1_000_000
@@ -286,7 +290,8 @@ def test_resp_large_values_respect_backpressure() -> None:
 @pytest.mark.parametrize(("size", "fast"), [(50_000, True), (500_000, False)])
 def test_resp_value_in_several_reads_takes_fast_path(size: int, fast: bool) -> None:
     stage, server = shared_server(True, 1)
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     data = command("SET", "split", "x" * size)
     for start in range(0, 40_000, 10_000):
@@ -305,7 +310,8 @@ def test_resp_value_in_several_reads_takes_fast_path(size: int, fast: bool) -> N
 
 def test_resp_eviction_frees_partial_value() -> None:
     _, server = shared_server(True, 1)
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     connection.data_received(command("SET", "split", "x" * 50_000)[:40_000])
     connection.evict()
@@ -316,7 +322,8 @@ def test_resp_eviction_frees_partial_value() -> None:
 
 def test_fast_path_pauses_while_python_reply_is_unread() -> None:
     stage, server = shared_server(True, 1)
-    client, connection = SlowReader(), server.connection()
+    client = SlowReader()
+    connection = server.connection()
     client.connection = connection
     connection.connection_made(cast(Any, client))
     connection.data_received(command("ECHO", "hello"))
@@ -333,7 +340,8 @@ def test_fast_path_pauses_while_python_reply_is_unread() -> None:
 def test_later_pipeline_gets_its_own_timeout() -> None:
     """The first replies take several ticks, so Python handles the rest of the pipeline."""
     stage, server = shared_server(True, 1)
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     connection.data_received(command("SET", "long", "x" * 5000))
     stage.wait(0.1)
@@ -369,7 +377,8 @@ def test_slowlog_does_not_reparse_pipeline(
     read: list[bytes] = []
     feed = Parser.feed
     monkeypatch.setattr(Parser, "feed", lambda self, data: (read.append(data), feed(self, data)))
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     connection.data_received(command("GET", "a") * 1000)
     stage.wait(0.1)
@@ -428,7 +437,8 @@ def test_idle_client_frees_pipeline_memory() -> None:
 def test_large_replies_are_deferred_when_tick_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
     """Writing a large reply is slow, and all clients receive their results at the same time."""
     stage, server = shared_server(True, 1)
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     connection.data_received(command("SET", "long", "x" * 100_000))
     stage.wait(0.1)
@@ -454,7 +464,8 @@ def test_large_planned_commands_span_several_log_entries(
     """An entry above the message size limit would cause the leader to be deposed."""
     stage, server = shared_server(True, 1)
     raft = stage.node("n1").replicas[0].raft
-    propose, sizes = raft.propose, []
+    propose = raft.propose
+    sizes = []
 
     def spy(payload: bytes, *rest: Any) -> None:
         sizes.append(len(payload))

@@ -59,7 +59,8 @@ def random_call(random: Random) -> tuple[str, ...]:
 def test_shortcut_script_commands_match_python(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage, random = Stage(durable=False, groups=1), Random(database)
+    stage = Stage(durable=False, groups=1)
+    random = Random(database)
     name = stage.leader(0)
     client = Client(stage, name)
     front_end(stage, name, limits=LIMITS)  # the latest server runs the scripts
@@ -73,7 +74,8 @@ def test_shortcut_script_commands_match_python(
 
 
 def test_script_commands_leak_no_references() -> None:
-    stage, random = Stage(durable=False, groups=1), Random(1)
+    stage = Stage(durable=False, groups=1)
+    random = Random(1)
     node = stage.node(name := stage.leader(0))
     calls = [random_call(random) for _ in range(10)]
     Client(stage, name).pipeline(("SCRIPT", "LOAD", RUN_ALL))

@@ -9,7 +9,9 @@ from tests.support.resp.simulated_client import Client
 
 A, B, OTHER = "{b}a", "{a}b", "{b}other"
 """Keys in groups 0, 1 and 0, respectively."""
-OLD, NEW, NIL = b"$3\r\nold\r\n", b"$3\r\nnew\r\n", b"$-1\r\n"
+OLD = b"$3\r\nold\r\n"
+NEW = b"$3\r\nnew\r\n"
+NIL = b"$-1\r\n"
 DELAY_S = 0.03
 Args = tuple[str, ...]
 
@@ -44,7 +46,8 @@ def interleave_writes(
     The ``reads`` reach the group of ``A`` before another client's pipelines of ``writes``, and the
     group of ``B`` after them.
     """
-    reader, writer = Client(stage, "n1"), Client(stage, "n3")
+    reader = Client(stage, "n1")
+    writer = Client(stage, "n3")
     stage.cluster.network.delay("n1", "n2", delay_s)
     reader.send(*reads)
     stage.wait(delay_s / 6)
@@ -112,7 +115,8 @@ def test_unrelated_writes_do_not_cause_retry(stage: Stage) -> None:
 
 
 def test_read_completes_under_constant_write_conflicts(stage: Stage) -> None:
-    reader, writer = Client(stage, "n1"), Client(stage, "n2")
+    reader = Client(stage, "n1")
+    writer = Client(stage, "n2")
     stage.cluster.network.delay("n1", "n2", DELAY_S / 3)
     reader.send(("EXISTS", A, B))
     started = stage.scheduler.now

@@ -166,9 +166,11 @@ def test_tables_apply_idempotent_writes_identically(log: list[LogCommand], inlin
 
 
 def test_c_table_applies_idempotent_writes_and_retries_without_python() -> None:
-    machine, write = Machine(), Set(b"k", b"v")
+    machine = Machine()
+    write = Set(b"k", b"v")
     ops = [Idempotent(b"s", seq, op) for seq, op in [(1, write), (1, write), (0, write)]]
-    batch, results = decode_commands(CommandBatch(ops).encode()), Results()
+    batch = decode_commands(CommandBatch(ops).encode())
+    results = Results()
     cache = machine.cache.native
     assert cache is not None
     assert core.apply_commands(cache, batch, 0, 3, results, 1, machine.sessions.native, {}) == 3
@@ -183,7 +185,8 @@ def compare(
     parts: list[list[LogCommand]],
     always_leads: bool = False,
 ) -> None:
-    python, native = Machine(table_type=Table), Machine(table_type=core.Table)
+    python = Machine(table_type=Table)
+    native = Machine(table_type=core.Table)
     first = LogCommand(0, (), (Configure(budget, policy, 10_000, 100, no_evict_prefixes=keep),))
     for command in [first, *(each for part in parts for each in part)]:
         payload = encode_command(command)
@@ -191,7 +194,8 @@ def compare(
         if always_leads or len(payload) % 2:
             split = len(command.ops) // 2
             proposed = [CommandBatch(command.ops[:split]), CommandBatch(command.ops[split:])]
-        results, expected = native.apply_payload(payload, proposed), python.apply(command)
+        results = native.apply_payload(payload, proposed)
+        expected = python.apply(command)
         if proposed is not None:
             assert [each for batch in results for each in batch] == expected
         assert (native.stats.hits, native.stats.misses) == (python.stats.hits, python.stats.misses)
@@ -213,11 +217,13 @@ def compare(
 def test_tables_agree_on_read_unchanged(
     log: list[LogCommand], read_keys: list[bytes], later_ms: int
 ) -> None:
-    python, native = Machine(table_type=Table), Machine(table_type=core.Table)
+    python = Machine(table_type=Table)
+    native = Machine(table_type=core.Table)
     for command in log:
         python.apply(command)
         native.apply_payload(encode_command(command), None)
-    versions, now_ms = range(python.cache.table.version + 1), python.time_ms + later_ms
+    versions = range(python.cache.table.version + 1)
+    now_ms = python.time_ms + later_ms
     ops = CommandBatch(
         [ReadUnchanged((key,), each) for key in read_keys for each in versions[-30:]]
     )
@@ -275,7 +281,8 @@ def test_eviction_order_of_large_table_matches_python(seed: int) -> None:
     rng = random.Random(seed)
     machines = Machine(table_type=Table), Machine(table_type=core.Table)
     readers: list[tuple[Iterator[bytes], bytes]] = []
-    budget, names = 250_000, sorted(RULES)
+    budget = 250_000
+    names = sorted(RULES)
     with at_pace(100):
         for now in range(0, 600, 10):
             settings = Configure(

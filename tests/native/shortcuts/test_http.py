@@ -161,7 +161,8 @@ methods = st.sampled_from(["GET", "GET", "PUT", "PUT", "HEAD", "DELETE", "POST",
 
 @st.composite
 def requests(draw: st.DrawFn) -> bytes:
-    method, body = draw(methods), draw(st.sampled_from(["", "value", "x" * 9000]))
+    method = draw(methods)
+    body = draw(st.sampled_from(["", "value", "x" * 9000]))
     lines = draw(fields)
     if lines and draw(st.integers(0, 9)) == 0:
         lines.append(lines[0].swapcase())
@@ -250,9 +251,12 @@ def observe(native: bool, name: str, steps: list[tuple[KeyRequest, bool]]) -> li
     order of appearance, and TTLs are rounded to hours.
     """
     stage, server = shared_server(native)
-    client, versions, observed = HttpClient(stage, server), list[bytes](), list[object]()
+    client = HttpClient(stage, server)
+    versions = list[bytes]()
+    observed = list[object]()
     machine = stage.node().replicas[stage.slots.group_of(name.encode())].machine
-    counted, sessions = Counter(server.counters.requests), machine.sessions.count
+    counted = Counter(server.counters.requests)
+    sessions = machine.sessions.count
 
     def normalize(version: re.Match[bytes]) -> bytes:
         if version[0] not in versions:
@@ -314,7 +318,8 @@ def test_shortcut_endpoint_knows_the_request_headers(
     endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C ignores an unknown header, unless it starts with ``Raftcache-``."""
-    client, used = HttpClient(*shared_server(False)), list[str]()
+    client = HttpClient(*shared_server(False))
+    used = list[str]()
 
     def recording(method: str) -> Callable[..., Any]:
         def look_up(headers: Any, name: str, *default: Any) -> Any:
@@ -405,7 +410,8 @@ def test_get_many_matches_python(forwarded: bool) -> None:
 def test_http_fast_path_retries_all_writes_after_leader_failure() -> None:
     stage = Stage(groups=1, native=True)
     server = create_server(stage, native=True, name=stage.followers(0)[0])
-    idempotent, plain = HttpClient(stage, server), HttpClient(stage, server)
+    idempotent = HttpClient(stage, server)
+    plain = HttpClient(stage, server)
     stage.isolate(stage.leader(0))
     idempotent.send("POST", "/v1/keys/n/incr", "Idempotency-Key: a")
     plain.send("POST", "/v1/keys/n/incr")
@@ -417,7 +423,8 @@ def test_http_fast_path_retries_all_writes_after_leader_failure() -> None:
 def test_http_requests_of_one_tick_keep_their_own_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the default timeout is extended while the group works on a large command."""
     stage = Stage(size=1, groups=1, durable=False, native=True)
-    server, router = create_server(stage, native=True), stage.node().router
+    server = create_server(stage, native=True)
+    router = stage.node().router
     queries = "?timeout=3s", "", "?timeout=3s", "", "?timeout=200ms"
     clients = [HttpClient(stage, server) for _ in queries]
     stage.node().replicas[0].proposer.pause()
@@ -473,7 +480,8 @@ def test_http_dated_write_has_one_record_on_both_paths() -> None:
 
 def test_http_fast_path_does_not_overtake_a_request_in_python() -> None:
     stage = Stage(durable=False, replication=1, native=True)
-    near, far = stage.leader(0), stage.leader(1)
+    near = stage.leader(0)
+    far = stage.leader(1)
     client = HttpClient(stage, create_server(stage, True, near))
     stage.cluster.network.delay(near, far, 0.05)
     client.send("PUT", f"/v1/keys/{stage.key_of(1).decode()}", 'If-None-Match: "1", "2"', body="v")
@@ -535,7 +543,8 @@ def test_http_fast_path_handles_common_clients(client: str) -> None:
     stage, server = shared_server(True)
     asyncio._set_running_loop(stage.node("n1").process.loop)
     try:
-        connection, transport = server.connection(), Transport()
+        connection = server.connection()
+        transport = Transport()
         connection.connection_made(cast(asyncio.Transport, transport))
         connection.data_received(b"GET /v1/keys/a HTTP/1.1\r\nHost: localhost\r\n\r\n")
     finally:
@@ -567,7 +576,8 @@ def test_http_large_values_respect_backpressure() -> None:
     stage, server = shared_server(True)
     loop = stage.node("n1").process.loop
     stage.write(Set(b"long", b"x" * 1_000_000))
-    client, connection = SlowReader(), server.connection()
+    client = SlowReader()
+    connection = server.connection()
     client.connection = connection
     get = b"GET /v1/keys/long HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
@@ -601,7 +611,8 @@ def test_http_allocation_failure_leaves_other_writes_of_the_batch_intact(
     """Each allocation in the handling of one request fails in turn."""
     hooks = pytest.importorskip("_testcapi")
     stage = Stage(durable=False, size=1, groups=1)
-    server, names = create_server(stage, native=True), map(str, count())
+    server = create_server(stage, native=True)
+    names = map(str, count())
     reader = HttpClient(stage, server)
     others = [HttpClient(stage, server) for _ in range(earlier_writes + 1)]
 

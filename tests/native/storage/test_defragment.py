@@ -42,7 +42,8 @@ def defragment(machine: Machine, work: int) -> int:
 
 def test_defragmentation_frees_the_slabs_between_surviving_entries() -> None:
     live_blocks()
-    empty, machine = core.allocated_bytes(), strings(KEYS, 333)
+    empty = core.allocated_bytes()
+    machine = strings(KEYS, 333)
     deleted = Random(1).sample(KEYS, 9_000)
     machine.apply(LogCommand(1, (), tuple(map(Delete, deleted))))
     state = b"".join(machine.snapshot())
@@ -57,7 +58,8 @@ def test_defragmentation_frees_the_slabs_between_surviving_entries() -> None:
 
 @pytest.mark.usefixtures("move_all")
 def test_defragmentation_resumes_in_a_collection_and_spares_shared_nodes() -> None:
-    machine, blocks = Machine(), live_blocks()
+    machine = Machine()
+    blocks = live_blocks()
     fill(machine, [[b"ZADD", KEY, b"%d" % n, b"%040d" % n] for n in range(2000)], 2)
     state = b"".join(machine.snapshot())
     assert defragment(machine, 200) > 50
@@ -73,7 +75,8 @@ def test_defragmentation_resumes_in_a_collection_and_spares_shared_nodes() -> No
 @pytest.mark.usefixtures("move_all")
 def test_defragmentation_leaves_the_entries_of_an_open_snapshot() -> None:
     machine = strings(KEYS[:5000], 10)
-    state, chunks = b"".join(machine.snapshot()), machine.snapshot()
+    state = b"".join(machine.snapshot())
+    chunks = machine.snapshot()
     start = [next(chunks) for _ in range(3)]
     machine.apply(LogCommand(1, (), tuple(Set(key, b"new") for key in KEYS[:5000:3])))
     defragment(machine, 1000)
@@ -82,7 +85,8 @@ def test_defragmentation_leaves_the_entries_of_an_open_snapshot() -> None:
 
 def test_snapshot_retains_only_the_entries_that_it_has_yet_to_read() -> None:
     machine = strings(KEYS[:100], 10)
-    table, frozen = machine.cache.table, machine.cache.table.freeze()
+    table = machine.cache.table
+    frozen = machine.cache.table.freeze()
     assert frozen.read(False, 70, 2**20)[0] == KEYS[:70]
     machine.apply(LogCommand(1, (), tuple(map(Delete, KEYS[:100]))))
     assert table.held_for_snapshots == 1 + 30
@@ -91,7 +95,8 @@ def test_snapshot_retains_only_the_entries_that_it_has_yet_to_read() -> None:
 
 def test_older_snapshot_keeps_entries_that_a_newer_one_has_read() -> None:
     machine = strings(KEYS[:100], 10)
-    older, newer = machine.cache.table.freeze(), machine.cache.table.freeze()
+    older = machine.cache.table.freeze()
+    newer = machine.cache.table.freeze()
     assert newer.read(False, 200, 2**20)[0] == KEYS[:100]
     machine.apply(LogCommand(1, (), tuple(Set(key, b"0123456789") for key in KEYS[:100])))
     assert older.read(False, 200, 10**6)[1] == [bytes(10)] * 100

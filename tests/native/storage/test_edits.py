@@ -35,7 +35,9 @@ def test_edits_match_python_during_snapshot(
     policy: str, budget: int, edits: list[Any], moment: int
 ) -> None:
     machines = [Machine(table_type=each) for each in (Table, DEFAULT_TABLE)]
-    images, snapshots, returned_values = [], [], []
+    images = []
+    snapshots = []
+    returned_values = []
     for machine in machines:
         apply_ops(machine, Configure(budget, policy, 1000, 10))
     for number, edit in enumerate(edits):

@@ -40,7 +40,8 @@ def random_call(random: Random, length: int, by_key: bool) -> tuple[Any, ...]:
     """Return a random method name and its arguments."""
     rank = random.choice((0, length, length - 1, *random.choices(range(-1, length + 2), k=3)))
     stop = rank + random.choices((-1, 0, 1, 3, 40, 2**70), (5, 5, 200, 40, 4, 1))[0]
-    key, value = random_bytes(random), random_bytes(random)
+    key = random_bytes(random)
+    value = random_bytes(random)
     calls: list[tuple[Any, ...]] = [("delete", rank, stop), ("at", rank), ("items", rank, stop)]
     calls += [("find", key, rank, rank + 50, random.random() < 0.5)]
     calls += [(random.choice(("keys", "values", "size_between")), rank, stop)]
@@ -71,7 +72,8 @@ def outcome(elements: Elements, name: str, *arguments: Any) -> object:
 
 def compare(seed: int, steps: int, cleanup: ExitStack) -> None:
     """Compare random calls on trees that share nodes, changing the knobs at some point."""
-    random, before = Random(seed), live_blocks()
+    random = Random(seed)
+    before = live_blocks()
     pairs = [(Elements(), PythonElements())]
     for step in range(steps):
         if step == (0, steps // 2, steps)[seed % 3]:
@@ -110,7 +112,8 @@ def filled_elements(count: int) -> Elements:
 
 @pytest.mark.parametrize("drop_all", [True, False])
 def test_bulk_deletion_frees_elements_incrementally(drop_all: bool) -> None:
-    cache, empty = Cache(), live_blocks()
+    cache = Cache()
+    empty = live_blocks()
     elements = filled_elements(50_000)
     remaining = [live_blocks() - empty]
     if drop_all:
@@ -126,7 +129,8 @@ def test_bulk_deletion_frees_elements_incrementally(drop_all: bool) -> None:
 
 def test_deferred_frees_do_not_accumulate() -> None:
     """This holds even if ``Cache.reclaim`` is never called."""
-    empty, elements = live_blocks(), filled_elements(10_000)
+    empty = live_blocks()
+    elements = filled_elements(10_000)
     blocks_per_tree = live_blocks() - empty
     for _ in range(10):
         elements = filled_elements(len(elements))
@@ -135,7 +139,8 @@ def test_deferred_frees_do_not_accumulate() -> None:
 
 def test_modifying_copy_allocates_only_one_path() -> None:
     elements = filled_elements(50_000)
-    before, copy = live_blocks(), elements.copy()
+    before = live_blocks()
+    copy = elements.copy()
     copy.remove(b"%013d" % 20_000)
     assert live_blocks() - before <= 4
 
@@ -150,7 +155,8 @@ def test_element_overhead_is_small_for_any_access_pattern(pattern: str) -> None:
         else:
             rank = {"queue": len(elements), "stack": 0, "middle": 60 + number}[pattern]
             elements.insert(rank, bytes(13))
-    count, _ = len(elements), live_blocks()
+    count = len(elements)
+    _ = live_blocks()
     memory_before = core.slab_block_bytes()
     if not memory_before:
         pytest.skip("slabs are disabled under AddressSanitizer")
@@ -161,7 +167,8 @@ def test_element_overhead_is_small_for_any_access_pattern(pattern: str) -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_journal_matches_python_and_reproduces_changes(seed: int) -> None:
-    random, originals = Random(seed), (Elements(), PythonElements())
+    random = Random(seed)
+    originals = (Elements(), PythonElements())
     for each in originals:
         each.extend([b"%d" % number for number in range(300)], [bytes(seed * 100)] * 300)
     versions: list[Any] = [[each.tracked(b"key") for each in originals]]
@@ -173,7 +180,8 @@ def test_journal_matches_python_and_reproduces_changes(seed: int) -> None:
                 getattr(each, name)(*args)
         assert pair[0].origin == pair[1].origin
         for origin in (b"key", None):
-            c, python = Meter(), Meter()
+            c = Meter()
+            python = Meter()
             assert c.run(pair[0].splices, origin) == python.run(pair[1].splices, origin)
             assert c.work == python.work
         versions.append(pair)
@@ -186,10 +194,8 @@ def test_journal_matches_python_and_reproduces_changes(seed: int) -> None:
 def test_malformed_splices_are_rejected_as_in_python() -> None:
     random = Random(1)
     for _ in range(2000):
-        splices, outcomes = (
-            bytes(random.choices(b"\0\0\0\1\1\2\x80\xff", k=random.randrange(12))),
-            [],
-        )
+        splices = bytes(random.choices(b"\0\0\0\1\1\2\x80\xff", k=random.randrange(12)))
+        outcomes = []
         for elements in (Elements(), PythonElements()):
             with suppress(ValueError):
                 outcomes.append((elements.patch(splices), elements.items()))

@@ -26,7 +26,8 @@ def test_glob_matches_agrees_with_python_on_short_patterns() -> None:
 
 
 def test_glob_matches_agrees_with_python_across_word_boundaries() -> None:
-    rng, outcomes = random.Random(2), set()
+    rng = random.Random(2)
+    outcomes = set()
     items = (b"?", b"[ab]", b"[^c]", b"[a-b]")
     for length in (1, 63, 64, 65, 127, 128, 129, 512, 700):
         for wildcard_share in (0.0, 0.3):

@@ -62,7 +62,8 @@ def decoded(decode: Callable[[bytes], Collection], data: bytes) -> Collection | 
 
 
 def test_corrupt_inline_forms_are_rejected_like_in_python() -> None:
-    random, outcomes = Random(1), Counter[bool]()
+    random = Random(1)
+    outcomes = Counter[bool]()
     while outcomes.total() < 3000:
         collection = random_collection(random)
         if (form := core.inline_form(collection)) is None:
@@ -89,7 +90,8 @@ def test_oversized_inline_part_is_rejected(size: int, valid: bool) -> None:
 
 @pytest.mark.usefixtures("inline_bytes")
 def test_snapshot_has_inline_forms_however_collections_are_stored() -> None:
-    random, snapshots = Random(2), set[bytes]()
+    random = Random(2)
+    snapshots = set[bytes]()
     collections = [random_collection(random) for _ in range(20)]
     for table_type, python_parts in ((core.Table, False), (core.Table, True), (Table, True)):
         machine = Machine(table_type=table_type)
@@ -107,7 +109,8 @@ def test_snapshot_has_inline_forms_however_collections_are_stored() -> None:
 
 @pytest.mark.parametrize(("length", "inline"), [(508, True), (509, False)])
 def test_part_is_inline_up_to_the_threshold(length: int, inline: bool) -> None:
-    table, collection = core.Table("lru", Ghosts()), Hash()
+    table = core.Table("lru", Ghosts())
+    collection = Hash()
     table.store(b"other", Entry(b"", 1), False, False)
     before = live_blocks()
     collection.large.put(bytes(length))
@@ -119,7 +122,8 @@ def test_part_is_inline_up_to_the_threshold(length: int, inline: bool) -> None:
 
 @pytest.mark.slow
 def test_tables_return_stored_collections_and_free_them(inline_bytes: int) -> None:
-    random, before = Random(inline_bytes), live_blocks()
+    random = Random(inline_bytes)
+    before = live_blocks()
     tables = [core.Table("lru", Ghosts()), Table("lru", Ghosts())]
     stored: dict[bytes, Collection] = {}
     for version in range(1, 61):
@@ -131,7 +135,8 @@ def test_tables_return_stored_collections_and_free_them(inline_bytes: int) -> No
             assert table.get(key).value == stored[key]
         assert tables[0].used == tables[1].used
         if version == 30:
-            expected, views = dict(stored), [table.freeze() for table in tables]
+            expected = dict(stored)
+            views = [table.freeze() for table in tables]
     assert all({key: entry.value for key, entry in rows_in(x)} == expected for x in views)
     del tables, table, views, stored, expected
     assert live_blocks() == before

@@ -88,9 +88,13 @@ def test_loaded_index_equals_python_specification(order: str, count: int) -> Non
 @pytest.mark.usefixtures("small_pages")
 def test_index_stays_consistent_when_allocations_fail() -> None:
     hooks = pytest.importorskip("_testcapi")
-    rng, table, failures = Random(1), core.Table("lru", Ghosts()), 0
+    rng = Random(1)
+    table = core.Table("lru", Ghosts())
+    failures = 0
     for step in range(6000):
-        key, number, adds = b"%d" % rng.randrange(300), rng.randrange(4), step % 2000 < 1000
+        key = b"%d" % rng.randrange(300)
+        number = rng.randrange(4)
+        adds = step % 2000 < 1000
         with suppress(MemoryError):
             hooks.set_nomemory(number, number + 1)
             try:
@@ -111,7 +115,8 @@ def test_index_uses_no_more_memory_than_is_charged(order: str, kept_one_in: int)
     keys = sorted((b"%d" % x for x in range(20_000)), reverse=order == "descending")
     if order == "random":
         Random(1).shuffle(keys)
-    removed, used = [key for x, key in enumerate(keys) if x % kept_one_in], []
+    removed = [key for x, key in enumerate(keys) if x % kept_one_in]
+    used = []
     for indexed in (False, True):
         table = core.Table("lru", Ghosts(), indexed)
         tracemalloc.start()

@@ -33,7 +33,8 @@ def full(table_type: type[AnyTable], policy: str) -> AnyTable:
 @pytest.mark.parametrize("policy", ORDERS)
 def test_suspended_edit_tolerates_readers_and_defragmentation(policy: str) -> None:
     def edited(table: AnyTable) -> object:
-        edit, seen = Edit(((16_999, b"x"),), 17_000, 2), []
+        edit = Edit(((16_999, b"x"),), 17_000, 2)
+        seen = []
         for _ in in_steps(lambda _: table.edit(b"k", edit, False, False), None):
             assert table.defragment(10**9) is (type(table) is not Table), "the pass must continue"
             seen.append((len(table), table.find(b"k")))
@@ -44,7 +45,8 @@ def test_suspended_edit_tolerates_readers_and_defragmentation(policy: str) -> No
 
 
 def test_table_is_not_freed_before_a_suspended_change_has_unwound() -> None:
-    table, edit = full(core.Table, "lru"), Edit(((16_999, b"x"),), 17_000, 2)
+    table = full(core.Table, "lru")
+    edit = Edit(((16_999, b"x"),), 17_000, 2)
     steps = in_steps(lambda _: table.edit(b"k", edit, False, False), None)
     next(steps)
     assert table.drop(10**9) is None and table.find(b"k") is not None

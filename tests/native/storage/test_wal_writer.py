@@ -31,7 +31,8 @@ async def test_wal_writer_reports_disk_error_and_continues(
     tmp_path: Path,
 ) -> None:
     runtime = AsyncioRuntime(writer=core.BlockWriter())
-    full, good = runtime.disk.open("/dev/full"), runtime.disk.create(str(tmp_path / "log"))
+    full = runtime.disk.open("/dev/full")
+    good = runtime.disk.create(str(tmp_path / "log"))
     with pytest.raises(OSError, match="No space left") as caught:
         await runtime.write_durably(full, b"block", 0)
     assert caught.value.errno == errno.ENOSPC
@@ -49,7 +50,9 @@ async def test_wal_writer_completes_pending_write_on_close(tmp_path: Path) -> No
 
 def test_wal_writer_thread_outlives_its_python_object(tmp_path: Path) -> None:
     """The object can be deallocated during a write, as at interpreter shutdown."""
-    writer, path, size = core.BlockWriter(), tmp_path / "log", 32 * 1024 * 1024
+    writer = core.BlockWriter()
+    path = tmp_path / "log"
+    size = 32 * 1024 * 1024
     with path.open("wb") as file:
         writer.write(file.fileno(), b"x" * size, 0)
         del writer

@@ -73,8 +73,10 @@ def test_catching_up_does_not_wait_for_timers() -> None:
 
 def test_leader_serves_while_a_read_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     c = cluster_with_lagging_follower()
-    leader, term = c["a"], c["a"].term
-    resumed, read = leader.runtime.future(), leader.raft_log.read
+    leader = c["a"]
+    term = c["a"].term
+    resumed = leader.runtime.future()
+    read = leader.raft_log.read
 
     async def read_slowly(index: int) -> object:
         await resumed

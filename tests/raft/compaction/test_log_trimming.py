@@ -111,7 +111,8 @@ def test_conflicting_tail_needs_no_snapshot_after_a_restart_of_all_nodes() -> No
 
 @pytest.mark.parametrize(("size", "per_step"), [(1, 16384), (1024**2, 16)])
 def test_long_log_is_freed_in_steps(size: int, per_step: int) -> None:
-    log, entry = log_module.Log(), command(bytes(size - 1))
+    log = log_module.Log()
+    entry = command(bytes(size - 1))
     for _ in range(3 * per_step):
         log.append(entry, 1)
     log.trim(log.last_index, 0, None)

@@ -239,7 +239,8 @@ def test_full_disk_delays_snapshot_install() -> None:
 def test_snapshot_from_earlier_term_gets_term_notice() -> None:
     c = RaftCluster()
     c.elect()
-    follower, before = c["b"], c["b"].log
+    follower = c["b"]
+    before = c["b"].log
     c.sent.clear()
     chunk = wire.SnapshotChunk(GROUP, follower.term - 1, 50, 1, 1, b"\x40x", 0, b"", True)
     follower.group.on_message("c", chunk)
@@ -278,7 +279,8 @@ def test_follower_receiving_snapshot_counts_as_alive() -> None:
     leader, _ = make_far_behind(c, count=300)
     other = "c" if leader.name == "b" else "b"
     c.crash(other)
-    term, campaigns = leader.term, c["a"].group.election.campaigns
+    term = leader.term
+    campaigns = c["a"].group.election.campaigns
     hold_snapshot(c, leader)
     # At one chunk per 20 ms, the transfer takes longer than any election timeout.
     for _ in range(100):
@@ -327,7 +329,8 @@ def test_snapshot_is_durable_before_acknowledgment() -> None:
 
 
 def test_each_background_step_sends_one_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
-    c, steps = RaftCluster(options=TINY_LOG), list[Callable[[], object]]()
+    c = RaftCluster(options=TINY_LOG)
+    steps = list[Callable[[], object]]()
     leader, _ = make_far_behind(c)
     monkeypatch.setattr(Background, "run", lambda _, step: steps.append(step))
     c.reconnect("a")

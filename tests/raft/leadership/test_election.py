@@ -46,7 +46,8 @@ def test_pre_vote_is_rejected_while_leader_is_healthy() -> None:
     """Leader stickiness (dissertation 4.2.3) applies even to a candidate with the longest log."""
     c = RaftCluster()
     c.elect("a")
-    last, term = c["b"].raft_log.last_index, c["b"].term
+    last = c["b"].raft_log.last_index
+    term = c["b"].term
     c.sent.clear()
     c["c"].group.on_message("b", wire.PreVote(GROUP, term, last + 100, term))
     c["a"].group.on_message("b", wire.PreVote(GROUP, term, last + 100, term))
@@ -62,7 +63,9 @@ def test_pre_vote_requires_up_to_date_log() -> None:
     c.write("a", b"x")
     c.converge()
     c.crash("a")
-    last, last_term, term = c["c"].raft_log.last_index, c["c"].raft_log.last_term, c["c"].term
+    last = c["c"].raft_log.last_index
+    last_term = c["c"].raft_log.last_term
+    term = c["c"].term
     cases = [
         (last - 1, last_term, False),
         (last + 9, last_term - 1, False),
@@ -81,7 +84,8 @@ def test_pre_vote_does_not_change_term_or_vote() -> None:
     c.elect("a")
     c.crash("a")
     before = (c["c"].term, c["c"].raft_log.voted_for)
-    last, last_term = c["c"].raft_log.last_index, c["c"].raft_log.last_term
+    last = c["c"].raft_log.last_index
+    last_term = c["c"].raft_log.last_term
     c["c"].group.on_message("b", wire.PreVote(GROUP, before[0] + 7, last, last_term))
     c.run_pending()
     assert (c["c"].term, c["c"].raft_log.voted_for) == before

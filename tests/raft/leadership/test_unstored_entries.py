@@ -108,7 +108,8 @@ def test_votes_for_longer_log_do_not_count_after_drop() -> None:
 
 
 def assert_keeps_log(c: RaftCluster, name: str) -> None:
-    log, pre_votes = c[name].raft_log, c.count_sent(name, "c", wire.PreVote)
+    log = c[name].raft_log
+    pre_votes = c.count_sent(name, "c", wire.PreVote)
     last_index = log.last_index
     c.isolate(name)
     c.until(lambda: c.count_sent(name, "c", wire.PreVote) > pre_votes)

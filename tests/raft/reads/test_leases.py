@@ -140,7 +140,8 @@ def test_grant_without_a_request_is_ignored() -> None:
 
 def test_lease_starts_when_the_index_of_its_grant_is_applied() -> None:
     c = started("")
-    c.held, c.readers = {("a", "b"), ("b", "a")}, "b"
+    c.held = {("a", "b"), ("b", "a")}
+    c.readers = "b"
     c.until(lambda: bool(sent_requests(c)))
     c.write("a", b"x")
     c.deliver("b", "a")
@@ -153,7 +154,8 @@ def test_lease_starts_when_the_index_of_its_grant_is_applied() -> None:
 
 def test_minority_gets_no_lease() -> None:
     c = started("", "abcde")
-    c.held, c.readers = {(x, y) for x, y in c.queues if (x in "ab") != (y in "ab")}, "ab"
+    c.held = {(x, y) for x, y in c.queues if (x in "ab") != (y in "ab")}
+    c.readers = "ab"
     for _ in range(200):
         c.hop()
         assert not (c["a"].is_holder or c["b"].is_holder)
@@ -224,7 +226,8 @@ def test_holder_receives_entries_without_thrifty_delay() -> None:
 def test_failover_waits_only_for_the_lease_of_the_old_leader(readers: str) -> None:
     c = started(readers)
     c.run_for(0.1)
-    term, crashed_at = c["a"].term, c.now
+    term = c["a"].term
+    crashed_at = c.now
     c.crash("a")
     wait_for_new_leader(c, term)
     if "a" in readers:

@@ -27,7 +27,8 @@ def confirm(c: RaftCluster, sender: str, round_id: int, term: int, group: int = 
 
 def test_leader_counts_each_voter_once_for_the_same_round_group_and_term() -> None:
     c = started("abcde")
-    (read, round_id), term = begin_read(c, "a"), c["a"].term
+    read, round_id = begin_read(c, "a")
+    term = c["a"].term
     for sender in "bbz":
         confirm(c, sender, round_id, term)
     confirm(c, "c", round_id - 1, term)
@@ -140,7 +141,8 @@ def test_reads_beyond_the_round_limit_resume_after_a_reply_or_a_retry(lost: bool
 @pytest.mark.parametrize("name", "ab")
 def test_reads_do_not_accumulate_under_a_leader_that_cannot_confirm_them(name: str) -> None:
     c = started()
-    term, clock = c["a"].term, c["a"].machine.clock
+    term = c["a"].term
+    clock = c["a"].machine.clock
     clock.unverified = True
     oldest = c[name].read_local()
     for _ in range(5):

@@ -82,7 +82,9 @@ def test_linger_duration_is_not_extended_by_repeated_begin() -> None:
 
 def test_dispatch_shares_tick_and_waits_for_last_batch_in_flight() -> None:
     node = Node()
-    a, b, c = node.group("a"), node.group("b"), node.group("c")
+    a = node.group("a")
+    b = node.group("b")
+    c = node.group("c")
     for group in (a, b):
         assert group.may_dispatch()
         group.dispatch()
@@ -127,7 +129,9 @@ def test_single_client_lingers_only_if_others_are_waiting() -> None:
 
 def test_slow_batch_delays_others_for_bounded_time() -> None:
     node = Node()
-    a, b, c = node.group("a"), node.group("b"), node.group("c")
+    a = node.group("a")
+    b = node.group("b")
+    c = node.group("c")
     a.dispatch()
     node.runtime.run_tick()
     node.runtime.pass_time(SMALL_BATCH_WAIT_S / 2)

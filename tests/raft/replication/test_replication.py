@@ -46,7 +46,8 @@ def test_acknowledgment_of_crashed_follower_commits_nothing() -> None:
 def test_acknowledgment_beyond_leader_log_is_ignored() -> None:
     c = RaftCluster()
     leader = c.elect()
-    commit, last = leader.commit, leader.raft_log.last_index
+    commit = leader.commit
+    last = leader.raft_log.last_index
     reply = wire.AppendReply(GROUP, leader.term, last + 100, True, False)
     leader.group.on_message("b", reply)
     c.run_pending()
@@ -172,7 +173,9 @@ def test_acknowledgment_waits_for_durable_term() -> None:
     c.run_for(0.1)
     slow_disk(c, "c")
     c.isolate("a")
-    term, last, last_term = c["c"].term, c["c"].raft_log.last_index, c["c"].raft_log.last_term
+    term = c["c"].term
+    last = c["c"].raft_log.last_index
+    last_term = c["c"].raft_log.last_term
     c.sent.clear()
     c["c"].group.on_message("b", wire.Append(GROUP, term + 1, last, last_term, 0, [], 0))
     c.pass_time(0.1)

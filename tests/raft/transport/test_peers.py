@@ -225,7 +225,8 @@ def test_garbage_before_authentication_is_rejected(garbage: bytes) -> None:
 
 def test_stalled_handshake_times_out() -> None:
     net = Net().start_all()
-    silent, halfway = net.intruder("b", "silent"), net.intruder("b", "halfway")
+    silent = net.intruder("b", "silent")
+    halfway = net.intruder("b", "halfway")
     halfway.send_frames(hello())
     net.run(HANDSHAKE_TIMEOUT_S - 0.5)
     assert not silent.closed and not halfway.closed
@@ -313,7 +314,8 @@ def test_attachments_restore_messages_in_order(split_probability: float) -> None
     net.network.split_probability = split_probability
     received: list[wire.Message] = []
     net.peers["b"].groups[1] = lambda _, message: received.append(message)
-    one, two = b"1" * ATTACHMENT_BYTES, b"2" * (ATTACHMENT_BYTES + 1)
+    one = b"1" * ATTACHMENT_BYTES
+    two = b"2" * (ATTACHMENT_BYTES + 1)
     entries = [(one, 1), (b"small", 1), (two, 2)]
     sent: list[wire.Message] = [
         wire.Append(1, 2, 0, 0, 0, [*entries], 0),

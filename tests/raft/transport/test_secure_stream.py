@@ -220,7 +220,8 @@ def presented_certificate(
     context.check_hostname = False
     if old:
         context.maximum_version = ssl.TLSVersion.TLSv1_2
-    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    incoming = ssl.MemoryBIO()
+    outgoing = ssl.MemoryBIO()
     end = context.wrap_bio(incoming, outgoing, server_side=server)
     for _ in range(3):
         incoming.write(caller.received)
@@ -261,7 +262,8 @@ def test_unauthenticated_peer_receives_nothing_derived_from_secret(
 
 def test_large_read_returns_data_and_bytes_after_end_of_session() -> None:
     """The session ends in the middle of a read that OpenSSL receives in several chunks."""
-    to_a, to_b = list[bytes](), list[bytes]()
+    to_a = list[bytes]()
+    to_b = list[bytes]()
     a = OpenSsl(WITH_SECRET, "cluster", "a").session(PeerAuthMethod.SECRET, True, to_b.append)
     b = OpenSsl(WITH_SECRET, "cluster", "b").session(PeerAuthMethod.SECRET, False, to_a.append)
     a.receive(to_a.pop())
@@ -279,7 +281,8 @@ def test_dialed_impostor_can_guess_secret_offline() -> None:
     """A known limitation: the impostor receives a certificate and can test one guess per 0.1 s."""
 
     def is_correct(guess: bytes) -> bool:
-        to_node, to_impostor = list[bytes](), list[bytes]()
+        to_node = list[bytes]()
+        to_impostor = list[bytes]()
         node = OpenSsl(WITH_SECRET, "cluster", "a").session(
             PeerAuthMethod.SECRET, True, to_impostor.append
         )
@@ -296,14 +299,17 @@ def test_dialed_impostor_can_guess_secret_offline() -> None:
 def test_tls_13_is_required_for_forward_secrecy() -> None:
     """TLS 1.3 negotiates ephemeral keys, so a leaked secret cannot decrypt recorded traffic."""
     ca = Authority(openssl=True)
-    net, own = start_nodes(True, b=ca.credentials("b")), ca.credentials("a")
+    net = start_nodes(True, b=ca.credentials("b"))
+    own = ca.credentials("a")
     assert presented_certificate(net.intruder("b", "old"), net, False, own, old=True) is None
     assert presented_certificate(net.intruder("b", "new"), net, False, own)
 
 
 @pytest.mark.parametrize("method", [PeerAuthMethod.SECRET, PeerAuthMethod.CERTIFICATE])
 def test_traffic_is_encrypted(method: PeerAuthMethod) -> None:
-    net, ca, seen = Net("ab", openssl=True), Authority(openssl=True), bytearray()
+    net = Net("ab", openssl=True)
+    ca = Authority(openssl=True)
+    seen = bytearray()
     files = {name: ca.credentials(name) for name in "ab" if method is PeerAuthMethod.CERTIFICATE}
     Relay.between(net, lambda data: seen.extend(data) or data, **files)
     net.run(0.3)
@@ -348,7 +354,8 @@ def test_handshake_rejects_downgrade_to_secret(openssl: bool, logs: list[dict[st
                 return edited + data.removeprefix(original)
         return data
 
-    ca, net = Authority(openssl), Net("ab", openssl=openssl)
+    ca = Authority(openssl)
+    net = Net("ab", openssl=openssl)
     both = {name: replace(ca.credentials(name), secrets=(SECRET,)) for name in "ab"}
     Relay.between(net, remove_certificate, **both)
     net.run(1.0)
@@ -407,7 +414,10 @@ class Traffic:
     """Background traffic in which all nodes send each other sequence numbers."""
 
     def __init__(self, net: Net, size: int = 1) -> None:
-        self._net, self._size, self.sent, self._running = net, size, 0, True
+        self._net = net
+        self._size = size
+        self.sent = 0
+        self._running = True
         self._pairs = [(one, other) for one in net.names for other in net.names if one != other]
         self._send_next()
 
@@ -435,7 +445,8 @@ class Traffic:
 def test_credential_rotation_loses_no_messages(kind: str, pause_s: float, openssl: bool) -> None:
     first, *later = rotation_steps(kind, openssl)
     net = start_nodes(openssl, **first)
-    net.network.latency, net.network.split_probability = 0.005, 0.3
+    net.network.latency = 0.005
+    net.network.split_probability = 0.3
     traffic = Traffic(net)
     for step in later:
         for name, credentials in step.items():
@@ -512,10 +523,12 @@ def test_session_is_rekeyed_after_byte_limit(monkeypatch: pytest.MonkeyPatch) ->
     """The frames span several TLS records and exceed the encryption chunk size."""
     monkeypatch.setattr(secure_stream, "MAX_SESSION_BYTES", 100_000)
     monkeypatch.setattr(mutual_tls, "CHUNK_BYTES", 20_000)
-    sessions, make = list[PeerAuthMethod](), OpenSsl.session
+    sessions = list[PeerAuthMethod]()
+    make = OpenSsl.session
     monkeypatch.setattr(OpenSsl, "session", lambda *args: sessions.append(args[1]) or make(*args))
     net = start_nodes(True, a=WITH_SECRET, b=WITH_SECRET)
-    before, traffic = len(sessions), Traffic(net, size=20_000)
+    before = len(sessions)
+    traffic = Traffic(net, size=20_000)
     net.run(2.0)
     traffic.check()
     assert len(sessions) >= before + 6

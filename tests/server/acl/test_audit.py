@@ -137,7 +137,8 @@ def test_audit_records_certificate_login(audited: AuditFixture) -> None:
 
 
 def test_audit_contains_no_passwords_or_values(audited: AuditFixture) -> None:
-    env, misplaced = audited.env, "a password in the wrong place"
+    env = audited.env
+    misplaced = "a password in the wrong place"
     env.run_as_admin(["ACL", "SETUSER", "new", ">" + misplaced], ["ACL", "DELUSER", "new"])
     WorldConnection(env, "resp").exchange(command("AUTH", misplaced, "user"))
     WorldConnection(env, "memcached").exchange(text_login("password", "is a value"))

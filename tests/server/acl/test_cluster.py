@@ -90,7 +90,9 @@ def test_partitioned_node_rejects_key_access_after_lease() -> None:
     stage = Stage(durable=False, native=True)
     stage.lead(0, "n1")
     set_user(stage, "app", "~* &* +@all -@admin")
-    reader, subscriber, admin = Client(stage, "n3", "app"), Client(stage, "n3"), Client(stage, "n3")
+    reader = Client(stage, "n3", "app")
+    subscriber = Client(stage, "n3")
+    admin = Client(stage, "n3")
     assert reader.pipeline("READONLY", "GET a") == [OK, NULL]
     subscriber.call("SUBSCRIBE news")
     stage.isolate("n3")
@@ -136,11 +138,9 @@ def test_starting_node_does_not_admit_revoked_clients(empty: bool, reaches_other
     if not reaches_others:
         stage.isolate("n3")
     stage.cluster.start("n3")
-    revoked_client, anonymous, observer = (
-        connect_early(stage, "n3"),
-        Client(stage, "n3"),
-        Client(stage, "n3"),
-    )
+    revoked_client = connect_early(stage, "n3")
+    anonymous = Client(stage, "n3")
+    observer = Client(stage, "n3")
     revoked_client.send("AUTH app secret")
     anonymous.send("SET a 1")
     observer.send("INFO")
@@ -180,8 +180,11 @@ def test_users_migrate_with_their_group_to_new_nodes() -> None:
 @pytest.mark.parametrize("seed", [1, nightly(4)])
 def test_revoked_permission_never_outlives_lease_under_faults(seed: int) -> None:
     """Each change revokes the permission on one key and grants it on the next."""
-    stage, rng = Stage(size=5, replication=3, groups=3), random.Random(seed)
-    machines, network, checked = stage.cluster, stage.cluster.network, 0
+    stage = Stage(size=5, replication=3, groups=3)
+    rng = random.Random(seed)
+    machines = stage.cluster
+    network = stage.cluster.network
+    checked = 0
     set_user(stage, "app", "+@all ~k0")
     revoked: list[tuple[int, float]] = []
     for step in range(1, 13):
@@ -233,7 +236,8 @@ def test_scripts_use_caller_permissions_on_the_leader() -> None:
     stage = Stage(durable=False, groups=1)
     stage.lead(0, "n1")
     set_user(stage, "app", "~a* +@all -del")
-    admin, app = Client(stage, "n2"), Client(stage, "n2", "app")
+    admin = Client(stage, "n2")
+    app = Client(stage, "n2", "app")
     script = "return(redis.call(unpack(ARGV)))"
     sha = admin.call(f"SCRIPT LOAD {script}").split()[1].decode()
     for call in (f"EVAL {script} 1 a", f"EVALSHA {sha} 1 a"):
@@ -253,7 +257,8 @@ def test_earlier_commands_in_transaction_do_not_widen_script_permissions(node: s
     stage = Stage(durable=False, groups=1)
     stage.lead(0, "n1")
     set_user(stage, "app", "~a* +@all")
-    app, call = Client(stage, node, "app"), "EVAL return(redis.call(unpack(ARGV))) 1 a"
+    app = Client(stage, node, "app")
+    call = "EVAL return(redis.call(unpack(ARGV))) 1 a"
     for first in ("SCRIPT LOAD return(1)", "SCRIPT EXISTS 0", "SCRIPT FLUSH", "SORT a"):
         reply = app.pipeline("MULTI", first, f"{call} SET a1 1", f"{call} SET b 1", "EXEC")[-1]
         assert OK + b"-ERR ACL failure in script: No permissions to access a key" in reply
@@ -262,7 +267,8 @@ def test_earlier_commands_in_transaction_do_not_widen_script_permissions(node: s
 @also_busy
 def test_user_table_size_is_limited() -> None:
     stage = Stage(size=1, durable=False)
-    admin, rules = Client(stage), " ".join(f"~{number}{'k' * 500}" for number in range(15))
+    admin = Client(stage)
+    rules = " ".join(f"~{number}{'k' * 500}" for number in range(15))
     replies = [admin.call(f"ACL SETUSER u{number} {rules}") for number in range(72)]
     assert replies[0] == OK and b"would exceed %d bytes" % MAX_BYTES in replies[-1]
     assert b"must not exceed 8192 bytes" in admin.call(f"ACL SETUSER u0 {rules.replace('k', 'j')}")
@@ -275,7 +281,8 @@ def test_user_table_size_is_limited() -> None:
 def test_queued_acl_change_cannot_undo_revocation_of_its_user(revocation: str, node: str) -> None:
     stage = Stage(durable=False)
     set_user(stage, "rogue", "+@all")
-    admin, clients = Client(stage), [Client(stage, node, "rogue") for _ in range(10)]
+    admin = Client(stage)
+    clients = [Client(stage, node, "rogue") for _ in range(10)]
     admin.send(revocation)
     for client in clients:
         client.send("ACL SETUSER rogue +@all")

@@ -157,7 +157,8 @@ def test_acls_are_enforced_on_every_code_path_exhaustive() -> None:
 
 def _sweep(port: str, code_path: str, chosen: Iterable[str], seed: str) -> Iterator[str]:
     """Run each call with each kind of permission missing in turn, and yield the violations."""
-    draw, chosen = random.Random(seed), [*chosen]
+    draw = random.Random(seed)
+    chosen = [*chosen]
     env = world(draw.choice((*NATIVE_MODES, NATIVE_MODES[-1])))
     variants = count(draw.randrange(100))
 

@@ -40,7 +40,8 @@ async def serving(**overrides: Any) -> AsyncIterator[tuple[int, Wire]]:
     settings = Settings(
         node="n1", members=(member,), memory=True, fixed_membership=True, **overrides
     )
-    runtime, port = AsyncioRuntime(), int(resp.partition(":")[2])
+    runtime = AsyncioRuntime()
+    port = int(resp.partition(":")[2])
     node = Node(settings, runtime)
     try:
         front_ends = FrontEnds(node, settings, node.metrics, native=node.native)

@@ -23,7 +23,8 @@ def stage() -> Stage:
     "channel", ["__keyspace@0__:admin:role", "__keyevent@0__:expired", "__keyevent@00__:del"]
 )
 def test_publish_of_keyspace_event_requires_all_keys(stage: Stage, channel: str) -> None:
-    subscriber, tenant = Client(stage), Client(stage, user="shop")
+    subscriber = Client(stage)
+    tenant = Client(stage, user="shop")
     subscriber.call("PSUBSCRIBE *")
     publish = f"PUBLISH {channel} admin:role"
     assert tenant.call(publish).startswith(b"-NOPERM")
@@ -38,7 +39,8 @@ def redirect(client: Client, target: Client) -> bytes:
 
 
 def test_redirect_to_another_user_fails_like_an_unknown_id(stage: Stage) -> None:
-    admin, tenant = Client(stage), Client(stage, user="shop")
+    admin = Client(stage)
+    tenant = Client(stage, user="shop")
     unknown = tenant.call("CLIENT TRACKING ON REDIRECT 99999")
     assert redirect(tenant, admin) == redirect(admin, tenant) == unknown
     assert redirect(tenant, Client(stage, user="shop")) == OK
@@ -52,7 +54,8 @@ def test_redirect_to_unauthenticated_connection_fails(stage: Stage) -> None:
 
 @pytest.mark.parametrize("changed", ["source", "target"])
 def test_redirect_breaks_when_a_connection_changes_user(stage: Stage, changed: str) -> None:
-    source, target = Client(stage, user="shop"), Client(stage, user="shop")
+    source = Client(stage, user="shop")
+    target = Client(stage, user="shop")
     source.call("HELLO 3")
     target.call("HELLO 3")
     assert redirect(source, target) == OK
@@ -77,14 +80,16 @@ def test_pubsub_limit_and_count_ignore_hidden_keys(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(channels, "MAX_LISTED_BYTES", 10)
-    channel, tenant = "__keyspace@0__:admin:7", Client(stage, user="shop")
+    channel = "__keyspace@0__:admin:7"
+    tenant = Client(stage, user="shop")
     Client(stage).pipeline(f"SUBSCRIBE {channel}", f"PSUBSCRIBE {channel}*")
     assert Client(stage).call("PUBSUB CHANNELS *admin:7").startswith(b"-ERR")
     assert tenant.pipeline("PUBSUB CHANNELS *admin:7", "PUBSUB NUMPAT") == [b"*0\r\n", b":0\r\n"]
 
 
 def test_tracking_omits_keys_that_are_or_become_hidden(stage: Stage) -> None:
-    admin, tenant = Client(stage), Client(stage, user="shop")
+    admin = Client(stage)
+    tenant = Client(stage, user="shop")
     admin.call("ACL SETUSER shop db=0")
     tenant.pipeline("HELLO 3", "CLIENT TRACKING ON", "GET shop:a", "GET shop:b")
     admin.pipeline("SELECT 1", "SET shop:a 1", "SELECT 0")

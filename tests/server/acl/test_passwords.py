@@ -124,7 +124,8 @@ def test_password_replaced_right_after_hashing_is_rejected(
     stage = Stage(size=1, durable=False)
     assert Client(stage).call("ACL SETUSER app on >old") == OK
     client = Client(stage)
-    access, log_in = client.connection.access, client.connection.access.log_in
+    access = client.connection.access
+    log_in = client.connection.access.log_in
     changed = replace(access.users[b"app"], passwords=(passwords.slow_hash(b"new", b"00"),))
 
     def log_in_and_change(*args: Any) -> None:

@@ -88,7 +88,8 @@ def test_restricted_users_stay_on_fast_path(stage: Stage) -> None:
 
 
 def test_large_key_lists_are_fully_checked_before_execution(stage: Stage) -> None:
-    app, admin = user(stage, "~a* +@all (~b* +@all)"), Client(stage)
+    app = user(stage, "~a* +@all (~b* +@all)")
+    admin = Client(stage)
     many = " ".join(f"a{number}" for number in range(10_000))
     assert admin.pipeline("FLUSHALL", "MSET a1 x b1 x") == [OK, OK]
     assert app.pipeline(f"DEL {many} b1", f"MSET {many} c x") == [NO_KEY, NO_KEY]
@@ -97,14 +98,16 @@ def test_large_key_lists_are_fully_checked_before_execution(stage: Stage) -> Non
 
 
 def test_denial_in_pipeline_is_logged_once(stage: Stage) -> None:
-    app, admin = user(stage, "~a* +@all"), Client(stage)
+    app = user(stage, "~a* +@all")
+    admin = Client(stage)
     assert admin.call("ACL LOG RESET") == OK
     app.pipeline("GET a", "GETDEL b", "PING")
     assert admin.call("ACL LOG").startswith(b"*1\r\n*20\r\n$5\r\ncount\r\n:1\r\n")
 
 
 def test_hidden_keys_are_not_listed_and_flush_requires_all_keys(stage: Stage) -> None:
-    admin, app = Client(stage), user(stage, "~a* (%W~b*) (~c* db=1) +@all")
+    admin = Client(stage)
+    app = user(stage, "~a* (%W~b*) (~c* db=1) +@all")
     assert admin.pipeline("FLUSHALL", "MSET a1 x b1 x c1 x") == [OK, OK]
     for line in ("KEYS *", "SCAN 0 COUNT 100", "EVAL return(redis.call('keys','*')) 0"):
         assert {*strings(app.call(line))} - {b"0"} == {b"a1", b"b1"}
@@ -150,13 +153,16 @@ def test_connections_survive_disable_but_not_deletion_of_user(stage: Stage) -> N
 
 def test_client_list_and_kill_filter_by_user(stage: Stage) -> None:
     set_user(stage, "victim", "+ping")
-    victim, admin = Client(stage, user="victim"), Client(stage)
+    victim = Client(stage, user="victim")
+    admin = Client(stage)
     assert admin.call("CLIENT LIST USER victim").count(b" user=") == 1
     assert admin.call("CLIENT KILL USER victim") == b":1\r\n" and victim.closed
 
 
 def test_monitor_and_logs_omit_denied_commands_and_passwords(stage: Stage) -> None:
-    app, monitor, admin = user(stage, "~a +@all"), Client(stage), Client(stage)
+    app = user(stage, "~a +@all")
+    monitor = Client(stage)
+    admin = Client(stage)
     assert monitor.call("MONITOR") == admin.call("CONFIG SET slowlog-log-slower-than 0") == OK
     replies = app.pipeline("GET refused", "GET a", "AUTH sesame x", "ACL SETUSER app <sesame")
     replies += app.pipeline("ACL SETUSER app (>sesame)", "ACL SETUSER app (>sesame")
@@ -177,7 +183,8 @@ def test_client_connecting_during_user_change_gets_new_permissions() -> None:
     """The event loop creates the protocol in one tick and calls ``connection_made`` in the next."""
     stage = Stage(size=1, durable=False)
     listener = stage.cluster.network.listeners("n1")[RESP_PORT]
-    admin, created = Client(stage), []
+    admin = Client(stage)
+    created = []
     stage.node().process.call_soon(lambda: created.append(listener.factory()))
     assert admin.call("ACL SETUSER default off") == OK
     listener.factory = created.pop
@@ -208,7 +215,8 @@ def test_script_limits_ignore_hidden_keys(node: str) -> None:
 def test_script_limits_ignore_hidden_keys_written_concurrently() -> None:
     stage = Stage(size=1, durable=False, groups=1, max_script_keys=2)
     set_user(stage, "app", "~a* +@all")
-    admin, app = Client(stage), Client(stage, user="app")
+    admin = Client(stage)
+    app = Client(stage, user="app")
     writers = [Client(stage) for _ in range(8)]
     for number, writer in enumerate(writers):
         writer.send(*[f"EVAL return(redis.call('incr',KEYS[1])) 1 hidden{number}"] * 8)
@@ -238,7 +246,8 @@ def test_listing_merges_groups_into_full_pages_of_visible_keys(rules: str, value
     keys = [*map(str, range(300)), *(f"{{t}}{number}" for number in range(100))]
     assert admin.call("MSET " + " ".join(f"{key} x" for key in keys)) == OK
     patterns = re.findall(r"~(\S+)", rules)
-    visible, cursor = sorted(x for x in keys if any(fnmatch(x, each) for each in patterns)), ""
+    visible = sorted(x for x in keys if any(fnmatch(x, each) for each in patterns))
+    cursor = ""
     for start in range(0, len(visible), 65):
         page = list_keys(stage, f"limit=65&values={values}&cursor={cursor}")
         assert page["keys"] == visible[start : start + 65]
@@ -259,7 +268,8 @@ def test_slow_listing_ends_pages_only_at_visible_keys(monkeypatch: pytest.Monkey
 
 def test_scan_pages_do_not_depend_on_the_names_of_hidden_keys() -> None:
     stage = Stage(size=1, durable=False, groups=1)
-    admin, app = Client(stage), user(stage, "~a* +@all")
+    admin = Client(stage)
+    app = user(stage, "~a* +@all")
     visible = [b"a%d" % number for number in range(7)]
 
     def resp_pages(options: str) -> list[list[bytes]]:
@@ -269,7 +279,8 @@ def test_scan_pages_do_not_depend_on_the_names_of_hidden_keys() -> None:
         return pages
 
     def http_pages(limit: int) -> list[list[bytes]]:
-        pages, cursor = [], ""
+        pages = []
+        cursor = ""
         while cursor is not None:
             page = list_keys(stage, f"limit={limit}&cursor={cursor}")
             cursor = page["cursor"]
@@ -290,7 +301,8 @@ def test_scan_pages_do_not_depend_on_the_names_of_hidden_keys() -> None:
 
 def test_pubsub_omits_notification_channels_of_hidden_keys() -> None:
     stage = Stage(size=1, durable=False)
-    visible, hidden = "__keyspace@0__:a", "__keyspace@0__:secret"
+    visible = "__keyspace@0__:a"
+    hidden = "__keyspace@0__:secret"
     Client(stage).call(f"SUBSCRIBE {visible} {hidden}")
     app = user(stage, "~a* &* +@all")
     assert strings(app.call("PUBSUB CHANNELS")) == [visible.encode()]

@@ -66,7 +66,8 @@ def test_slow_hashed_password_works_for_http_and_memcached(env: World) -> None:
 
 def test_certificate_authenticates_unless_request_names_a_user(env: World) -> None:
     env.run_as_admin(["ACL", "SETUSER", "user", "cert=app.example.com"])
-    http, memcached = WorldConnection(env, "http"), WorldConnection(env, "memcached")
+    http = WorldConnection(env, "http")
+    memcached = WorldConnection(env, "memcached")
     env.stage.wait(0.01)
     for client in (http, memcached):
         client.connection.on_handshake(("app.example.com",))
@@ -81,10 +82,8 @@ def test_certificate_authenticates_unless_request_names_a_user(env: World) -> No
 
 def test_http_authenticates_each_request_on_a_connection(env: World) -> None:
     """A proxy sends the requests of several users over one connection."""
-    client, authorizations = (
-        WorldConnection(env, "http"),
-        [AS_ADMIN, AS_ADMIN, AS_USER, AS_USER, AS_ADMIN],
-    )
+    client = WorldConnection(env, "http")
+    authorizations = [AS_ADMIN, AS_ADMIN, AS_USER, AS_USER, AS_ADMIN]
     replies = [client.exchange(request("GET", "/v1/keys/b:s", "", each)) for each in authorizations]
     assert [*map(status, replies)] == [200, 200, 403, 403, 200]
     assert status(client.exchange(request("GET", "/v1/keys/b:s", ""))) == 401
@@ -93,10 +92,8 @@ def test_http_authenticates_each_request_on_a_connection(env: World) -> None:
 @pytest.mark.parametrize("change", ["SETUSER gone off", "SETUSER gone resetpass", "DELUSER gone"])
 def test_http_rejects_next_request_of_removed_user(env: World, change: str) -> None:
     env.run_as_admin(["ACL", "SETUSER", "gone", "reset", "on", "nopass", "+@all", "~*"])
-    client, data = (
-        WorldConnection(env, "http"),
-        request("GET", "/v1/keys/a:s", "", basic("gone", "x")),
-    )
+    client = WorldConnection(env, "http")
+    data = request("GET", "/v1/keys/a:s", "", basic("gone", "x"))
     assert [status(client.exchange(data)) for _ in range(2)] == [200, 200]
     env.run_as_admin(["ACL", *change.split()])
     assert status(client.exchange(data)) == 401
@@ -104,7 +101,8 @@ def test_http_rejects_next_request_of_removed_user(env: World, change: str) -> N
 
 
 def test_idempotency_key_is_scoped_to_user(env: World) -> None:
-    key, batch = "Idempotency-Key: the-same", '[{"op":"incr","key":"own:n"}]'
+    key = "Idempotency-Key: the-same"
+    batch = '[{"op":"incr","key":"own:n"}]'
     env.run_as_admin(["DEL", "own:n"])
     order = (AS_ADMIN, AS_USER, AS_ADMIN, AS_USER)
     replies = [http_request(env, "POST /v1/keys/own:n/incr", each, key) for each in order]
@@ -116,7 +114,8 @@ def test_idempotency_key_is_scoped_to_user(env: World) -> None:
 def test_idempotency_key_is_scoped_to_user_on_a_shared_connection(env: World) -> None:
     """The first request of each user takes the Python path, and the second the fast path."""
     env.run_as_admin(["DEL", "own:n"])
-    client, values = WorldConnection(env, "http"), []
+    client = WorldConnection(env, "http")
+    values = []
     for login in (AS_ADMIN, AS_ADMIN, AS_USER, AS_USER) * 2:
         incr = request("POST", "/v1/keys/own:n/incr", "", login, "Idempotency-Key: shared")
         values.append(body(client.exchange(incr))["value"])
@@ -124,10 +123,12 @@ def test_idempotency_key_is_scoped_to_user_on_a_shared_connection(env: World) ->
 
 
 def test_key_listing_contains_only_visible_keys(env: World) -> None:
-    keys, cursor = [], ""
+    keys = []
+    cursor = ""
     while cursor is not None:
         page = body(http_request(env, f"GET /v1/keys?limit=2&cursor={cursor}", AS_USER))
-        keys, cursor = keys + page["keys"], page["cursor"]
+        keys = keys + page["keys"]
+        cursor = page["cursor"]
     assert {key.partition(":")[0] for key in keys} == {"a", "own"}
     assert sum(key.startswith("a:") for key in keys) == 9
 
@@ -195,7 +196,8 @@ def test_docs_list_acl_command_of_each_endpoint() -> None:
 
 def test_read_only_user_cannot_take_refresh_lease(env: World) -> None:
     env.set_user("user", ["+@all", "%R~a:*"])
-    reader, data = WorldConnection(env, "memcached"), b"mg a:s R99999999\r\n"
+    reader = WorldConnection(env, "memcached")
+    data = b"mg a:s R99999999\r\n"
     assert reader.exchange(text_login("user", PASSWORD) + data) == b"STORED\r\nHD Z\r\n"
     assert status(http_request(env, "GET /v1/keys/a:s?recache=999d", AS_USER)) == 403
     env.set_user("user", ONLY_A.rules)
@@ -262,7 +264,8 @@ def test_login_of_a_deleted_user_is_rejected_on_an_open_cluster() -> None:
 def test_node_with_stale_acls_serves_no_keys_on_any_protocol() -> None:
     env = World(NATIVE_MODES[-1])
     env.set_user("user", ONLY_A.rules)
-    http, memcached = WorldConnection(env, "http", "n3"), WorldConnection(env, "memcached", "n3")
+    http = WorldConnection(env, "http", "n3")
+    memcached = WorldConnection(env, "memcached", "n3")
     stale = request("GET", "/v1/keys/a:s?consistency=stale", "", AS_USER)
     env.stage.wait(0.3)  # until n3 has applied the write of the key
     assert status(http.exchange(stale)) == 200

@@ -208,7 +208,8 @@ def test_revocation_stops_pipeline_at_sequencer(stage: Stage, node: str) -> None
 
 
 def test_revocation_returns_after_transaction_in_progress(stage: Stage) -> None:
-    client, admin = Tenant(stage, "n3"), Client(stage, LEADER)
+    client = Tenant(stage, "n3")
+    admin = Client(stage, LEADER)
     with stalled(stage):
         client.send_text("MSET <key> 1 <free> 1")
         stage.wait(0.05)
@@ -255,7 +256,8 @@ def test_revocation_gives_up_on_a_write_that_cannot_commit(
 def test_replaced_batch_is_not_applied_in_parts(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    other, revoked = Tenant(stage, LEADER, user="other"), Tenant(stage, LEADER)
+    other = Tenant(stage, LEADER, user="other")
+    revoked = Tenant(stage, LEADER)
     monkeypatch.setattr(proposer, "MAX_ENTRY_WORK", 1)
     monkeypatch.setattr(proposer.Proposer, "expire_queued", lambda _: None)
     with stalled(stage):
@@ -283,7 +285,8 @@ def test_revocation_does_not_inherit_the_deadline_of_earlier_ones(
 
 
 def test_revocation_stops_prefix_deletion_and_cross_group_pop(stage: Stage) -> None:
-    deletion, pop = Tenant(stage, "n3", HTTP_PORT), Tenant(stage, "n3")
+    deletion = Tenant(stage, "n3", HTTP_PORT)
+    pop = Tenant(stage, "n3")
     stage.set(deletion.key, b"1")
     change(stage, f"RPUSH {pop.key.decode()} job")
     with stalled(stage):

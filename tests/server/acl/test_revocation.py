@@ -57,7 +57,8 @@ def test_suspended_node_rejects_deleted_user(protocol: str, native: bool) -> Non
         head = b"PUT /v1/keys/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n"
         request = head + b"Authorization: Basic %b\r\n\r\n1" % BASIC
     elif protocol == "memcached":
-        client, request = Client(stage, "n3", port=MEMCACHED_PORT), b"set k 0 0 1\r\n1\r\n"
+        client = Client(stage, "n3", port=MEMCACHED_PORT)
+        request = b"set k 0 0 1\r\n1\r\n"
         send_raw(stage, client, b"set login 0 0 10\r\nbob secret\r\n")
     else:
         client = Client(stage, "n3", "bob" if protocol == "resp" else "")
@@ -69,7 +70,8 @@ def test_suspended_node_rejects_deleted_user(protocol: str, native: bool) -> Non
         send_raw(stage, client, request)
     stage.wait(0.1)
     assert Client(stage, "n1", "admin").call("DEL k") == b":1\r\n"
-    node, lease_valid = stage.node("n3"), list[bool]()
+    node = stage.node("n3")
+    lease_valid = list[bool]()
     node.process.pause()
     send_raw(stage, client, request)
     node.process.call_soon(lambda: lease_valid.append(node.users.current))
@@ -110,7 +112,8 @@ def test_lease_ignores_confirmation_received_late() -> None:
     stage = Stage(durable=False, groups=1)
     stage.lead(0, "n1")
     set_user(stage, "bob", "~* +@all")
-    node, replies = stage.node("n3"), list[tuple[str, object]]()
+    node = stage.node("n3")
+    replies = list[tuple[str, object]]()
     deliver = node.users.on_reply
     node.users.on_reply = lambda node, reply: replies.append((node, reply))  # type: ignore[method-assign]
     stage.until(lambda: bool(replies))
@@ -228,7 +231,8 @@ def test_forced_recovery_adopts_user_table_of_diverged_replica() -> None:
 def test_blank_node_adopts_user_table_while_group_0_has_no_leader() -> None:
     stage = with_users(durable=False, size=5, groups=1, replication=1)
     revoke(stage)
-    host, blank = stage.leader(0), stage.followers(0)[0]
+    host = stage.leader(0)
+    blank = stage.followers(0)[0]
     for name in (host, blank):
         stage.cluster.crash(name, power=True)
     stage.cluster.start(blank)

@@ -194,7 +194,8 @@ def test_acl_commands_return_same_replies(stage: Stage, valkey: Valkey, protocol
 def test_same_calls_are_denied_with_same_errors(
     stage: Stage, valkey: Valkey, permissions: str
 ) -> None:
-    admin, ours = Client(stage), Client(stage)
+    admin = Client(stage)
+    ours = Client(stage)
     for line in ("FLUSHALL", f"ACL SETUSER u on nopass {permissions}", "ACL LOG RESET"):
         assert_same(admin, valkey, line)
     with contextlib.closing(Valkey(valkey.path)) as theirs:
@@ -212,7 +213,8 @@ def test_same_calls_are_denied_with_same_errors(
 def test_exec_uses_permissions_at_execution_time(
     stage: Stage, valkey: Valkey, revoked: str
 ) -> None:
-    admin, ours = Client(stage), Client(stage)
+    admin = Client(stage)
+    ours = Client(stage)
     for line in ("FLUSHALL", "ACL SETUSER u on nopass +@all ~* &*"):
         assert_same(admin, valkey, line)
     with contextlib.closing(Valkey(valkey.path)) as theirs:
@@ -225,7 +227,8 @@ def test_exec_uses_permissions_at_execution_time(
 
 
 def test_acl_log_has_same_entries(stage: Stage, valkey: Valkey) -> None:
-    admin, ours = Client(stage), Client(stage)
+    admin = Client(stage)
+    ours = Client(stage)
     for line in ("ACL SETUSER u on nopass +@all -del ~a", "ACL SETUSER v", "ACL LOG RESET"):
         assert_same(admin, valkey, line)
     script = "EVAL return(redis.pcall('get','c')) 0"
@@ -260,7 +263,8 @@ def test_keys_require_same_permissions(stage: Stage, valkey: Valkey, mode: int) 
     pattern = {ANY: "~other", READ: "%R~*", WRITE: "%W~*"}[mode]
     set_user(stage, "u", f"+@all {pattern}")
     assert valkey.send("ACL", "SETUSER", "u", "+@all", pattern).text == OK[1:3]
-    ours, different = Client(stage), set()
+    ours = Client(stage)
+    different = set()
     for each in TABLE.values():
         if each.keys_at[0] and not each.subcommands:
             line = f"ACL DRYRUN u {each.name}" + " 1" * (abs(each.arity) - 1)

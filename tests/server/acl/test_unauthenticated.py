@@ -114,7 +114,8 @@ GUESSES = {
 
 @pytest.mark.parametrize("method", GUESSES)
 def test_wrong_passwords_are_rejected_at_once_and_lock_nobody_out(method: str) -> None:
-    server, (port, guess) = ServedNode(password=PASSWORD.decode()), GUESSES[method]
+    server = ServedNode(password=PASSWORD.decode())
+    port, guess = GUESSES[method]
     assert all(server.connect(port, guess).data for _ in range(30))
     assert VALUE in server.exchange(port, READ[port](VALID_CREDENTIALS[port]))
 

@@ -97,7 +97,8 @@ async def test_force_recovery_passes_lost_members_and_groups(http: RunningServer
 
 @pytest.mark.parametrize("page", PAGES)
 async def test_head_matches_get_on_admin_endpoints(http: RunningServer, page: str) -> None:
-    get, head = await http.send("GET", page), await http.send("HEAD", page)
+    get = await http.send("GET", page)
+    head = await http.send("HEAD", page)
     assert (get.code, head.code, head.body) == (200, 200, b"")
     times = {"date": "", "raftcache-time": ""}
     assert {**get.headers, **times} == {**head.headers, **times}
@@ -195,7 +196,8 @@ async def test_dashboard_renders_cluster_state_in_browser(
 async def test_metrics_page_is_cached_for_one_second(
     http: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pages, start = iter((b"first", b"second")), http.service.now()
+    pages = iter((b"first", b"second"))
+    start = http.service.now()
     monkeypatch.setattr(http.observed, "render", lambda: (next(pages), "text/plain"))
     for elapsed, expected in ((0.0, b"first"), (0.9, b"first"), (1.1, b"second")):
         monkeypatch.setattr(http.service, "now", lambda now=start + elapsed: now)

@@ -111,10 +111,12 @@ def test_fast_path_resumes_after_chunked_request(method: str) -> None:
 
 async def test_large_value_is_sent_without_copy(server: HttpServer, service: FakeService) -> None:
     service.apply(Set(b"a", bytes(1_000_000)))
-    apply, written = service.apply, []
+    apply = service.apply
+    written = []
     results: list[Any] = []
     service.apply = lambda op: results.append(apply(op)) or results[-1]
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     client.writelines = written.extend
     connection.connection_made(cast(Any, client))
     connection.data_received(GET)

@@ -39,7 +39,9 @@ async def test_restore_target_is_unavailable_without_membership_list(
         server.close()
 
 
-KEY, VALUE, ID = b"k" * 17, b"v" * 33, bytes(15) + b"\1"
+KEY = b"k" * 17
+VALUE = b"v" * 33
+ID = bytes(15) + b"\1"
 STREAM_HEADER = records.StreamHeaderRow(ID, bytes(16), 1)
 
 
@@ -92,7 +94,8 @@ async def restore_user(served: Served, line: bytes) -> int:
     """Restore the user that the ``ACL LIST`` line describes, and return the HTTP status."""
     service: Any = served.node
     server = HttpServer(served.server.context, service.metrics.front_end("http"))
-    path, body = "/v1/restore/users?overwrite=true", msgspec.json.encode([{"line": line}])
+    path = "/v1/restore/users?overwrite=true"
+    body = msgspec.json.encode([{"line": line}])
     async with listening(server) as port:
         return (await RunningServer(service, port).send("PUT", path, body)).code
 

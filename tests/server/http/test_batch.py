@@ -123,7 +123,8 @@ async def test_batch_fields_map_to_operations(http: RunningServer) -> None:
 async def test_batch_round_trips_arbitrary_bytes(
     http: RunningServer, key: bytes, value: bytes
 ) -> None:
-    key64, value64 = b64encode(key).decode(), b64encode(value).decode()
+    key64 = b64encode(key).decode()
+    value64 = b64encode(value).decode()
     found = await results(
         http,
         [
@@ -385,7 +386,9 @@ async def test_batch_of_large_values_is_submitted_in_small_chunks(service: FakeS
 
 async def test_batch_returns_long_control_character_values_as_base64(http: RunningServer) -> None:
     """Each control character would take 6 bytes in JSON."""
-    short, long, text = b"\0" * 100, b"\0" * 2000, b"\t\n" * 1000
+    short = b"\0" * 100
+    long = b"\0" * 2000
+    text = b"\t\n" * 1000
     for key, value in ((b"a", short), (b"b", long), (b"c", text)):
         http.service.apply(Set(key, value))
     outcomes = [

@@ -36,7 +36,8 @@ def run(lines: list[str], stall_s: float = 4 * REQUEST_TIMEOUT_S) -> tuple[list[
         The status codes, and whether the key ``LAST`` exists.
     """
     stage = Stage(size=1, groups=3, durable=False, memcached_bind=f"n1:{MEMCACHED_PORT}")
-    client, text = PortClient(stage, HTTP_PORT), "\n".join(lines)
+    client = PortClient(stage, HTTP_PORT)
+    text = "\n".join(lines)
     for group, name in enumerate(("LAST", "OTHER", "STALLED")):
         text = text.replace(name, stage.key_of(group).decode())
     stage.node().replicas[2].proposer.pause()

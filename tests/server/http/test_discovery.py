@@ -23,14 +23,13 @@ async def test_index_redirects_only_browsers(http: RunningServer) -> None:
 
 async def test_docs_page_uses_only_local_files_that_its_policy_allows(http: RunningServer) -> None:
     response = await http.send("GET", "/docs")
-    page, policy = response.body.decode(), response.headers["content-security-policy"]
+    page = response.body.decode()
+    policy = response.headers["content-security-policy"]
     assert "://" not in page and "unsafe" not in policy
     (style,) = re.findall(r'"stylesheet" href="(.*?)"', page)
     assert (await http.send("GET", style)).headers["content-type"].startswith("text/css")
-    (source,), (inline,) = (
-        re.findall(r' src="(.*?)"', page),
-        re.findall("(?s)<script>(.*)</script>", page),
-    )
+    (source,) = re.findall(r' src="(.*?)"', page)
+    (inline,) = re.findall("(?s)<script>(.*)</script>", page)
     for script in ((await http.send("GET", source)).body, inline.encode()):
         assert b"SwaggerUIBundle" in script
         assert f"'sha256-{base64.b64encode(hashlib.sha256(script).digest()).decode()}'" in policy

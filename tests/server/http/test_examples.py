@@ -52,7 +52,8 @@ def parameters(operation: Json, location: str, extra: Json) -> dict[str, str]:
 
 
 async def status_of(session: aiohttp.ClientSession, operation: Json, extra: Json) -> int:
-    headers, body = parameters(operation, "header", extra), None
+    headers = parameters(operation, "header", extra)
+    body = None
     if operation.get("requestBody", {}).get("required"):
         headers["Content-Type"], media = next(iter(operation["requestBody"]["content"].items()))
         body = text(media["example"])
@@ -69,7 +70,8 @@ async def status_of(session: aiohttp.ClientSession, operation: Json, extra: Json
 def test_sending_a_default_equals_omitting_it() -> None:
     """A handler sees only the parsed query, and no other parameter has a default."""
     queries = {each.operation_id: each.query for each in ENDPOINTS}
-    queries["headKey"], checked = queries["getKey"], 0
+    queries["headKey"] = queries["getKey"]
+    checked = 0
     for operation in operations():
         query = queries[operation["operationId"]]
         for each in operation["parameters"]:

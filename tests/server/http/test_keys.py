@@ -351,7 +351,9 @@ async def test_idempotency_time_orders_writes(
         return await http.send(method, f"/v1/keys/{path}", **headers)
 
     await http.send("PUT", "/v1/keys/k", b"1")
-    first, retry, different = await send(5), await send(5), await send(5, f"other{target}")
+    first = await send(5)
+    retry = await send(5)
+    different = await send(5, f"other{target}")
     assert first.code < 300 and (first.code, first.body) == (retry.code, retry.body)
     assert (different.code, different.problem) == (422, "idempotency-key-reused")
     assert (await send(6, f"other{target}")).code in (200, 201, 404)
@@ -363,7 +365,8 @@ async def test_idempotency_time_orders_writes(
 @pytest.mark.parametrize("atomic", [False, True])
 async def test_idempotency_time_covers_batch(http: RunningServer, atomic: bool) -> None:
     body = json.dumps({"atomic": atomic, "operations": [{"op": "incr", "key": "k"}] * 2}).encode()
-    headers, outcomes = {"Content_Type": "application/json", "Idempotency_Key": "abc"}, []
+    headers = {"Content_Type": "application/json", "Idempotency_Key": "abc"}
+    outcomes = []
     for date in "1221":
         response = await http.send("POST", "/v1/batch", body, Idempotency_Time=date, **headers)
         outcomes += [each.get("counter", each["status"]) for each in response.json()["results"]]

@@ -109,7 +109,8 @@ async def test_list_without_leader_is_unavailable(http: RunningServer) -> None:
 async def test_list_with_values_returns_versions_ttls_and_binary_data(http: RunningServer) -> None:
     apply = http.service.apply
     text = apply(Set(b"p:text", "é".encode(), ttl_ms=5000, flags=3)).version
-    binary, empty = apply(Set(b"p:\xff", b"\xfe")).version, apply(Set(b"p:empty", b"")).version
+    binary = apply(Set(b"p:\xff", b"\xfe")).version
+    empty = apply(Set(b"p:empty", b"")).version
     apply(operation_for(COMMANDS_BY_NAME["sadd"], [b"p:set", b"member"]))
     fill(http, b"other")
     (page,) = await list_pages(http, "prefix=p:&values=true")
@@ -124,7 +125,8 @@ async def test_list_with_values_returns_versions_ttls_and_binary_data(http: Runn
 
 
 async def test_list_with_metadata_returns_types_sizes_and_ttls(http: RunningServer) -> None:
-    apply, table = http.service.apply, http.service.machine.cache.table
+    apply = http.service.apply
+    table = http.service.machine.cache.table
     apply(Set(b"large", bytes(SMALL.max_response_bytes + 1), ttl_ms=5000, flags=3))
     large = table.used
     apply(operation_for(COMMANDS_BY_NAME["sadd"], [b"\xff", b"member"]))

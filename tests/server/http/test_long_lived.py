@@ -149,7 +149,8 @@ async def test_stream_blocks_while_client_does_not_read(
 ) -> None:
     await start(http, wire, handlers, "/stream")
     assert handlers.request is not None and (transport := handlers.request.transport)
-    event, count = b"x" * 100_000, 300
+    event = b"x" * 100_000
+    count = 300
     for each in [event] * count + [None]:
         handlers.events.put_nowait(each)
     memory = server.context.clients.memory
@@ -296,7 +297,8 @@ async def test_websocket_input_is_paused_while_handler_does_not_read(
     await start(http, wire, handlers, "/echo")
     await wire.read_response()
     (connection,) = server.connections
-    size, count = 50_000, 200
+    size = 50_000
+    count = 200
     wire.send(frame(bytes(size)) * count)
     await http.until(lambda: connection.backlog_full)
     for _ in range(200):

@@ -121,7 +121,8 @@ async def test_client_beyond_max_clients_can_renew_locks(
     small: RunningServer, slots: ConnectionLimiter, key: bytes, code: int
 ) -> None:
     slots.max_clients = 0
-    body, wire = b'[{"op":"expire","key":"%b","ttl_ms":1000}]' % key, await small.connect()
+    body = b'[{"op":"expire","key":"%b","ttl_ms":1000}]' % key
+    wire = await small.connect()
     wire.send(request("POST", "/v1/batch", body, {"Content-Type": "application/json"}))
     assert (await wire.read_response()).code == code
     wire.close()

@@ -53,7 +53,8 @@ def test_invalid_request_gets_problem_document(single: Stage, target: str, statu
 
 
 def test_stream_encodes_any_key_and_disables_proxy_buffering(single: Stage) -> None:
-    stream, key = watch(single, "n1", "prefix=%00db1:"), watch(single, "n1", "key=%00db1:%FF")
+    stream = watch(single, "n1", "prefix=%00db1:")
+    key = watch(single, "n1", "key=%00db1:%FF")
     names = (b"\0db1:a\r\n\nid: b", b"\0db1:\xff")
     expected = [{name: single.set(name, b"v").version} for name in names]
     assert (stream.summary(), key.summary()) == (expected, expected[1:])
@@ -61,7 +62,8 @@ def test_stream_encodes_any_key_and_disables_proxy_buffering(single: Stage) -> N
 
 
 def test_stream_escapes_unicode_line_separators(single: Stage) -> None:
-    stream, name = watch(single, "n1", "prefix=a"), "a\x85\u2028\u2029\x1c".encode()
+    stream = watch(single, "n1", "prefix=a")
+    name = "a\x85\u2028\u2029\x1c".encode()
     version = single.set(name, b"v").version
     assert stream.summary() == [{name: version}]
     assert rb"a\u0085\u2028\u2029\u001c" in stream.data
@@ -69,7 +71,8 @@ def test_stream_escapes_unicode_line_separators(single: Stage) -> None:
 
 def test_last_event_id_takes_precedence_over_cursor(single: Stage) -> None:
     stream = watch(single, "n1", "key=c")
-    query, expected = f"key=c&cursor={stream.cursor}", [{b"c": single.set(b"c", b"v").version}]
+    query = f"key=c&cursor={stream.cursor}"
+    expected = [{b"c": single.set(b"c", b"v").version}]
     assert (
         stream.summary() == PendingRequest(single, "n1", f"/v1/watch?{query}").summary() == expected
     )
@@ -135,7 +138,8 @@ def test_blocking_read_returns_when_key_is_created_changed_deleted_or_expired() 
 
 
 def test_blocking_read_sees_change_from_before_its_watcher_started(single: Stage) -> None:
-    node, version = single.node(), single.set(b"early", b"v").version
+    node = single.node()
+    version = single.set(b"early", b"v").version
     read = node.watches.read_when_changed(
         b"early",
         lambda: node.read(RequestContext(node.now() + 1), b"early"),
@@ -147,10 +151,8 @@ def test_blocking_read_sees_change_from_before_its_watcher_started(single: Stage
 def test_blocking_read_ignores_other_keys_and_does_not_count_as_latency() -> None:
     stage = Stage(durable=False, size=1, groups=1)
     present = wait_for(stage, "n1", "a", stage.set(b"a", b"v").version, "3s")
-    missing, table = (
-        wait_for(stage, "n1", "b", wait="3s"),
-        stage.node().replicas[0].machine.cache.table,
-    )
+    missing = wait_for(stage, "n1", "b", wait="3s")
+    table = stage.node().replicas[0].machine.cache.table
     reads = table.hits + table.misses
     stage.set(b"ab", b"v")
     stage.wait(2.3)
@@ -171,7 +173,8 @@ def test_blocking_read_survives_failover() -> None:
 
 def test_blocking_read_fails_on_cut_off_node() -> None:
     stage = Stage(durable=False, groups=1)
-    leader, version = stage.leader(0), stage.set(b"a", b"v").version
+    leader = stage.leader(0)
+    version = stage.set(b"a", b"v").version
     readers = [wait_for(stage, leader, "a", version, wait) for wait in ("600ms", "60s")]
     stage.isolate(leader)
     assert [each.status() for each in readers] == [503, 503]

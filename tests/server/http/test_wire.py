@@ -396,7 +396,8 @@ async def test_connect_is_rejected(http: RunningServer) -> None:
 
 async def test_connect_body_is_not_parsed_as_request(http: RunningServer) -> None:
     """A proxy may treat these bytes as the body."""
-    wire, inner = await http.connect(), request("DELETE", "/v1/keys/k", None, {})
+    wire = await http.connect()
+    inner = request("DELETE", "/v1/keys/k", None, {})
     head = b"CONNECT /a HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(inner)
     wire.send(head + inner)
     assert (await wire.read_response()).code == 400
@@ -408,7 +409,8 @@ async def test_chunk_of_empty_lines_parses_as_fast_as_other_data(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Cost is measured in ``feed`` calls, each of which copies the remaining input."""
-    calls, feed = [], SingleRequestHandler.feed
+    calls = []
+    feed = SingleRequestHandler.feed
 
     def counted(handler: SingleRequestHandler, data: bytes) -> bytes:
         calls.append(len(data))

@@ -116,7 +116,8 @@ def test_write_to_several_groups_survives_disconnect(case: str) -> None:
 
 def test_later_step_of_redis_write_is_retried_after_disconnect() -> None:
     stage = Stage(size=1, groups=1, durable=False, memcached_bind=f"n1:{MEMCACHED_PORT}")
-    client, replica = PortClient(stage, RESP_PORT), stage.node().replicas[0]
+    client = PortClient(stage, RESP_PORT)
+    replica = stage.node().replicas[0]
     submit = replica.submit
 
     def reject_deletion(batch: Batch) -> None:

@@ -43,14 +43,17 @@ class Port(ExitStack):
         super().__init__()
         self.now = self.request_age_s = 0.0
         self.served = list[int]()
-        self.turns, self.timers = deque[Callable[[], None]](), list[tuple[Any, ...]]()
+        self.turns = deque[Callable[[], None]]()
+        self.timers = list[tuple[Any, ...]]()
         runtime: Any = AsyncioRuntime()
         self.callback(runtime.close)
-        runtime.now, runtime.call_later = lambda: self.now, self._call_later
+        runtime.now = lambda: self.now
+        runtime.call_later = self._call_later
         runtime.tick.defer = self.turns.append
         self.clients = ConnectionLimiter()
         self.clients.congestion.queues.append(lambda: self.request_age_s)
-        self.listener, self._count = socket.socket(family), 0
+        self.listener = socket.socket(family)
+        self._count = 0
         self.listener.bind(("127.0.0.1", 0) if family == socket.AF_INET else "")
         tls = MagicMock(schedule=self.turns.append) if tls_only else None
         self.queue = AcceptQueue(
@@ -295,7 +298,8 @@ async def test_close_disconnects_waiting_clients() -> None:
 
 @pytest.mark.parametrize("end", ["requests finish", "time limit", "congestion ends"])
 async def test_turns_wait_for_earlier_requests_in_congestion(port: Port, end: str) -> None:
-    congestion, port.request_age_s = port.clients.congestion, 5.0
+    congestion = port.clients.congestion
+    port.request_age_s = 5.0
     congestion.departures = MIN_DEPARTURES
     congestion.on_tick()
     await port.connect(2 * MAX_TURNS)

@@ -205,7 +205,8 @@ def test_pipelined_replies_are_rendered_as_the_client_reads(line: str, native: b
 def test_large_reads_wait_while_unread_copies_fill_the_budget(line: str, size: int) -> None:
     stage = small_budget(size=size, replication=1)
     node = stage.followers(0)[0] if size > 1 else "n1"
-    hogs, small = [Reader(stage, node) for _ in range(30)], Client(stage, node)
+    hogs = [Reader(stage, node) for _ in range(30)]
+    small = Client(stage, node)
     memory = memory_of(small)
     for hog in hogs:
         hog.reads = False
@@ -234,7 +235,8 @@ def test_large_reads_beyond_the_budget_all_succeed_if_clients_read(line: str) ->
 
 def test_large_read_is_not_starved_by_small_replies_beside_unread_ones() -> None:
     stage = small_budget(size=1)
-    busy, large = Reader(stage), Reader(stage)
+    busy = Reader(stage)
+    large = Reader(stage)
     for _ in range(6):
         hog = Reader(stage)
         hog.reads = False
@@ -253,7 +255,8 @@ def test_reading_clients_are_not_evicted_for_a_waiting_read(
     monkeypatch.setattr(net_limits, "MIN_READ_BYTES_PER_S", 50_000)
     stage = small_budget(size=1)
     Client(stage).call(f"HSET hash more {VALUE}")
-    readers, waiting = [Reader(stage) for _ in range(4)], Reader(stage)
+    readers = [Reader(stage) for _ in range(4)]
+    waiting = Reader(stage)
     for each in readers:
         each.reads = False
         each.send("HGETALL hash")
@@ -269,7 +272,8 @@ def test_reading_clients_are_not_evicted_for_a_waiting_read(
 
 def test_write_reply_is_delivered_while_the_budget_is_exhausted() -> None:
     stage = small_budget(size=1)
-    client, ballast = Client(stage), bytes(LIMIT)
+    client = Client(stage)
+    ballast = bytes(LIMIT)
     client.call(f"RPUSH list {VALUE}")
     stage.node().client_memory.track([ballast])
     assert VALUE.encode() in client.call("LPOP list")

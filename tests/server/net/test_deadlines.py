@@ -32,7 +32,9 @@ def stage() -> Stage:
 @pytest.mark.parametrize("port", WRITES)
 def test_commands_queued_behind_timed_out_write_are_rejected(stage: Stage, port: int) -> None:
     """Otherwise each part of a pipeline would wait a full timeout for a leader."""
-    client, raft, log = PortClient(stage, port), stage.node().replicas[0].raft, list[Any]()
+    client = PortClient(stage, port)
+    raft = stage.node().replicas[0].raft
+    log = list[Any]()
     propose, raft.propose = raft.propose, lambda *entry: log.append(entry)  # type: ignore
     client.write("first")
     stage.wait(REQUEST_TIMEOUT_S / 2)
@@ -51,9 +53,12 @@ def test_commands_queued_behind_timed_out_write_are_rejected(stage: Stage, port:
 @pytest.mark.parametrize("port", WRITES)
 def test_slowly_sent_command_gets_full_timeout_once_complete(stage: Stage, port: int) -> None:
     """This holds even though its first bytes waited behind another command."""
-    client, raft, log = PortClient(stage, port), stage.node().replicas[0].raft, list[Any]()
+    client = PortClient(stage, port)
+    raft = stage.node().replicas[0].raft
+    log = list[Any]()
     propose, raft.propose = raft.propose, lambda *entry: log.append(entry)  # type: ignore
-    first, slow = PLAIN[port], WRITES[port]("slow")
+    first = PLAIN[port]
+    slow = WRITES[port]("slow")
     client.run_in_node(client.connection.data_received, first)
     client.run_in_node(client.connection.data_received, slow[:20])
     raft.propose = propose  # type: ignore[method-assign]

@@ -84,7 +84,8 @@ def test_votes_are_declined_without_search(stage: Stage) -> None:
 
 
 def test_change_feed_wait_does_not_visit_other_waiters(stage: Stage) -> None:
-    node, results = stage.node(), list[Result]()
+    node = stage.node()
+    results = list[Result]()
     with (
         patch.object(Recorder, "delivers", return_value=False),
         few_calls(Recorder, "delivers"),
@@ -160,12 +161,14 @@ async def test_encode_lock_waiters_are_canceled_without_search() -> None:
 
 
 async def test_usage_disconnect_does_not_search_callbacks_of_shared_report() -> None:
-    service, report = FakeService(), Report(Summary(0, b""), PatchableFuture())
+    service = FakeService()
+    report = Report(Summary(0, b""), PatchableFuture())
     service.usage.request = requests = Mock(return_value=report)
     server = http_server(service, Limits())
     async with listening(server) as port:
         running = RunningServer(service, port)
-        leaving, staying = await running.connect(), await running.connect()
+        leaving = await running.connect()
+        staying = await running.connect()
         for wire in (leaving, staying):
             wire.send(request("GET", "/v1/usage", None, {}))
         await running.until(lambda: requests.call_count == 2)

@@ -60,7 +60,9 @@ def test_front_end_exception_does_not_reach_peer_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """asyncio would close the peer connection."""
-    stage, on_reply, completed = Stage(groups=1, durable=False), Forwarder.on_reply, list[str]()
+    stage = Stage(groups=1, durable=False)
+    on_reply = Forwarder.on_reply
+    completed = list[str]()
     stage.lead(0, "n2")
 
     def recording_on_reply(self: Forwarder, node: str, message: ForwardReply) -> None:

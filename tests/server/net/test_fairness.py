@@ -51,7 +51,8 @@ class TickRecorder:
             self.started.append(0)
             next_tick()
 
-        tick._now, tick._next = self._read_clock, next_counted
+        tick._now = self._read_clock
+        tick._next = next_counted
 
     def _read_clock(self) -> float:
         self._time += CLOCK_STEP_S
@@ -93,7 +94,8 @@ def send_concurrently(stage: Stage, port: int, data: bytes) -> list[Transport]:
 def test_requests_of_many_clients_stay_within_tick_budget(
     port: int, single_node: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage, (request, reply, owner, name) = single_node, PORTS[port]
+    stage = single_node
+    request, reply, owner, name = PORTS[port]
     recorder = TickRecorder(stage)
     monkeypatch.setattr(owner, name, recorder.counted(getattr(owner, name)))
     clients = send_concurrently(stage, port, request * COUNT)
@@ -123,7 +125,8 @@ def test_replies_to_many_clients_stay_within_tick_budget(
     port: int, single_node: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The results for all clients arrive together."""
-    stage, (request, reply, owner, name) = single_node, READS[port]
+    stage = single_node
+    request, reply, owner, name = READS[port]
     recorder = TickRecorder(stage)
     build = recorder.counted(getattr(owner, name))
     monkeypatch.setattr(owner, name, lambda *args: build(*args))

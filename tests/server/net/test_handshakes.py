@@ -18,7 +18,8 @@ PAUSE_S = STEP_S
 class Server(World):
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__()
-        self.runtime, self.steps = self.start("a"), list[bytes]()
+        self.runtime = self.start("a")
+        self.steps = list[bytes]()
         monkeypatch.setattr(self.runtime, "now", lambda: STEP_S * len(self.steps))
         monkeypatch.setattr(tls, "WatchedFiles", files := MagicMock())
         files().value.context.wrap_bio = self._wrap_bio
@@ -34,7 +35,8 @@ class Server(World):
         return MagicMock(do_handshake=do_handshake)
 
     def connect(self, name: bytes) -> tuple[tls.TlsTransport, MagicMock]:
-        client, socket = self._manager.wrap(MagicMock(host="10.0.0.1")), MagicMock()
+        client = self._manager.wrap(MagicMock(host="10.0.0.1"))
+        socket = MagicMock()
         socket.is_closing.return_value = False
         client.connection_made(socket)
         client.data_received(b"\x16" + name)

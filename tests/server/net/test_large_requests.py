@@ -46,7 +46,8 @@ class Sender(NodeConnection):
 
     def step(self) -> None:
         if self.unsent and not self.paused:
-            chunk, self.unsent = self.unsent[:SMALL_BYTES], self.unsent[SMALL_BYTES:]
+            chunk = self.unsent[:SMALL_BYTES]
+            self.unsent = self.unsent[SMALL_BYTES:]
             self.send(chunk)
 
     def read_socket(self) -> None:

@@ -92,7 +92,8 @@ def test_unauthenticated_client_is_closed_after_login_timeout(port: int) -> None
     """This holds even if slots are free, and regardless of what else the client sends."""
     server = small(protected=True)
     authenticated = connect_reader(server, port, True)
-    silent, busy = server.connect(port), server.connect(port)
+    silent = server.connect(port)
+    busy = server.connect(port)
     bad_password = server.connect(port, READ[port](b"?"))
     for _ in range(8):
         server.wait(LOGIN_S / 8)
@@ -123,7 +124,8 @@ def test_login_that_waits_for_the_user_table_gets_a_response() -> None:
     cluster.start("n1")
     server.wait(0.1)
     server.ports[HTTP_PORT] = cluster.network.listeners("n1")[HTTP_PORT].factory
-    client, silent = connect_reader(server, HTTP_PORT, True), server.connect(HTTP_PORT)
+    client = connect_reader(server, HTTP_PORT, True)
+    silent = server.connect(HTTP_PORT)
     server.wait(5.0)
     assert client.data.startswith(b"HTTP/1.1 503") and silent.closed
 
@@ -143,7 +145,8 @@ def test_client_that_stops_reading_is_closed_after_stall_timeout(port: int) -> N
     """This holds even if it keeps sending."""
     server = small(protected=False)
     server.connect(RESP_PORT, command("SET", "k", bytes(50_000)))
-    reads, stalled = server.connect(port), server.connect(port)
+    reads = server.connect(port)
+    stalled = server.connect(port)
     stalled.reads = False
     for elapsed_s in range(0, int(STALL_TIMEOUT_S) + 20, 10):
         assert elapsed_s >= STALL_TIMEOUT_S or not stalled.closed
@@ -203,7 +206,8 @@ def test_operator_can_list_and_kill_clients_of_full_node() -> None:
 def test_client_beyond_max_clients_gets_error(port: int) -> None:
     """The error is sent when it requests a key, or after a delay if it sends nothing."""
     server, clients = full_node()
-    silent, requester = server.connect(port), server.connect(port, PLAIN[port])
+    silent = server.connect(port)
+    requester = server.connect(port, PLAIN[port])
     assert TOO_MANY[port] in requester.data and requester.closed
     server.wait((RESERVED_TICKS + 2) * TICK_S)
     assert TOO_MANY[port] in silent.data and silent.closed

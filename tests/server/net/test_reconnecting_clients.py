@@ -34,7 +34,10 @@ class Pool:
     """Clients of ``n1`` that open a connection whenever none is idle."""
 
     def __init__(self, stage: Stage, port: int, request: bytes, attempts: int = ATTEMPTS) -> None:
-        self._stage, self._port, self.request, self._attempts = stage, port, request, attempts
+        self._stage = stage
+        self._port = port
+        self.request = request
+        self._attempts = attempts
         self._idle = list[tuple[asyncio.Transport, Connection]]()
         self._process = Process(stage.scheduler, "pool")
         stage.cluster.network.attach(self._process)
@@ -76,7 +79,8 @@ def waiting_connections(stage: Stage) -> float:
 @pytest.mark.parametrize("port", [HTTP_PORT, RESP_PORT, MEMCACHED_PORT])
 def test_node_that_lacks_cpu_recovers_after_a_pause(port: int) -> None:
     stage = Stage(size=1, groups=1, native=True, memcached_bind=f"n1:{MEMCACHED_PORT}")
-    pool, process = Pool(stage, port, PLAIN[port]), stage.node().process
+    pool = Pool(stage, port, PLAIN[port])
+    process = stage.node().process
     process.slow(0.001)
     pool.offer(150, 1)
     process.pause()

@@ -39,7 +39,8 @@ def test_power_failure_keeps_synced_data_and_prefix_of_appends() -> None:
 
 def test_power_failure_keeps_any_subset_of_unsynced_sectors() -> None:
     """Each sector independently holds old or new data, and occasionally one is torn."""
-    seen, torn = set(), 0
+    seen = set()
+    torn = 0
     for seed in range(400):
         world = World(seed)
         file = world.start("a").disk.allocate("/log", 4 * 512)

@@ -121,7 +121,8 @@ def test_crash_drops_only_own_callbacks_timers_and_tasks(world: World) -> None:
 
 
 def test_crash_ends_tasks_that_bypass_create_task(world: World) -> None:
-    process, tasks = world.nodes["a"].process, []
+    process = world.nodes["a"].process
+    tasks = []
     ended: list[int] = []
 
     async def wait(number: int) -> None:
@@ -199,7 +200,8 @@ def test_slow_process_charges_time_per_unit_of_work(world: World) -> None:
 def test_clock_drifts_and_only_wall_clock_jumps() -> None:
     scheduler = Scheduler(1)
     process = Process(scheduler, "a", rate=1.01)
-    start, wall = process.clock.now(), process.clock.wall()
+    start = process.clock.now()
+    wall = process.clock.wall()
     assert wall == pytest.approx(START_TIME)
     fired: list[float] = []
     process.call_later(101.0, lambda: fired.append(scheduler.now))

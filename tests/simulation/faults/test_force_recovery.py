@@ -154,7 +154,8 @@ def test_follower_read_ignores_entries_lost_in_forced_recovery() -> None:
     stage.until(lambda: stage.node("n1").not_ready_reason() is None, 20)
     stage.set(keys[0], b"new")
     stage.cluster.network.heal()
-    node, reads = stage.node("n2"), []
+    node = stage.node("n2")
+    reads = []
     for _ in range(300):
         reads.append(node.read(RequestContext(node.now() + 1), keys[0]))
         stage.wait(0.01)
@@ -213,7 +214,8 @@ def assert_converges(stage: Stage, keys: list[bytes], value: bytes) -> None:
 def test_forced_recovery_prevails_over_restarted_majority(placement_lost: bool) -> None:
     """The survivor also restarts, so it does not know which of its entries are committed."""
     stage = Stage(restart_wait=0.3)
-    cluster, keys = stage.cluster, [stage.key_of(0), stage.key_of(1)]
+    cluster = stage.cluster
+    keys = [stage.key_of(0), stage.key_of(1)]
     if placement_lost:
         stage.node("n1").topology._file = None
     excluded = recover_alone(stage, "n1")
@@ -273,7 +275,8 @@ def test_forced_recovery_ignores_terms_of_uninformed_peers() -> None:
 
 def test_later_forced_recovery_prevails_over_earlier_one() -> None:
     stage = Stage()
-    cluster, keys = stage.cluster, [stage.key_of(0), stage.key_of(1)]
+    cluster = stage.cluster
+    keys = [stage.key_of(0), stage.key_of(1)]
     for survivor, value in (("n3", b"lost"), ("n1", b"kept")):
         cluster.start(survivor)
         recover_alone(stage, survivor)

@@ -76,7 +76,9 @@ class ElasticStage(Stage):
     @contextmanager
     def load(self, interval_s: float = 0.03, value_bytes: int = 10) -> Iterator[None]:
         """Write, delete and read through every ready node, and assert that no request fails."""
-        failed, running, pending = list[tuple[str, Any, Status]](), True, set[Any]()
+        failed = list[tuple[str, Any, Status]]()
+        running = True
+        pending = set[Any]()
 
         def submit(name: str, op: Any) -> None:
             def on_done(future: asyncio.Future[list[Result]]) -> None:
@@ -352,7 +354,8 @@ def test_blocked_moves_are_reported_and_do_not_block_others(
 def test_move_waits_while_another_group_can_take_the_share(
     change: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stage, report = ElasticStage(groups=4), reports._group_report
+    stage = ElasticStage(groups=4)
+    report = reports._group_report
     monkeypatch.setattr(reports, "_group_report", lambda *args: replace(report(*args), **change))
     stage.wait(1.5)
     stage.cluster.join("n4")

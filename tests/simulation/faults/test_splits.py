@@ -116,7 +116,8 @@ def test_read_confirmed_before_detach_follows_its_key(reads: str, via: str, mark
     stage = Splitting(marks, durable=False, reads=reads)
     stage.invariants.freshness.probing = False
     stage.read(MOVED, via)
-    node, reader = stage.node(via), stage.replica(via, 0).reader
+    node = stage.node(via)
+    reader = stage.replica(via, 0).reader
     with patch.object(reader, "serve") as held:
         reading = node.read(RequestContext(node.now() + 5), MOVED)
         stage.reach("split finished")

@@ -71,7 +71,8 @@ def test_reply_to_wrong_incarnation_is_detected(
     leader = cluster.nodes[cluster.leader(0) or ""]
     requester, third = (node for node in cluster.nodes.values() if node is not leader)
     third.process.pause()  # delays the write until the requester has restarted
-    log, before = leader.raft_logs[0], leader.raft_logs[0].last_index
+    log = leader.raft_logs[0]
+    before = leader.raft_logs[0].last_index
     requester.process.call_soon(
         requester.write, RequestContext(requester.now() + 5.0), Set(b"k", b"v")
     )

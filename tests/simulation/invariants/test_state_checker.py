@@ -54,7 +54,8 @@ def test_change_outside_the_log_is_detected_without_other_replicas() -> None:
 
 def test_abandoned_evaluation_is_not_attributed_to_another_session() -> None:
     """Two clients can cause the same changes in the same millisecond."""
-    machine, evaluations = Machine(), Evaluations()
+    machine = Machine()
+    evaluations = Evaluations()
     push = Execute("rpush", b"jobs", (b"job",))
     with evaluations.recording():
         for session in (b"abandoned", b"committed"):
@@ -64,8 +65,10 @@ def test_abandoned_evaluation_is_not_attributed_to_another_session() -> None:
 
 
 def test_discarded_operation_without_effects_is_not_attributed_to_the_next_evaluation() -> None:
-    machine, evaluations = Machine(), Evaluations()
-    push, wrong_type = Execute("rpush", b"jobs", (b"job",)), Execute("sadd", b"jobs", (b"job",))
+    machine = Machine()
+    evaluations = Evaluations()
+    push = Execute("rpush", b"jobs", (b"job",))
+    wrong_type = Execute("sadd", b"jobs", (b"job",))
     with evaluations.recording():
         for ops in ((push, wrong_type), (push,)):
             command, _ = evaluate(machine, LogCommand(1, (), ops))
@@ -74,8 +77,11 @@ def test_discarded_operation_without_effects_is_not_attributed_to_the_next_evalu
 
 
 def test_identical_effects_in_flight_are_attributed_in_log_order() -> None:
-    machine, evaluations, log = Machine(), Evaluations(), []
-    push, wrong_type = Execute("rpush", b"jobs", (b"job",)), Execute("sadd", b"jobs", (b"job",))
+    machine = Machine()
+    evaluations = Evaluations()
+    log = []
+    push = Execute("rpush", b"jobs", (b"job",))
+    wrong_type = Execute("sadd", b"jobs", (b"job",))
     with evaluations.recording():
         for ops in ((push,), (push, wrong_type)):
             command, _ = evaluate(machine, LogCommand(1, (), ops))
@@ -99,7 +105,9 @@ def test_evaluations_with_equal_changes_keep_their_own_notifications() -> None:
 
 
 def test_recorded_evaluation_does_not_retain_values() -> None:
-    machine, evaluations, value = Machine(table_type=Table), Evaluations(), bytes(range(256))
+    machine = Machine(table_type=Table)
+    evaluations = Evaluations()
+    value = bytes(range(256))
     machine.apply(LogCommand(0, (), (Set(b"k", value),)))
     references = sys.getrefcount(value)
     with evaluations.recording():

@@ -13,7 +13,8 @@ from jepsen_like.workloads.queues import QueueOperation, QueueRound, check_round
 
 
 def test_summary_lists_unused_waivers() -> None:
-    counts, (used, unused, *_) = Counter[str](), WAIVERS
+    counts = Counter[str]()
+    used, unused, *_ = WAIVERS
     assert waive(counts, used)
     assert not waive(counts, unused, False)
     lines = {" ".join(line.split()) for line in summary([counts, counts])}
@@ -25,6 +26,7 @@ def test_summary_lists_unused_waivers() -> None:
 )
 def test_unknown_move_may_not_lose_its_element(moves: int, arrived: list[str], valid: bool) -> None:
     history = QueueRound([QueueOperation(["q"], "a", 0, 1)], arrived=arrived)
-    history.indeterminate_pops, history.indeterminate_moves = [inf], moves
+    history.indeterminate_pops = [inf]
+    history.indeterminate_moves = moves
     assert any(check_round(history, counts := Counter[str]())) is not valid
     assert counts.total() == 1 - moves

@@ -36,7 +36,8 @@ def test_checker_detects_stale_read_set() -> None:
 @pytest.mark.parametrize("second", [("append", "a", "<2>"), ("get", "a", "<2>")])
 def test_checker_detects_reordered_pipeline(second: tuple[str, str, str]) -> None:
     others = [] if second[0] == "append" else [unit(0, ("append", "a", "<2>"))]
-    first, final = unit(1, ("append", "a", "<1>")), unit(3, ("get", "a", "<2><1>"))
+    first = unit(1, ("append", "a", "<1>"))
+    final = unit(3, ("get", "a", "<2><1>"))
     assert kind_of_violation(*others, first, unit(2, second), final) is None
     assert kind_of_violation(*others, first, unit(1, second), final) == "pipeline reordered"
 

@@ -47,7 +47,8 @@ def test_pubsub_workload_detects_duplicate_notifications(monkeypatch: pytest.Mon
 
 def test_pubsub_workload_does_not_expect_rejected_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """A ``PUBLISH`` in a transaction reports its rejection inside the reply to ``EXEC``."""
-    original, calls = Channels.publish, itertools.count(1)
+    original = Channels.publish
+    calls = itertools.count(1)
 
     def publish(self: Channels, messages: Any, deadline: float, finish: Any, **rest: Any) -> None:
         if next(calls) % 4:

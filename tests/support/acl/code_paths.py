@@ -110,7 +110,9 @@ class Client:
     """A client that knows the password of ``user`` and makes one attempt."""
 
     def __init__(self, world: World, permissions: ModelPermissions, attempt: Attempt) -> None:
-        self.world, self.permissions, self.attempt = world, permissions, attempt
+        self.world = world
+        self.permissions = permissions
+        self.attempt = attempt
         self.connections: list[WorldConnection] = []
 
     def connect(self, port: str) -> WorldConnection:
@@ -171,7 +173,8 @@ def _redis(client: Client, *, first: bytes = b"") -> WorldConnection:
     """Return a connection of the user in the attempt's database, even if that database is
     forbidden.
     """
-    connection, database = client.connect("resp"), client.attempt.database
+    connection = client.connect("resp")
+    database = client.attempt.database
     if database:
         first = command("AUTH", ADMIN_PASSWORD) + command("SELECT", database) + first
     assert connection.exchange(first + command("AUTH", "user", PASSWORD)).endswith(b"+OK\r\n")
@@ -410,7 +413,8 @@ _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 def _http_revoked(client: Client) -> bytes:
     """Revoke the permissions just before the last byte of the request."""
     client.grant_all()
-    connection, data = _http(client, AS_USER), _request(client, AS_USER)
+    connection = _http(client, AS_USER)
+    data = _request(client, AS_USER)
     connection.send(data[:-1])
     client.revoke()
     return connection.exchange(data[-1:])
@@ -419,7 +423,8 @@ def _http_revoked(client: Client) -> bytes:
 @register_code_path("http")
 def _http_revoked_after_100_continue(client: Client) -> bytes:
     client.grant_all()
-    connection, data = _http(client, AS_USER), _request(client, AS_USER, "Expect: 100-continue")
+    connection = _http(client, AS_USER)
+    data = _request(client, AS_USER, "Expect: 100-continue")
     connection.send(data[:-1])
     client.revoke()
     return connection.exchange(data[-1:]).removeprefix(_CONTINUE)
@@ -444,7 +449,8 @@ def text_login(name: str, password: str) -> bytes:
 
 
 def _line(client: Client) -> bytes:
-    text, max_bytes = client.attempt.text(), client.world.stage.node().settings.max_value_bytes
+    text = client.attempt.text()
+    max_bytes = client.world.stage.node().settings.max_value_bytes
     if "VERSION" in text:
         text = text.replace("VERSION", str(client.world.version(client.attempt.keys[0])))
     return (text.replace("HUGE", f"{max_bytes + 1}\r\n" + "v" * (max_bytes + 1)) + "\r\n").encode()
@@ -480,7 +486,8 @@ def _memcached_after_admin(client: Client) -> bytes:
 @register_code_path("memcached")
 def _memcached_revoked(client: Client) -> bytes:
     client.grant_all()
-    connection, line = _memcached(client), _line(client)
+    connection = _memcached(client)
+    line = _line(client)
     # An oversized value is not awaited: the command runs as soon as its line is complete.
     split_at = line.index(b"\n") if "HUGE" in client.attempt.call else -1
     connection.send(line[:split_at])
@@ -504,7 +511,8 @@ def _memcached_binary(client: Client) -> bytes:
         return _memcached(client, sasl("user", PASSWORD)).exchange(_line(client))
     keys = [key.name.encode() for key in client.attempt.keys] or args[: verb == b"stats"] or [b""]
     value = b"v" * (verb in (b"set", b"add", b"replace", b"append", b"prepend"))
-    connection, extras = _memcached(client, sasl("user", PASSWORD)), _EXTRAS.get(verb, b"")
+    connection = _memcached(client, sasl("user", PASSWORD))
+    extras = _EXTRAS.get(verb, b"")
     opcode = opcodes[client.attempt.variant % len(opcodes)]
     # A binary request has one key, so use a forbidden one if the call names any.
     key_pairs = zip(client.attempt.keys, keys, strict=False)

@@ -32,7 +32,9 @@ class Client(Transport):
         port: int = RESP_PORT,
     ):
         super().__init__()
-        self._stage, self._host, self.port = stage, host, port
+        self._stage = stage
+        self._host = host
+        self.port = port
         self._process = stage.node(node).process
         self.connection: Any = None
         self._process.call_soon(self.connect, stage.cluster.network.listeners(node)[port])
@@ -56,7 +58,8 @@ class Client(Transport):
         """Return the next reply, or empty bytes if the connection closes first."""
         self._stage.until(lambda: self.closed or end_of_reply(self.data) is not None, 60.0)
         end = end_of_reply(self.data) or 0
-        reply, self.data = self.data[:end], self.data[end:]
+        reply = self.data[:end]
+        self.data = self.data[end:]
         return reply
 
     def call(self, line: str) -> bytes:

@@ -86,7 +86,9 @@ class WorldConnection(Transport):
 
     def __init__(self, world: World, port: str, node: str = "n1", host: str = "10.0.0.1") -> None:
         super().__init__()
-        self._stage, self._port, self._host = world.stage, port, host
+        self._stage = world.stage
+        self._port = port
+        self._host = host
         self._call_soon = world.stage.node(node).process.call_soon
         self.connection: Any = None
         self._call_soon(
@@ -214,7 +216,8 @@ class World:
             self.stage.wait(0.01)
 
     def _entries(self) -> dict[Key, object]:
-        stage, found = self.stage, dict[Key, object]()
+        stage = self.stage
+        found = dict[Key, object]()
         leaders = [stage.node(stage.leader(group)) for group in range(stage.slots.groups)]
         for key in KEYS:
             group = stage.slots.group_of(key.stored)

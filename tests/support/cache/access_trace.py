@@ -84,7 +84,8 @@ def served_hits(trace: Trace, policy: str, budget: int, rate: int) -> int:
     ``CLIENTS`` concurrent clients send ``rate`` requests per second in total. Reads bypass the log,
     and ``recency`` decides which accesses are recorded in it.
     """
-    machine, clock = Machine(), VirtualClock()
+    machine = Machine()
+    clock = VirtualClock()
     machine.apply(LogCommand(0, (), (Configure(budget, policy, 1000, 1000),)))
     recency = Recency(clock.now, TOUCH_INTERVAL_S, TokenBucket(TOUCH_INTERVAL_S))
     hits = 0
@@ -112,14 +113,16 @@ def grouped_hits(trace: Trace, groups: Sequence[int], capacity: int) -> tuple[in
     Returns:
         The number of hits, and the number of budget changes in the second half of the trace.
     """
-    count, allocation = max(groups) + 1, Allocation()
+    count = max(groups) + 1
+    allocation = Allocation()
     machines = [Machine() for _ in range(count)]
     for machine in machines:
         machine.apply(LogCommand(0, (), (Configure(capacity // count, "cache-lru", 1000, 1000),)))
     samples = [IdleTimes(machine.cache, 0.0) for machine in machines]
 
     def view(group: int, now: float, waiting: int) -> GroupView:
-        used, settings = machines[group].stats.bytes, machines[group].settings
+        used = machines[group].stats.bytes
+        settings = machines[group].settings
         idle = samples[group].oldest_s(now), samples[group].quantiles(now)
         demand = Demand(used, 0, used + waiting, waiting, used + waiting, *idle)
         return GroupView(("n1",), demand, settings.budget_bytes, settings.budget_revision, {})
@@ -127,15 +130,19 @@ def grouped_hits(trace: Trace, groups: Sequence[int], capacity: int) -> tuple[in
     hits = changes = 0
     written = [0] * count
     for index, number in enumerate(trace.requests):
-        group, key, now = groups[number], trace.keys[number], 1 + index / 1000
-        machine, size = machines[group], ENTRY_BYTES + len(key) + trace.sizes[number]
+        group = groups[number]
+        key = trace.keys[number]
+        now = 1 + index / 1000
+        machine = machines[group]
+        size = ENTRY_BYTES + len(key) + trace.sizes[number]
         if machine.apply(LogCommand(0, (), (Get(key),)))[0].status is Status.OK:
             hits += 1
             samples[group].on_read((key,), now)
             continue
         written[group] += size
         if written[group] * CHECKS_PER_BUDGET > machine.settings.budget_bytes:
-            written[group], before = 0, None
+            written[group] = 0
+            before = None
             while allocation is not before:
                 views = [view(each, now, size * (each == group)) for each in range(count)]
                 before, allocation = (
@@ -153,7 +160,8 @@ def grouped_hits(trace: Trace, groups: Sequence[int], capacity: int) -> tuple[in
 
 def skewed_groups(trace: Trace) -> dict[str, list[int]]:
     """Return the group of each object of ``trace``, for several ways to fill six groups."""
-    objects, reads = range(len(trace.keys)), Counter(trace.requests)
+    objects = range(len(trace.keys))
+    reads = Counter(trace.requests)
     large = sorted(trace.sizes)[len(objects) * 2 // 3]
     return {
         "six equal groups": [n % 6 for n in objects],

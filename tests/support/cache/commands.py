@@ -21,8 +21,10 @@ class Server:
     """A state machine with a manual clock. Its Unix time is ``clock_origin_ms + time_ms``."""
 
     def __init__(self, machine: Machine | None = None, resp3: bool = False) -> None:
-        self.machine, self.resp3 = machine or Machine(), resp3
-        self.time_ms, self.clock_origin_ms = max(1000, self.machine.time_ms), CLOCK_ORIGIN_MS
+        self.machine = machine or Machine()
+        self.resp3 = resp3
+        self.time_ms = max(1000, self.machine.time_ms)
+        self.clock_origin_ms = CLOCK_ORIGIN_MS
         self._seeds = count(1)
 
     def apply(self, op: Op) -> Result:

@@ -19,7 +19,8 @@ def contents(server: Server) -> dict[bytes, tuple[object, int, int]]:
 
 def filled(count: int) -> Server:
     """Return a server with a value of every type. Each collection has about ``count`` rows."""
-    server, numbers = Server(), range(1, count + 1)
+    server = Server()
+    numbers = range(1, count + 1)
     server.apply(Set(b"string", b"\xff\0", flags=7, at_ms=CLOCK_ORIGIN_MS + 50_000))
     server.apply(Set(b"\0db3:empty", b""))
     server.call("RPUSH", "list", *numbers, 1, 1)

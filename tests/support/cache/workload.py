@@ -19,7 +19,8 @@ class Workload:
     """Random log entries on a few keys, which refer to the current state of ``machine``."""
 
     def __init__(self, rng: Random, machine: Machine) -> None:
-        self._rng, self._machine = rng, machine
+        self._rng = rng
+        self._machine = machine
         self.keys = [b"k%d" % number for number in rng.sample(range(99), rng.choice((2, 6, 30)))]
         self._sent: list[ops.Idempotent] = []
 
@@ -37,11 +38,13 @@ class Workload:
         rng = self._rng
         budget = len(self.keys) * rng.choice((60, 120, 300)) if evicts else 0
         near = rng.choice(((), (), (b"k",), (*self.keys[::2],)))
-        policy, max_keys = rng.choice([*RULES]), rng.choice((1, 100))
+        policy = rng.choice([*RULES])
+        max_keys = rng.choice((1, 100))
         return self.entry(ops.Configure(budget, policy, 50, max_keys, near_cache_prefixes=near))
 
     def _operation(self) -> Any:
-        rng, machine = self._rng, self._machine
+        rng = self._rng
+        machine = self._machine
         match rng.randrange(12):
             case 0:
                 key = rng.choice(self.keys)
@@ -70,8 +73,11 @@ class Workload:
         return ops.Atomic(parts, independent=self._rng.random() < 0.5)
 
     def _write(self) -> Any:
-        rng, cache = self._rng, self._machine.cache
-        key, other, ttl_ms = rng.choice(self.keys), rng.choice(self.keys), rng.choice(TTLS_MS)
+        rng = self._rng
+        cache = self._machine.cache
+        key = rng.choice(self.keys)
+        other = rng.choice(self.keys)
+        ttl_ms = rng.choice(TTLS_MS)
         value = b"%d" % rng.randrange(10) * rng.choice((1, 1, 40))
         token = cache.refresh_leases.token(key, cache.time_ms) or 1
         writes = (

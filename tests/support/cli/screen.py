@@ -13,7 +13,8 @@ from tests.support.cli.runner import clean_environment
 from tests.support.programs import program
 from tests.support.waiting import wait_until
 
-COLUMNS, LINES = 80, 24
+COLUMNS = 80
+LINES = 24
 
 
 class Screen:
@@ -51,7 +52,8 @@ class Screen:
 @contextlib.contextmanager
 def shell(directory: Path) -> Iterator[Screen]:
     """Run Bash in ``directory``, and hang up on exit."""
-    screen, setup = Screen(), f"start ; set -g status off ; new -d -x {COLUMNS} -y {LINES}"
+    screen = Screen()
+    setup = f"start ; set -g status off ; new -d -x {COLUMNS} -y {LINES}"
     screen.tmux(*setup.split(), "-c", str(directory), "bash", "--norc")
     try:
         screen.until(r"^\$$")

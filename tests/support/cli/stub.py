@@ -31,7 +31,8 @@ class Stub:
 
     def __init__(self, status: int = 200, body: bytes = b"", **headers: str) -> None:
         self.requests: list[RecordedRequest] = []
-        self.status, self.body = status, body
+        self.status = status
+        self.body = body
         self.before_response: Callable[[str], object] = lambda target: None
         stub = self
 
@@ -49,7 +50,8 @@ class Stub:
                     RecordedRequest(self.command, self.path, dict(self.headers), content)
                 )
                 stub.before_response(self.path)
-                status, body = stub.status, stub.body
+                status = stub.status
+                body = stub.body
                 if status == 0:
                     self.close_connection = True
                     return

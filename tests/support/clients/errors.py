@@ -47,7 +47,8 @@ class _ProxyHandler(socketserver.BaseRequestHandler):
     server: _Listener
 
     def handle(self) -> None:
-        errors, replies = self.server.errors, hiredis.Reader()
+        errors = self.server.errors
+        replies = hiredis.Reader()
         with contextlib.suppress(OSError), socket.create_connection(errors.server) as node:
             threading.Thread(target=_copy, args=(self.request, node), daemon=True).start()
             while data := node.recv(65536):

@@ -47,7 +47,8 @@ class Interruptions:
     @contextlib.contextmanager
     def calling(self, handler: Callable[[], object]) -> Iterator[None]:
         """Call ``handler`` at the first line of the block that has not been interrupted yet."""
-        count, previous = len(self._visited), sys.gettrace()
+        count = len(self._visited)
+        previous = sys.gettrace()
 
         def trace(frame: FrameType, event: str, _: object) -> Any:
             code = frame.f_code

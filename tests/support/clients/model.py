@@ -26,22 +26,32 @@ class Outcome(NamedTuple):
 
 class Node:
     def __init__(self) -> None:
-        self.cluster, self.status, self.delay_s, self.is_frozen = "own", 200, 0.0, False
-        self.requests, self.writes, self.headers = 0, 0, ""
+        self.cluster = "own"
+        self.status = 200
+        self.delay_s = 0.0
+        self.is_frozen = False
+        self.requests = 0
+        self.writes = 0
+        self.headers = ""
         self.delay_of: Callable[[bytes], float] = lambda request: 0
         self.status_of: Callable[[bytes, int], int] = lambda request, status: status
         self.connections: list[Connection] = []
 
     def replace(self, cluster: str, status: int = 200) -> None:
         """Give the address to another server. With status 0, it closes all connections."""
-        self.cluster, self.status, self.requests = cluster, status, 0
+        self.cluster = cluster
+        self.status = status
+        self.requests = 0
         for connection in self.connections:
             connection.transport.close()
 
 
 class Connection(asyncio.Protocol):
     def __init__(self, model: Model, node: Node) -> None:
-        self.model, self.node, self.received, self.is_frozen = model, node, b"", False
+        self.model = model
+        self.node = node
+        self.received = b""
+        self.is_frozen = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -53,7 +63,9 @@ class Connection(asyncio.Protocol):
         if not self.received.endswith(b"\r\n\r\n"):  # requests have no body
             return
         self.is_frozen |= b"/v1/cluster" in self.received  # discovery always times out
-        node, request, self.received = self.node, self.received, b""
+        node = self.node
+        request = self.received
+        self.received = b""
         is_check = b"/healthz" in request
         node.writes += request.startswith(b"PUT")
         node.requests += not is_check
@@ -78,7 +90,8 @@ class Model(World):
 
     def __init__(self, requests_per_s: float = 1e6) -> None:
         super().__init__()
-        self._cost_s, self._idle_at = 1 / requests_per_s, 0.0
+        self._cost_s = 1 / requests_per_s
+        self._idle_at = 0.0
         self.connection_cost = 5
         """The CPU time of a handshake, in requests."""
         self.servers = [Node() for _ in NODES]
@@ -103,16 +116,15 @@ class Model(World):
         scheme: str = "http",
         discover: bool = False,
     ) -> AsyncClient:
-        driver, seeds = (
-            SimDriver(self._process, slots),
-            [f"{scheme}://{x}:80" for x in NODES[:urls]],
-        )
+        driver = SimDriver(self._process, slots)
+        seeds = [f"{scheme}://{x}:80" for x in NODES[:urls]]
         dispatcher = Dispatcher(seeds, {"timeout": timeout, "discover": discover}, driver)
         return AsyncClient._sharing(dispatcher, driver)
 
     def begin(self, call: Coroutine[Any, Any, object]) -> None:
         async def record() -> None:
-            name, started_at = "ok", self.scheduler.now
+            name = "ok"
+            started_at = self.scheduler.now
             try:
                 await call
             except (Error, TimeoutError) as error:

@@ -29,7 +29,8 @@ def python() -> Path:
     This uses uv, which is about 10 times faster than pip.
     """
     environment = HOME / "python"
-    interpreter, uv = environment / "bin" / "python", environment / "bin" / "uv"
+    interpreter = environment / "bin" / "python"
+    uv = environment / "bin" / "uv"
     if not interpreter.exists():
         _run(sys.executable, "-m", "venv", "--without-pip", environment)
     if not uv.exists():
@@ -60,7 +61,8 @@ def node(*only: str, project: Path = PROGRAMS / "node") -> tuple[Path, Path]:
 
     If ``only`` is given, only those packages are installed.
     """
-    program, npm = shutil.which("node"), shutil.which("npm")
+    program = shutil.which("node")
+    npm = shutil.which("npm")
     if program is None or npm is None:
         program, npm = _install_node_from_pypi()
     directory = HOME / "-".join((project.name, *only))

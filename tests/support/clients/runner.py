@@ -142,7 +142,8 @@ def clients(cluster: LocalCluster) -> list[redis.Redis]:
 
 def _kill_busiest_node(cluster: LocalCluster) -> None:
     """Send SIGKILL to the node that has received the most commands."""
-    sent, deadline = [0], time.monotonic() + TIMEOUT_S
+    sent = [0]
+    deadline = time.monotonic() + TIMEOUT_S
     while max(sent) < MIN_COMMANDS and time.monotonic() < deadline:
         time.sleep(0.1)
         stats = [client.info("stats") for client in clients(cluster)]

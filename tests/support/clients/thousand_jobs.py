@@ -52,10 +52,14 @@ def run(
             )
             return started[-1]
 
-        done, victims = Path(name, "done"), cycle((1, 0, 2) if harsh else (1, 2))
+        done = Path(name, "done")
+        victims = cycle((1, 0, 2) if harsh else (1, 2))
         done.touch()
-        missing, faults, deadline = set(range(JOBS)), 0, time.monotonic() + STALL_TIMEOUT_S
-        signaled, crashed = set[int](), set[int]()
+        missing = set(range(JOBS))
+        faults = 0
+        deadline = time.monotonic() + STALL_TIMEOUT_S
+        signaled = set[int]()
+        crashed = set[int]()
         try:
             start("enqueue")
             workers = [start("work") for _ in range(WORKERS)]
@@ -64,7 +68,8 @@ def run(
                 crashed |= {x.pid for x in workers if x.poll() is not None} - signaled
                 workers = [x if x.returncode is None else start("work") for x in workers]
                 if missing & (numbers := {*map(int, done.read_text().split("\n")[:-1])}):
-                    missing, deadline = missing - numbers, time.monotonic() + STALL_TIMEOUT_S
+                    missing = missing - numbers
+                    deadline = time.monotonic() + STALL_TIMEOUT_S
                 if JOBS - len(missing) < (faults + 1) * JOBS_PER_FAULT:
                     continue
                 if (faults := faults + 1) % 2 or not stops_workers:
@@ -84,7 +89,8 @@ def run(
 
 
 def _kill_and_restart(cluster: LocalCluster, position: int) -> None:
-    node, status = cluster.nodes[position], cluster_status(cluster.urls[0])
+    node = cluster.nodes[position]
+    status = cluster_status(cluster.urls[0])
     assert status is not None
     for group in status["groups"]:
         path = f"/v1/cluster/groups/{group['id']}/transfer?to={node.id}"

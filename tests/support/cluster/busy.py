@@ -76,11 +76,14 @@ class Load:
     """The clients and checks of a cluster. Create it before the nodes start."""
 
     def __init__(self, cluster: Cluster, *, fills: bool) -> None:
-        self._cluster, self._scheduler, self._fills = cluster, cluster.scheduler, fills
+        self._cluster = cluster
+        self._scheduler = cluster.scheduler
+        self._fills = fills
         self._invariants = _Invariants(cluster)
         self._state = self._invariants.state_checker
         self._state.entry_listeners.append(self._on_entry)
-        self._random, self._numbers = cluster.scheduler.make_rng("busy"), count()
+        self._random = cluster.scheduler.make_rng("busy")
+        self._numbers = count()
         self._sent, self._acknowledged = Counter[bytes](), Counter[bytes]()
         """The increments of each counter. The former excludes those reported as not applied."""
         self._copies: dict[str, tuple[bytes, int, float]] = {}
@@ -105,7 +108,8 @@ class Load:
         assert not self._scheduler.violations, str(self._scheduler.violations[0])
 
     def _await(self, problems: Callable[[], list[str]]) -> None:
-        scheduler, deadline = self._scheduler, self._scheduler.now + 20
+        scheduler = self._scheduler
+        deadline = self._scheduler.now + 20
         while problems():
             assert not scheduler.violations, str(scheduler.violations[0])
             assert scheduler.now < deadline, problems()
@@ -178,7 +182,8 @@ class Load:
     async def _count(self, node: SimNode) -> None:
         """Increment counters with a plain write, an evaluated command or a transaction."""
         keys = self._random.sample(COUNTERS, self._random.choice((1, 1, 2)))
-        key, ops = keys[0], list[Write](map(Incr, keys))
+        key = keys[0]
+        ops = list[Write](map(Incr, keys))
         if len(keys) == 1 and self._random.random() < 0.5:
             ops = [Eval(key, b"", args=(b"INCR", key))]
         self._sent.update(keys)
@@ -187,20 +192,25 @@ class Load:
             self._acknowledged.update(keys)
         elif result.status is not Status.UNKNOWN:
             self._sent.subtract(keys)
-        least, read = self._acknowledged[key], await self._read(node, key)
+        least = self._acknowledged[key]
+        read = await self._read(node, key)
         if read.status in (Status.OK, Status.NOT_FOUND):
             assert int(read.value or 0) >= least or self._flushed, f"{key!r} has lost a write"
             assert int(read.value or 0) <= self._sent[key], f"{key!r} has an extra write"
 
     async def _expire(self, node: SimNode) -> None:
         """Set a key with a TTL, and compare it with real time until the key is gone."""
-        key, ttl_ms = self._new_key(PROTECTED), self._random.randint(50, 700)
-        scheduler, elections = self._scheduler, self._invariants.elections
-        sent_at, (result,) = scheduler.now, await _send(node, Set(key, b"v", ttl_ms))
+        key = self._new_key(PROTECTED)
+        ttl_ms = self._random.randint(50, 700)
+        scheduler = self._scheduler
+        elections = self._invariants.elections
+        sent_at = scheduler.now
+        (result,) = await _send(node, Set(key, b"v", ttl_ms))
         set_at = scheduler.now
         while result.status in _APPLIED:
             await asyncio.sleep(self._random.uniform(0, MAX_PAUSE_S))
-            age_ms, result = 1000 * (scheduler.now - set_at), await self._read(node, key)
+            age_ms = 1000 * (scheduler.now - set_at)
+            result = await self._read(node, key)
             if result.status is Status.NOT_FOUND and not self._flushed:
                 max_age_ms = 1000 * (scheduler.now - sent_at) * MAX_CLOCK_RATE + SLACK_MS
                 assert max_age_ms >= ttl_ms, f"{key!r} has expired early"
@@ -225,7 +235,8 @@ class Load:
 
     async def _hold(self, node: SimNode) -> None:
         """Keep a copy until it is revoked or its lease ends."""
-        key, sent_at = self._changing_key(node), self._scheduler.now
+        key = self._changing_key(node)
+        sent_at = self._scheduler.now
         with closing(node.holders.open()) as holder:
             (read,) = await _send(node, AcquireLease(key, holder.id, node.name, holder.id))
             for grant in read.parts:

@@ -16,7 +16,8 @@ def delay(stage: Stage, node: str, *peers: str, round_trip_s: float = 0.2) -> No
 
 
 def lose(stage: Stage, node: str) -> None:
-    network, transit_time = stage.cluster.network, stage.cluster.network.transit_time
+    network = stage.cluster.network
+    transit_time = stage.cluster.network.transit_time
 
     def with_loss(source: str, target: str) -> float:
         is_lost = node in (source, target) and network.random.random() < 0.1

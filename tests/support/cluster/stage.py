@@ -122,7 +122,8 @@ class Stage:
         """Return whether the initial membership list and the budgets derived from it are
         applied.
         """
-        nodes, members = self.cluster.nodes.values(), self.node().topology.member_list
+        nodes = self.cluster.nodes.values()
+        members = self.node().topology.member_list
         revisions = {x.machine.settings.revision for node in nodes for x in node.replicas.values()}
         return all(x.profile.release for x in members.members) and revisions == {members.revision}
 
@@ -170,7 +171,8 @@ class Stage:
 
     def submit(self, op: Read | Write, group: int, via: str = "n1") -> Result:
         """Submit ``op`` to ``group`` and wait for its result."""
-        node, results = self.node(via), list[Result]()
+        node = self.node(via)
+        results = list[Result]()
         node.submit(RequestContext(node.now() + TIMEOUT_S), (op,), results.extend, group=group)
         self.until(lambda: bool(results))
         return results[0]

@@ -9,7 +9,8 @@ from tests.support.cluster.stage import Stage
 
 def start_transaction(stage: Stage, op: Atomic | Idempotent, via: str = "n1") -> list[Result]:
     """Start a transaction and return a list to which its result is appended."""
-    node, results = stage.node(via), list[Result]()
+    node = stage.node(via)
+    results = list[Result]()
     node.atomically(RequestContext(node.now() + 5.0), op, results.extend)
     return results
 
@@ -32,7 +33,8 @@ def leave_prepared(stage: Stage) -> bytes:
     """
     stage.lead(0, "n1")
     stage.until(lambda: stage.leader(0) == "n1")
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     for node in stage.cluster.nodes.values():  # drop all Raft messages of group 1
         node.peers.groups[1] = lambda *message: None
     start_transaction(stage, Atomic((Set(one, b"first"), Set(two, b"x"))))

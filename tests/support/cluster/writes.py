@@ -19,7 +19,8 @@ def fill(stage: Stage, *names: str) -> dict[bytes, bytes]:
     for name in names:
         stage.cluster.disks[name].free_bytes = 0
     for i in range(3000):
-        key, value = stage.key_of(0, i % 20), b"%d" % i * 2000
+        key = stage.key_of(0, i % 20)
+        value = b"%d" % i * 2000
         result = stage.set(key, value)
         if result.status is Status.STORAGE_FULL:
             return acknowledged

@@ -82,7 +82,8 @@ def engine(cache: Path) -> Iterator[DockerEngine]:
     if shutil.which("docker") and _is_responding(host_engine) and _has_compose(host_engine):
         yield host_engine
         return
-    dockerd, _ = program("dockerd", "docker.io"), program("docker", "docker-cli")
+    dockerd = program("dockerd", "docker.io")
+    _ = program("docker", "docker-cli")
     if os.geteuid() != 0:
         pytest.skip("no Docker engine with Compose is running, and starting one requires root")
     directory = Path(tempfile.mkdtemp(prefix="raftcache-docker-"))
@@ -105,7 +106,8 @@ def engine(cache: Path) -> Iterator[DockerEngine]:
 
 @contextlib.contextmanager
 def _daemon(dockerd: str, directory: Path) -> Iterator[DockerEngine]:
-    socket, log = f"unix://{directory}/socket", directory / "dockerd.log"
+    socket = f"unix://{directory}/socket"
+    log = directory / "dockerd.log"
     inherited_env = {k: v for k, v in os.environ.items() if not k.startswith("DOCKER_")}
     docker_env = {"DOCKER_HOST": socket, "DOCKER_CONFIG": str(directory / "config")}
     started = DockerEngine(inherited_env | docker_env, private=True)

@@ -89,7 +89,8 @@ class Kubernetes:
     """Handle to the cluster that runs in the namespaces of process ``pid``."""
 
     def __init__(self, pid: int, environment: dict[str, str]) -> None:
-        self._pid, self._environment = pid, environment
+        self._pid = pid
+        self._environment = environment
 
     def start(self, *command: str) -> subprocess.Popen[bytes]:
         """Start a program in the cluster's network namespace. It dies with this process."""
@@ -150,7 +151,8 @@ class Kubernetes:
 
 def _config_files(directory: Path) -> dict[str, Any]:
     """Return the configuration of all components by file name."""
-    token, server = secrets.token_hex(), "https://127.0.0.1:6443"
+    token = secrets.token_hex()
+    server = "https://127.0.0.1:6443"
     plugins = Path("/usr/lib/cni")
     program(str(plugins / "bridge"), "containernetworking-plugins")
     bridge = {"type": "bridge", "isDefaultGateway": True}

@@ -16,7 +16,8 @@ class NamespaceNetwork:
     """A set of numbered network namespaces. Namespace 0 contains the bridge."""
 
     def __init__(self) -> None:
-        self._ip, self._prefix = program("ip", "iproute2"), f"raftcache-{secrets.token_hex(3)}"
+        self._ip = program("ip", "iproute2")
+        self._prefix = f"raftcache-{secrets.token_hex(3)}"
 
     def name(self, number: int) -> str:
         return f"{self._prefix}-{number}"

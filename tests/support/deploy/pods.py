@@ -41,10 +41,13 @@ class Pods:
     """Runner for the pods defined by ``objects``. Replace ``objects`` to emulate an upgrade."""
 
     def __init__(self, objects: Objects, directory: Path, namespaces: NamespaceNetwork) -> None:
-        self.objects, self.directory, self._namespaces = objects, directory, namespaces
+        self.objects = objects
+        self.directory = directory
+        self._namespaces = namespaces
         self.running: dict[int, subprocess.Popen[bytes]] = {}
         nodes = only(objects, "StatefulSet")
-        self.name, namespace = nodes["metadata"]["name"], nodes["metadata"]["namespace"]
+        self.name = nodes["metadata"]["name"]
+        namespace = nodes["metadata"]["namespace"]
         domain = f"{nodes['spec']['serviceName']}.{namespace}.svc.cluster.local"
         hosts = [f"10.0.0.{x + 1} {self.name}-{x}.{domain}" for x in range(_MAX_PODS)]
         hosts += [f"10.0.0.2 {self.name}.{namespace}.svc.cluster.local {self.name}.{namespace}"]

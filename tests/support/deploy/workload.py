@@ -46,7 +46,8 @@ class BackgroundLoad:
         self._cluster = cluster
         self._versions = VersionCache()
         self._invalid_responses: list[str] = []
-        self._stop, self._finished = threading.Event(), False
+        self._stop = threading.Event()
+        self._finished = False
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()))
 
     def supports(self, protocol: str, op: str) -> bool:
@@ -78,11 +79,13 @@ class BackgroundLoad:
         keys = KeyPool(
             kinds_of(WORKLOADS), self.evicts, lambda key: self.history.extend(key.operations)
         )
-        now, on_error = time.monotonic_ns, self._invalid_responses.append
+        now = time.monotonic_ns
+        on_error = self._invalid_responses.append
         shared = WorkerContext(self, keys, Measurements(), Pacing(RATE), now, on_error)
         workers = []
         for number in range(WORKERS):
-            rng, protocol = random.Random(number), self.protocols[number % 2]
+            rng = random.Random(number)
+            protocol = self.protocols[number % 2]
             workload = Workload(number, rng, keys, self, protocol, WORKLOADS)
             workers.append(Worker(number, WORKERS, protocol, rng, shared, workload))
         keys.fill(0.0)

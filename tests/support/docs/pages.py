@@ -58,7 +58,8 @@ def read(page: str) -> str:
 
 def blocks(page: str, *languages: str) -> list[CodeBlock]:
     """Return the code blocks of a page that are in one of ``languages``, in order."""
-    found, heading = [], ""
+    found = []
+    heading = ""
     for part in _BLOCK_OR_HEADING.finditer(read(page)):
         if part["heading"] is not None:
             heading = part["heading"].strip()

@@ -64,8 +64,10 @@ class EchoServer:
         Returns:
             The accepted requests, and whether the input after them was rejected.
         """
-        self._requests, self._observed.requests = [], []
-        client, connection = Transport(), self._server.connection()
+        self._requests = []
+        self._observed.requests = []
+        client = Transport()
+        connection = self._server.connection()
         connection.connection_made(cast(Any, client))
         for chunk in chunks:
             connection.data_received(chunk)

@@ -57,7 +57,8 @@ NODES = ("n1", "n2", "n3")
 
 def topology(groups: int) -> Topology:
     """Return the topology of a single-node cluster."""
-    profile, member = NodeProfile("n1", "n1:1", "n1:2"), Member(id="n1", peer="n1:1", http="n1:2")
+    profile = NodeProfile("n1", "n1:1", "n1:2")
+    member = Member(id="n1", peer="n1:1", http="n1:2")
     topology = Topology(profile, [member], BootstrapConfig(("n1",), 1))
     topology.join(MemberList(groups=groups))
     return topology
@@ -90,7 +91,8 @@ class FakeService:
         self.client_memory = ClientMemory(self.now, 2**27)
         self.problems = self
         self.balancer = self.overviews = self.replica_manager = self.reporter = self
-        self.name, self.preferred = "n1", SimpleNamespace(is_avoided=lambda name: False)
+        self.name = "n1"
+        self.preferred = SimpleNamespace(is_avoided=lambda name: False)
         self.bootstrapper = SimpleNamespace(request=self.bootstrap)
         self.usage = SimpleNamespace(request=self.report_usage)
         self.removals = SimpleNamespace(submit=self.remove_nodes)
@@ -130,7 +132,8 @@ class FakeService:
         self.held = []
 
     def release(self) -> None:
-        held, self.held = self.held or [], None
+        held = self.held or []
+        self.held = None
         for future, result in held:
             if not future.done():
                 future.set_result(result)

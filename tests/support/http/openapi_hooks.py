@@ -45,7 +45,9 @@ def before_call(context: Any, case: Any, kwargs: Any) -> None:
                 del case.headers[name]
         # Generated requests nearly always have conditions that prevent the creation of a key.
         if case.meta.phase.name == "examples" and case.operation.label == "PUT /v1/keys/{key}":
-            case.headers, case.query, case.path_parameters = {}, {}, {"key": "created"}
+            case.headers = {}
+            case.query = {}
+            case.path_parameters = {"key": "created"}
 
 
 @schemathesis.check

@@ -39,7 +39,8 @@ class RunningServer:
     def __init__(
         self, service: FakeService, port: int, observed: RecordedMetrics | None = None
     ) -> None:
-        self.service, self.port = service, port
+        self.service = service
+        self.port = port
         self.observed = observed or RecordedMetrics()
 
     async def until(self, condition: Callable[[], bool]) -> None:

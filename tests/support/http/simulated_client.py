@@ -38,7 +38,8 @@ class PendingRequest(Transport):
         body: bytes = b"",
     ) -> None:
         super().__init__()
-        self.stage, self._call_soon = stage, stage.node(node).process.call_soon
+        self.stage = stage
+        self._call_soon = stage.node(node).process.call_soon
         self._events: list[StreamEvent] = []
         self._connection: Any = None
         self.cursor = ""
@@ -81,7 +82,8 @@ class PendingRequest(Transport):
         """Wait for ``seconds`` after the start of the stream, and return the new events."""
         assert self.status() == 200, self.data
         self.stage.wait(seconds)
-        seen, self._events = len(self._events), EventStreamParser().feed(self.data)
+        seen = len(self._events)
+        self._events = EventStreamParser().feed(self.data)
         self.cursor = self._events[-1].cursor if self._events else ""
         return self._events[seen:]
 

@@ -11,7 +11,9 @@ class RawResponse:
     """An HTTP response with lowercase header names."""
 
     def __init__(self, code: int, headers: dict[str, str], body: bytes) -> None:
-        self.code, self.headers, self.body = code, headers, body
+        self.code = code
+        self.headers = headers
+        self.body = body
 
     def json(self) -> Any:
         return json.loads(self.body)
@@ -37,7 +39,8 @@ class Wire:
     """A raw client connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     def send(self, data: bytes) -> None:
         self.writer.write(data)

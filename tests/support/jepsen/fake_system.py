@@ -233,7 +233,8 @@ class FakeClient:
 
     async def batch(self, parts: tuple[Any, ...]) -> list[Any]:
         """Execute a batch. Other operations may interleave with its parts, and some parts fail."""
-        fake, results = self.fake, {}
+        fake = self.fake
+        results = {}
         indexes = list(range(len(parts)))
         if fake.triggers("reordered batch"):
             indexes.reverse()

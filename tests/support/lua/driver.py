@@ -56,7 +56,8 @@ class Host:
         raise RedisError("ERR unknown command")
 
     def restart(self) -> None:
-        self.calls, self.restarts = 0, self.restarts + 1
+        self.calls = 0
+        self.restarts = self.restarts + 1
 
 
 class Lua:
@@ -86,7 +87,8 @@ class Lua:
 
     def run(self, source: str, *args: bytes, isolated: bool = False) -> asyncio.Future[bytes]:
         """Start a script. A ``RedisError`` becomes an error reply."""
-        code, result = source.encode(), self.runtime.future()
+        code = source.encode()
+        result = self.runtime.future()
         name = hashlib.sha1(code).hexdigest().encode()
         script = Script(code, name, False)
         host = self.host = Host(self._limits)

@@ -57,11 +57,13 @@ def measure(scripts: Iterable[tuple[str, str]], steps: int, cpu_s: float) -> dic
     interpreter = lua.Interpreter(
         lua.ScriptLimits(steps, 2**28), "7.0.0", environment, core, in_process=True
     )
-    outcomes, stalls = Counter[str](), []
+    outcomes = Counter[str]()
+    stalls = []
     for name, source in scripts:
         print(name, file=sys.stderr, flush=True)
         signal.alarm(120)  # kills the process if it is deadlocked
-        latest, longest = time.thread_time(), 0.0
+        latest = time.thread_time()
+        longest = 0.0
         checkpoint()
         try:
             reply = run(source.encode(), [b"key"], [hostile.BIG])

@@ -27,7 +27,8 @@ async def read(wire: Wire) -> tuple[int, BinaryReply, int]:
         magic, opcode, name, extras, _, status, size, opaque, cas = FRAME.unpack(head)
         body = await wire.reader.readexactly(size)
     assert (magic, opaque) == (0x81, 7)
-    key, value = body[extras : extras + name], body[extras + name :]
+    key = body[extras : extras + name]
+    value = body[extras + name :]
     return opcode, (status, body[:extras], key, value), cas
 
 
@@ -40,5 +41,11 @@ async def exchange(wire: Wire, *requests: bytes) -> list[BinaryReply]:
     return replies
 
 
-GETQ, VERSION, GETK, GETKQ, APPEND, PREPEND, STAT = 9, 0x0B, 0x0C, 0x0D, 0x0E, 0x0F, 0x10
+GETQ = 9
+VERSION = 0x0B
+GETK = 0x0C
+GETKQ = 0x0D
+APPEND = 0x0E
+PREPEND = 0x0F
+STAT = 0x10
 OK: BinaryReply = 0, b"", b"", b""

@@ -29,7 +29,8 @@ class Wire:
     """A raw client connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     @classmethod
     async def open(cls, port: int) -> Wire:
@@ -56,7 +57,10 @@ class MemcachedFixture:
     def __init__(
         self, node: Node, server: MemcachedServer, clients: ConnectionLimiter, port: int
     ) -> None:
-        self.node, self.server, self.clients, self.port = node, server, clients, port
+        self.node = node
+        self.server = server
+        self.clients = clients
+        self.port = port
         self._wires: list[Wire] = []
 
     async def connect(self) -> Wire:

@@ -41,8 +41,10 @@ class HttpClient:
 
     def __init__(self, stage: Stage, server: HttpServer) -> None:
         node = stage.node(server.service.topology.node)
-        self.stage, self._loop = stage, node.process.loop
-        self.connection, self._transport = server.connection(), Transport()
+        self.stage = stage
+        self._loop = node.process.loop
+        self.connection = server.connection()
+        self._transport = Transport()
         self.call(self.connection.connection_made, self._transport)
         self.send("GET", "/v1/keys/missing")
         self.receive()

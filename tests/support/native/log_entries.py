@@ -23,7 +23,8 @@ def assert_applied_identically(data: bytes) -> None:
             assert snapshot_of(machine) == before
         return
     for proposed in (None, [entry[2]]):  # follower, then leader
-        native, python = Machine(), Machine(table_type=Table)
+        native = Machine()
+        python = Machine(table_type=Table)
         actual = native.apply_payload(data, proposed)
         expected = python.apply_payload(data, proposed)
         assert [[*each] for each in actual] == [[*each] for each in expected]

@@ -77,7 +77,8 @@ def replies(native: bool, chunks: list[tuple[bytes, int, bool]]) -> tuple[object
     Cas tokens are removed, because versions keep increasing across examples.
     """
     client = Client(native)
-    counters, requests = client.server.backend.counters, client.counters.requests
+    counters = client.server.backend.counters
+    requests = client.counters.requests
     client.request(b"flush_all\r\nset a 7 0 1\r\n5\r\n")
     version = client.request(b"gets a\r\n").split()[4]
     counters.reset()

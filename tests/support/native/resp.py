@@ -24,7 +24,8 @@ def replies(
     native: bool, chunks: list[tuple[bytes, int, bool]], groups: int = GROUPS
 ) -> tuple[bytes, bool]:
     stage, server = shared_server(native, groups)
-    client, connection = Transport(), server.connection()
+    client = Transport()
+    connection = server.connection()
     connection.connection_made(cast(Any, client))
     connection.data_received(command("FLUSHALL"))
     stage.wait(0.1)

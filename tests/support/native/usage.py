@@ -26,7 +26,8 @@ def names_in(code: CodeType) -> set[str]:
 def reachable(root: object, classes: Iterable[type]) -> list[FunctionType]:
     """Return the functions that ``root`` can call, including methods of ``classes``."""
     namespaces = [vars(kind) for kind in classes]
-    pending, seen = [root], dict[int, Any]()
+    pending = [root]
+    seen = dict[int, Any]()
     while pending:
         value = pending.pop()
         if id(value) not in seen:

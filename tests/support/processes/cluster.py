@@ -55,7 +55,8 @@ class Writer:
         for i in itertools.count():
             if self.stopped:
                 return
-            key, value = f"{self._name}-{i}", f"value {i} of {self._name}"
+            key = f"{self._name}-{i}"
+            value = f"value {i} of {self._name}"
             try:
                 async with self._session.put(f"{url}/v1/keys/{key}", data=value) as response:
                     await response.read()

@@ -191,7 +191,8 @@ def fill(port: int, databases: Sequence[int] = (0, 7, 15), large: int = 2500) ->
 
 def random_command(rng: random.Random, tag: str) -> Sequence[Any]:
     key, other = (f"{tag}k{rng.randrange(40)}" for _ in range(2))
-    stream, n = f"{tag}s{rng.randrange(3)}", rng.randrange(20)
+    stream = f"{tag}s{rng.randrange(3)}"
+    n = rng.randrange(20)
     return rng.choice(
         [
             ("SET", key, n),
@@ -225,7 +226,9 @@ class Writer:
 
     def __init__(self, clients: Sequence[Any], tags: Sequence[str] = ("",)) -> None:
         self.count = 0
-        self._clients, self._tags, self._stop = clients, tags, threading.Event()
+        self._clients = clients
+        self._tags = tags
+        self._stop = threading.Event()
         self._thread = threading.Thread(target=self._write)
 
     @classmethod
@@ -272,7 +275,8 @@ def contents(*ports: int, databases: Sequence[int] = range(16)) -> dict[Any, Any
                     command("SELECT", database)
                 for key in command("KEYS", "*"):
                     with contextlib.suppress(redis.ResponseError):  # the key changed concurrently
-                        value, date = _value(command, key), command("PEXPIRETIME", key)
+                        value = _value(command, key)
+                        date = command("PEXPIRETIME", key)
                         if date == -1 or date > time.time() * 1000 + 60_000:
                             found[database, key] = value, date
     return found

@@ -76,7 +76,8 @@ class TlsCluster:
 
     def __init__(self, cluster: LocalCluster, sockets: Path) -> None:
         assert cluster.certs is not None
-        self.cluster, self.certs = cluster, cluster.certs
+        self.cluster = cluster
+        self.certs = cluster.certs
         self.password_file = cluster.directory / "passwords"
         plain = dict(zip(PROTOCOLS, free_ports(3), strict=True))
         unix = {each: sockets / each for each in PROTOCOLS}
@@ -86,7 +87,8 @@ class TlsCluster:
         cluster.add_node({**binds, "tls_auth_clients": "yes"})
         cluster.add_node({"tls_only": False, "tls_auth_clients": "no", "tls_handshake_timeout": 2})
         self.other, self.strict, self.mixed = (Node(cluster, at) for at in range(3))
-        self.strict.plain, self.strict.unix = plain, unix
+        self.strict.plain = plain
+        self.strict.unix = unix
         self.foreign = CaDirectory(cluster.directory / "foreign")
         self.foreign.init()
 

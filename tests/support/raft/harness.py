@@ -132,7 +132,8 @@ class Proposal:
 
     def __call__(self, outcome: ProposalOutcome, result: Any) -> None:
         assert self.outcome is None, f"{self.payload!r} completed twice"
-        self.outcome, self.result = outcome, result
+        self.outcome = outcome
+        self.result = result
 
 
 class Read:
@@ -177,7 +178,8 @@ class Member:
         self.runtime.call_soon(self._timer)
 
     def make_replica(self) -> None:
-        cluster, self.has_replica = self.cluster, True
+        cluster = self.cluster
+        self.has_replica = True
         self.raft_log = cluster.make_log(self.runtime)
         self.clock = GroupClock(self.runtime.now, cluster.options.max_clock_drift)
         self.machine = cluster.machine_type(cluster, self.clock)

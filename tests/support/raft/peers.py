@@ -214,7 +214,9 @@ class FakePeer(Intruder):
 
     def __init__(self, runtime: Runtime, tls: Tls) -> None:
         super().__init__()
-        self.decrypted, self.rejection, self.sent = b"", "", list[bytes]()
+        self.decrypted = b""
+        self.rejection = ""
+        self.sent = list[bytes]()
         local: Any = SimpleNamespace(runtime=runtime, node="a", cluster="cluster", tls=tls)
         self.stream = SecureStream(local, "b", self.write, lambda: None)
 
@@ -249,7 +251,8 @@ class Relay(asyncio.Protocol):
     """A man-in-the-middle between a and b that passes each chunk through ``edit``."""
 
     def __init__(self, edit: Callable[[bytes], bytes], other: Relay | None = None) -> None:
-        self._edit, self._waiting = edit, b""
+        self._edit = edit
+        self._waiting = b""
         self.other = other or Relay(edit, self)
         self.transport: Any = None
 

@@ -55,11 +55,14 @@ class ClockMonitor:
         """Return the most by which state machine time ever outran real time, allowing for drift."""
         member = self.cluster.leader
         assert member is not None
-        worst, time_ms, lowest = 0.0, 0, float("inf")
+        worst = 0.0
+        time_ms = 0
+        lowest = float("inf")
         for payload in member.state:
             time_ms = max(time_ms, timestamp_of(payload))
             ahead = time_ms - self.proposed_at[payload] * 1000 * (1 + DRIFT)
-            worst, lowest = max(worst, ahead - lowest), min(lowest, ahead)
+            worst = max(worst, ahead - lowest)
+            lowest = min(lowest, ahead)
         return worst
 
 

@@ -65,10 +65,13 @@ def keys_of_call(op: Call) -> dict[bytes, bytes]:
 
 def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult:
     """Run a command's handler, which may raise. ``value_of`` returns None for a missing key."""
-    spec, old = COMMANDS_BY_NAME[op.name], value_of(op.key)
+    spec = COMMANDS_BY_NAME[op.name]
+    old = value_of(op.key)
     args = Args(op.args)
     args.name, args.stored_key, args.found = spec.name, op.key, old is not None
-    args.resp3, args.seed, args.now_ms = not op.resp2, op.seed, unix_ms
+    args.resp3 = not op.resp2
+    args.seed = op.seed
+    args.now_ms = unix_ms
     if spec.reads_other_keys is not None:
         spec.reads_other_keys(op.args)
     if spec.find_keys is not None:
@@ -102,13 +105,16 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
 
 def _bitfield(old: bytes, args: Sequence[bytes]) -> list[int | None] | StringUpdate:
     """Execute a valid ``BITFIELD`` on a string of binary digits, as a check of its handler."""
-    digits, rest, overflow = "".join([f"{byte:08b}" for byte in old]), iter(args), b"WRAP"
+    digits = "".join([f"{byte:08b}" for byte in old])
+    rest = iter(args)
+    overflow = b"WRAP"
     replies: list[int | None] = []
     for name in map(bytes.upper, rest):
         if name == b"OVERFLOW":
             overflow = next(rest).upper()
             continue
-        kind, position = next(rest), next(rest)
+        kind = next(rest)
+        position = next(rest)
         size = int(kind[1:])
         start = int(position[1:]) * size if position.startswith(b"#") else int(position)
         lowest = -(2 ** (size - 1)) if kind.startswith(b"i") else 0
@@ -116,7 +122,8 @@ def _bitfield(old: bytes, args: Sequence[bytes]) -> list[int | None] | StringUpd
         if name == b"GET":
             replies.append(before)
             continue
-        digits, number = digits.ljust(-(-(start + size) // 8) * 8, "0"), int(next(rest))
+        digits = digits.ljust(-(-(start + size) // 8) * 8, "0")
+        number = int(next(rest))
         if name == b"INCRBY":
             number += before
         elif not lowest:

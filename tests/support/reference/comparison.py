@@ -24,7 +24,9 @@ class Comparison:
     """A state machine and its model. ``encoded`` selects the fast path."""
 
     def __init__(self, *, encoded: bool = False) -> None:
-        self.machine, self.model, self._encoded = Machine(), ReferenceModel(), encoded
+        self.machine = Machine()
+        self.model = ReferenceModel()
+        self._encoded = encoded
         self.model.seed = 2**62 + 1
         self.machine.cache.set_seed(self.model.seed)
 
@@ -50,27 +52,34 @@ class Comparison:
         self._apply(LogCommand(0, (), (op,)), compare=False)
         if self.machine.arc_change is None:
             return
-        child, self.machine.arc_change = self.machine.detach(op), None
+        child = self.machine.detach(op)
+        self.machine.arc_change = None
         if follow_child:
             child.succeed(Machine(), index=2)
             handoffs, self.machine, self.model = self.model.handoffs, child, ReferenceModel()
-            self.model.arc, self.model.handoffs = NO_ARC, handoffs
+            self.model.arc = NO_ARC
+            self.model.handoffs = handoffs
             self.model.apply(LogCommand(0, (), (Adopt(handoff=op.handoff, arc=child.cache.arc),)))
         self._apply(LogCommand(0, (), ()))
 
     def _apply(
         self, command: LogCommand, evaluations: Sequence[Evaluation] = (), *, compare: bool = True
     ) -> list[Result]:
-        machine, model, cache = self.machine, self.model, self.machine.cache
-        settings, version = model.settings, model.version
+        machine = self.machine
+        model = self.model
+        cache = self.machine.cache
+        settings = model.settings
+        version = model.version
 
         def replay(effects: Effects) -> None:
             for each in evaluations:
                 if each.effects == effects:  # evaluated before this entry changed the settings
                     check_evaluation(model.with_settings(settings), each)
 
-        evicted, changed = list[bytes](), list[bytes]()
-        cache.table.evicted, cache.table.changed = evicted, changed
+        evicted = list[bytes]()
+        changed = list[bytes]()
+        cache.table.evicted = evicted
+        cache.table.changed = changed
         cache.table.events = [] if cache.notifies else None  # a list disables the fast path
         results = apply_entry(machine, command, self._encoded)
         executed = replace(command, ops=command.ops[: len(command.ops) - machine.postponed])
@@ -90,7 +99,9 @@ class Comparison:
         return results
 
     def _compare_keys(self) -> None:
-        machine, model, table = self.machine, self.model, self.machine.cache.table
+        machine = self.machine
+        model = self.model
+        table = self.machine.cache.table
         assert (len(table), table.used) == (len(model.entries), model.used)
         assert dict(table.condemned(len(table))) == model.condemned
         assert (table.version, machine.cache.arc) == (model.version, model.arc)
@@ -111,7 +122,9 @@ class Comparison:
 
     def _compare_records(self) -> None:
         """Compare the state that only later requests would reveal."""
-        machine, model, participant = self.machine, self.model, self.machine.participant
+        machine = self.machine
+        model = self.model
+        participant = self.machine.participant
         assert (machine.settings, machine.cache.users) == (model.settings, model.users)
         assert machine.sessions.count == len(model.sessions)
         assert machine.sessions.clients.horizons == model.horizons[CLIENT_PREFIX]

@@ -59,7 +59,9 @@ def _apply_splices(items: list[tuple[bytes, bytes]], splices: bytes) -> None:
         return total
 
     while stream.tell() < len(splices):
-        start, removed, key_bytes = number(), number(), number() - 1
+        start = number()
+        removed = number()
+        key_bytes = number() - 1
         del items[start : start + removed]
         if key_bytes >= 0:
             value_bytes = number()

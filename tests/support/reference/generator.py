@@ -112,7 +112,8 @@ class EntryGenerator:
 
     def command(self) -> LogCommand:
         """Generate the next log entry."""
-        model, rng = self._model, self._rng
+        model = self._model
+        rng = self._rng
         ops = [self._one_of(KINDS) for _ in range(rng.randint(1, 3))]
         sessions = [name for name, last in model.sessions.items() if type(last.op) is not bytes]
         if sessions and rng.random() < 0.2:
@@ -145,7 +146,9 @@ class EntryGenerator:
 
     def _series(self, unix_ms: int) -> Sequence[Op]:
         """Generate valid commands on dedicated collections, which thus reach complex states."""
-        rng, kind, keys = self._rng, self._kind, self.series_keys
+        rng = self._rng
+        kind = self._kind
+        keys = self.series_keys
         existing = sum(key.encode() in self._model.entries for key in keys)
         patterns = [*SEEDING_COMMANDS[kind]] * (existing < 2)
         choices = (
@@ -162,7 +165,8 @@ class EntryGenerator:
             ops.append(operation_for(spec, [arg.encode() for arg in args], resp3=False))
         entry = self._model.entries.get(rng.choice(keys).encode())
         if entry is not None and rng.random() < 0.2:
-            key, expires_ms = rng.choice(keys).encode(), rng.choice((0, 0, unix_ms + 500))
+            key = rng.choice(keys).encode()
+            expires_ms = rng.choice((0, 0, unix_ms + 500))
             ops += [Restore(key, page) for page in pages([(key, entry.value, expires_ms, 0)])]
         elif rng.random() < 0.3:
             ops[-3:] = [self._prepare(ops[-3:])]
@@ -179,7 +183,8 @@ class EntryGenerator:
         name = b"retried%d" % rng.getrandbits(32)
         pushes = Execute("rpush", name, (b"a",)), Execute("lpush", name, (b"b",))
         writes = rng.choice((pushes, (Incr(name), Delete(name))))
-        prefix, model = rng.choice(SESSION_KINDS), self._model
+        prefix = rng.choice(SESSION_KINDS)
+        model = self._model
         now_us = 1000 * (model.time_ms + model.clock_origin_ms)
         edges = [date for own in model.horizons[prefix].spans.values() for date in own[-1]]
         unusual = 2 * now_us, now_us + SPARE_OFFSET_US, rng.randint(0, now_us), model.started_us
@@ -194,7 +199,8 @@ class EntryGenerator:
         """Wrap ``ops`` in a ``Prepare``, which a later log entry commits or aborts."""
         until_ms = self._model.time_ms + 2000
         part = Atomic(tuple(ops), independent=True)
-        txn, fence = b"txn%d" % self._rng.getrandbits(32), self._model.fence
+        txn = b"txn%d" % self._rng.getrandbits(32)
+        fence = self._model.fence
         stamps = self._rng.choice((None, None, (2**62, 2**62), (fence, 2**62)))
         return Prepare(txn, ((0, until_ms),), until_ms, part, stamps=stamps)
 
@@ -202,7 +208,8 @@ class EntryGenerator:
         """Yield entries in which a key changes between evaluation and applying the effects."""
         rng = self._rng
         key, other = (b"race%d" % rng.getrandbits(32) for _ in range(2))
-        store, delete = Set(key, b"1", rng.choice((0, 0, 50))), Delete(key)
+        store = Set(key, b"1", rng.choice((0, 0, 50)))
+        delete = Delete(key)
         if rng.random() < 0.7:
             yield (store,)
         changes: Sequence[Sequence[Op]]
@@ -242,7 +249,8 @@ class EntryGenerator:
 
     def _memory_pressure(self) -> Iterator[Sequence[Op]]:
         """Yield entries that lower the budget, fill it, restore it, and retry some writes."""
-        rng, model = self._rng, self._model
+        rng = self._rng
+        model = self._model
         before = model.settings
         policy = rng.choice((before.policy, "noeviction", rng.choice(RULES)))
         settings = replace(before, policy=policy, no_evict_prefixes=(b"keep:",))
@@ -282,14 +290,16 @@ class EntryGenerator:
 
         ``token`` is the group's next version, which becomes the token of the lock or lease.
         """
-        rng, key = self._rng, b"recipe%d" % token
+        rng = self._rng
+        key = b"recipe%d" % token
         held = Condition(Match.FENCING_TOKEN, (token,))
         leased = Condition(Match.REFRESH_LEASE, (token,))
         overwrite = Set(key, b"1", 5, condition=rng.choice((None, held, Condition(Match.EXISTS))))
         events = rng.choices((Delete(key), Expire(key, 500), Expire(key, 5), overwrite), k=2)
         if rng.random() < 0.6:
             self._bytes = (key, key, b"1")
-            events[0], self._bytes = self._value(Simple), BYTES
+            events[0] = self._value(Simple)
+            self._bytes = BYTES
         guarded = Atomic((Check(key, held), Incr(b"1")))
         lock = Set(key, b"1", 500), *events, guarded, Delete(key, held), guarded
         rate_limit = Incr(key, ttl_ms=5), Incr(key, ttl_ms=500)
@@ -313,7 +323,8 @@ class EntryGenerator:
         return self._value(kind)
 
     def _value(self, kind: Any) -> Any:
-        rng, model = self._rng, self._model
+        rng = self._rng
+        model = self._model
         if isinstance(kind, types.UnionType):
             return self._one_of([each for each in get_args(kind) if each not in _NOT_GENERATED])
         if get_origin(kind) is tuple:

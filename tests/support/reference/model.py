@@ -294,9 +294,11 @@ class ReferenceModel(SessionModel):
         self.changed, self.reported, self.events, self._victims = {}, {}, [], iter(victims)
         if command.ops and type(stage := command.ops[0]) is Stage:
             return [self._stage(stage)]
-        command, self.staged = self.assembled(command), []
+        command = self.assembled(command)
+        self.staged = []
         self.version = max(self.version, min(command.min_version, MAX_RAISED_VERSION))
-        clock_origin_ms, now_ms = command.clock_origin_ms, min(command.now_ms, MAX_TIME_MS)
+        clock_origin_ms = command.clock_origin_ms
+        now_ms = min(command.now_ms, MAX_TIME_MS)
         if (
             abs(clock_origin_ms - self.clock_origin_ms) > CLOCK_ORIGIN_SLACK_MS
             and 0 < clock_origin_ms <= MAX_TTL_MS
@@ -368,7 +370,8 @@ class ReferenceModel(SessionModel):
 
     def assembled(self, command: LogCommand) -> LogCommand:
         """Return ``command`` with its effects reassembled from the preceding ``Stage`` entries."""
-        ops, staged = [*command.ops], self.staged
+        ops = [*command.ops]
+        staged = self.staged
         for index, op in enumerate(ops if staged else ()):
             effects = effects_in(op)
             if effects is not None and effects.staged == (staged[0].transfer, len(staged)):
@@ -384,7 +387,8 @@ class ReferenceModel(SessionModel):
         """
         if type(op) is Idempotent and type(op.op) not in _IDEMPOTENT_TYPES:
             return Result(Status.INVALID)  # the leader rejects it without waiting for locks
-        self._evaluated, self._reserved_reply_bytes = self._evaluated or set(), reply_bytes
+        self._evaluated = self._evaluated or set()
+        self._reserved_reply_bytes = reply_bytes
         return self._run(op, None)
 
     def read(self, key: bytes) -> Result:
@@ -400,7 +404,8 @@ class ReferenceModel(SessionModel):
     # -- splits
 
     def _split(self, op: Divide | Detach | Adopt) -> Result:
-        (start, end), middle = self.arc, sum(self.arc) // 2
+        start, end = self.arc
+        middle = sum(self.arc) // 2
         locked = any(each.locked for each in self.prepared.values())
         match op:
             case Divide() if self._divided_with is None and end - start > 1:
@@ -419,7 +424,9 @@ class ReferenceModel(SessionModel):
         return Result(Status.OK)
 
     def _detach(self, op: Detach, lower: Arc, upper: Arc) -> None:
-        total, used, rule = self.settings.budget_bytes, self.used, self._rule
+        total = self.settings.budget_bytes
+        used = self.used
+        rule = self._rule
         self._divided_with = None
         child = self.handoffs[op.handoff] = self.copy()
         for half, arc in ((self, lower), (child, upper)):
@@ -523,7 +530,8 @@ class ReferenceModel(SessionModel):
     def _revive(self, key: bytes) -> None:
         if key in self.condemned:
             self.used += self.condemned.pop(key)
-            self._order[key], self._revived = self._divided_with is not None, True
+            self._order[key] = self._divided_with is not None
+            self._revived = True
 
     def _expected_victim(self, victim: bytes) -> bytes:
         """Return the key that must be evicted next, which is ``victim`` if the model allows it."""
@@ -566,7 +574,8 @@ class ReferenceModel(SessionModel):
     # -- memory accounting and recency
 
     def _is_protected(self, key: bytes, entry: ReferenceEntry) -> bool:
-        scope, name = self._rule.policy.partition("-")[0], name_of(key)
+        scope = self._rule.policy.partition("-")[0]
+        name = name_of(key)
         if scope == "noeviction" or name.startswith(self._rule.no_evict_prefixes):
             return True
         if scope == "cache":
@@ -688,7 +697,9 @@ class ReferenceModel(SessionModel):
     # -- operations
 
     def _run(self, op: Any, actual_result: Result | None) -> Result:
-        self._reads, self._writes, self._events = {}, {}, []
+        self._reads = {}
+        self._writes = {}
+        self._events = []
         self._invalidated = set()
         match op:
             case Divide() | Detach() | Adopt():
@@ -736,10 +747,14 @@ class ReferenceModel(SessionModel):
                 if op.database >= 0 and {*map(database_of, self.entries)} - {op.database}:
                     return Result(Status.PRECONDITION_FAILED)
                 self.changed.update(dict.fromkeys(self.entries))
-                self.entries, self._order, self._protected, self.condemned = {}, {}, {}, {}
+                self.entries = {}
+                self._order = {}
+                self._protected = {}
+                self.condemned = {}
                 self.used = self.protected_bytes = self._next_deadline = 0
                 self.version += 1
-                self.cleared, self.refresh_leases = self.version, {}
+                self.cleared = self.version
+                self.refresh_leases = {}
                 self.prepared = {txn: x._replace(writes={}) for txn, x in self.prepared.items()}
                 return Result(Status.OK)
             case Evict():
@@ -793,11 +808,14 @@ class ReferenceModel(SessionModel):
             return Result(Status.ABORTED, number=self.time_ms)
         if op.session is not None and (known := self._check_session(*op.session)):
             return replace(known, status=Status.CREATED) if known.status is Status.OK else known
-        before, version = {key: self.entries.get(key) for key in keys_of(op.part)}, self.version
+        before = {key: self.entries.get(key) for key in keys_of(op.part)}
+        version = self.version
         if isinstance(op.part, Effects):
-            result, grows = self._vote_on_effects(op.part, op.evaluated), op.part.needs_memory
+            result = self._vote_on_effects(op.part, op.evaluated)
+            grows = op.part.needs_memory
         else:
-            result, grows = self._batch(op.part, op.reply_bytes), any(map(_grows, op.part.ops))
+            result = self._batch(op.part, op.reply_bytes)
+            grows = any(map(_grows, op.part.ops))
         aborted = result.status is not Status.OK
         if not aborted and not self._fits(before, grows):
             result = Result(Status.OUT_OF_MEMORY)
@@ -878,22 +896,26 @@ class ReferenceModel(SessionModel):
 
     def _write_effects(self, op: Effects) -> None:
         """Write the changes in ``op`` to ``entries``. The effects must be well formed."""
-        old, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
+        old = {key: self.entries.get(key) for key in keys_of(op)}
+        version = self.version
         then_ms = self.time_ms if op.time_ms is None else op.time_ms
         sources: dict[bytes | None, Any] = {
             each.source: self._value(each.source) for each in op.changes if each.source is not None
         }
         for change in op.changes:
-            key, before = change.key, old[change.key]
+            key = change.key
+            before = old[change.key]
             self._writes[key] = None
             self.entries.pop(key, None)
             if not change.keeps_lease:
                 self._invalidated.add(key)
             if not change.step:
                 continue
-            deadline, unix_ms = change.ttl_ms and then_ms + change.ttl_ms, change.at_ms
+            deadline = change.ttl_ms and then_ms + change.ttl_ms
+            unix_ms = change.at_ms
             if change.ttl_ms == KEEP_TTL and before is not None:
-                deadline, unix_ms = before.deadline, before.unix_ms
+                deadline = before.deadline
+                unix_ms = before.unix_ms
             elif unix_ms and not deadline:
                 deadline = max(1, min(unix_ms - self.clock_origin_ms, self.time_ms + MAX_TTL_MS))
             value = new_value(change, sources.get(change.source))
@@ -910,7 +932,8 @@ class ReferenceModel(SessionModel):
     def _install(self, op: Effects) -> Result:
         if not self._is_current(op):
             return Result(Status.PRECONDITION_FAILED)
-        before, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
+        before = {key: self.entries.get(key) for key in keys_of(op)}
+        version = self.version
         shift = version - op.version
         if not shift and self.on_valid_effects is not None:
             self.on_valid_effects(op)
@@ -1054,7 +1077,8 @@ class ReferenceModel(SessionModel):
 
     def _revive_all(self) -> None:
         self.used += sum(self.condemned.values())
-        self._order, self.condemned = dict.fromkeys(self.condemned, False) | self._order, {}
+        self._order = dict.fromkeys(self.condemned, False) | self._order
+        self.condemned = {}
 
     def _classify(self, old: Configure) -> None:
         """Account for all entries again, in the eviction order that ``old`` has left."""
@@ -1063,7 +1087,9 @@ class ReferenceModel(SessionModel):
         # A write during a sweep may have moved a protected entry.
         moved = {key: entry for key, entry in self.entries.items() if self._protected.get(key)}
         # Newly evictable entries count as more recently used than the others.
-        keys, self._order, self._protected = [*self._order, *self._protected], {}, {}
+        keys = [*self._order, *self._protected]
+        self._order = {}
+        self._protected = {}
         self.used = self.protected_bytes = 0
         for key in filter(self.entries.__contains__, keys):
             self._account(key, None)
@@ -1072,7 +1098,8 @@ class ReferenceModel(SessionModel):
 
     def _commit(self, op: Any) -> Result:
         """Apply a key operation or an ``Atomic``, rolling it back completely on failure."""
-        before, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
+        before = {key: self.entries.get(key) for key in keys_of(op)}
+        version = self.version
         parts = op.ops if type(op) is Atomic else (op,)
         reserved = self._reserved_reply_bytes
         result = self._batch(op, reserved) if type(op) is Atomic else self._apply_if_fits(op)
@@ -1103,7 +1130,8 @@ class ReferenceModel(SessionModel):
             limited = result.status in (Status.TOO_LARGE, Status.LIMIT_EXCEEDED)
             if result.value and not limited:
                 if size and 0 < op.max_reply_bytes < size + len(result.value):
-                    result, limited = REPLY_TOO_LARGE, True
+                    result = REPLY_TOO_LARGE
+                    limited = True
                 size += len(result.value or b"")
             missed = result.status is Status.NOT_FOUND and type(part) in _MAY_MISS
             missed |= result.status is Status.WRONG_TYPE and type(part) in (Get, Export, Inspect)
@@ -1116,19 +1144,23 @@ class ReferenceModel(SessionModel):
 
     def _apply_if_fits(self, op: Any) -> Result:
         """Apply ``op``, or return ``TOO_LARGE`` if the writes would exceed the whole budget."""
-        before, version = {key: self.entries.get(key) for key in keys_of(op)}, self.version
-        writes, invalidated = self._writes.copy(), self._invalidated.copy()
+        before = {key: self.entries.get(key) for key in keys_of(op)}
+        version = self.version
+        writes = self._writes.copy()
+        invalidated = self._invalidated.copy()
         notified = len(self._events)
         result = self._apply_single(op)
         rejected = result.status > Status.CREATED and result.status is not Status.INVALID
         if rejected and type(op) in _EXAMINING and before[op.key]:
             self._reads[op.key] = None
-        events, self._events = self._events[notified:], self._events[:notified]
+        events = self._events[notified:]
+        self._events = self._events[:notified]
         if budget := self.settings.budget_bytes:
             written = [self.entries[k].size for k in self._writes if k in self.entries]
             if sum(written) > budget:
                 self._roll_back(before, version)
-                self._writes, self._invalidated = writes, invalidated
+                self._writes = writes
+                self._invalidated = invalidated
                 return Result(Status.TOO_LARGE)
         if result.status <= Status.CREATED:
             self._events += self._events_of(op, before, events)
@@ -1139,7 +1171,8 @@ class ReferenceModel(SessionModel):
     ) -> Iterator[Event]:
         """Yield the notifications of a successful ``op``. ``recorded`` are its handler's."""
         for key, old in before.items():
-            new, names = self.entries.get(key), [event for event, x in recorded if x == key]
+            new = self.entries.get(key)
+            names = [event for event, x in recorded if x == key]
             if new is not old and type(op) is Move:
                 same_database = database_of(op.key) == database_of(op.to)
                 verb = "copy" if op.copy else "rename" if same_database else "move"
@@ -1338,7 +1371,8 @@ class ReferenceModel(SessionModel):
 
     def _restore(self, op: Restore) -> Result:
         """Store backup records with the server's own methods, which ``check_backup`` verifies."""
-        now_ms, skipped = self.time_ms + self.clock_origin_ms, 0
+        now_ms = self.time_ms + self.clock_origin_ms
+        skipped = 0
         restored: dict[bytes, tuple[Any, Record]] = {}
         try:
             for record in decode_page(op.value):
@@ -1400,7 +1434,8 @@ class ReferenceModel(SessionModel):
         if type(op) is Set:
             unix_ms = op.at_ms
             if keep_ttl and old is not None:
-                deadline, unix_ms = old.deadline, old.unix_ms
+                deadline = old.deadline
+                unix_ms = old.unix_ms
             stored = self._store(op.key, op.value, deadline, flags, unix_ms, op)
         else:
             assert old is not None
@@ -1431,7 +1466,9 @@ class ReferenceModel(SessionModel):
         if old is None:
             self._invalidated.add(op.key)
             return Result(Status.NOT_FOUND)
-        value, flags, number = op.value + old.value, old.flags, 0
+        value = op.value + old.value
+        flags = old.flags
+        number = 0
         if len(value) > op.max_bytes:
             return VALUE_TOO_LONG
         if op.subtract > 0:
@@ -1473,7 +1510,8 @@ class ReferenceModel(SessionModel):
         return Result(Status.OK, self.version)
 
     def _delete_many(self, op: DeleteMany) -> Result:
-        version, size = self.version, len(self.entries)
+        version = self.version
+        size = len(self.entries)
         for key in op.keys:
             if key in self.entries:
                 self.version = version  # all removals share one version
@@ -1568,13 +1606,14 @@ def read_result(
         return Result(Status.NOT_FOUND)
     ttl_ms = expires_ms = 0
     if entry.deadline:
-        ttl_ms, expires_ms = (
-            entry.deadline - now_ms,
-            entry.unix_ms or entry.deadline + clock_origin_ms,
-        )
-    status, value, flags = Status.OK, entry.value, entry.flags
+        ttl_ms = entry.deadline - now_ms
+        expires_ms = entry.unix_ms or entry.deadline + clock_origin_ms
+    status = Status.OK
+    value = entry.value
+    flags = entry.flags
     if isinstance(value, Collection):
-        status, flags = Status.WRONG_TYPE, value.number
+        status = Status.WRONG_TYPE
+        flags = value.number
         value = pack(value) if export else f"{value.encoding()} {value_bytes(value)}".encode()
     return Result(status, entry.version, value, ttl_ms or -1, flags, expires_ms, (), entry.token)
 
@@ -1629,7 +1668,8 @@ def condition_holds(
     """Return whether ``condition`` holds, given the new expiration time (``ReferenceEntry``)."""
     if condition is None:
         return True
-    match, versions = condition.match, condition.versions
+    match = condition.match
+    versions = condition.versions
     if entry is None:
         return match in (Match.ABSENT, Match.VERSION_NOT_IN)
     if entry.unix_ms and unix_ms:  # both are Unix times

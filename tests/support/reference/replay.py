@@ -37,7 +37,10 @@ def as_logged(
     new_overlay = partial(
         overlay_on, machine, command.now_ms, command.clock_origin_ms, command.min_version
     )
-    overlay, ops, executed, evaluations = new_overlay(), list[Any](), [], []
+    overlay = new_overlay()
+    ops = list[Any]()
+    executed = []
+    evaluations = []
     overlay.deferred = None
     for op in command.ops:
         with suppress(KeyLockedError):
@@ -72,7 +75,8 @@ def check_evaluation(model: ReferenceModel, evaluation: Evaluation) -> None:
 
 def _replay(model: ReferenceModel, evaluation: Evaluation) -> None:
     effects, executed, reply_bytes = evaluation
-    replayed, installed = model.copy(), model.copy()
+    replayed = model.copy()
+    installed = model.copy()
     replayed.on_valid_effects = installed.on_valid_effects = None
     for op, result in executed:
         if result.status in NOT_APPLIED:

@@ -55,7 +55,8 @@ def check_call(
     if name not in collections.COMMANDS:
         return
     args = op.args if COMMANDS_BY_NAME[op.name].find_keys else (name_of(op.key), *op.args)
-    command, stored = (name, *map(text, args)), keys_of_call(op)
+    command = (name, *map(text, args))
+    stored = keys_of_call(op)
     if name == "SPOP" and not op.resp2:
         return  # the model needs the reply, but only knows RESP2
     is_error = reply.startswith(b"-")
@@ -107,7 +108,9 @@ def events_by_key(events: Iterable[Event]) -> dict[bytes, list[str]]:
 
 def check_backup(value: Any) -> None:
     """Raise ``SemanticsError`` unless a collection is unchanged by a backup and a restore."""
-    saved, restored, expected = None, type(value)(), plain(value)
+    saved = None
+    restored = type(value)()
+    expected = plain(value)
     for page in records.pages([(b"key", value, 0, 0)]):
         for record in records.decode_page(page):
             assert not isinstance(record, records.StringRecord)

@@ -87,19 +87,23 @@ class SessionModel:
         return 1000 * min(self.time_ms + self.clock_origin_ms, real.MAX_DATE_MS)
 
     def _is_full(self) -> bool:
-        plain, limits = of_kind(self.sessions, PLAIN), limits_of(PLAIN, self.settings)
+        plain = of_kind(self.sessions, PLAIN)
+        limits = limits_of(PLAIN, self.settings)
         return len(plain) >= limits.max_count or size_of(plain) >= limits.max_bytes
 
     def _rejection(self, name: bytes, seq: int) -> Result | None:
         """Return why a write that is not a known retry must not be executed, or None."""
-        kind, is_new = kind_of(name), name not in self.sessions
+        kind = kind_of(name)
+        is_new = name not in self.sessions
         if kind == PLAIN:
             return Result(Status.SESSIONS_FULL) if is_new and self._is_full() else None
-        limits, now_us = limits_of(kind, self.settings), self._now_us
+        limits = limits_of(kind, self.settings)
+        now_us = self._now_us
         first = 1 + self.started_us * (kind == real.CLIENT_PREFIX)
         if first - 1 > now_us + MIN_GAP_US:
             first = 1 + 1000 * self.clock_origin_ms
-        next_open, last = self.horizons[kind].next_open, now_us + limits.ahead_us
+        next_open = self.horizons[kind].next_open
+        last = now_us + limits.ahead_us
         offered = next_open(name, max(first, now_us))
         if offered > last + MARGIN_US:
             offered = next_open(name, max(first, now_us) + real.SPARE_OFFSET_US)
@@ -124,10 +128,8 @@ class SessionModel:
         return DISCARDED
 
     def _store_session(self, name: bytes, seq: int, request: Any, result: Result) -> None:
-        limits, overhead = (
-            limits_of(kind_of(name), self.settings),
-            real.SESSION_ENTRY_BYTES + len(name),
-        )
+        limits = limits_of(kind_of(name), self.settings)
+        overhead = real.SESSION_ENTRY_BYTES + len(name)
         if len(real.encode_result(result)) > min(
             limits.max_results_bytes // 2, real.MAX_RESULT_BYTES
         ):
@@ -149,7 +151,8 @@ class SessionModel:
         now_ms = self.time_ms if expired else -1
         for kind in KINDS if self.sessions or self.large_results else ():
             limits = limits_of(kind, self.settings)
-            records, results = of_kind(self.sessions, kind), of_kind(self.large_results, kind)
+            records = of_kind(self.sessions, kind)
+            results = of_kind(self.large_results, kind)
             for name, oldest in [*records.items()]:
                 fits = kind == PLAIN or (
                     len(records) <= limits.max_count and size_of(records) <= limits.max_bytes

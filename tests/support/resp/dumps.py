@@ -10,7 +10,8 @@ def bomb(size: int, longest: int = 264) -> bytes:
 
     The payload is about 1/90 of ``size``, or 25% if the maximum match length ``longest`` is 8.
     """
-    packed, remaining = bytearray(b"\0a"), size - 1
+    packed = bytearray(b"\0a")
+    remaining = size - 1
     while remaining >= 9:
         count = min(remaining, longest)
         repeats = max(1, (remaining - 9) // count)

@@ -54,7 +54,8 @@ class ProgramGenerator:
         return "\n".join([*lines, f"return {{{results}, {last}}}"])
 
     def _statement(self) -> str:
-        choice, value = self._random.choice, self._value
+        choice = self._random.choice
+        value = self._value
         name = choice("xyz")
         return choice(
             [
@@ -107,7 +108,9 @@ class ProgramGenerator:
         choice = self._random.choice
         if depth == 0:
             return choice([*NUMBERS, *NUMBERS, "#t", "x"])
-        a, b, text = self._number(depth - 1), self._number(depth - 1), self._string(depth - 1)
+        a = self._number(depth - 1)
+        b = self._number(depth - 1)
+        text = self._string(depth - 1)
         return choice(
             [
                 f"({a} {choice(['+', '-', '*', '/', '%', '^'])} {b})",
@@ -126,7 +129,9 @@ class ProgramGenerator:
         choice = self._random.choice
         if depth == 0:
             return choice([*STRINGS, *STRINGS, "tostring(y)"])
-        a, b, number = self._string(depth - 1), self._string(depth - 1), self._number(depth - 1)
+        a = self._string(depth - 1)
+        b = self._string(depth - 1)
+        number = self._number(depth - 1)
         return choice(
             [
                 f"({a} .. {choice([b, number])})",

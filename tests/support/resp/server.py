@@ -31,7 +31,8 @@ class Served:
     def __init__(self, node: Node, server: RespServer) -> None:
         self.redis = server.backend.redis
         self.node = node
-        self.server, self.port = server, server.traffic.port
+        self.server = server
+        self.port = server.traffic.port
         self._wires: list[Wire] = []
 
     async def connect(self) -> Wire:

@@ -18,7 +18,9 @@ def end_of_reply(data: bytes, offset: int = 0) -> int | None:
     line_end = data.find(b"\r\n", offset)
     if line_end < 0:
         return None
-    kind, rest, after = data[offset : offset + 1], data[offset + 1 : line_end], line_end + 2
+    kind = data[offset : offset + 1]
+    rest = data[offset + 1 : line_end]
+    after = line_end + 2
     if kind in b"$=" and rest != b"-1":
         end = after + int(rest) + 2
         return end if end <= len(data) else None
@@ -50,7 +52,8 @@ class Wire:
                 if not chunk:
                     return b""
                 self._data += chunk
-        reply, self._data = self._data[:end], self._data[end:]
+        reply = self._data[:end]
+        self._data = self._data[end:]
         return reply
 
     async def call(self, *args: bytes | str | int) -> bytes:

@@ -30,7 +30,8 @@ class PortClient:
     """A client connection to one port of a node."""
 
     def __init__(self, stage: Stage, port: int) -> None:
-        self._stage, self._port = stage, port
+        self._stage = stage
+        self._port = port
         self._transport = Transport()
         self.connection: Any = None
         listeners = stage.cluster.network.listeners("n1")

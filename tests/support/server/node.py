@@ -121,7 +121,8 @@ class NodeConnection(Transport):
 
     def __init__(self, server: ServedNode, port: int, host: str) -> None:
         super().__init__()
-        self._server, self._host = server, host
+        self._server = server
+        self._host = host
         self.reads = True
         """Whether the client reads what the node writes. Set this before the first write."""
         self._unread = 0

@@ -49,7 +49,8 @@ class SlowReader(Transport):
 
     def write(self, data: bytes) -> None:
         super().write(data)
-        first, self.unread = data and not self.unread, self.unread + len(data)
+        first = data and not self.unread
+        self.unread = self.unread + len(data)
         if first:
             self.connection.pause_writing()
 

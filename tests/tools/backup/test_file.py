@@ -96,7 +96,8 @@ def test_reader_detects_missing_or_reordered_pages(order: tuple[int, ...]) -> No
 def test_reader_stops_decompressing_at_the_frame_limit(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    large, parts = bytes(4_000_000), list[bytes]()
+    large = bytes(4_000_000)
+    parts = list[bytes]()
     writer = BackupWriter(
         parts.append, BackupHeader("c", "0", 0, [SavedUser(large)] if kind == "head" else [])
     )

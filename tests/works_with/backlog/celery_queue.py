@@ -35,7 +35,8 @@ with start_worker(app, perform_ping_check=False, shutdown_timeout=60):
 
 with app.connection() as broker:
     # A consumer that never acknowledges leaves its messages to the periodic recovery.
-    waiting, channel = connection.llen("celery"), broker.channel()
+    waiting = connection.llen("celery")
+    channel = broker.channel()
     for _ in range(100):
         assert channel.basic_get("celery") is not None
     assert connection.llen("celery") == waiting - 100

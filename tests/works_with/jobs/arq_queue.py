@@ -17,7 +17,8 @@ async def record_job(context: dict, number: int) -> None:
 
 
 async def enqueue() -> None:
-    queue, number = await create_pool(settings), 0
+    queue = await create_pool(settings)
+    number = 0
     while number < 1000:
         try:
             # arq returns None if the transaction is aborted or the connection fails.

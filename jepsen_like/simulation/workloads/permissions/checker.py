@@ -43,7 +43,8 @@ class PermissionChecker:
     """The history of the user table in the log and on each node."""
 
     def __init__(self, cluster: Cluster, checker: StateChecker) -> None:
-        self._cluster, self._scheduler = cluster, cluster.scheduler
+        self._cluster = cluster
+        self._scheduler = cluster.scheduler
         self.rules = [Rules()]
         """Every set of ACL rules that was sent for the test user, indexed by its number."""
         self.written_at: dict[tuple[bytes, int], float] = {}
@@ -62,7 +63,8 @@ class PermissionChecker:
         checker.node_listeners.append(self._on_node)
 
     def _describe(self, table: UserTable) -> _Table:
-        now, user = self._scheduler.now, unpack_all(table.value).get(USER.encode())
+        now = self._scheduler.now
+        user = unpack_all(table.value).get(USER.encode())
         if user is None:
             return _Table(now, table.version, Rules())
         return _Table(now, table.version, self.rules[int(user.passwords[-1])], user.identity)
@@ -87,7 +89,8 @@ class PermissionChecker:
             self._logged.append(self._describe(table))
 
     def _on_node(self, node: SimNode) -> None:
-        table, on_change = node.users.table, node.users.on_change
+        table = node.users.table
+        on_change = node.users.on_change
         self._adopted[node.name].append(self._describe(table))
 
         def traced_on_change() -> None:
@@ -100,7 +103,8 @@ class PermissionChecker:
         node.users.on_change = traced_on_change
 
     def _on_adopted(self, node: str, table: UserTable) -> None:
-        history, new = self._adopted[node], self._describe(table)
+        history = self._adopted[node]
+        new = self._describe(table)
         if new.version < history[-1].version:
             self._scheduler.violation("older user table adopted", f"{node}: {new}")
         if history[-1].version <= NO_USERS:
@@ -117,7 +121,9 @@ class PermissionChecker:
 
     def begin_change(self, node: str, rules: Rules) -> Callable[[], None]:
         """Return a function that checks, on acknowledgment, that connected nodes have ``rules``."""
-        nodes, began, first = self._cluster.nodes, self._scheduler.now, len(self._logged)
+        nodes = self._cluster.nodes
+        began = self._scheduler.now
+        first = len(self._logged)
         is_change = rules.number or (self._logged and self._logged[-1].rules.number)
         if (server := nodes.get(node)) is None or not is_change:
             return lambda: None

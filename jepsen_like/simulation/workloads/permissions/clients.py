@@ -89,7 +89,8 @@ _MEMCACHED: Final = (
     ("<RW>s", "getex", 0x1D, struct.pack("!I", 60)),
 )
 """Binary requests, as (template, equivalent Redis command, opcode, extras)."""
-_SASL, _AUTH_ERROR = 0x21, 0x20
+_SASL = 0x21
+_AUTH_ERROR = 0x20
 _DENIABLE: Final = sorted(
     {each.split()[0].lower() for each in _COMMANDS}
     | {"incrby", "eval", "select", "blpop", "subscribe"}
@@ -125,7 +126,8 @@ class PermissionWorkload(SelfCheckingClient):
         self, cluster: Cluster, target: SimTarget, checker: StateChecker, marks: Marks
     ) -> None:
         super().__init__(target)
-        self._checker, self._marks = PermissionChecker(cluster, checker), marks
+        self._checker = PermissionChecker(cluster, checker)
+        self._marks = marks
         self._rules = Rules()
         """The user's ACL rules as of the last acknowledged change."""
         self._tokens = count()
@@ -143,9 +145,11 @@ class PermissionWorkload(SelfCheckingClient):
     # -- the administrator
 
     async def _administer(self) -> None:
-        rng, password = self._random, "password"
+        rng = self._random
+        password = "password"
         while not self._stopped:
-            number, roll = len(self._checker.rules), rng.random()
+            number = len(self._checker.rules)
+            roll = rng.random()
             password = f"password{number}" if roll < 0.15 else password
             selectors = [ModelSelector.random(rng, _DENIABLE) for _ in range(rng.choice((1, 1, 2)))]
             if (queues := self._rules.enabled and rng.random() < 0.4) and rng.random() < 0.7:
@@ -206,7 +210,8 @@ class PermissionWorkload(SelfCheckingClient):
 
         def fill(match: re.Match[str]) -> str:
             nonlocal channel
-            mode, names = match[1], [x + match[2] for x in self._random.sample(AREAS, len(AREAS))]
+            mode = match[1]
+            names = [x + match[2] for x in self._random.sample(AREAS, len(AREAS))]
             if mode == "C":
                 return (channel := names[0])
             if self._random.random() < 0.7:
@@ -261,7 +266,8 @@ class PermissionWorkload(SelfCheckingClient):
         self, node: str, opened: list[Any], on_push: Callable[[list[Any]], None]
     ) -> PushConnection:
         opened.append(connection := await self._host.open(PushConnection(node, on_push), "resp"))
-        password, since = self._rules.password or "password", self._host.time_s
+        password = self._rules.password or "password"
+        since = self._host.time_s
         connection.send((b"HELLO", b"3", b"AUTH", USER.encode(), password.encode()))
         request = _Request("HELLO", [Need(password=password)])
         if not self._check_reply(node, since, request, await connection.reply()):
@@ -269,14 +275,13 @@ class PermissionWorkload(SelfCheckingClient):
         return connection
 
     async def _use_resp(self, node: str, opened: list[Any]) -> None:
-        connection, rng, database = (
-            await self._log_in(node, opened, lambda _: None),
-            self._random,
-            0,
-        )
+        connection = await self._log_in(node, opened, lambda _: None)
+        rng = self._random
+        database = 0
         logged_in_at = self._host.time_s
         while await self._continues():
-            roll, since = rng.random(), self._host.time_s
+            roll = rng.random()
+            since = self._host.time_s
             makers = rng.choices((self._command, self._script), k=rng.choice((2, 4, 6)))
             requests = [make(database) for make in makers]
             if roll < 0.2:
@@ -298,7 +303,8 @@ class PermissionWorkload(SelfCheckingClient):
 
     async def _queue_writes(self, node: str, opened: list[Any]) -> None:
         """Send a pipeline that waits to be proposed or to be applied. ACL changes continue."""
-        connection, since = await self._log_in(node, opened, lambda _: None), self._host.time_s
+        connection = await self._log_in(node, opened, lambda _: None)
+        since = self._host.time_s
         logged = self._random.random() < 0.4
         for server in self._cluster.nodes.values():
             for group, replica in server.replicas.items():
@@ -322,7 +328,9 @@ class PermissionWorkload(SelfCheckingClient):
 
     async def _transact(self, connection: PushConnection, requests: list[_Request]) -> None:
         """Send a transaction, and sometimes let the rules change before ``EXEC``."""
-        node, since, exec_ = connection.node, self._host.time_s, (b"EXEC",)
+        node = connection.node
+        since = self._host.time_s
+        exec_ = (b"EXEC",)
         waits = self._random.random() < 0.5
         connection.send((b"MULTI",), *(each.args for each in requests), *[exec_] * (not waits))
         await connection.reply()
@@ -352,7 +360,8 @@ class PermissionWorkload(SelfCheckingClient):
                 databases = [0] * (push[0] == b"pmessage")  # an invalidation names no database
                 self._check_names(node, pinged_at[-2], Need("", [("", "")], databases), push)
 
-        connection, since = await self._log_in(node, opened, on_push), self._host.time_s
+        connection = await self._log_in(node, opened, on_push)
+        since = self._host.time_s
         request = self._command(0, ["SUBSCRIBE <C>c"])
         connection.send(request.args)
         self._check_reply(node, since, request, await connection.reply())
@@ -369,7 +378,8 @@ class PermissionWorkload(SelfCheckingClient):
 
     def _http_request(self) -> _Request:
         rng = self._random
-        roll, atomic = rng.random(), rng.choice(("true", "false"))
+        roll = rng.random()
+        atomic = rng.choice(("true", "false"))
         if roll < 0.7:
             return self._request(*rng.choice(_HTTP))
         if roll < 0.85:
@@ -405,7 +415,8 @@ class PermissionWorkload(SelfCheckingClient):
             if self._random.random() < 0.1:
                 await self._share_idempotency_key(connection, login.password)
             for _ in range(3):
-                request, since = self._http_request(), self._host.time_s
+                request = self._http_request()
+                since = self._host.time_s
                 status, _, body = await self._exchange(connection, request.text, login.password)
                 check = partial(self._checker.check, node, request=request.text)
                 if status in (401, 403):
@@ -458,14 +469,16 @@ class PermissionWorkload(SelfCheckingClient):
             return
         logged_in_at = self._host.time_s
         while await self._continues():
-            requests, since = [], self._host.time_s
+            requests = []
+            since = self._host.time_s
             for template, command, opcode, extras in self._random.sample(_MEMCACHED, 2):
                 requests.append(request := self._request(template, command))
                 key, *value = request.args
                 connection.write(Frame(opcode, key, extras, b"".join(value)).encode())
             for request in requests:
                 if (status := (await connection.reply()).status) <= _AUTH_ERROR:
-                    permitted, text = status != _AUTH_ERROR, f"memcached {request.text}"
+                    permitted = status != _AUTH_ERROR
+                    text = f"memcached {request.text}"
                     self._checker.check(node, since, request.needs, permitted, text)
                     if permitted:
                         self._checker.check_connection(node, logged_in_at, since)

@@ -43,7 +43,9 @@ class Waiter:
     """The state of one blocked client on its own node."""
 
     def __init__(self, wait_id: int, groups: Sequence[int], wake: Callable[[], None]) -> None:
-        self.id, self.groups, self.wake = wait_id, groups, wake
+        self.id = wait_id
+        self.groups = groups
+        self.wake = wake
         self.pop: ExecuteMany | None = None
         """The single-group pop that this node may execute while it leads the group."""
         self.paused = False
@@ -80,7 +82,8 @@ class BlockedClients:
         self._peers = peers
         self._topology = topology
         self._replicas = replicas
-        self._leaders, self._rejections = router.leaders, router.rejections
+        self._leaders = router.leaders
+        self._rejections = router.rejections
         self._last_id = 0
         self._waiters: dict[int, Waiter] = {}
         self._timeout_s = router.limits.default_timeout + router.limits.max_command_time
@@ -172,7 +175,8 @@ class BlockedClients:
             self._update_leader(group, state)
 
     def _update_leader(self, group: int, state: _GroupWaits) -> None:
-        leader, reset = self._topology.leaders[group], False
+        leader = self._topology.leaders[group]
+        reset = False
         if leader not in (None, state.leader):
             if state.leader is not None:
                 mark("blocked clients registered with new leader")
@@ -181,7 +185,8 @@ class BlockedClients:
             state.unsent.clear()
         if state.leader is None or not (state.unsent or reset):
             return
-        update, size = WaitUpdate(group, [], [], reset, self._topology.slots.groups), 0
+        update = WaitUpdate(group, [], [], reset, self._topology.slots.groups)
+        size = 0
         limit = 1 if buggify("blocked clients registered one at a time") else MAX_WAITS_PER_TICK
         for wait_id in [*islice(state.unsent, limit)]:
             del state.unsent[wait_id]
@@ -234,7 +239,8 @@ class BlockedClients:
     @handles(WaitUpdate)
     def on_wait_update(self, node: str, update: WaitUpdate) -> None:
         """Apply ``update`` to the wait queues, or reject it unless this node leads its arc."""
-        group, replica = update.group, self._replicas.get(update.group)
+        group = update.group
+        replica = self._replicas.get(update.group)
         if group in self._queues and self._queues[group].outdated:
             self._queues.pop(group).close()
         arc = arc_of(group, update.groups)

@@ -92,7 +92,8 @@ class WaitQueues:
     ) -> None:
         self._runtime = runtime
         self._replica = replica
-        self._send, self._claim = send, claim
+        self._send = send
+        self._claim = claim
         self._queued: dict[Client, _Queued] = {}
         self._queues: dict[bytes, dict[WaitCondition, list[tuple[float, Client]]]] = {}
         """Sorted lists of (wait start time, client), by key and by awaited condition."""
@@ -177,7 +178,8 @@ class WaitQueues:
         self._remove(client)
 
     def _add(self, queued: _Queued) -> None:
-        client, wait = queued.client, queued.wait
+        client = queued.client
+        wait = queued.wait
         self._withdraw(client)
         self._queued[client] = queued
         self.bytes_by_node[client[0]] += queued.bytes
@@ -193,7 +195,8 @@ class WaitQueues:
         return queued
 
     def _dequeue(self, queued: _Queued) -> None:
-        client, wait = queued.client, queued.wait
+        client = queued.client
+        wait = queued.wait
         del self._queued[client]
         self.bytes_by_node[client[0]] -= queued.bytes
         self._woken.pop(client, None)
@@ -246,7 +249,8 @@ class WaitQueues:
 
     def _check_changed(self) -> None:
         """Wake the clients of the changed keys, or schedule an evaluation to serve them."""
-        replica, servable = self._replica, False
+        replica = self._replica
+        servable = False
         taken: Counter[WaitCondition] = Counter()
         for queued in self._evaluated.values():
             taken.update(dict.fromkeys(queued.wait.awaited, queued.wait.count))
@@ -268,7 +272,8 @@ class WaitQueues:
         if servable and not self._requested:
             self._requested = True
             batch = Batch(replica.id, BatchKind.EVALUATE, self._on_request_ended)
-            batch.ops, batch.pipelines = CommandBatch([Atomic(())]), [1]
+            batch.ops = CommandBatch([Atomic(())])
+            batch.pipelines = [1]
             replica.submit(batch)
         self._flush()
 
@@ -288,7 +293,8 @@ class WaitQueues:
 
     def _first_clients(self, key: bytes, taken: Counter[WaitCondition]) -> list[_Queued]:
         """Return the first clients for which ``key`` has elements beyond those ``taken``."""
-        value, queues = self._value(key), self._queues.get(key, {})
+        value = self._value(key)
+        queues = self._queues.get(key, {})
         return [
             x for each in queues for x in self._head(each, available(value, each) - taken[each])
         ]
@@ -319,7 +325,8 @@ class WaitQueues:
 
     def awaits(self, batch: Batch) -> bool:
         """Return whether ``batch`` uses an awaited key and can be evaluated at the leader."""
-        ops, used = batch.ops, False
+        ops = batch.ops
+        used = False
         # A simple write can only delete a key that is ready, or that a transaction makes ready.
         at_risk = self._ready or self._replica.locked or batch.waiting_since
         if not (ops.heavy or (at_risk and find_locked(ops, self._queues))):
@@ -340,7 +347,8 @@ class _Serving:
     """Serves blocked clients during the evaluation of one log entry."""
 
     def __init__(self, queues: WaitQueues, overlay: Overlay) -> None:
-        self._queues, self._overlay = queues, overlay
+        self._queues = queues
+        self._overlay = overlay
         self._evaluate = queues._evaluator.with_lease_check(overlay)
         self._changed = overlay.changed = [*queues._ready]
         self._available: dict[bytes, dict[WaitCondition, int]] = {}
@@ -355,7 +363,8 @@ class _Serving:
     def evaluate(self, op: Any, has_waited: bool) -> Result:
         if not self._available:
             return self._evaluate(op)
-        queues, client = self._queues, op.waiter if type(op) is ExecuteMany else None
+        queues = self._queues
+        client = op.waiter if type(op) is ExecuteMany else None
         changes = len(self._changed)
         if has_waited:
             result = self._evaluate(op)
@@ -448,7 +457,8 @@ class _Serving:
         # The evaluation may be suspended, so the client leaves the queues first.
         queues._remove(queued.client)
         queues._evaluated[queued.client] = queued
-        overlay, result = self._overlay, None
+        overlay = self._overlay
+        result = None
         deferred, overlay.deferred = overlay.deferred, None
         try:
             # A client is at the head of this queue, but not necessarily of its other ones.
@@ -480,7 +490,9 @@ class _Serving:
 
     def end(self, outcome: ProposalOutcome) -> None:
         """Report the outcome to the clients' nodes, or wake the clients if not applied."""
-        queues, served, self._served = self._queues, self._served, []
+        queues = self._queues
+        served = self._served
+        self._served = []
         for queued, result in served:
             if outcome is ProposalOutcome.APPLIED:
                 self._complete(queued, result)

@@ -76,7 +76,8 @@ def getbit(value: bytes | None, args: Args, offset: int) -> int:
 
 
 def _parse_setbit(args: Args) -> BitFieldOp:
-    offset, bit = _parse_offset(args[0]), integer_argument(args[1], _INVALID_BIT)
+    offset = _parse_offset(args[0])
+    bit = integer_argument(args[1], _INVALID_BIT)
     if bit not in (0, 1):
         raise RedisError(_INVALID_BIT)
     return BitFieldOp(offset, 1, False, BitFieldAction.SET, bit)
@@ -104,7 +105,8 @@ def _change_fields(
     if needed > args.max_value_bytes:
         raise LimitError(TOO_LONG)
     charge(_FIELD_STEPS * len(fields), 0)
-    size, windows = max(needed, len(value)), windows_of(value, fields)
+    size = max(needed, len(value))
+    windows = windows_of(value, fields)
     numbers = [change_integer(windows[index], each) for index, each in enumerate(fields)]
     chunks = [(size - 1, b"\0")] if size > len(value) else []
     for first, window in dict(windows.values()).items():
@@ -122,20 +124,24 @@ def _change_fields(
 
 def _parse_fields(args: Sequence[bytes]) -> tuple[BitFieldOp, ...]:
     fields: list[BitFieldOp] = []
-    overflow, index = OverflowMode.WRAP, 0
+    overflow = OverflowMode.WRAP
+    index = 0
     while index < len(args):
-        name, remaining = args[index].upper(), len(args) - index - 1
+        name = args[index].upper()
+        remaining = len(args) - index - 1
         if name == b"OVERFLOW" and remaining:
             kind = _OVERFLOW_MODES.get(args[index + 1].upper())
             if kind is None:
                 raise RedisError("ERR Invalid OVERFLOW type specified")
-            overflow, index = kind, index + 2
+            overflow = kind
+            index = index + 2
             continue
         change = _OPERATIONS.get(name)
         if change is None or remaining < 2 + (change > 0):
             raise RedisError(SYNTAX)
         signed, size = _parse_type(args[index + 1])
-        offset, number = _parse_offset(args[index + 2], size), 0
+        offset = _parse_offset(args[index + 2], size)
+        number = 0
         if change:
             number = integer_argument(args[index + 3])
         if change is BitFieldAction.SET and not signed:
@@ -147,7 +153,8 @@ def _parse_fields(args: Sequence[bytes]) -> tuple[BitFieldOp, ...]:
 
 def _parse_type(text: bytes) -> tuple[bool, int]:
     """Parse a field type such as ``i16`` or ``u8``, and return its signedness and width in bits."""
-    signed, size = text[:1] == b"i", parse_integer(text[1:])
+    signed = text[:1] == b"i"
+    size = parse_integer(text[1:])
     if size is None or text[:1] not in (b"i", b"u") or not 1 <= size <= 63 + signed:
         raise RedisError(_INVALID_TYPE)
     return signed, size
@@ -213,7 +220,8 @@ class _Range:
         start, end = (
             max(0, index + total if index < 0 else index) for index in (self.start, self.end)
         )
-        first, stop = start * self._bits, (min(end, total - 1) + 1) * self._bits
+        first = start * self._bits
+        stop = (min(end, total - 1) + 1) * self._bits
         return first, max(first, stop)
 
 
@@ -240,7 +248,8 @@ def count_bits(value: bytes, first: int, stop: int) -> int:
         return 0
     begin, end = first // 8, (stop + 7) // 8
     charge(0, end - begin)
-    leading, trailing = value[begin] >> 8 - first % 8, value[end - 1] & (1 << -stop % 8) - 1
+    leading = value[begin] >> 8 - first % 8
+    trailing = value[end - 1] & (1 << -stop % 8) - 1
     return _count(value, begin, end) - leading.bit_count() - trailing.bit_count()
 
 
@@ -297,7 +306,8 @@ def _parse_bitpos(args: Args) -> tuple[int, _Range]:
     summary="Finds the first set or clear bit in a string.",
 )
 def bitpos(value: bytes | None, args: Args, parsed: tuple[int, _Range]) -> int:
-    (bit, bounds), has_end = parsed, len(args) > 2
+    bit, bounds = parsed
+    has_end = len(args) > 2
     if value is None:
         return -bit
     first, stop = bounds.bit_range(value)
@@ -336,7 +346,9 @@ combine = core.combine if ENABLED else combine_in_python
 )
 def bitop(keys: Keys, args: Args) -> int:
     """Execute ``BITOP AND | OR | XOR | NOT destkey key [key ...]``."""
-    name, destination, sources = args[0][:4].upper(), args[1], args[2:]
+    name = args[0][:4].upper()
+    destination = args[1]
+    sources = args[2:]
     if name != b"NOT" and name not in _FOLDS:
         raise RedisError(SYNTAX)
     if name == b"NOT" and len(sources) > 1:

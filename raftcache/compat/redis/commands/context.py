@@ -106,7 +106,8 @@ class Keys:
     """
 
     def __init__(self, live: Callable[[bytes], Entry | None], stored: dict[bytes, bytes]) -> None:
-        self._live, self._stored = live, stored
+        self._live = live
+        self._stored = stored
         self._copies: dict[bytes, Collection] = {}
         self._new: dict[bytes, tuple[Value | None, bool]] = {}
         self.expiries: dict[bytes, Expiry] = {}

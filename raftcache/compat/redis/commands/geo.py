@@ -42,7 +42,8 @@ _DISTANCE_STEPS: Final = 20
 
 
 def _parse_position(longitude: bytes, latitude: bytes) -> Position:
-    east, north = double_argument(longitude), double_argument(latitude)
+    east = double_argument(longitude)
+    north = double_argument(latitude)
     if abs(east) > MAX_LONGITUDE or abs(north) > MAX_LATITUDE:
         raise RedisError(f"ERR invalid longitude,latitude pair {east:f},{north:f}")
     return east, north

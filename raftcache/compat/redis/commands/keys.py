@@ -159,7 +159,8 @@ def _expire_handler(
     """Return a handler of the ``EXPIRE`` family, whose unit is ``factor`` milliseconds."""
 
     def handler(caller: Caller, args: list[bytes]) -> OpsPlan:
-        flags, number = _parse_expire_flags(args[3:]), integer_argument(args[2])
+        flags = _parse_expire_flags(args[3:])
+        number = integer_argument(args[2])
         wall = caller.wall()
         ttl_ms, at_ms = expiry(number * factor, absolute, name, wall)
         return OpsPlan((Expire(args[1], ttl_ms, flags, at_ms=at_ms),), _one_if_found)
@@ -265,7 +266,9 @@ def renamenx(caller: Caller, args: list[bytes]) -> OpsPlan:
     summary="Copies the value of a key to another key.",
 )
 def copy(caller: Caller, args: list[bytes]) -> OpsPlan:
-    destination, replace, rest = args[2], False, iter(args[3:])
+    destination = args[2]
+    replace = False
+    rest = iter(args[3:])
     for arg in rest:
         if arg.upper() == b"REPLACE":
             replace = True

@@ -55,7 +55,8 @@ def lcs(keys: Keys, args: Args) -> Reply:
     """Execute ``LCS key1 key2 [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]``."""
     first, second = (keys.string(name, _NOT_STRINGS) for name in args[:2])
     options: set[bytes] = set()
-    min_length, rest = 0, iter(args[2:])
+    min_length = 0
+    rest = iter(args[2:])
     for arg in rest:
         option = arg.upper()
         options.add(option)
@@ -111,7 +112,9 @@ class LcsTable:
     def matches(self) -> list[LcsMatch]:
         """Return the contiguous matches, last first, breaking ties as Redis does."""
         found: list[LcsMatch] = []
-        i, j, size = len(self._first), self._mask.bit_length(), 0
+        i = len(self._first)
+        j = self._mask.bit_length()
+        size = 0
         while i and j:
             charge(self._row_steps, 0)
             # Move left in this row until a byte matches or the length changes.
@@ -122,7 +125,9 @@ class LcsTable:
             if size and not (matched and position == j):
                 found.append(LcsMatch(i, j, size))
                 size = 0
-            i, j, size = i - 1, position - matched, size + matched
+            i = i - 1
+            j = position - matched
+            size = size + matched
         if size:
             found.append(LcsMatch(i, j, size))
         return found
@@ -130,7 +135,8 @@ class LcsTable:
 
 def _position_masks(text: bytes, alphabet: Iterable[int]) -> dict[int, int]:
     """Return the bitmask of each byte's positions, from 8 bit planes instead of 256 scans."""
-    mask, reversed_text = (1 << len(text)) - 1, b"0" + text[::-1]
+    mask = (1 << len(text)) - 1
+    reversed_text = b"0" + text[::-1]
     ones = [int(reversed_text.translate(digits), 2) & mask for digits in _DIGITS]
     planes = [(each ^ mask, each) for each in ones]
     return {

@@ -159,7 +159,8 @@ def parse_mpop(argv: Sequence[bytes]) -> ListPopArgs:
     end = 1 + integer_at_least(1, argv[0], "ERR numkeys should be greater than 0")
     if end >= len(argv):
         raise RedisError(SYNTAX)
-    left, count = is_left(argv[end]), 0
+    left = is_left(argv[end])
+    count = 0
     for option, value in options(argv[end + 1 :]):
         if option != b"COUNT" or count:
             raise RedisError(SYNTAX)

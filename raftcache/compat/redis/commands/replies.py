@@ -81,7 +81,8 @@ def format_double(number: float) -> bytes:
     if 1e-3 <= abs(number) < 1e15:
         return b"%r" % number
     negative, digit_values, exponent = Decimal(repr(number)).normalize().as_tuple()
-    digits, scale = "".join(map(str, digit_values)), int(exponent)
+    digits = "".join(map(str, digit_values))
+    scale = int(exponent)
     point = len(digits) + scale
     if 0 <= scale < 8:
         text = digits + "0" * scale
@@ -113,7 +114,8 @@ def _open(reply: Any, resp3: bool) -> tuple[bytes, Iterable[Any] | None]:
     if kind not in _LAZY and (text := _encode_scalar(reply, resp3)) is not None:
         return text, None
     if kind is dict:
-        kind, reply = Map, Map(len(reply), reply.items())
+        kind = Map
+        reply = Map(len(reply), reply.items())
     if kind is Array or kind is Members:
         return (b"~%d\r\n" if resp3 and kind is Members else b"*%d\r\n") % reply.length, reply.items
     if kind is not Map and kind is not Pairs:
@@ -127,12 +129,14 @@ def _open(reply: Any, resp3: bool) -> tuple[bytes, Iterable[Any] | None]:
 
 def encode_chunks_in_python(reply: Reply, resp3: bool) -> Iterator[bytes]:
     stack: list[Iterator[Any]] = [iter((reply,))]
-    parts, size = list[bytes](), 0
+    parts = list[bytes]()
+    size = 0
     while stack:
         for item in stack[-1]:
             if len(parts) >= CHUNK_ELEMENTS or size >= CHUNK_BYTES:
                 yield b"".join(parts)
-                parts, size = [], 0
+                parts = []
+                size = 0
             if type(item) is bytes:
                 parts.append(b"$%d\r\n%b\r\n" % (len(item), item))
                 size += len(item)

@@ -52,7 +52,8 @@ def pattern_argument(pattern: bytes) -> bytes:
 
 def scan_options(args: Args) -> ScanOptions:
     """Parse the options after the cursor. As in Redis, they are ignored if the key is missing."""
-    parsed, rest = ScanOptions(), iter(args[1:] if args.found else ())
+    parsed = ScanOptions()
+    rest = iter(args[1:] if args.found else ())
     for option in map(bytes.upper, rest):
         if option in _ONLY_IN:
             if args.name != _ONLY_IN[option]:

@@ -193,7 +193,8 @@ def smove(keys: Keys, args: Args) -> int:
     source, destination, member = args
     if keys.get(source) is None:
         return 0
-    members, others = keys.change(source, Set), keys.change(destination, Set)
+    members = keys.change(source, Set)
+    others = keys.change(destination, Set)
     if source == destination:
         return int(member in members)
     if not members.discard(member):
@@ -275,7 +276,8 @@ def _parse_numkeys(argv: Sequence[bytes]) -> list[bytes]:
     summary="Returns the size of the intersection of sets.",
 )
 def sintercard(keys: Keys, args: Args) -> int:
-    names, limit = _parse_numkeys(args), 0
+    names = _parse_numkeys(args)
+    limit = 0
     for option, text in options(args[len(names) + 1 :]):
         if option != b"LIMIT":
             raise RedisError(SYNTAX)

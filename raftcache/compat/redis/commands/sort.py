@@ -52,7 +52,8 @@ class SortOptions:
     @classmethod
     def parse(cls, argv: Sequence[bytes], may_store: bool) -> SortOptions:
         """Parse the options after the key."""
-        parsed, index = cls(), 0
+        parsed = cls()
+        index = 0
         while index < len(argv):
             match [argv[index].upper(), *argv[index + 1 : index + 3]]:
                 case [b"ASC" | b"DESC" as order, *_]:
@@ -63,9 +64,11 @@ class SortOptions:
                     parsed.offset, parsed.count = integer_argument(offset), integer_argument(count)
                     index += 2
                 case [b"STORE", name, *_] if may_store:
-                    parsed.destination, index = name, index + 1
+                    parsed.destination = name
+                    index = index + 1
                 case [b"BY", pattern, *_]:
-                    parsed.by, index = pattern, index + 1
+                    parsed.by = pattern
+                    index = index + 1
                     parsed.unsorted |= b"*" not in pattern
                 case [b"GET", pattern, *_]:
                     parsed.gets.append(pattern)

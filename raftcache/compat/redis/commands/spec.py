@@ -184,8 +184,10 @@ class CommandSpec:
     """Whether the command is allowed before authentication."""
 
     def __post_init__(self) -> None:
-        flags, kind = self.flags.split(), self.kind
-        self.writes, self.reads = "write" in flags, "readonly" in flags
+        flags = self.flags.split()
+        kind = self.kind
+        self.writes = "write" in flags
+        self.reads = "readonly" in flags
         self.no_auth = "no_auth" in flags
         takes_elements = kind is not None and kind is not bytes
         self.max_args = self.max_args or (MAX_ELEMENT_ARGS if takes_elements else MAX_OPTIONS)
@@ -225,7 +227,8 @@ class CommandSpec:
 
     def categories(self, name: str) -> set[str]:
         """Return the Redis ACL categories of ``name``, which is one of ``names``."""
-        flags, subcommand = self.flags.split(), name.partition("|")[2]
+        flags = self.flags.split()
+        subcommand = name.partition("|")[2]
         if self.subcommands and not subcommand and not self.accepts(1):
             return {"slow"}  # a container command, callable only through its subcommands
         found = {_CATEGORY_OF_GROUP.get(self.group, self.group), "slow"}
@@ -265,7 +268,8 @@ class CommandSpec:
     def check_lengths(self, caller: Caller, args: list[bytes]) -> list[bytes]:
         """Return the keys, or raise ``LimitError`` if an option, key or channel is too long."""
         self.check_size(args)
-        keys, limit = self.keys(args), caller.limits.max_key_bytes
+        keys = self.keys(args)
+        limit = caller.limits.max_key_bytes
         if len(keys) > MAX_ATOMIC_KEYS and (self.find_keys or self.numkeys_at):
             max_keys = MAX_ATOMIC_KEYS if self.find_keys else MAX_DECLARED_KEYS
             if len(keys) > max_keys:
@@ -294,7 +298,8 @@ class CommandSpec:
         options = args[last + 1 : self.values] if last >= 0 else None
         if not options:
             return
-        size, limit = sum(map(len, options)), MAX_OPTION_BYTES + NAME_BYTES * len(options)
+        size = sum(map(len, options))
+        limit = MAX_OPTION_BYTES + NAME_BYTES * len(options)
         if size > limit:
             raise LimitError(
                 f"ERR the options of '{self.name}' total {size} bytes; the limit is {limit}"
@@ -360,7 +365,9 @@ class CommandSpec:
 
         The reply can be large, so the handler runs only once the client is ready to receive.
         """
-        key, rest, resp3 = stored_key(caller.database, args[1]), Args(args[2:]), caller.resp3
+        key = stored_key(caller.database, args[1])
+        rest = Args(args[2:])
+        resp3 = caller.resp3
         rest.name = self.name
         parsed = () if self.parse is None else (self.parse(rest),)
 
@@ -401,7 +408,9 @@ def operation_for(
         LookupError: The call has no keys.
     """
     if spec.find_keys is None:
-        name, args = argv[0], tuple(argv[1:])
+        name = argv[0]
+        args = tuple(argv[1:])
     else:
-        name, args = spec.find_keys(argv)[0], tuple(argv)
+        name = spec.find_keys(argv)[0]
+        args = tuple(argv)
     return spec.operation_type(argv)(spec.name, PREFIXES[database] + name, args, not resp3, seed)

@@ -113,7 +113,8 @@ def _concat_arrays(replies: Sequence[bytes]) -> bytes:
     summary="Returns the string values of several keys.",
 )
 def mget(caller: Caller, args: list[bytes]) -> OpsPlan:
-    resp3, limit = caller.resp3, caller.limits.max_response_bytes
+    resp3 = caller.resp3
+    limit = caller.limits.max_response_bytes
     keys = tuple(Get(key) for key in args[1:])
     trims = not caller.in_transaction  # a transaction checks its reply size before it commits
 
@@ -136,10 +137,13 @@ def mget(caller: Caller, args: list[bytes]) -> OpsPlan:
     summary="Returns the string value of a key and changes its expiration.",
 )
 def getex(caller: Caller, args: list[bytes]) -> OpsPlan:
-    key, render = args[1], _RENDER_VALUE[caller.resp3]
+    key = args[1]
+    render = _RENDER_VALUE[caller.resp3]
     if len(args) == 2:
         return OpsPlan((Get(key),), render)
-    persist, expiry, rest = False, None, iter(args[2:])
+    persist = False
+    expiry = None
+    rest = iter(args[2:])
     for each in rest:
         option = each.upper()
         if option == b"PERSIST" and expiry is None:
@@ -221,8 +225,12 @@ def set_(caller: Caller, args: list[bytes]) -> OpsPlan:
     """Handle ``SET key value [NX | XX | IFEQ value] [GET] [EX | PX | EXAT | PXAT | KEEPTTL]``."""
     if len(args) == 3:
         return OpsPlan((Set(args[1], check_value(caller, args[2])),), _render_ok)
-    key, value = args[1], check_value(caller, args[2])
-    condition, expiry, get_old, keep_ttl = None, None, False, False
+    key = args[1]
+    value = check_value(caller, args[2])
+    condition = None
+    expiry = None
+    get_old = False
+    keep_ttl = False
     rest = iter(args[3:])
     for each in rest:
         option = each.upper()
@@ -240,7 +248,9 @@ def set_(caller: Caller, args: list[bytes]) -> OpsPlan:
             continue
         else:
             raise RedisError(SYNTAX)
-    resp3, ttl_ms, at_ms = caller.resp3, 0, 0
+    resp3 = caller.resp3
+    ttl_ms = 0
+    at_ms = 0
     if expiry is not None:
         ttl_ms, at_ms = parse_expiry_option(*expiry, "set", caller.wall())
     render = _RENDER_VALUE[resp3] if get_old else _RENDER_STORED[resp3]
@@ -410,7 +420,8 @@ def _parse_offset(args: Args) -> int:
     summary="Overwrites part of a string, starting at an offset.",
 )
 def setrange(value: bytes | None, args: Args, offset: int) -> Reply | StringUpdate:
-    size, end = len(value or b""), offset + len(args[1])
+    size = len(value or b"")
+    end = offset + len(args[1])
     if not args[1]:
         return size
     if end > args.max_value_bytes:

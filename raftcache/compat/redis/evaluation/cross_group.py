@@ -100,8 +100,10 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
         host: EvaluatorHost,
         near_prefixes: tuple[bytes, ...] = (),
     ) -> None:
-        self.transactions, self.replicas = transactions, replicas
-        self._host, self.near_prefixes = host, near_prefixes
+        self.transactions = transactions
+        self.replicas = replicas
+        self._host = host
+        self.near_prefixes = near_prefixes
         self.allowance = host.allowance
         self._fibers: dict[Fiber, None] = {}
 
@@ -157,12 +159,14 @@ class _Evaluation:
         renew: Renew,
         forwarded: ForwardedRuns,
     ) -> None:
-        self._renew, self._forwarded = renew, forwarded
+        self._renew = renew
+        self._forwarded = forwarded
         self.claim = Claim(owner.allowance, may_yield=True)
         topology = owner.transactions.topology
         self.claim.max_bytes = topology.max_effects_bytes(topology.members) or self.claim.max_bytes
         self.claim.on_trial = len(ops) > 1
-        self._owner, self._transactions = owner, owner.transactions
+        self._owner = owner
+        self._transactions = owner.transactions
         self._runtime = owner.transactions.runtime
         self._context = context
         """Only ``renew`` may extend the context, or a commit could outlast its clients."""
@@ -323,9 +327,12 @@ class _Evaluation:
 
         ``ReadFailedError`` and ``TrialExpiredError`` propagate only from the first operation.
         """
-        overlay, results, size = self._owner.overlay(reader, self.claim), list[Result](), 0
+        overlay = self._owner.overlay(reader, self.claim)
+        results = list[Result]()
+        size = 0
         self.claim.exceeded = False
-        overlay.unlock, started = self._unlock, self._runtime.now()
+        overlay.unlock = self._unlock
+        started = self._runtime.now()
         changed = overlay.changed = list[bytes]() if self._near_prefixes else None
         for op in self._ops:
             try:
@@ -338,7 +345,8 @@ class _Evaluation:
                     raise TrialExpiredError(b"")
                 if self.claim.exceeded:
                     # This error is valid without the reads, whose validation would be expensive.
-                    self._ops, self._keys = (op,), {}
+                    self._ops = (op,)
+                    self._keys = {}
                     overlay.effects()  # frees its memory gradually
                     return self._owner.overlay(reader, self.claim), [result]
                 results.append(result)
@@ -369,7 +377,8 @@ class _Evaluation:
         self, parts: Sequence[tuple[int, Effects]], results: Sequence[Result], slots: SlotMap
     ) -> Sequence[Result] | None:
         """Commit ``parts``, or return None on a conflict."""
-        transactions, groups = self._transactions, [group for group, _ in parts]
+        transactions = self._transactions
+        groups = [group for group, _ in parts]
         size = 0
         for _, part in parts:
             size = max(size, size_of(part))

@@ -74,8 +74,10 @@ class KeyReader:
         replicas: Mapping[int, Replica],
         context: RequestContext,
     ) -> None:
-        self._runtime, self._router = transactions.runtime, transactions.router
-        self._replicas, self._context = replicas, context
+        self._runtime = transactions.runtime
+        self._router = transactions.router
+        self._replicas = replicas
+        self._context = context
         self.slots = transactions.slots
         """The evaluation is void if this map is replaced, because a local read may miss a key."""
         self.group_of = self.slots.group_of
@@ -153,7 +155,8 @@ class KeyReader:
 
     def add(self, op: Any, result: Result) -> bool:
         """Cache the result of a read, and return whether the key's value is now known."""
-        key, is_string = op.key, result.status is Status.OK
+        key = op.key
+        is_string = result.status is Status.OK
         self.bytes += len(result.value or b"")
         if result.status is Status.NOT_FOUND:
             self.found[key] = result, None
@@ -256,7 +259,8 @@ def _copy(replica: Replica, key: bytes) -> tuple[Result, Value | None] | None:
     if replica.applying:
         return None
     cache = replica.machine.cache
-    entry, now_ms = cache.table.get(key), max(replica.clock.now_ms(), cache.time_ms)
+    entry = cache.table.get(key)
+    now_ms = max(replica.clock.now_ms(), cache.time_ms)
     if entry is None:
         return KeyRead.missing(since=cache.table.missing_since(key)), None
     return None if 0 < entry.deadline <= now_ms else (read_entry(cache, entry, now_ms), entry.value)
@@ -320,7 +324,9 @@ class ClusterOverlay(Overlay):
         return source == key or self._reader.group_of(key) == self._reader.group_of(source)
 
     def _change_of(self, key: bytes, pending: Any) -> Change:
-        change, new, old = super()._change_of(key, pending), pending.entry, self._stored[key]
+        change = super()._change_of(key, pending)
+        new = pending.entry
+        old = self._stored[key]
         if new is None or not new.deadline:
             return change
         if old is not None and (old.deadline, old.date) == (new.deadline, new.date):
@@ -332,7 +338,8 @@ class ClusterOverlay(Overlay):
 
     def parts(self) -> list[tuple[int, Effects]]:
         """Split the effects into slices, in group order."""
-        whole, group_of = self.effects(list_reads=True), self._reader.group_of
+        whole = self.effects(list_reads=True)
+        group_of = self._reader.group_of
         parts: dict[int, list[_Part]] = {}
         part_of: dict[bytes, _Part] = {}
 

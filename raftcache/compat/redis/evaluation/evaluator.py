@@ -182,7 +182,8 @@ class _Submission:
     )
 
     def __init__(self, batch: Batch, now: float) -> None:
-        self.batch, self.ops = batch, [*batch.ops]
+        self.batch = batch
+        self.ops = [*batch.ops]
         self.results = [POSTPONED] * len(self.ops)
         self.pipelines: list[_Pipeline] = []
         self.unfinished = len(batch.pipelines)
@@ -217,7 +218,8 @@ class _Pipeline:
     )
 
     def __init__(self, submission: _Submission, start: int, stop: int) -> None:
-        self.submission, self.stop = submission, stop
+        self.submission = submission
+        self.stop = stop
         self.applied = self.evaluated = start
         """Indexes of the first operations that are not yet applied and evaluated."""
         self.lock: Lockable | None = None
@@ -235,7 +237,8 @@ class _Pipeline:
 
     def needs_receipt_from(self, index: int) -> bool:
         """Return whether the pipeline was forwarded and has a write at or after ``index``."""
-        ops, receipts = self.submission.ops, self.submission.batch.receipts
+        ops = self.submission.ops
+        receipts = self.submission.batch.receipts
         return bool(receipts) and not all(_only_reads(ops[x]) for x in range(index, self.stop))
 
 
@@ -261,7 +264,9 @@ class _Evaluation:
     fiber: Fiber
 
     def __init__(self, started: float, claim: Claim, arc: Arc) -> None:
-        self.started, self.claim, self.arc = started, claim, arc
+        self.started = started
+        self.claim = claim
+        self.arc = arc
         self.operations = self.bytes = 0
         self.staged = False
         """Whether chunks of the effects have been proposed in advance, as ``Stage`` log entries."""
@@ -289,8 +294,10 @@ class CommandEvaluator(Evaluator):
 
     def __init__(self, host: EvaluatorHost, leader: Replica) -> None:
         super().__init__()
-        self._host, self._leader = host, leader
-        self._runtime, self._schedule = leader.runtime, leader.proposer.schedule
+        self._host = host
+        self._leader = leader
+        self._runtime = leader.runtime
+        self._schedule = leader.proposer.schedule
         self._clock_origin_ms = 0
         self._submissions: dict[_Submission, None] = {}
         self._runnable: deque[_Pipeline] = deque()
@@ -315,7 +322,8 @@ class CommandEvaluator(Evaluator):
 
     @property
     def busy(self) -> bool:
-        evaluation, now = self._evaluation, self._runtime.now()
+        evaluation = self._evaluation
+        now = self._runtime.now()
         if evaluation is None or not evaluation.fiber.suspended or evaluation.fiber.idle:
             return False
         progress_at = now if evaluation.stage_proposed is None else evaluation.stage_proposed
@@ -333,7 +341,8 @@ class CommandEvaluator(Evaluator):
         if type(batch.ops[0]) is Prepare:  # such a batch holds nothing else
             self.prepares.append(batch)
         else:
-            submission, start = _Submission(batch, self._runtime.now()), 0
+            submission = _Submission(batch, self._runtime.now())
+            start = 0
             for length in batch.pipelines:
                 submission.pipelines.append(_Pipeline(submission, start, start + length))
                 start += length
@@ -431,7 +440,8 @@ class CommandEvaluator(Evaluator):
 
     def _overlay(self, evaluation: _Evaluation) -> Overlay:
         """Return a new overlay of the applied state, at the current time."""
-        now_ms, clock_origin_ms = self._leader.clock.now_ms(), self._clock_origin_ms
+        now_ms = self._leader.clock.now_ms()
+        clock_origin_ms = self._clock_origin_ms
         owns = self._leader.topology.slots.membership_test(self._leader.id)
         overlay = overlay_on(
             self._leader.machine, now_ms, clock_origin_ms, owns=owns, claim=evaluation.claim
@@ -564,7 +574,8 @@ class CommandEvaluator(Evaluator):
 
     def _admit(self, overlay: Overlay, ops: Iterable[Op], *, prepare: bool) -> bool:
         """Return whether the effects of ``ops`` may be logged without waiting for more memory."""
-        demand, min_budget = self._leader.demand, overlay.min_budget
+        demand = self._leader.demand
+        min_budget = overlay.min_budget
         budget = overlay.cache.table.budget
         first_budget = self._first_budgets.pop(prepare, budget)
         if min_budget:  # a large command stops when it reaches the budget, but needs more
@@ -608,9 +619,13 @@ class CommandEvaluator(Evaluator):
         Consecutive ``LIGHT`` operations share a log entry, to keep commands such as ``MGET``
         atomic.
         """
-        submission, serving, now = pipeline.submission, evaluation.serving, self._runtime.now
+        submission = pipeline.submission
+        serving = evaluation.serving
+        now = self._runtime.now
         assert overlay.deferred is not None
-        ops, results, deferred = submission.ops, submission.results, overlay.deferred.deferred
+        ops = submission.ops
+        results = submission.results
+        deferred = overlay.deferred.deferred
         size = submission.batch.size // len(ops) + 1
         index = start = pipeline.evaluated
         pipeline.slow = False
@@ -667,7 +682,8 @@ class CommandEvaluator(Evaluator):
         except KeyLockedError as error:
             if isinstance(error, ReservedError):
                 pipeline.reservation = error.is_held
-            pipeline.lock, pipeline.slow = error.key, type(error) is TrialExpiredError
+            pipeline.lock = error.key
+            pipeline.slow = type(error) is TrialExpiredError
             if light is not None and error.key is not _NO_ROOM:  # they may never fit together
                 index = light[0]
                 overlay.roll_back(light[1])
@@ -682,7 +698,8 @@ class CommandEvaluator(Evaluator):
         return index < pipeline.stop and not stopped
 
     def _evaluate_prepares(self, evaluation: _Evaluation) -> None:
-        leader, work = self._leader, 0
+        leader = self._leader
+        work = 0
         evaluation.claim.on_trial = True
         while self.prepares and not self._is_full(evaluation, work):
             batch: Batch | None = self.prepares.popleft()
@@ -794,7 +811,8 @@ class CommandEvaluator(Evaluator):
             if evaluation.serving:
                 ended = partial(_end_serving, evaluation.serving, ended)
             logged = Batch(self._leader.id, BatchKind.WRITE, ended)
-            logged.ops, logged.size = CommandBatch([evaluation.effects]), evaluation.bytes
+            logged.ops = CommandBatch([evaluation.effects])
+            logged.size = evaluation.bytes
             logged.receipts = (*_receipts(pipelines, evaluation.effects.version),)
             logged.arc = evaluation.arc
             return [logged]
@@ -845,17 +863,21 @@ class CommandEvaluator(Evaluator):
             self._build_replies(replies, partial(self._on_replies_built, pipeline))
         now = self._runtime.now()
         for pipeline in ready:
-            submission, start, stop = pipeline.submission, pipeline.applied, pipeline.evaluated
+            submission = pipeline.submission
+            start = pipeline.applied
+            stop = pipeline.evaluated
             if pipeline.crosses:
                 submission.results[stop : pipeline.stop] = [_CROSS_GROUP] * (pipeline.stop - stop)
                 stop = pipeline.evaluated = pipeline.stop
-            pipeline.applied, pipeline.discarded = stop, False
+            pipeline.applied = stop
+            pipeline.discarded = False
             # The client's node needs a reply before a near cache lease expires.
             leased = pipeline.lock is not None and self._leader.leases.blocks(pipeline.lock)
             if leased and stop + 1 < pipeline.stop:
                 self._leader.leases.revoke_ahead(submission.ops[stop : pipeline.stop])
             if (stop > start or leased) and not submission.progress:
-                submission.progress, submission.since = True, now
+                submission.progress = True
+                submission.since = now
             if stop == pipeline.stop:
                 submission.unfinished -= 1
                 submission.due = True
@@ -875,7 +897,8 @@ class CommandEvaluator(Evaluator):
         pipeline.submission.batch.end_slow_work()
         # No receipt has these replies, so the sender must have them before a later write applies.
         pipeline.submission.due |= pipeline.needs_receipt_from(pipeline.evaluated)
-        results, span = pipeline.submission.results, slice(pipeline.applied, pipeline.evaluated)
+        results = pipeline.submission.results
+        span = slice(pipeline.applied, pipeline.evaluated)
         results[span] = [resolve_placeholders(each, replies) for each in results[span]]
         self._accept((pipeline,))
 
@@ -884,8 +907,11 @@ class CommandEvaluator(Evaluator):
     ) -> None:
         """Drop the evaluated results. End the batches with ``outcome``, or retry if None."""
         for pipeline in pipelines:
-            pipeline.evaluated, pipeline.long_replies = pipeline.applied, ()
-            pipeline.lock, pipeline.reservation, pipeline.crosses = None, None, False
+            pipeline.evaluated = pipeline.applied
+            pipeline.long_replies = ()
+            pipeline.lock = None
+            pipeline.reservation = None
+            pipeline.crosses = False
             pipeline.discarded = True
             pipeline.submission.due |= outcome is not None
         self._runnable.extendleft(reversed(pipelines))
@@ -922,7 +948,8 @@ class CommandEvaluator(Evaluator):
 
         ``outcome`` is reported if nothing was applied. ``UNKNOWN`` is always reported, and at once.
         """
-        batch, results = submission.batch, submission.results
+        batch = submission.batch
+        results = submission.results
         if submission.ended:
             return
         submission.due = (
@@ -941,7 +968,8 @@ class CommandEvaluator(Evaluator):
             if lock_table.is_expiring(batch, submission.since, now) and all(
                 each.lock is not None for each in submission.pipelines
             ):
-                submission.due, outcome = True, ProposalOutcome.BUSY
+                submission.due = True
+                outcome = ProposalOutcome.BUSY
             if not submission.due:
                 return
             outcome = _APPLIED if submission.progress else outcome
@@ -968,7 +996,9 @@ class CommandEvaluator(Evaluator):
         ]
 
     def release(self) -> None:
-        locks, blocked, self.blocked = self._leader.machine.participant.locks, self.blocked, []
+        locks = self._leader.machine.participant.locks
+        blocked = self.blocked
+        self.blocked = []
         for pipeline in blocked:
             if pipeline.submission.due:
                 continue
@@ -993,7 +1023,8 @@ class CommandEvaluator(Evaluator):
             self._promote()
         if not (self._submissions or self._evaluation or self.blocked):
             return
-        now, evaluation = self._runtime.now(), self._evaluation
+        now = self._runtime.now()
+        evaluation = self._evaluation
         if evaluation is not None and any(
             each.submission.batch.is_canceled(now) for each in evaluation.pipelines
         ):
@@ -1019,8 +1050,13 @@ class CommandEvaluator(Evaluator):
 
     def reject(self, outcome: ProposalOutcome) -> None:
         self.cancel(outcome)
-        now, prepares, submissions = self._runtime.now(), self.prepares, [*self._submissions]
-        self._runnable, self.blocked, self.prepares, self.active = deque(), [], deque(), False
+        now = self._runtime.now()
+        prepares = self.prepares
+        submissions = [*self._submissions]
+        self._runnable = deque()
+        self.blocked = []
+        self.prepares = deque()
+        self.active = False
         for submission in submissions:
             submission.due = True
         for_each(submissions, lambda submission: self._end_if_due(submission, now, outcome))
@@ -1058,7 +1094,9 @@ def _receipts(pipelines: Sequence[_Pipeline], version: int) -> Iterator[WriteRec
     """Yield a receipt with the new replies of each forwarded batch."""
     replies: dict[_Submission, dict[int, Result]] = {}
     for pipeline in pipelines:
-        submission, start, stop = pipeline.submission, pipeline.applied, pipeline.stop
+        submission = pipeline.submission
+        start = pipeline.applied
+        stop = pipeline.stop
         if not submission.batch.receipts:
             continue
         if pipeline.long_replies:
@@ -1113,5 +1151,6 @@ def _pass_on(batch: Batch, _logged: Batch, outcome: ProposalOutcome, results: Re
 def _shift_versions(pipelines: Sequence[_Pipeline], version: int, offset: int) -> None:
     """Add ``offset`` to the key versions above ``version`` in the results of ``pipelines``."""
     for pipeline in pipelines:
-        results, span = pipeline.submission.results, slice(pipeline.applied, pipeline.evaluated)
+        results = pipeline.submission.results
+        span = slice(pipeline.applied, pipeline.evaluated)
         results[span] = [rebase(each, version, offset) for each in results[span]]

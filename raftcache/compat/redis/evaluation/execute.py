@@ -107,14 +107,19 @@ def _repeats(op: Query) -> int | None:
 
 def _arguments(op: Call, found: bool, unix_ms: int) -> tuple[CommandSpec, Args]:
     """Return the command's declaration and ``Args``, or raise ``LookupError``."""
-    declaration, argv = COMMANDS_BY_NAME[op.name], op.args
+    declaration = COMMANDS_BY_NAME[op.name]
+    argv = op.args
     if declaration.kind is None or type(op) is not declaration.operation_type(argv):
         raise LookupError(op.name)
     if not declaration.accepts(len(argv) + (2 if declaration.find_keys is None else 1)):
         raise LookupError(op.name)
     args = Args(argv)
-    args.name, args.resp3, args.found = op.name, not op.resp2, found
-    args.stored_key, args.seed, args.now_ms = op.key, op.seed, unix_ms
+    args.name = op.name
+    args.resp3 = not op.resp2
+    args.found = found
+    args.stored_key = op.key
+    args.seed = op.seed
+    args.now_ms = unix_ms
     return declaration, args
 
 
@@ -175,7 +180,8 @@ def _fits(cache: Cache, key: bytes, value: Value) -> bool:
 
 @operation(Execute, needs_memory=_needs_memory, copies=_copies, native="step_command")
 def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Evaluated:
-    old, unix_ms = None if entry is None else entry[0], cache.time_ms + cache.clock_origin_ms
+    old = None if entry is None else entry[0]
+    unix_ms = cache.time_ms + cache.clock_origin_ms
     try:
         declaration, args = _arguments(op, entry is not None, unix_ms)
         args.max_value_bytes = cache.limits.value_bytes
@@ -240,7 +246,8 @@ def _change_string(
     needs_memory=_needs_memory,
 )
 def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
-    cache, live = transaction.cache, transaction.live
+    cache = transaction.cache
+    live = transaction.live
     try:
         declaration, args = _arguments(
             op, live(op.key) is not None, cache.time_ms + cache.clock_origin_ms
@@ -342,7 +349,8 @@ def deferred_query(
         finally:
             claim.release()
 
-    first, size = entries[op.key], _stored_bytes(op, entries.get)
+    first = entries[op.key]
+    size = _stored_bytes(op, entries.get)
     return sink.defer(CollectionReply(chunks(), size), 0 if first is None else first.version)
 
 

@@ -143,7 +143,8 @@ def _steps(
     for chunks in replies:
         if MAX_BATCH_REPLY_FACTOR * max_bytes - remaining > enough_bytes:
             return
-        buffer, limit = BytesIO(), min(max_bytes, remaining)
+        buffer = BytesIO()
+        limit = min(max_bytes, remaining)
         expected = 0
         if type(chunks) is CollectionReply and remaining > 0:
             expected = chunks.stored_bytes + chunks.stored_bytes // 4

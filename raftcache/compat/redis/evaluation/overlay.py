@@ -130,8 +130,11 @@ class _CacheView(Cache):
         self, cache: Cache, time_ms: int, clock_origin_ms: int, leases: Any, claim: Claim
     ) -> None:
         self.__dict__.update(cache.__dict__)
-        self.time_ms, self.clock_origin_ms, self.refresh_leases = time_ms, clock_origin_ms, leases
-        self.meter, self.reply_bytes = Meter(partial(_pause, claim)), 0
+        self.time_ms = time_ms
+        self.clock_origin_ms = clock_origin_ms
+        self.refresh_leases = leases
+        self.meter = Meter(partial(_pause, claim))
+        self.reply_bytes = 0
 
     def fits(self, key: bytes, cost: int) -> bool:
         if 0 < self.table.budget < cost:
@@ -192,7 +195,9 @@ class Overlay(Transaction):
         self._leases = _Leases(cache)
         self.claim = claim
         self.cache = _CacheView(cache, time_ms, clock_origin_ms, self._leases, claim)
-        self._sessions, self._locks, self._owns = sessions, locks, owns
+        self._sessions = sessions
+        self._locks = locks
+        self._owns = owns
         self._base = self._version = self._operation_base = version
         self._stored_entries = len(cache.table)
         self.run_script: Callable[[Eval, Overlay], Result] = _reject_script
@@ -232,7 +237,9 @@ class Overlay(Transaction):
         """The context for the C extension, or None if only Python may evaluate."""
         in_c = type(cache.table) is not Table and cache.outgoing is None
         if in_c and not cache.notifies:  # C records no notifications
-            leases, steps, size = cache.refresh_leases.table, cache.limits.steps, cache.limits.size
+            leases = cache.refresh_leases.table
+            steps = cache.limits.steps
+            size = cache.limits.size
             keys = self._native_keys()
             self._native = (
                 cache.table,
@@ -270,7 +277,9 @@ class Overlay(Transaction):
 
         A result up to ``exact_above`` may be an overestimate, which is cheaper to compute.
         """
-        growth, cost, stored = self._total_cost, self.cache.cost, self._stored
+        growth = self._total_cost
+        cost = self.cache.cost
+        stored = self._stored
         for key in checkpointed(self._pending) if growth > exact_above else ():
             if (entry := stored[key]) is not None:
                 growth -= cost(key, size_of(entry))
@@ -404,11 +413,14 @@ class Overlay(Transaction):
     def _begin(self) -> None:
         self.cache.allow(self.cache.meter)
         self.claim.begin(self._temporary_bytes)
-        self._operation_base, self.cost, self._needs_memory = self._version, 0, False
+        self._operation_base = self._version
+        self.cost = 0
+        self._needs_memory = False
 
     # native="evaluate_on_overlay"
     def _evaluate(self, op: Any) -> Result:
-        cache, spec = self.cache, OPERATIONS.get(type(op))
+        cache = self.cache
+        spec = OPERATIONS.get(type(op))
         try:
             if spec is not None and not spec.multi_key:
                 return cache.meter.run(self._evaluate_one, op, spec)
@@ -447,7 +459,8 @@ class Overlay(Transaction):
 
     def _evaluate_one(self, op: Any, spec: OperationSpec) -> Result:
         """Evaluate a single-key operation. Its handler changes nothing, so it needs no undo."""
-        cache, key = self.cache, op.key
+        cache = self.cache
+        key = op.key
         entry = self.live(key)
         evaluated: Evaluated = spec.function(cache, op, entry, self._version + 1)
         result, effect = evaluated
@@ -503,12 +516,16 @@ class Overlay(Transaction):
         self, op: Any, deferred: LongReplies | None, reply_bytes: int = 0
     ) -> Result:
         """Evaluate an ``Atomic`` or a multi-key operation, and roll it back unless it succeeds."""
-        savepoint, keep = self.savepoint(), False
-        self._running, self.long_replies = True, deferred
+        savepoint = self.savepoint()
+        keep = False
+        self._running = True
+        self.long_replies = deferred
         try:
             if type(op) is Eval:  # unlike in an ``Atomic``, it needs no savepoint of its own
-                self.long_replies, self._script = None, savepoint
-                result, succeeded = self.cache.meter.run(self.run_script, op, self), True
+                self.long_replies = None
+                self._script = savepoint
+                result = self.cache.meter.run(self.run_script, op, self)
+                succeeded = True
             elif type(op) is Atomic:
                 result = evaluate(self, op, deferred, reply_bytes)
                 succeeded = result.status is Status.OK
@@ -536,7 +553,9 @@ class Overlay(Transaction):
                     self._revoke_leases((*savepoint.undo, *islice(reversed(self._missed), missed)))
             else:
                 self.roll_back(savepoint)
-            self._running, self.long_replies, self._script = False, None, None
+            self._running = False
+            self.long_replies = None
+            self._script = None
             self._savepoint = outer = savepoint.outer
             if outer is not None:
                 _merge(savepoint, outer)
@@ -574,7 +593,9 @@ class Overlay(Transaction):
                 self._leases.revoked.add(key)
 
     def change(self, entries: dict[bytes, Entry | None]) -> bool:
-        cache, cost, moved = self.cache, self.cost, self._moved
+        cache = self.cache
+        cost = self.cost
+        moved = self._moved
         states: list[_Pending] = []
         for key, entry in paced(entries.items()):
             if key not in self._stored:
@@ -589,7 +610,8 @@ class Overlay(Transaction):
             cost += pending.cost - self._own_cost(key)
         if cost > self.cost and not all(self._fits(key, cost) for key in paced(entries)):
             return False
-        self._version, self.cost = self._version + 1, cost
+        self._version = self._version + 1
+        self.cost = cost
         for (key, entry), pending in zip(paced(entries.items()), states, strict=True):
             self._put(key, pending, entry)
         return True
@@ -603,7 +625,8 @@ class Overlay(Transaction):
 
     def _shared_state(self, key: bytes, new: Entry, other: bytes, keeps_lease: bool) -> _Pending:
         """Return the state of ``key`` with the value of ``other``, by reference if it is long."""
-        cost, before = self.cache.cost(key, size_of(new)), self._pending.get(other)
+        cost = self.cache.cost(key, size_of(new))
+        before = self._pending.get(other)
         if type(new.value) is not bytes or len(new.value) < MIN_SHARED_BYTES:
             return _Pending(new, cost, None, None, keeps_lease)
         if before is None or before.entry is None:
@@ -634,7 +657,8 @@ class Overlay(Transaction):
 
     def _put(self, key: bytes, pending: _Pending, new: Entry | Edit | None) -> None:
         """Set the state of ``key`` after the write ``new``, and record the old one for undo."""
-        before, savepoint = self._pending.pop(key, None), self._savepoint
+        before = self._pending.pop(key, None)
+        savepoint = self._savepoint
         self._pending[key] = pending
         if self.changed is not None:
             self.changed.append(key)
@@ -718,12 +742,15 @@ class Overlay(Transaction):
         ``KeyLockedError`` is raised if the outcome depends on entries that are still unclassified
         after a policy change.
         """
-        table, usage = self.cache.table, self._usage
+        table = self.cache.table
+        usage = self._usage
         before = after = pinned_before = pinned_after = 0
         for key, old, new in checkpointed(changes):
             cost, pinned = usage(key, old)
-            before, pinned_before = before + cost, pinned_before + pinned
-            after, pinned_after = after + new.cost, pinned_after + usage(key, new)[1]
+            before = before + cost
+            pinned_before = pinned_before + pinned
+            after = after + new.cost
+            pinned_after = pinned_after + usage(key, new)[1]
         if self._pinned_bytes is None:
             self._pinned_bytes = table.pinned_bytes + table.unclassified_bytes
             for key, pending in checkpointed(self._pending.items()):
@@ -811,9 +838,13 @@ class Overlay(Transaction):
 
         ``list_reads`` lifts the limit of ``MAX_LISTED_READS``.
         """
-        cache, pending = self.cache, self._pending
-        changes, in_c = [], self._native and not self.all_groups
-        stored, base, time_ms = self._stored, self._base, cache.time_ms
+        cache = self.cache
+        pending = self._pending
+        changes = []
+        in_c = self._native and not self.all_groups
+        stored = self._stored
+        base = self._base
+        time_ms = cache.time_ms
         for key, state in pending.items():
             change = core.change_of(key, stored[key], state, base, time_ms) if in_c else None
             changes.append(change or self._change_of(key, state))
@@ -849,29 +880,39 @@ class Overlay(Transaction):
         for table in (self._entries, pending, self._stored):
             _free_gradually(table)
         # A string is edited in place only if nothing else references it.
-        self._stored, self._entries, self._pending, self._savepoint = {}, {}, {}, None
+        self._stored = {}
+        self._entries = {}
+        self._pending = {}
+        self._savepoint = None
         return effects
 
     # native="change_of"
     def _change_of(self, key: bytes, pending: _Pending) -> Change:
-        stored, entry = self._stored[key], pending.entry
+        stored = self._stored[key]
+        entry = pending.entry
         before = 0 if stored is None else stored[1]
         if entry is None:
             return Change(key, before)
         value, version, deadline, flags, date, token = entry
-        source, kind, splices = pending.source, 0, ()
+        source = pending.source
+        kind = 0
+        splices = ()
         edits: Chunks = ()
         if type(value) is not bytes:
             source = value.origin
             if source is not None and not self._can_refer(key, source):
                 source = None
-            kind, splices = value.number, Meter(checkpoint).run(value.splices, source)
+            kind = value.number
+            splices = Meter(checkpoint).run(value.splices, source)
             value = b""
         elif source is not None and self._can_refer(key, source):
-            value, edits = b"", _chunks_of(pending.edits)
+            value = b""
+            edits = _chunks_of(pending.edits)
         else:
-            source, value = None, (self.live(key) or entry).value if pending.edits else value
-        step, ttl_ms = version - self._base, deadline and deadline - self.cache.time_ms
+            source = None
+            value = (self.live(key) or entry).value if pending.edits else value
+        step = version - self._base
+        ttl_ms = deadline and deadline - self.cache.time_ms
         return Change(
             key, before, step, value, ttl_ms, source, kind, splices, date, flags, token,
             pending.keeps_lease, edits,
@@ -919,7 +960,8 @@ def overlay_on(
 def _eval(transaction: Overlay, op: Eval) -> Result:
     if type(transaction) is Transaction:  # only an overlay can run scripts
         return Result(Status.INVALID)
-    savepoint, sink = transaction.savepoint(), transaction.long_replies
+    savepoint = transaction.savepoint()
+    sink = transaction.long_replies
     transaction.long_replies = None  # the script needs the replies to its commands immediately
     try:
         return transaction.run_script(op, transaction)

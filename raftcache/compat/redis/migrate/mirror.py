@@ -128,7 +128,8 @@ class Mirror:
         self.target = target
         self._only_database = only_database
         self._notify = notify
-        self.changes, self.progress = ChangeTracker(source), MigrationProgress()
+        self.changes = ChangeTracker(source)
+        self.progress = MigrationProgress()
         self.skipped: dict[Key, str] = {}
         """Keys that cannot be copied, with the reason for each."""
         self.last_write = time.monotonic()
@@ -226,13 +227,16 @@ class Mirror:
             )
         await self._sweep("Copying", empty=empty)
         await self._report_libraries()
-        self.progress.changed, self.last_write = 0, time.monotonic()
+        self.progress.changed = 0
+        self.last_write = time.monotonic()
         self.progress.is_copied = True
 
     async def catch_up(self, *, force: bool = False) -> None:
         """Copy the changed keys. Without ``force``, expensive steps may be postponed."""
-        changes, now = self.changes, time.monotonic()
-        self._round_started, polling = now, force or now >= self._next_poll
+        changes = self.changes
+        now = time.monotonic()
+        self._round_started = now
+        polling = force or now >= self._next_poll
         if polling:
             await self.source.find_masters()
         await changes.refresh()
@@ -255,7 +259,8 @@ class Mirror:
             await self._refresh_source_state()  # the keys may be in a previously empty database
             for database in sorted(self._databases):
                 await self._repair(self._read_batches(database, _in_chunks([*names])))
-        self.progress.in_flight, self._round_started = {}, None
+        self.progress.in_flight = {}
+        self._round_started = None
 
     async def finish(self) -> ComparisonResult:
         """Copy the remaining changes and compare the source with the target.
@@ -267,7 +272,8 @@ class Mirror:
         await self.catch_up(force=True)
         self._notify("Final changes copied.")
         different = await self._find_differences()
-        keys, written = self.progress.done, set[Key]()
+        keys = self.progress.done
+        written = set[Key]()
         for _ in range(FINAL_ROUNDS):
             self._written = set()
             if self.changes.tracking_error:
@@ -325,12 +331,17 @@ class Mirror:
     async def _start_phase(self, phase: str) -> None:
         await self._refresh_source_state()
         progress = self.progress
-        progress.phase, progress.started = phase, time.monotonic()
-        progress.done, progress.total = 0, self._source_keys
+        progress.phase = phase
+        progress.started = time.monotonic()
+        progress.done = 0
+        progress.total = self._source_keys
 
     async def _sweep(self, phase: str, *, empty: bool = False) -> None:
-        changes, progress = self.changes, self.progress
-        progress.swept_from, changes.missed_since, changes.names = changes.missed_since, None, {}
+        changes = self.changes
+        progress = self.progress
+        progress.swept_from = changes.missed_since
+        changes.missed_since = None
+        changes.names = {}
         if not changes.listening:
             changes.mark_missed()
         await self._start_phase(phase)
@@ -345,7 +356,9 @@ class Mirror:
             async for chunk in _in_chunks(names):
                 for name in await self._missing_on_source(database, chunk):
                     del self.skipped[database, name]
-        progress.phase, progress.done, progress.swept_from = "", done, None
+        progress.phase = ""
+        progress.done = done
+        progress.swept_from = None
 
     async def _find_differences(self) -> dict[Key, str]:
         await self._start_phase("Comparing")
@@ -391,14 +404,17 @@ class Mirror:
             for end, size in enumerate(sizes, 1):
                 total += size
                 if end == len(names) or total + sizes[end] > BATCH_BYTES:
-                    started, kinds = time.monotonic(), [kind for kind, _ in replies[start:end]]
+                    started = time.monotonic()
+                    kinds = [kind for kind, _ in replies[start:end]]
                     found = await values.read(self.source, database, names[start:end], kinds)
                     yield KeyBatch(database, names[start:end], found, time.monotonic() - started)
-                    start, total = end, 0
+                    start = end
+                    total = 0
 
     async def _compare_batch(self, batch: KeyBatch, *, copying: bool = False) -> dict[Key, str]:
         """Return the keys of ``batch`` that differ on the target, each with a description."""
-        database, different = batch.database, {}
+        database = batch.database
+        different = {}
         kinds = [found.kind if isinstance(found, RedisValue) else None for found in batch.found]
         target_values = await values.read(self.target, database, batch.names, kinds)
         now_ms = self.source.now_ms() + min(self._skew_ms, MAX_SKEW_MS) + 50
@@ -421,7 +437,8 @@ class Mirror:
     async def _repair(self, batches: AsyncIterator[KeyBatch], *, empty: bool = False) -> None:
         """Write the keys that differ on the target, or all keys if it is ``empty``."""
         async for batch in _prefetch(batches):
-            started, database = time.monotonic(), batch.database
+            started = time.monotonic()
+            database = batch.database
             different = None if empty else await self._compare_batch(batch, copying=True)
             if self.source.restarts != self._restarts[0]:
                 self._check_restart(sum(self._filter_databases(await self.source.sizes()).values()))
@@ -518,13 +535,15 @@ class Mirror:
         """Raise ``MigrationAbortedError`` if writing ``extra_bytes`` would cause evictions."""
         infos = await self.check_evictions()
         for info in infos:
-            used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
+            used = int(info.get("used_memory", 0))
+            limit = int(info.get("maxmemory", 0))
             if limit and used + extra_bytes / len(infos) > MAX_FILL_RATIO * limit:
                 state = f"{used / 2**20:,.1f} of {limit / 2**20:,.1f} MB in use"
                 raise self._capacity_error(f"{state}, and further writes would cause evictions")
 
     def _capacity_error(self, reason: str) -> MigrationAbortedError:
-        progress, setting = self.progress, "max_memory" if self.target.is_raftcache else "maxmemory"
+        progress = self.progress
+        setting = "max_memory" if self.target.is_raftcache else "maxmemory"
         position = (
             f" (after {progress.done:,} of {progress.total:,} keys)" if progress.phase else ""
         )

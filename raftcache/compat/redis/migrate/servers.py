@@ -102,7 +102,8 @@ class RedisConnection:
     """A RESP connection. It is unusable after any method has raised ``OSError``."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self._parser = hiredis.Reader()
         self.database = 0
         self.run_id = ""
@@ -263,7 +264,8 @@ class RedisServer:
         )
         self.supports_expiretime = not is_unknown_command(expiretime_reply)
         self.supports_field_ttls = not is_unknown_command(field_ttl_reply)
-        before, time_reply = time.time(), await self.execute(("TIME",))
+        before = time.time()
+        time_reply = await self.execute(("TIME",))
         if isinstance(time_reply, list):
             ahead_s = int(time_reply[0]) + int(time_reply[1]) / 1e6 - (before + time.time()) / 2
             self.clock_ahead_ms = round(1000 * ahead_s)
@@ -364,12 +366,15 @@ class RedisServer:
                         for (address, redirected), indexes in assignments.items()
                     )
                 )
-                pending, asking, failure = [], {}, ""
+                pending = []
+                asking = {}
+                failure = ""
                 for ((address, _), indexes), outcome in zip(
                     assignments.items(), outcomes, strict=True
                 ):
                     if isinstance(outcome, str):
-                        pending, failure = [*pending, *indexes], outcome
+                        pending = [*pending, *indexes]
+                        failure = outcome
                         continue
                     job_replies, failures = outcome
                     for index, job_reply in zip(indexes, job_replies, strict=True):
@@ -441,7 +446,8 @@ class RedisServer:
             if address in self._connections:
                 self._connections.pop(address).close()
             return _describe_error(error, address)
-        job_replies, end = [], 0
+        job_replies = []
+        end = 0
         for job in jobs:
             job_replies.append(flat[end : (end := end + len(job))])
         if ReplyError not in set(map(type, flat)):
@@ -533,14 +539,16 @@ class RedisServer:
         """Yield the keys of a database in batches. A key may be returned more than once."""
         done: set[RedisAddress] = set()
         while remaining := [each for each in self.masters if each not in done]:
-            cursor, restarts = b"0", self.restarts
+            cursor = b"0"
+            restarts = self.restarts
             command = "SCAN", cursor, "COUNT", SCAN_COUNT
             while replies := await self._execute_on(database, [command], remaining[0]):
                 cursor, keys = _raise_on_error(self, replies[0])
                 if keys:
                     yield list(dict.fromkeys(keys))
                 if restarts != self.restarts:  # a cursor is invalid after a restart
-                    cursor, restarts = b"0", self.restarts
+                    cursor = b"0"
+                    restarts = self.restarts
                 elif cursor == b"0":
                     break
                 command = "SCAN", cursor, "COUNT", SCAN_COUNT
@@ -559,7 +567,8 @@ class _RetryState:
     """Enforces one request's retry timeout, and reports its first failure and its recovery."""
 
     def __init__(self, server: RedisServer, notify: Callable[[str], None]) -> None:
-        self._server, self._notify = server, notify
+        self._server = server
+        self._notify = notify
         self._since: float | None = None
         self._notified = False
 

@@ -162,7 +162,8 @@ def _is_file(text: str) -> bool:
 
 
 def _external_endpoint(migration: MigrationOptions) -> MigrationEndpoint:
-    url, (ca, cert, key) = RedisUrl.parse(migration.external), migration.tls_files
+    url = RedisUrl.parse(migration.external)
+    ca, cert, key = migration.tls_files
     context = None
     if url.tls:
         try:
@@ -283,9 +284,11 @@ async def _migrate(
         )
     await mirror.warn_if_target_too_small()
     finishing = _install_signal_handlers(display, once=once)
-    started, progress = time.monotonic(), mirror.progress
+    started = time.monotonic()
+    progress = mirror.progress
     await mirror.copy(empty=not existing_keys)
-    elapsed_s, megabytes = time.monotonic() - started, progress.written_bytes / 2**20
+    elapsed_s = time.monotonic() - started
+    megabytes = progress.written_bytes / 2**20
     display.log(
         f"Copied {pluralize(progress.done, 'key')} ({megabytes:,.1f} MB) in {elapsed_s:,.1f} s:"
         f" {progress.done / elapsed_s:,.0f} keys/s, {megabytes / elapsed_s:,.1f} MB/s."
@@ -323,7 +326,8 @@ def _install_signal_handlers(display: Display, *, once: bool) -> asyncio.Event:
 
     A signal that arrives when the event is set cancels the calling task.
     """
-    finishing, task = asyncio.Event(), asyncio.current_task()
+    finishing = asyncio.Event()
+    task = asyncio.current_task()
     assert task is not None
 
     def on_signal() -> None:
@@ -406,13 +410,15 @@ class Display:
 
 def _format_progress(mirror: Mirror) -> str:
     """Format a progress line, such as ``Copying: 61,000 of 170,000 keys, about 9 s.``"""
-    progress, (pending, behind_s) = mirror.progress, mirror.lag()
+    progress = mirror.progress
+    pending, behind_s = mirror.lag()
     if not progress.phase:
         if not progress.is_copied:
             return "Examining the source and the target."
         state = f"{behind_s:,.1f} s behind, {pending:,} pending" if behind_s else "In sync"
         return f"{state}; {pluralize(progress.changed, 'change')} copied."
-    done, total = progress.done, max(progress.done, progress.total)
+    done = progress.done
+    total = max(progress.done, progress.total)
     remaining_s = (time.monotonic() - progress.started) * (total - done) / max(1, done)
     eta = f", about {remaining_s:,.0f} s" if done else ""
     behind = f"; {behind_s:,.1f} s behind" if behind_s else ""

@@ -119,14 +119,16 @@ async def _run_readers[T](
     indexes: Sequence[int] = range(len(keys))
     replies: Sequence[Any] = [None] * len(keys)
     while indexes:
-        active, jobs = [], []
+        active = []
+        jobs = []
         for index, reply in zip(indexes, replies, strict=True):
             try:
                 jobs.append((keys[index], readers[index].send(reply)))
                 active.append(index)
             except StopIteration as end:
                 results[index] = end.value
-        indexes, replies = active, await server.run(database, jobs)
+        indexes = active
+        replies = await server.run(database, jobs)
     return results
 
 
@@ -295,7 +297,8 @@ def _read_stream_metadata(server: RedisServer, key: bytes) -> ValueReader[Stream
 def _read_group(
     server: RedisServer, key: bytes, group: dict[bytes, Any]
 ) -> ValueReader[ConsumerGroupState]:
-    name, delivered_at = group[b"name"], {}
+    name = group[b"name"]
+    delivered_at = {}
     pending = {}
     if group[b"pending"]:
         rows = yield from _read_by_id(
@@ -306,7 +309,8 @@ def _read_group(
         delivered_at = {entry: now - idle for entry, _, idle, _ in rows}
     (listing,) = yield [("XINFO", "CONSUMERS", key, name)]
     consumers = sorted(_pairs(consumer)[b"name"] for consumer in _check_reply(listing))
-    last, entries_read = group[b"last-delivered-id"], group.get(b"entries-read")
+    last = group[b"last-delivered-id"]
+    entries_read = group.get(b"entries-read")
     return ConsumerGroupState(last, consumers, pending, delivered_at, entries_read)
 
 
@@ -352,7 +356,8 @@ def _chunk_args(elements: Iterable[Sequence[bytes]]) -> Iterator[list[bytes]]:
         size += sum(map(len, element))
         if len(items) >= CHUNK_ARGS or size >= CHUNK_BYTES:
             yield items
-            items, size = [], 0
+            items = []
+            size = 0
     if items:
         yield items
 
@@ -419,7 +424,8 @@ def difference(
         return "has field TTLs on the target"
     if isinstance(target, Unreadable):
         return source and f"cannot be read on the target: {target.reason}"
-    source, target = _without_expired(source, now_ms), _without_expired(target, now_ms)
+    source = _without_expired(source, now_ms)
+    target = _without_expired(target, now_ms)
     if source is None:
         return target and "exists only on the target"
     if target is None:

@@ -62,8 +62,12 @@ class ChangeFeeds:
         subscriptions: Subscriptions,
         settings: Settings,
     ) -> None:
-        self._now, self._recorder, self._topology = host.runtime.now, recorder, host.topology
-        self._replicas, self._reports, self._subscriptions = host.replicas, reports, subscriptions
+        self._now = host.runtime.now
+        self._recorder = recorder
+        self._topology = host.topology
+        self._replicas = host.replicas
+        self._reports = reports
+        self._subscriptions = subscriptions
         heartbeat_s = settings.heartbeat_interval
         self._staleness_s = max(settings.readonly_staleness, 4 * heartbeat_s) - heartbeat_s
         """The allowed staleness, less one heartbeat because it is only checked periodically."""
@@ -179,7 +183,8 @@ class ChangeFeeds:
 def _as_messages(flags: str, events: Sequence[Event]) -> list[Publication]:
     messages = []
     for event, key in events:
-        database, name = database_of(key), name_of(key)
+        database = database_of(key)
+        name = name_of(key)
         if "K" in flags:
             messages.append(Publication(b"__keyspace@%d__:%b" % (database, name), event.encode()))
         if "E" in flags:

@@ -112,7 +112,8 @@ class _SlowNode:
     def record_request(self, number: int, now: float) -> None:
         self.latest = number
         if not self.probe:
-            self.probe, self.probe_sent_at = number, now
+            self.probe = number
+            self.probe_sent_at = now
 
     def record_reply(self, number: int, cutoff: float) -> bool:
         """Record the reply to the request ``number``, and return whether the node has caught up."""
@@ -138,8 +139,11 @@ class Channels:
     """The cluster-wide Pub/Sub endpoint of a node."""
 
     def __init__(self, runtime: Runtime, peers: Peers, topology: Topology) -> None:
-        self._now, self._peers, self._topology = runtime.now, peers, topology
-        self._node, self._timeout_s = topology.node, SLOW_NODE_TIMEOUT_S + peers.slack_s
+        self._now = runtime.now
+        self._peers = peers
+        self._topology = topology
+        self._node = topology.node
+        self._timeout_s = SLOW_NODE_TIMEOUT_S + peers.slack_s
         self.subscriptions = Subscriptions(runtime.tick)
         self.receivers = self.subscriptions.receivers
         self._number = 0
@@ -174,7 +178,8 @@ class Channels:
         Flow control extends ``deadline``, because the messages may come from a committed script.
         Waiting messages are dropped once ``abandoned`` returns True.
         """
-        now, size = self._now(), size_of(messages)
+        now = self._now()
+        size = size_of(messages)
         self._arrivals += 1
         order = now + size * YIELD_S_PER_BYTE, self._arrivals
         publisher = _Publisher(order, messages, size, deadline - now, finish, abandoned)
@@ -205,7 +210,8 @@ class Channels:
             self._sending = False
 
     def _send(self, publisher: _Publisher, nodes: list[str]) -> None:
-        messages, finish = publisher.messages, publisher.finish
+        messages = publisher.messages
+        finish = publisher.finish
 
         def on_replies(replies: list[SubscriptionsReply] | None) -> None:
             if not replies:
@@ -223,7 +229,8 @@ class Channels:
         self.on_publish_request(self._node, message)
 
     def _drop_publishers(self, condition: Callable[[_Publisher], bool]) -> None:
-        publishers, self._publishers = sorted(self._publishers), []
+        publishers = sorted(self._publishers)
+        self._publishers = []
         dropped: list[_Publisher] = []
         for publisher in publishers:
             (dropped if condition(publisher) else self._publishers).append(publisher)
@@ -354,7 +361,8 @@ class Channels:
         sender = self._record_sent(node, message.incarnation, message.number - 1)
         if sender is not None:
             self._declare_lost(sender, message.number - 1)
-            sender.known, sender.received = max(sender.known, message.number), message.number
+            sender.known = max(sender.known, message.number)
+            sender.received = message.number
             self._updated_senders[node] = None
         respond = partial(self._send_reply, node, message.incarnation)
         self.subscriptions.deliver(

@@ -40,7 +40,8 @@ class Delivery:
     __slots__ = ("encoded", "message", "pattern")
 
     def __init__(self, message: Publication, pattern: bytes | None = None) -> None:
-        self.message, self.pattern = message, pattern
+        self.message = message
+        self.pattern = pattern
         self.encoded: dict[bool, bytes] = {}
         """The encoded message, shared by all subscribers. The key is True for RESP3."""
 
@@ -94,7 +95,8 @@ class _WorkQueue:
     """A queue that runs generators sequentially, within the time budget of each event-loop tick."""
 
     def __init__(self, tick: Tick, *, long: bool) -> None:
-        self._tick, self._long = tick, long
+        self._tick = tick
+        self._long = long
         self._work: deque[Iterator[None]] = deque()
 
     def add(self, work: Iterator[None]) -> None:
@@ -173,7 +175,8 @@ class Subscriptions:
         yield None, self.topics[topic].get(message.channel, {})
         if message.sharded:
             return
-        index, channel = self._patterns, message.channel
+        index = self._patterns
+        channel = message.channel
         candidates = [each for prefix in index.prefixes_of(channel) for each in index[prefix]]
         step = max(1, STEP // (1 + len(channel) // 1024))  # matching takes time per byte
         for count, pattern in enumerate(candidates, 1):
@@ -242,7 +245,9 @@ class Subscriptions:
         """Call ``done`` with the names that match ``pattern`` and reveal no hidden key."""
 
         def search_steps() -> Iterator[None]:
-            glob, names, found = Glob(pattern), [*self.topics[topic]], list[bytes]()
+            glob = Glob(pattern)
+            names = [*self.topics[topic]]
+            found = list[bytes]()
             for start in range(0, len(names), STEP):
                 visible = (x for x in names[start : start + STEP] if not names_hidden_key(user, x))
                 found += filter(glob.matches, visible)

@@ -112,7 +112,9 @@ class _Code:
 
     def _add_assignment(self, operator: int) -> None:
         """Record the assignment or loop whose ``=`` or ``in`` is at index ``operator``."""
-        tokens, index, targets = self._tokens, operator, list[tuple[bytes, bool]]()
+        tokens = self._tokens
+        index = operator
+        targets = list[tuple[bytes, bool]]()
         while index == operator or tokens[index] == b",":
             index = last = index - 1
             while tokens[index] == b"]" or tokens[index - 1] == b".":
@@ -128,12 +130,16 @@ class _Code:
 
     def _list(self, start: int) -> list[range]:
         """Return the comma-separated expressions at ``start``, up to any function body."""
-        tokens, expressions, index, complete = self._tokens, list[range](), start, False
+        tokens = self._tokens
+        expressions = list[range]()
+        index = start
+        complete = False
         while True:
             token = tokens[index]
             if token == b",":
                 expressions.append(range(start, index))
-                start, complete = index + 1, False
+                start = index + 1
+                complete = False
             elif token in (*_CLOSING, b";", b"=") or (
                 complete and token[:1] not in b"([{'\"" and token not in _OPERATORS
             ):

@@ -63,11 +63,15 @@ class ScriptExecutor:
     """A node's implementation of ``Overlay.run_script``."""
 
     def __init__(self, backend: Backend) -> None:
-        self.backend, self._store, limits = backend, backend.redis.scripts, backend.limits
+        self.backend = backend
+        self._store = backend.redis.scripts
+        limits = backend.limits
         self._runner = backend.shared(LuaRunner)
         # Copies of settings, which are faster to read.
-        self.max_key_bytes, self.max_value_bytes = backend.max_key_bytes, backend.max_value_bytes
-        self.max_memory, self.max_keys = limits.max_script_memory, limits.max_script_keys
+        self.max_key_bytes = backend.max_key_bytes
+        self.max_value_bytes = backend.max_value_bytes
+        self.max_memory = limits.max_script_memory
+        self.max_keys = limits.max_script_keys
         self.max_payload_bytes = limits.max_payload_bytes
 
     def run(self, op: Eval, overlay: Overlay) -> Result:
@@ -160,8 +164,11 @@ class ScriptCommands:
     def __init__(
         self, executor: ScriptExecutor, op: Eval, overlay: Overlay, read_only: bool
     ) -> None:
-        self._executor, self._op, self._overlay = executor, op, overlay
-        self._read_only, self._savepoint = read_only, overlay.script_savepoint
+        self._executor = executor
+        self._op = op
+        self._overlay = overlay
+        self._read_only = read_only
+        self._savepoint = overlay.script_savepoint
         self._native = ENABLED and not op.user
         """Whether C may run the commands. It checks no permissions."""
         self._last_key = overlay.keys_used + executor.max_keys
@@ -219,7 +226,8 @@ class ScriptCommands:
         """Run a command for the script, and return its reply. See ``ScriptHost.call``."""
         if version <= ACL_CHECK:
             return self._poll(args) if version == POLL else self._acl_check(args)
-        overlay, executor = self._overlay, self._executor
+        overlay = self._overlay
+        executor = self._executor
         self._calls += 1
         if not self._calls % CALLS_PER_CHECKPOINT:
             self._check_limits()
@@ -260,7 +268,8 @@ class ScriptCommands:
 
     def _check(self, args: list[bytes]) -> CommandSpec:
         """Return the invoked command, or raise ``RedisError`` if the script may not run it."""
-        session, spec = self._session, TABLE.get(args[0].upper())
+        session = self._session
+        spec = TABLE.get(args[0].upper())
         if spec is None:
             raise RedisError(_UNKNOWN_COMMAND + unsupported_hint(args[0]))
         if not spec.accepts(len(args)):
@@ -295,7 +304,8 @@ class ScriptCommands:
 
     def _acl_check(self, args: list[bytes]) -> bytes:
         """Return the reply to ``redis.acl_check_cmd``."""
-        session, spec = self._session, TABLE.get(args[0].upper())
+        session = self._session
+        spec = TABLE.get(args[0].upper())
         if spec is None or not spec.accepts(len(args)):
             raise RedisError("ERR Invalid command passed to redis.acl_check_cmd()")
         spec.check_subcommand(args)

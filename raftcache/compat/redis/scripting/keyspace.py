@@ -44,7 +44,9 @@ class KeyspaceView:
     def __init__(
         self, session: Session, overlay: Overlay, check_limits: Callable[[], None]
     ) -> None:
-        self._session, self._backend, self._overlay = session, session.backend, overlay
+        self._session = session
+        self._backend = session.backend
+        self._overlay = overlay
         self._check_limits = check_limits
 
     def read(self, op: Read, arcs: Sequence[Arc], halve: bool = True) -> Sequence[Result]:
@@ -76,7 +78,9 @@ class KeyspaceView:
         self, database: int, pattern: bytes | None = None, kind: bytes = b""
     ) -> Iterator[list[bytes]]:
         """Yield the keys that match the glob ``pattern`` and have the type ``kind``, in pages."""
-        matches, changed, page = matcher(pattern, -1, database), set[bytes](), list[bytes]()
+        matches = matcher(pattern, -1, database)
+        changed = set[bytes]()
+        page = list[bytes]()
         for key, _, exists in self._changes(database):
             changed.add(key)
             entry = self._overlay.live(key) if exists and matches(key) else None
@@ -121,7 +125,8 @@ class KeyspaceView:
 
     def randomkey(self, args: list[bytes]) -> bytes:
         """Handle ``RANDOMKEY``. Keys that the script has created are chosen only as a fallback."""
-        database, draw = self._session.database, self._backend.service.random_int()
+        database = self._session.database
+        draw = self._backend.service.random_int()
         samples = self.read(RandomKey(draw), self._backend.topology.slots.arcs)
         keys = [x.value or b"" for x in samples if x.status is Status.OK]
         keys = [key for key in keys if database_of(key) == database and self._overlay.live(key)]

@@ -168,7 +168,8 @@ class Interpreter:
         *,
         in_process: bool,
     ) -> None:
-        self._limits, self._environment = limits, environment
+        self._limits = limits
+        self._environment = environment
         self._clock: Callable[[], float] = environment.clock or float
         self._lua = lua = lua51.LuaRuntime(
             encoding=None,
@@ -207,7 +208,9 @@ class Interpreter:
         """Whether the script has changed state that the next one must not see."""
         self._resp_version, self._resp3 = 2, False
         """The RESP version of the script's commands, and whether the client uses RESP3."""
-        self._steps, self._poll_at_steps, self._poll_at = 0, _POLL_STEPS, 0.0
+        self._steps = 0
+        self._poll_at_steps = _POLL_STEPS
+        self._poll_at = 0.0
         self._report_at = 0.0
         self._reserved = self._retained = 0
         """Bytes that Python holds until the callback returns, and until the script ends."""
@@ -305,8 +308,10 @@ class Interpreter:
             self.collect_garbage()  # a canceled script leaves some
             watchdog.arm(self.max_memory)
             self._bridge.begin(call_node, self._on_command_error, resp3)
-        self._call_node, self._resp3 = call_node, resp3
-        self._steps, self._poll_at_steps = 0, _POLL_STEPS
+        self._call_node = call_node
+        self._resp3 = resp3
+        self._steps = 0
+        self._poll_at_steps = _POLL_STEPS
         try:
             try:
                 chunk = self._compiled.get(source) or self._compile(source)
@@ -339,8 +344,10 @@ class Interpreter:
     def _reset(self) -> None:
         self._needs_reset = False
         self._abort = self._pending_error = self._random = None
-        self._resp_version, self._retained = 2, 0
-        self._reply, self._pushed = [], []
+        self._resp_version = 2
+        self._retained = 0
+        self._reply = []
+        self._pushed = []
         self._json = [libraries.Json(self)]
         # The latest traceback refers to the caller's frames. lupa also keeps it, until the
         # sandbox's ``reset`` raises ``_FAILURE`` without any frames.
@@ -413,7 +420,9 @@ class Interpreter:
 
     def _poll(self) -> None:
         """Let the event loop run, and check the script's limits."""
-        limits, watchdog, environment = self._limits, self._watchdog, self._environment
+        limits = self._limits
+        watchdog = self._watchdog
+        environment = self._environment
         environment.checkpoint()
         if watchdog is not None and watchdog.exceeded:
             raise MemoryError
@@ -478,7 +487,8 @@ class Interpreter:
         size = sum(len(arg) for arg in args if type(arg) is bytes)
         self._pushed_bytes = size if position == 1 else self._pushed_bytes + size
         self.reserve(self._pushed_bytes)
-        self._pushed[position - 1 :], self._needs_reset = args, True
+        self._pushed[position - 1 :] = args
+        self._needs_reset = True
         self.spend(10 * len(args))
 
     def _on_hook(self, steps: int) -> None:
@@ -522,7 +532,8 @@ class Interpreter:
             self.spend(10 + 10 * len(values))
             return self._table(values)
         self.check_size(len(values), _IN_PROCESS_ELEMENTS)
-        table, append = self._table(()), self._sandbox["append"]
+        table = self._table(())
+        append = self._sandbox["append"]
         for start in range(0, len(values), _CHUNK_VALUES):
             append(table, start, *values[start : start + _CHUNK_VALUES])
         return table
@@ -533,7 +544,8 @@ class Interpreter:
             self.spend(10 + 20 * len(fields))
             return self._table(fields)
         self.check_size(len(fields), libraries.IN_PROCESS_FIELDS)
-        table, assign = self._table(()), self._sandbox["assign"]
+        table = self._table(())
+        assign = self._sandbox["assign"]
         parts = chain.from_iterable(fields.items())
         while chunk := tuple(islice(parts, _CHUNK_VALUES)):
             assign(table, *chunk)
@@ -563,19 +575,23 @@ class Interpreter:
         """Return the error reply for an exception from a ``CallNode``, or abort the script."""
         reply = self._environment.error_reply(error)
         if reply is None:
-            self._abort, self._needs_reset = self._abort or error, True
+            self._abort = self._abort or error
+            self._needs_reset = True
         return reply
 
     # native="bridge_push_reply"
     def _to_lua(self, reply: bytes, offset: int) -> tuple[Any, int]:
         """Convert the RESP value at ``offset`` to Lua, and return it with the next offset."""
         end = reply.index(b"\r\n", offset)
-        kind, head, offset = reply[offset : offset + 1], reply[offset + 1 : end], end + 2
+        kind = reply[offset : offset + 1]
+        head = reply[offset + 1 : end]
+        offset = end + 2
         if head == b"-1" and kind in b"$*":
             return False, offset
         if kind in b"$=":
             end = offset + int(head)
-            text, offset = reply[offset:end], end + 2
+            text = reply[offset:end]
+            offset = end + 2
             if kind == b"$":
                 return text, offset
             typed = self._table({b"format": text[:3], b"string": text[4:]})
@@ -584,7 +600,8 @@ class Interpreter:
             return float(head), offset
         if kind in b"*~%":
             values: list[Any] = []
-            find, count = reply.index, int(head) * (1 + (kind == b"%"))
+            find = reply.index
+            count = int(head) * (1 + (kind == b"%"))
             self.check_size(count, _IN_PROCESS_ELEMENTS)
             for index in range(count):
                 if index & 255 == 255:
@@ -592,7 +609,8 @@ class Interpreter:
                 if reply[offset] == 36 and reply[offset + 1] != 45:  # "$", and not "$-1"
                     start = find(b"\n", offset) + 1
                     end = start + int(reply[offset + 1 : start])
-                    value, offset = reply[start:end], end + 2
+                    value = reply[start:end]
+                    offset = end + 2
                 else:
                     value, offset = self._to_lua(reply, offset)
                 values.append(value)
@@ -611,7 +629,8 @@ class Interpreter:
             raise libraries.LuaLibraryError(b"redis.setresp() requires one argument.")
         if args[0] not in (2, 3):
             raise libraries.LuaLibraryError(b"RESP version must be 2 or 3.")
-        self._resp_version, self._needs_reset = int(args[0]), True
+        self._resp_version = int(args[0])
+        self._needs_reset = True
         if self._bridge is not None:
             self._bridge.script_resp3 = args[0] == 3
 
@@ -650,7 +669,8 @@ class Interpreter:
     def _generator(self) -> Drand48:
         """Return the script's random number generator, which is seeded on first use."""
         if self._random is None:
-            self._random, self._needs_reset = Drand48(self._environment.seed()), True
+            self._random = Drand48(self._environment.seed())
+            self._needs_reset = True
         return self._random
 
     def _new_json(self) -> int:
@@ -695,7 +715,9 @@ class Interpreter:
     # native="bridge_encode_reply"
     def _encode_tokens(self, tokens: Sequence[Any]) -> bytes:
         """Encode a part of a reply. ``sandbox.lua`` describes the tokens."""
-        parts, resp3, remaining = [], self._resp3, iter(tokens)
+        parts = []
+        resp3 = self._resp3
+        remaining = iter(tokens)
         for token in remaining:
             kind = type(token)
             if kind is bytes:
@@ -881,7 +903,8 @@ class Program:
     def __init__(self, arguments: Sequence[str], *, real: bool = False) -> None:
         steps, memory, max_bytes, version, path = arguments
         self.limits = ScriptLimits(int(steps), int(memory))
-        self.max_bytes, self._seed = int(max_bytes), 0
+        self.max_bytes = int(max_bytes)
+        self._seed = 0
         self._exchange: Callable[[bytes], bytes] = bytes
         environment = Environment(
             time.monotonic if real else None,
@@ -898,7 +921,8 @@ class Program:
     def __call__(self, request: bytes, exchange: Callable[[bytes], bytes]) -> bytes:
         """Return a request's result. ``exchange`` sends a message and returns the next one."""
         *arguments, self._seed = msgspec.msgpack.decode(request)
-        self._exchange, interpreter = exchange, self.interpreter
+        self._exchange = exchange
+        interpreter = self.interpreter
         try:
             result = REPLY + interpreter.run(*arguments, self._call_node)  # type: ignore[call-arg]
         except ScriptCompileError as error:
@@ -951,14 +975,18 @@ def install_sandbox() -> None:
         return
     machine, calls = syscalls
     load, jump_if_equal, end = 0x20, 0x15, 0x06  # BPF opcodes
-    kill, allow = 0x80000000, 0x7FFF0000
+    kill = 0x80000000
+    allow = 0x7FFF0000
     rules = [(load, 0, 0, 4), (jump_if_equal, 1, 0, machine), (end, 0, 0, kill), (load, 0, 0, 0)]
     for number in calls.values():
         rules += [(jump_if_equal, 0, 1, number), (end, 0, 0, allow)]
     rules.append((end, 0, 0, kill))
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
     program = struct.pack("HxxxxxxP", len(rules), ctypes.addressof(code))
-    set_death_signal, set_no_new_privileges, set_seccomp, filtered = 1, 38, 22, 2
+    set_death_signal = 1
+    set_no_new_privileges = 38
+    set_seccomp = 22
+    filtered = 2
     prctl = ctypes.CDLL(None, use_errno=True).prctl
     for call in (
         (set_death_signal, 9, 0, 0, 0),
@@ -988,7 +1016,8 @@ def _exchange(message: bytes) -> bytes:
 
 def main(arguments: Sequence[str]) -> None:
     """Run the scripts that the node sends on file descriptor 0 (see ``Program``)."""
-    program, warning = Program(arguments, real=True), ""
+    program = Program(arguments, real=True)
+    warning = ""
     address_space = _PYTHON_BYTES + 4 * (program.limits.memory_bytes + program.max_bytes)
     with contextlib.suppress(ValueError, OSError):  # not supported on all platforms
         resource.setrlimit(resource.RLIMIT_AS, (address_space, address_space))

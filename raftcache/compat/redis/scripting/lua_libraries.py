@@ -84,7 +84,10 @@ def functions(context: Context) -> dict[str, Callable[..., Any]]:
 
 def _read_table(context: Context, table: Any) -> tuple[list[Any], list[Any], int]:
     """Return a table's raw keys, its values, and its highest index (-1 if not an array)."""
-    keys, values, highest, size = [], [], 0, 0
+    keys = []
+    values = []
+    highest = 0
+    size = 0
     for key, value in table.items():
         keys.append(key)
         values.append(value)
@@ -117,7 +120,8 @@ class LuaLibraryError(Exception):
 
     def __init__(self, value: bytes | dict[bytes, bytes], *, with_location: bool = False) -> None:
         super().__init__()
-        self.value, self.with_location = value, with_location
+        self.value = value
+        self.with_location = with_location
 
 
 def located_error(message: str) -> LuaLibraryError:
@@ -213,7 +217,8 @@ class Json:
     """The ``cjson`` library, with the settings of one script."""
 
     def __init__(self, context: Context) -> None:
-        self._context, self._settings = context, _JSON_DEFAULTS
+        self._context = context
+        self._settings = _JSON_DEFAULTS
 
     def configure(self, name: str, args: Sequence[Any]) -> tuple[Any, ...]:
         """Call the configuration function ``name``, and return its current values."""
@@ -459,7 +464,8 @@ def _unpack(context: Context, data: bytes, limit: int, offset: int) -> tuple[Any
     if offset > len(data):
         raise located_error(f"Start offset {offset} greater than input length {len(data)}.")
     values: list[Any] = []
-    unpack_all, pos = not limit and not offset, offset
+    unpack_all = not limit and not offset
+    pos = offset
     while pos < len(data) and (unpack_all or len(values) < limit):
         if len(values) == MAX_RESULTS:
             raise located_error(
@@ -476,7 +482,8 @@ def _unpack(context: Context, data: bytes, limit: int, offset: int) -> tuple[Any
 
 def _unpack_value(context: Context, data: bytes, pos: int, depth: int) -> tuple[Any, int]:
     """Unpack the value at ``pos``, and return it with its end offset."""
-    first, pos = data[pos], pos + 1
+    first = data[pos]
+    pos = pos + 1
     if first < 0x80 or first >= 0xE0:
         return first if first < 0x80 else first - 256, pos
     if first in _SIMPLE:
@@ -530,10 +537,12 @@ def _fields(
     context: Context, name: str, args: Sequence[Any]
 ) -> Iterator[tuple[str, int, Any, int]]:
     """Yield the letter, size, byte order and alignment of each field of a format string."""
-    order, max_alignment = "little", 1
+    order = "little"
+    max_alignment = 1
     for found in _OPTION.finditer(string_argument(name, args, 1).partition(b"\0")[0]):
         context.spend(_VALUE_STEPS)
-        letter, digits = (found[1] or found[3]).decode("latin-1"), found[2]
+        letter = (found[1] or found[3]).decode("latin-1")
+        digits = found[2]
         if letter in "<> ":
             order = {"<": "little", ">": "big"}.get(letter, order)
             continue
@@ -559,7 +568,8 @@ def _padding(pos: int, alignment: int) -> int:
 
 
 def _struct_pack(context: Context, *args: Any) -> bytes:
-    packed, position = bytearray(), 1
+    packed = bytearray()
+    position = 1
     for letter, size, order, alignment in _fields(context, "pack", args):
         packed += bytes(_padding(len(packed), alignment) + (letter == "x"))
         if letter == "x":
@@ -580,7 +590,8 @@ def _struct_pack(context: Context, *args: Any) -> bytes:
 
 
 def _struct_unpack(context: Context, *args: Any) -> tuple[Any, ...]:
-    data, pos = string_argument("unpack", args, 2), _optional_integer("unpack", args, 3, 1) - 1
+    data = string_argument("unpack", args, 2)
+    pos = _optional_integer("unpack", args, 3, 1) - 1
     if pos < 0:
         raise _argument_error("unpack", 3, "offset must be 1 or greater")
     values: list[Any] = []

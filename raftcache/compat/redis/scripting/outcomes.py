@@ -74,11 +74,13 @@ def _record(session: Session, op: Eval, result: Result) -> None:
 
 async def complete_outcomes(session: Session, count: int | None = None) -> None:
     """Publish the messages and finish the flushes of the first ``count`` outcomes, or all."""
-    backend, outcomes = session.backend, [each for _, each in session.script_outcomes[:count]]
+    backend = session.backend
+    outcomes = [each for _, each in session.script_outcomes[:count]]
     del session.script_outcomes[:count]
     # Only the keys of database 0 can have a refresh lease.
     if any(database <= 0 for outcome in outcomes for database in outcome.flushed):
-        op, arcs = RevokeRefreshLeases(b""), backend.topology.slots.arcs
+        op = RevokeRefreshLeases(b"")
+        arcs = backend.topology.slots.arcs
 
         def revoke(deadline: float, finish: FinishCallback) -> None:
             # The script has committed, so its caller can no longer cancel this.

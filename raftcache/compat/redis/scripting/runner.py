@@ -123,7 +123,8 @@ class LuaRunner:
     """A node's Lua interpreters. Its methods must be called in a fiber, which they may suspend."""
 
     def __init__(self, backend: Backend) -> None:
-        limits, service = backend.limits, backend.service
+        limits = backend.limits
+        service = backend.service
         runtime = service.runtime
         self._backend = backend
         self._limits = lua.ScriptLimits(limits.max_script_steps, limits.max_script_memory)
@@ -247,10 +248,12 @@ class LuaRunner:
 
     def _run_in_worker(self, request: bytes, host: ScriptHost, needs_main: bool = False) -> bytes:
         """Run an encoded request (see ``lua.Program``), and return the script's reply."""
-        runtime, poll = self._backend.service.runtime, partial(host.call, POLL, [])
+        runtime = self._backend.service.runtime
+        poll = partial(host.call, POLL, [])
         host.call(POLL, [b"%d" % (REQUEST_COPIES * len(request))])
         checkpoint()  # ``Worker.poll`` blocks
-        worker, inbox = self._workers.acquire(poll, needs_main), _Inbox[bytes](runtime, poll)
+        worker = self._workers.acquire(poll, needs_main)
+        inbox = _Inbox[bytes](runtime, poll)
         try:
             worker.start(request, inbox.put)
             worker.poll()
@@ -275,7 +278,8 @@ class LuaRunner:
             inbox.close()
             worker.cancel()
             self._workers.release(worker)
-        kind, result = message[1:2], message[2:]
+        kind = message[1:2]
+        result = message[2:]
         if kind == lua.COMPILE_ERROR:
             raise lua.ScriptCompileError(result)
         if kind == lua.TOO_LARGE:
@@ -289,7 +293,8 @@ class LuaRunner:
 
 
 def _new_worker(backend: Backend, memory_bytes: int) -> Worker:
-    limits, extension = backend.limits, core.__file__ if ENABLED else ""
+    limits = backend.limits
+    extension = core.__file__ if ENABLED else ""
     max_bytes = limits.max_payload_bytes
     return backend.service.runtime.worker(
         lua.__file__,
@@ -332,7 +337,8 @@ class _Inbox[T]:
     """A fiber's queue of unread messages. While none arrive, ``poll`` may abort the wait."""
 
     def __init__(self, runtime: Runtime, poll: Callable[[], object]) -> None:
-        self._runtime, self._poll = runtime, poll
+        self._runtime = runtime
+        self._poll = poll
         self._messages: deque[T | WorkerError] = deque()
         self._waiters: list[Callable[[None], None]] = []
         self._silent = True
@@ -377,8 +383,11 @@ class _WorkerPool:
         self, runtime: Runtime, main: Worker, create: Callable[[], Worker], max_count: int
     ) -> None:
         self._max_count = max_count
-        self._runtime, self.main, self._create = runtime, main, create
-        self._idle, self._count = [main], 1
+        self._runtime = runtime
+        self.main = main
+        self._create = create
+        self._idle = [main]
+        self._count = 1
         self._waiters: dict[_Inbox[Worker], bool] = {}
         """Whether each waiting script needs the main worker."""
         self._releases = 0

@@ -48,7 +48,8 @@ class Source:
     __slots__ = ("__weakref__", "code", "crossing", "declares_keys", "parsed", "sha")
 
     def __init__(self, sha: bytes, code: bytes) -> None:
-        self.sha, self.code = sha, code
+        self.sha = sha
+        self.code = code
         self.parsed: Any = None
         """The ``Script``, or None before its first run on this node."""
         self.declares_keys: bool | None = None
@@ -82,14 +83,16 @@ class _SourceCache:
         return True
 
     def clear(self) -> None:
-        self.sources, self.bytes = {}, 0
+        self.sources = {}
+        self.bytes = 0
 
 
 class ScriptStore:
     """The script cache of a node. It is persisted only if ``file`` is given."""
 
     def __init__(self, runtime: Runtime, peers: Peers, file: HintFile | None) -> None:
-        self._runtime, self._peers = runtime, peers
+        self._runtime = runtime
+        self._peers = peers
         self._file = file
         self._loaded = _SourceCache(MAX_BYTES)
         self._fetched = _SourceCache(MAX_FETCHED_BYTES)

@@ -87,7 +87,8 @@ def check_size(backend: Backend, source: bytes) -> None:
 
 async def _compile(session: Session, script: Script) -> None:
     """Compile a script on this node, or raise ``RedisError``."""
-    backend, isolated = session.backend, not session.user.unrestricted
+    backend = session.backend
+    isolated = not session.user.unrestricted
 
     def run(finish: FinishCallback) -> None:
         try:
@@ -135,7 +136,9 @@ def plan_eval(
     """
     if read_only and source.code.startswith(b"#!") and not script_of(source).read_only:
         raise RedisError("ERR Can not execute a script with write flag using *_ro command.")
-    database, user, keys = session.database, session.user, tuple(args[3 : 3 + count])
+    database = session.database
+    user = session.user
+    keys = tuple(args[3 : 3 + count])
     key = b""
     if keys:
         key = stored_key(database, keys[0])
@@ -162,10 +165,12 @@ def plan_eval(
 
 def plan_cached_script(session: Session, args: list[bytes]) -> OpsPlan | None:
     """Plan a common ``EVALSHA``, several times faster than ``dispatch.plan``, or return None."""
-    backend, count = session.backend, _COUNTS.get(args[2], -1) if len(args) > 2 else -1
+    backend = session.backend
+    count = _COUNTS.get(args[2], -1) if len(args) > 2 else -1
     if not 0 <= count <= len(args) - 3 or session.cluster_aware or not session.user.unrestricted:
         return None
-    source, keys = backend.redis.scripts.find(args[1]), args[3 : 3 + count]
+    source = backend.redis.scripts.find(args[1])
+    keys = args[3 : 3 + count]
     if source is None or source.crossing or not backend.cluster_version:
         return None
     if source.declares_keys is None:  # checking the source counts toward the iteration's budget
@@ -217,7 +222,8 @@ def _check_numkeys(count: int, args: list[bytes]) -> int:
 
 
 def _eval(by_sha: bool, read_only: bool, session: Session, args: list[bytes]) -> Plan:
-    count, text = _check_numkeys(integer_argument(args[2]), args), args[1]
+    count = _check_numkeys(integer_argument(args[2]), args)
+    text = args[1]
     if not by_sha:
         check_size(session.backend, text)
     source = session.backend.redis.scripts.find(text.lower() if by_sha else sha_of(text))

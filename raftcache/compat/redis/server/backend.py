@@ -38,9 +38,14 @@ class Backend:
         idle_timeout_s: float,
         describe: Callable[[Session], str],
     ) -> None:
-        self.context, self.redis, self.counters = context, redis, counters
-        service, limits = context.service, context.limits
-        self.service, self.now, self.tick = service, service.now, service.tick
+        self.context = context
+        self.redis = redis
+        self.counters = counters
+        service = context.service
+        limits = context.limits
+        self.service = service
+        self.now = service.now
+        self.tick = service.tick
         self.limits = limits
         self.max_key_bytes, self.max_value_bytes = limits.max_key_bytes, limits.max_value_bytes
         """Copies of the key and value size limits, for faster access. Every command checks them."""
@@ -56,7 +61,8 @@ class Backend:
         self.started_at = service.now()
         self.run_id = hashlib.sha1(f"{service.name} {self.started_at}".encode()).hexdigest()
         loop = asyncio.get_running_loop()
-        self.call_soon, self.call_later = loop.call_soon, loop.call_later
+        self.call_soon = loop.call_soon
+        self.call_later = loop.call_later
         self.max_staleness_s = max_staleness_s
         self._shared: dict[Any, Any] = {}
         self._last_client_id = 0
@@ -138,7 +144,8 @@ class Backend:
             # ``colocate_prefixes`` stores the key in another slot, which the client cannot
             # compute. Forward the command instead of redirecting.
             return
-        group, service = self.topology.slots.group_of(keys[0]), self.service
+        group = self.topology.slots.group_of(keys[0])
+        service = self.service
         leader = service.topology.leaders[group]
         if leader is None or leader == service.name:
             return

@@ -337,7 +337,8 @@ class Connection(ClientConnection):
 
     def eof_received(self) -> bool:
         """As in Redis, disconnect a paused client, so that its abandoned commands never run."""
-        pause, transport = self._backend.pause, self.transport
+        pause = self._backend.pause
+        transport = self.transport
         if transport and pause is not None and pause.cancel_wait(self._resume_after_pause):
             transport.close()
         return super().eof_received()
@@ -393,13 +394,15 @@ class Connection(ClientConnection):
 
     def _drain_blocked(self) -> None:
         """Make the revocation wait until no leader can pop an element for this client."""
-        session, blocked = self.session, self.session.blocked
+        session = self.session
+        blocked = self.session.blocked
         if self.revoked and blocked is not None:
             self._backend.service.revocations.begin(lambda: session.blocked is not blocked)
 
     def _check_pushes(self) -> None:
         """Disconnect the client if its push messages are no longer allowed."""
-        session, monitors = self.session, self._backend.monitors
+        session = self.session
+        monitors = self._backend.monitors
         is_monitor = monitors is not None and session in monitors
         receives_pushes = (
             is_monitor or session.subscriber is not None or session.tracker is not None
@@ -419,7 +422,8 @@ class Connection(ClientConnection):
 
     def requeue(self, commands: list[list[bytes]], since: float) -> None:
         """Requeue unanswered fast-path commands that arrived at ``since``."""
-        self._commands[:0], self.fastpath_eligible = commands, False
+        self._commands[:0] = commands
+        self.fastpath_eligible = False
         self.arrival.record(since)
 
     @property
@@ -459,7 +463,9 @@ class Connection(ClientConnection):
         return super().idle_timeout_s if self.session.subscriber is None else 0.0
 
     def discard_input(self) -> None:
-        self._parser, self._commands, self.session.argv_bytes = Parser(0, 0), [], 0
+        self._parser = Parser(0, 0)
+        self._commands = []
+        self.session.argv_bytes = 0
         self.session.end_transaction()
         self.session.stop_push_messages()
 
@@ -472,8 +478,10 @@ class Connection(ClientConnection):
 
     def update_fastpath(self) -> None:
         session = self.session
-        self.resp3, self.cluster_aware = session.resp3, session.cluster_aware
-        self.database, self.read_only = session.database, session.read_only
+        self.resp3 = session.resp3
+        self.cluster_aware = session.cluster_aware
+        self.database = session.database
+        self.read_only = session.read_only
         super().update_fastpath()
         self.fastpath_eligible = self.fastpath_eligible and session.fastpath_eligible
 
@@ -497,10 +505,12 @@ class Connection(ClientConnection):
         Return the data for the reply, the operations and ``OpsPlan.confined``, or None to leave the
         commands entirely to Python.
         """
-        session, first = self.session, commands[0]
+        session = self.session
+        first = commands[0]
         if first[0] in _EVALSHA and (cached := plan_cached_script(session, first)):
             return (["evalsha"], cached, self), cached.ops, cached.confined
-        counters, names = self._backend.counters, []
+        counters = self._backend.counters
+        names = []
         if self._tick.exhausted:
             return None
         for index, args in enumerate(commands):
@@ -564,22 +574,27 @@ class Connection(ClientConnection):
 
     def _start(self, commands: list[list[bytes]]) -> None:
         """Dispatch as many commands as fit in one batch, and submit their operations."""
-        backend, session = self._backend, self.session
+        backend = self._backend
+        session = self.session
         self.busy, self._started_at = True, self.now()
         self._context = self.begin_request(self.arrival.begin(self._started_at), session.timeout_s)
         self._context.resubmits = self._resubmits
         self._expired = self._started_at >= self._context.deadline
-        self._replies, self._counts, self._maybe_applied = [], {}, False
+        self._replies = []
+        self._counts = {}
+        self._maybe_applied = False
         if self._first_plan is None:
             self._slots = backend.topology.slots
         self.has_sent_request = self.has_sent_request or not self.reserved
         batch = _Batch(session.read_only)
         self._fill(batch, commands)
-        count, ops = batch.count, batch.ops
+        count = batch.count
+        ops = batch.ops
         if not count:
             self._release_context()  # the first command waits, and will start a new batch
             return
-        self._batch, self.received_commands = commands[:count], False
+        self._batch = commands[:count]
+        self.received_commands = False
         self._commands = [] if session.closing else commands[count:]  # drop everything after QUIT
         session.last_command = batch.last_command
         if batch.messages:
@@ -603,7 +618,9 @@ class Connection(ClientConnection):
 
     def _fill(self, batch: _Batch, commands: list[list[bytes]]) -> None:
         """Plan commands until the batch ends. If the first one must wait, arrange to resume."""
-        backend, session, tick = self._backend, self.session, self._tick
+        backend = self._backend
+        session = self.session
+        tick = self._tick
         pause = None if self._expired else backend.pause  # expired commands fail without waiting
         max_reads = self._memory.pipeline_reads(backend.service.pending_operations())
         for args in commands:
@@ -619,7 +636,8 @@ class Connection(ClientConnection):
                 self._commands = commands
                 return
             elif self.allowance is not None and self.allowance.remaining < 0 and args[0] != b"QUIT":
-                command, plan = TABLE.get(args[0].upper()), _OVER_REPLY_LIMIT
+                command = TABLE.get(args[0].upper())
+                plan = _OVER_REPLY_LIMIT
             else:
                 command, plan = plan_of(session, args)
             if not batch.admit(plan, backend):
@@ -647,7 +665,8 @@ class Connection(ClientConnection):
         """Add an admitted command to the batch, and queue its reply."""
         session = self.session
         if type(plan) is SequencedPlan:
-            plan, batch.sequenced = plan.plan, True
+            plan = plan.plan
+            batch.sequenced = True
             batch.evaluates = batch.evaluates or any(map(needs_evaluation, plan.ops))
         batch.count += 1
         batch.last_command = name = "unknown" if command is None else command.name
@@ -856,7 +875,8 @@ class Connection(ClientConnection):
 
     def resubmit(self, replies: list[PendingReply]) -> None:
         """Resubmit the ``PIPELINE_FULL`` operations, now that the earlier replies are written."""
-        backend, context = self._backend, self.begin_request(self.now(), self.session.timeout_s)
+        backend = self._backend
+        context = self.begin_request(self.now(), self.session.timeout_s)
         context.resubmits = True
         ops = [op for reply in replies for op in reply.returned]
 
@@ -883,8 +903,10 @@ class Connection(ClientConnection):
 
     def _finish(self, results: Sequence[Result]) -> None:
         """Send the replies of the current batch, given the results of its operations."""
-        backend, now = self._backend, self.now()
-        seconds, self.session.blocked_s = now - self._started_at - self.session.blocked_s, 0.0
+        backend = self._backend
+        now = self.now()
+        seconds = now - self._started_at - self.session.blocked_s
+        self.session.blocked_s = 0.0
         self._restart_timeout(self._context, results)
         self._release_context()
         if self.revoked:
@@ -911,7 +933,9 @@ class Connection(ClientConnection):
                 if resubmits:
                     pending.wait_for_returned()
                 replies.append(pending)
-        self._batch, self._counts, self._replies = [], {}, []
+        self._batch = []
+        self._counts = {}
+        self._replies = []
         if not self._commands:
             self.session.argv_bytes = 0
         self.session.working_bytes = 0
@@ -956,5 +980,6 @@ class Connection(ClientConnection):
     def hold_replies(self) -> None:
         """Delay the fast path's replies until the scripts' messages have been published."""
         if not self.busy:
-            self.busy, self.fastpath_eligible = True, False
+            self.busy = True
+            self.fastpath_eligible = False
             self._backend.call_soon(self._reply_after_outcomes, [], self.reply)

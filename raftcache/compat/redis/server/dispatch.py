@@ -261,7 +261,8 @@ def _enqueue(session: Session, command: CommandSpec, args: list[bytes]) -> bytes
     elif EXEC_COPIES * session.queued_bytes + session.exec_overhead > max_exec_bytes:
         limit = f"{max_exec_bytes} bytes of memory for EXEC, which follows max_memory_clients"
     if limit is not None:
-        session.dirty, session.queue = True, []
+        session.dirty = True
+        session.queue = []
         session.unwatch_all()
         raise RedisError(
             f"ERR transaction exceeds the limit of {limit}; split it into smaller transactions"
@@ -290,7 +291,8 @@ async def _run_in_chunks(session: Session, command: CommandSpec, args: list[byte
 
 
 def _unknown_command_error(args: list[bytes]) -> RedisError:
-    name, preview = args[0][:128], b""
+    name = args[0][:128]
+    preview = b""
     if hint := unsupported.unsupported_hint(name):
         return RedisError(f"ERR unknown command '{name.decode()}'{hint}")
     for arg in args[1:]:

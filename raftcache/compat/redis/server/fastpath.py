@@ -86,7 +86,8 @@ class RedisFastPath(FastPath):
             None if status in (Status.UNAVAILABLE, *MEMORY_ERRORS) else reply
             for status, reply in enumerate(FAILURES)
         )
-        self.native.plan, self.native.render = Connection.plan, self._render
+        self.native.plan = Connection.plan
+        self.native.render = self._render
         self.native.readonly_staleness_s = backend.max_staleness_s
         self.native.needs_evaluation = needs_evaluation
         self.native.known_versions = self._service.known_versions
@@ -94,13 +95,15 @@ class RedisFastPath(FastPath):
 
     def before_replies(self, callers: core.Callers) -> None:
         self._backend.counters.routed += callers.routed
-        log, seconds = self._backend.shared(SlowLog), self.seconds
+        log = self._backend.shared(SlowLog)
+        seconds = self.seconds
         if seconds >= log.slower_than_s and (summary := callers.summary()):
             connection, first, others = summary
             log.add(first, others, seconds, connection.session)
 
     def count(self, kind: int, count: int, seconds: float) -> None:
-        counters, names = self._backend.counters, core.REDIS_COMMANDS
+        counters = self._backend.counters
+        names = core.REDIS_COMMANDS
         if kind < len(names):
             counters.observe(names[kind], seconds, count)
         else:
@@ -123,7 +126,8 @@ class RedisFastPath(FastPath):
     # native="has_plain_reply"
     def _render(self, planned: PlannedCommand, results: list[Result]) -> Rendered | Deferred:
         """Encode the reply to a command that ``Connection.plan`` added to a fast-path batch."""
-        counters, (names, ops_plan, client) = self._backend.counters, planned
+        counters = self._backend.counters
+        names, ops_plan, client = planned
         for name in names:
             counters.observe(name, self.seconds)
         pending = PendingReply(ops_plan, results, self._backend)

@@ -174,7 +174,8 @@ async def commands(request: web.Request, query: TimeoutQuery) -> web.Response:
             f"The request has more than {limit} commands. Nothing was applied.",
         )
     atomic = isinstance(parsed, _RawRequest) and parsed.atomic
-    data, count = await _encode_commands(calls, tick), len(calls)
+    data = await _encode_commands(calls, tick)
+    count = len(calls)
     del parsed, calls  # they refer to the body, of which only one copy is charged
     if atomic:
         require(request, *TRANSACTION_PERMISSIONS)  # or the commands would run non-atomically
@@ -230,7 +231,8 @@ def _to_bytes(raw: Raw) -> bytes:
 
 async def _encode_commands(calls: list[Raw], tick: Tick) -> list[bytes]:
     """Encode ``calls`` as the chunks of RESP requests."""
-    requests, size = [], 0
+    requests = []
+    size = 0
     for index, call in enumerate(calls):
         args: list[bytes] = []
         if len(call) > SMALL_BYTES:
@@ -275,7 +277,8 @@ class ReplyConverter:
     """Converts RESP3 replies to JSON."""
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._offset = data, 0
+        self._data = data
+        self._offset = 0
         self.found_timeout = False
         """Whether a converted reply is an error with which a command can time out."""
 

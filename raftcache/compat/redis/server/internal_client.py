@@ -45,7 +45,8 @@ class InternalClient(asyncio.Transport):
 
     async def execute(self, requests: list[bytes], received_at: float, timeout_s: float) -> None:
         """Run ``requests`` and ``QUIT``."""
-        self.session.timeout_s, server = timeout_s, self._connection.server
+        self.session.timeout_s = timeout_s
+        server = self._connection.server
         try:
             self._connection.arrival.record(received_at)
             self._connection.receive(b"".join([*requests, _QUIT]))

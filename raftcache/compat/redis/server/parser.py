@@ -147,10 +147,12 @@ class Parser:
         rest = self._data[self._offset :]
         self._offset = self._slow_until = 0
         if not self._pending:
-            self._data, self.has_input = rest, False
+            self._data = rest
+            self.has_input = False
             return False
         if len(self._pending) <= MAX_CHUNK_BYTES:
-            self._data, self._pending = rest + self._pending, bytearray()
+            self._data = rest + self._pending
+            self._pending = bytearray()
         else:
             self._data = rest + self._pending[:MAX_CHUNK_BYTES]
             del self._pending[:MAX_CHUNK_BYTES]
@@ -161,16 +163,20 @@ class Parser:
 
         For pipelines of short ``SET`` commands, this takes about 20% of the time of ``_read``.
         """
-        data, start = self._data, self._offset
+        data = self._data
+        start = self._offset
         if start or len(data) > _WINDOW_BYTES:
             data = data[start : start + _WINDOW_BYTES]
-        lines, lengths = data.split(_CRLF), _LENGTHS
-        offset, last = 0, len(lines) - 1
+        lines = data.split(_CRLF)
+        lengths = _LENGTHS
+        offset = 0
+        last = len(lines) - 1
         while offset < last:
             count = _COUNTS.get(lines[offset])
             if count is None:
                 break
-            line, end = offset + 1, offset + 1 + 2 * count
+            line = offset + 1
+            end = offset + 1 + 2 * count
             if end > last:
                 break
             arguments = lines[offset + 2 : end : 2]
@@ -193,7 +199,8 @@ class Parser:
         """Parse one command. Return False if it is incomplete or the budget is used up."""
         if not self._missing:
             self._budget -= 1
-            data, offset = self._data, self._offset
+            data = self._data
+            offset = self._offset
             if data[offset] != _STAR:
                 return self._read_inline(found)
             end = data.find(b"\r", offset, offset + MAX_LINE_BYTES + 1)
@@ -208,7 +215,8 @@ class Parser:
                 raise ProtocolError("unauthenticated multibulk length")
             if count <= 0:
                 return True
-            self._missing, self._size = count, 0
+            self._missing = count
+            self._size = 0
             if count > MAX_ELEMENT_ARGS + 1:
                 self._too_long = (
                     f"ERR a command takes at most {MAX_ELEMENT_ARGS} arguments, got {count - 1};"
@@ -218,14 +226,18 @@ class Parser:
             return False
         arguments, self._arguments = self._arguments, []
         if self._too_long:
-            exc, self._too_long = RedisError(self._too_long), ""
+            exc = RedisError(self._too_long)
+            self._too_long = ""
             raise exc
         found.append(arguments)
         return True
 
     def _read_arguments(self, unauthenticated: bool) -> bool:
         """Parse arguments in an inlined loop, and return whether the command is complete."""
-        data, offset, missing, remaining = self._data, self._offset, self._missing, self._remaining
+        data = self._data
+        offset = self._offset
+        missing = self._missing
+        remaining = self._remaining
         postponed = missing - min(missing, self._budget)
         while missing > postponed:
             if not remaining:
@@ -237,13 +249,15 @@ class Parser:
                 if length < 0 or unauthenticated or self._size + length > self.max_command_bytes:
                     length = self._parse_bulk_length(data[offset:end], unauthenticated)
                 self._size += length
-                offset, remaining = end + 2, length + 2
+                offset = end + 2
+                remaining = length + 2
             end = offset + remaining
             if end > len(data):
                 # Buffer only the received bytes, whatever the declared length.
                 if not self._too_long:
                     self._value += data[offset:]
-                offset, remaining = len(data), end - len(data)
+                offset = len(data)
+                remaining = end - len(data)
                 break
             if self._value:
                 self._value += data[offset:end]
@@ -252,10 +266,13 @@ class Parser:
                 self._value = bytearray()
             elif not self._too_long:
                 self._arguments.append(data[offset : end - 2])
-            offset, remaining = end, 0
+            offset = end
+            remaining = 0
             missing -= 1
         self._budget -= self._missing - missing
-        self._offset, self._missing, self._remaining = offset, missing, remaining
+        self._offset = offset
+        self._missing = missing
+        self._remaining = remaining
         return not missing
 
     def _parse_bulk_length(self, line: bytes, unauthenticated: bool) -> int:
@@ -292,7 +309,8 @@ class Parser:
 
     def _read_inline(self, found: list[list[bytes]]) -> bool:
         """Parse an inline command. Return False if its line is incomplete."""
-        data, offset = self._data, self._offset
+        data = self._data
+        offset = self._offset
         if reason := cross_protocol.rejection_reason(data, offset):
             raise ProtocolError(reason)
         end = data.find(b"\n", offset, offset + MAX_LINE_BYTES + 1)

@@ -49,7 +49,8 @@ def required_permissions(
     command: CommandSpec, args: list[bytes], database: int
 ) -> RequiredPermissions:
     """Return the permissions required for ``args``, whose arity must already be valid."""
-    name, keys = command.full_name(args), command.keys(args)
+    name = command.full_name(args)
+    keys = command.keys(args)
     first, *others = _modes(key_flags(command, args))
     if command.reveals(args) if callable(command.reveals) else command.reveals:
         first = READ | WRITE
@@ -76,7 +77,8 @@ def required_permissions(
         case "flushall":
             databases = ALL_DATABASES
         case "publish" if args[1].startswith(_KEYSPACE_CHANNELS):
-            all_keys, databases = WRITE, ALL_DATABASES
+            all_keys = WRITE
+            databases = ALL_DATABASES
         case "psubscribe":
             patterns = args[1:]
     if keys and command.reads_other_keys is not None and command.reads_other_keys(args[1:]):
@@ -109,7 +111,8 @@ def denial_of(user: User, command: CommandSpec, args: list[bytes], database: int
 def log_denial(session: Session, denial: Denial, context: str) -> None:
     """Record a denial in ``ACL LOG`` and the audit log."""
     if session.connection is not None:
-        audit, name = session.backend.context.audit, session.user.name
+        audit = session.backend.context.audit
+        name = session.user.name
         audit.denial(session.connection, name, *denial, context, session.describe())
 
 
@@ -132,7 +135,8 @@ async def check_in_chunks(session: Session, command: CommandSpec, args: list[byt
     """Like ``check``, but pause between chunks of keys. It cannot be used in a transaction."""
     command.check_lengths(session, args)
     await session.next_tick()
-    required, denials = required_permissions(command, args, session.database), []
+    required = required_permissions(command, args, session.database)
+    denials = []
     chunks = [
         required._replace(keys=((mode, keys[start : start + CHUNK_KEYS]),))
         for mode, keys in required.keys

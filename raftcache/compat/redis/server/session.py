@@ -92,7 +92,8 @@ class Session:
     )
 
     def __init__(self, backend: Backend, connection: Connection | None = None) -> None:
-        self.backend, self.limits = backend, backend.limits
+        self.backend = backend
+        self.limits = backend.limits
         self._connection = None if connection is None else weakref.ref(connection)
         self.effective_user = DEFAULT_USER if connection is None else ANONYMOUS_USER
         """The user if there is no connection: a script's user, or one without permissions."""
@@ -276,7 +277,8 @@ class Session:
 
     def end_transaction(self) -> None:
         """Clear the transaction state after ``EXEC`` or ``DISCARD``."""
-        self.queue, self.dirty = None, False
+        self.queue = None
+        self.dirty = False
         self.queued_bytes = self.queued_keys = self.queued_server_commands = 0
         self.exec_overhead = 0
         self.unwatch_all()
@@ -312,7 +314,8 @@ class Session:
 
     def unwatch_all(self) -> None:
         """Clear the watched keys after ``UNWATCH`` or at the end of a transaction."""
-        self.watched, self.transaction_bytes = {}, 0
+        self.watched = {}
+        self.transaction_bytes = 0
 
     # -- the steps of a multi-step command (see ``plans.Steps``)
 
@@ -358,7 +361,8 @@ class Session:
 
     async def wait_for_cluster_version(self) -> None:
         """Wait until the cluster version is known or the command times out."""
-        backend, deadline = self.backend, self.backend.deadline()
+        backend = self.backend
+        deadline = self.backend.deadline()
         while not backend.cluster_version and backend.now() < deadline:
             await self.sleep(VERSION_POLL_S)
 

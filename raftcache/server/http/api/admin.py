@@ -167,7 +167,8 @@ async def cluster(request: web.Request, query: Query) -> web.Response:
     Returns the members, replica placement and Raft state of the cluster as seen by this node.
     """
     status = server_of(request).service.status()
-    topology, members = server_of(request).service.topology, []
+    topology = server_of(request).service.topology
+    members = []
     for member in _with_urls(request, status.members):
         resp = topology.members[member.id].resp if member.id in topology.members else None
         url = topology.url(member.id, resp, connection_of(request).tls, "resp") if resp else None
@@ -192,7 +193,8 @@ async def overview(request: web.Request, query: Query) -> web.Response:
 
 
 def _with_urls(request: web.Request, nodes: tuple[Any, ...]) -> tuple[Any, ...]:
-    url, tls = server_of(request).service.topology.url, connection_of(request).tls
+    url = server_of(request).service.topology.url
+    tls = connection_of(request).tls
     return tuple(replace(node, url=url(node.id, node.http, tls)) for node in nodes)
 
 
@@ -310,7 +312,9 @@ async def remove_members(request: web.Request, query: RemoveQuery) -> web.Respon
 )
 async def transfer(request: web.Request, query: TransferQuery) -> web.Response:
     """Transfer the leadership of a group."""
-    deadline, result, group = context_of(request, query).deadline, None, request.match_info["group"]
+    deadline = context_of(request, query).deadline
+    result = None
+    group = request.match_info["group"]
     if group.isdecimal() and len(group) < 10:
         result = await server_of(request).service.balancer.transfer(
             int(group), query.to or None, deadline

@@ -342,7 +342,8 @@ async def begin_backup(request: web.Request, query: TimeoutQuery) -> web.Respons
     if caller_of(request).revoked:
         service.backups.broadcast_step(snapshot.backup, BackupStep.DROP)
         raise problem_for_result(REVOKED)
-    saved, table = None, users.UserTable.decode(snapshot.groups[users.GROUP].users)
+    saved = None
+    table = users.UserTable.decode(snapshot.groups[users.GROUP].users)
     if _is_allowed(request, "acl|list"):
         stored = table.value
         saved = await service.runtime.in_thread(partial(_saved_users, stored)) if stored else []
@@ -458,13 +459,15 @@ async def restore_target(request: web.Request, query: TimeoutQuery) -> web.Respo
 
     Use this before a restore to check that the backup fits.
     """
-    service, limits = server_of(request).service, server_of(request).limits
+    service = server_of(request).service
+    limits = server_of(request).limits
     if not service.topology.member_list.revision:  # the memory budgets are also unknown
         with _as_problems():
             raise BackupUnavailableError("this node has not received the membership list yet")
     results = await _in_all_groups(request, query, *map(Count, range(DATABASES)))
     placement = service.topology.placement[: service.topology.slots.groups]
-    settings, usable = service.agreement.settings_for(None), 1.0
+    settings = service.agreement.settings_for(None)
+    usable = 1.0
     evicts_ahead = settings.lease_reads or settings.near_cache_prefixes
     if evicts_ahead and service.status().policy != "noeviction":
         usable -= 1 / (HEADROOM_DIVISOR + 1)  # ``Cache.headroom`` if no key is protected
@@ -555,7 +558,8 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
     Each group stores its own keys from the page exactly once. After an error, some groups may
     already have done so; resend the page with the same `session` and `time`.
     """
-    service, limits = server_of(request).service, server_of(request).limits
+    service = server_of(request).service
+    limits = server_of(request).limits
     body = await read_body(request, _max_page_bytes(limits), ProblemType.BATCH_TOO_LARGE, query)
     await service.tick.pause()
     try:
@@ -569,7 +573,9 @@ async def restore(request: web.Request, query: RestoreQuery) -> web.Response:
     whole = sha256(body).digest()
     results = [ARC_SPLIT]
     while ARC_SPLIT in results:
-        slots, parts, ops = service.topology.slots, dict[int, list[Record]](), {}
+        slots = service.topology.slots
+        parts = dict[int, list[Record]]()
+        ops = {}
         for group, record in zip(slots.groups_of([x.key for x in records]), records, strict=True):
             parts.setdefault(group, []).append(record)
         for group, part in parts.items():
@@ -611,7 +617,8 @@ async def _store_page(
 def _within_limits(records: Sequence[Record], limits: Limits, now_ms: int) -> Iterator[Record]:
     """Yield the records within the size limits. An oversized one is an error unless expired."""
     for record in records:
-        key, value = len(name_of(record.key)), longest_value(record)
+        key = len(name_of(record.key))
+        value = longest_value(record)
         if key <= limits.max_key_bytes and value <= limits.max_value_bytes:
             yield record
         elif not 0 < record.expires_ms <= now_ms:
@@ -715,7 +722,8 @@ def _merge_users(
 async def _in_all_groups(
     request: web.Request, query: TimeoutQuery, *ops: Read | Write
 ) -> list[Result]:
-    service, context = server_of(request).service, context_of(request, query)
+    service = server_of(request).service
+    context = context_of(request, query)
     arcs = service.topology.slots.arcs
     futures = [results_from_arcs(service, context, op, arcs) for op in ops]
     return _check([result for future in futures for result in await future])

@@ -221,7 +221,9 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     reported as `response_too_large`; an atomic batch that writes is aborted with `limit_exceeded`
     instead.
     """
-    server, limits, session = server_of(request), server_of(request).limits, session_of(request)
+    server = server_of(request)
+    limits = server_of(request).limits
+    session = session_of(request)
     service = server.service
     body = await read_json(request, query, (each.acl_command for each in Operation.__args__))
     operations, atomic = parse(body, limits.max_batch_operations)
@@ -314,7 +316,8 @@ def _render(
         output = BatchResult(status, code, result.version)
         if code < 300:
             if kind is IncrOperation:
-                output.counter, output.ttl_ms = result.number, result.ttl_ms
+                output.counter = result.number
+                output.ttl_ms = result.ttl_ms
             elif kind is DeleteOperation:
                 output.version = 0
             else:

@@ -354,8 +354,10 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
     `wait`, the request blocks until the key is created, changed or removed.
     """
     service = server_of(request).service
-    key, context = key_of(request), context_of(request, query)
-    early_ms, headers = 0, dict[str, str]()
+    key = key_of(request)
+    context = context_of(request, query)
+    early_ms = 0
+    headers = dict[str, str]()
     if query.wait and (query.recache is not None or query.consistency != "linearizable"):
         raise bad_request("wait requires a linearizable read without recache.")
     if query.holder is not None and (query.wait or query.consistency != "linearizable"):
@@ -433,7 +435,9 @@ async def put(request: web.Request, query: PutQuery) -> web.Response:
     Creates the key or replaces its value. Use `If-Match` for compare-and-set, or `If-None-Match: *`
     to create the key only if it does not exist.
     """
-    key, condition, ttl_ms = key_of(request), _condition(request, query), 0
+    key = key_of(request)
+    condition = _condition(request, query)
+    ttl_ms = 0
     if query.ttl is not None:
         if query.keep_ttl:
             raise bad_request("ttl and keep_ttl=true are mutually exclusive.")

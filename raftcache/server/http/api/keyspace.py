@@ -217,16 +217,19 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
     """
     if query.values and query.metadata:
         raise bad_request("values=true and metadata=true are mutually exclusive. Send only one.")
-    service, merged = server_of(request).service, _MergedKeys(request, query)
+    service = server_of(request).service
+    merged = _MergedKeys(request, query)
     if query.has_entries:
         require(request, RequiredPermissions("get", databases=(0,)))
     keys: list[bytes] = []
-    reader, more = _ValueReader(request, query), False
+    reader = _ValueReader(request, query)
+    more = False
     while merged.prefixes and not more:
         # One additional key shows whether there is another page.
         found = await merged.step(query.limit - len(keys) + 1)
         while not reader.is_full and (count := merged.fitting(keys, found)):
-            taken, found = found[:count], found[count:]
+            taken = found[:count]
+            found = found[count:]
             keys += await reader.read(taken) if query.has_entries else taken
         more = bool(found or reader.is_full or (keys and merged.prefixes and merged.is_slow))
     cursor = urlsafe_b64encode(keys[-1] + b"\0").decode().rstrip("=") if more else None
@@ -251,8 +254,10 @@ class _MergedKeys:
     """The keys of all groups that the user may list, in key order from the cursor on."""
 
     def __init__(self, request: web.Request, query: ListQuery) -> None:
-        self._request, self._query = request, query
-        self._start, self._count = urlsafe_b64decode(query.cursor + "=="), 0
+        self._request = request
+        self._query = query
+        self._start = urlsafe_b64decode(query.cursor + "==")
+        self._count = 0
         prefixes = user_of(request).visible_prefixes(_parse_prefix(query.prefix))
         self.prefixes = [each for each in prefixes if each >= self._start[: len(each)]]
         """The prefixes that have not been read to their end."""
@@ -269,7 +274,8 @@ class _MergedKeys:
 
     async def _scan(self, op: Scan, arcs: Sequence[Arc]) -> list[Result]:
         """Return the results of all groups, which are charged while others are outstanding."""
-        service, context = server_of(self._request).service, context_of(self._request, self._query)
+        service = server_of(self._request).service
+        context = context_of(self._request, self._query)
         results: list[Result] = []
 
         async def read(arc: Arc) -> None:
@@ -283,8 +289,10 @@ class _MergedKeys:
 
     async def step(self, needed: int) -> list[bytes]:
         """Read from every group once. Return the next keys, which may be any number."""
-        request, server = self._request, server_of(self._request)
-        service, user = server.service, user_of(request)
+        request = self._request
+        server = server_of(self._request)
+        service = server.service
+        user = user_of(request)
         arcs = service.topology.slots.arcs
         self._count = min(max(needed + needed // 4, 2 * self._count), STEP)
         count = self._count // len(arcs) + SPARE_KEYS
@@ -322,7 +330,8 @@ class _ValueReader:
     """Reader of the values for one page of a listing, up to ``max_response_bytes`` in total."""
 
     def __init__(self, request: web.Request, query: ListQuery) -> None:
-        self._request, self._query = request, query
+        self._request = request
+        self._query = query
         self._bytes = 0
         self.results: list[Result] = []
         """The result for each key that ``read`` has returned."""
@@ -330,7 +339,8 @@ class _ValueReader:
 
     async def read(self, keys: list[bytes]) -> list[bytes]:
         """Read ``keys``, and return those that exist, up to the first that does not fit."""
-        server, context = server_of(self._request), context_of(self._request, self._query)
+        server = server_of(self._request)
+        context = context_of(self._request, self._query)
         ops = [Peek(key) if self._query.metadata else Get(key, is_access=False) for key in keys]
         results = await server.service.batch(context.shielded(), ops)
         found: list[bytes] = []
@@ -358,7 +368,8 @@ def _entry(key: bytes, result: Result, query: ListQuery) -> KeyEntry:
         entry.key_base64 = key
     if result.status is Status.OK and query.metadata:
         metadata = KeyMetadata(result)
-        entry.type, entry.ttl_ms = type_name(metadata.kind), result.ttl_ms
+        entry.type = type_name(metadata.kind)
+        entry.ttl_ms = result.ttl_ms
         entry.memory_bytes = ENTRY_BYTES + len(key) + metadata.value_bytes
     elif result.status is Status.OK:
         binary = query.encoding == "base64"
@@ -391,7 +402,8 @@ async def delete_prefix(request: web.Request, query: DeleteQuery) -> web.Respons
     The user also needs the ACL rule `+scan`, and write permission on all keys that can start with
     the prefix. Conditional and idempotency headers are rejected.
     """
-    prefix, service = _parse_prefix(query.prefix), server_of(request).service
+    prefix = _parse_prefix(query.prefix)
+    service = server_of(request).service
     if not prefix:
         raise bad_request("The prefix must not be empty. To delete all keys, use POST /v1/flush.")
     require(
@@ -460,7 +472,8 @@ async def flush(request: web.Request, query: FlushQuery) -> web.Response:
     remain, so that no lock gets a second holder.
     """
     service = server_of(request).service
-    op, arcs = Clear(keep_locks=not query.locks), service.topology.slots.arcs
+    op = Clear(keep_locks=not query.locks)
+    arcs = service.topology.slots.arcs
     results = await results_from_arcs(service, context_of(request, query), op, arcs)
     failed = [result for result in results if result.status is not Status.OK]
     if not failed:

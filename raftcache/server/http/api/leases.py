@@ -105,7 +105,8 @@ async def leases(request: web.Request, query: Query) -> web.WebSocketResponse:
             "This node has reached max_near_cache_holders. Retry on another node.",
             headers={"Retry-After": str(RETRY_AFTER_S)},
         ) from None
-    code, reason = WSCloseCode.GOING_AWAY, "The node is shutting down."
+    code = WSCloseCode.GOING_AWAY
+    reason = "The node is shutting down."
     with contextlib.closing(holder):
         await socket.prepare(request)
         hello = _encode({"holder": holder.id, "prefixes": holders.prefixes})
@@ -173,7 +174,8 @@ def lease_requests(
 ) -> list[AcquireLease | Get]:
     """Return a read of each key, which requests a lease if the user may hold one."""
     user = user_of(request)
-    node, name = holder.partition(".")[2], user.name.decode(errors="replace")
+    node = holder.partition(".")[2]
+    name = user.name.decode(errors="replace")
 
     def may_hold(key: bytes) -> bool:
         required = RequiredPermissions("lease", ((READ, (name_of(key),)),), (database_of(key),))

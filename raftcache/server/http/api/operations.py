@@ -294,7 +294,9 @@ def _key(operation: Operation, limits: Limits) -> bytes:
 
 
 def _condition(operation: _Conditional) -> Condition | None:
-    version, absent, exists = operation.if_version, operation.if_absent, operation.if_exists
+    version = operation.if_version
+    absent = operation.if_absent
+    exists = operation.if_exists
     if (token := operation.if_fencing_token) is not UNSET:
         if version is not UNSET:
             raise bad_request("'if_fencing_token' and 'if_version' are mutually exclusive.")
@@ -311,7 +313,8 @@ def _ttl_ms(
     zero_hint: str = "omit ttl for a key that does not expire",
 ) -> int:
     """Return the TTL in milliseconds, or 0 if the operation has none."""
-    text, milliseconds = operation.ttl, operation.ttl_ms
+    text = operation.ttl
+    milliseconds = operation.ttl_ms
     if text is UNSET:
         return 0 if milliseconds is UNSET else q.check_ttl(milliseconds, zero_hint=zero_hint)
     if milliseconds is not UNSET:
@@ -359,7 +362,8 @@ def _delete(operation: DeleteOperation, limits: Limits) -> Item:
 def _incr(operation: IncrOperation, limits: Limits) -> Item:
     minimum = None if operation.min is UNSET else operation.min
     maximum = None if operation.max is UNSET else operation.max
-    key, bound = _key(operation, limits), q.bound_of(operation.by, minimum, maximum)
+    key = _key(operation, limits)
+    bound = q.bound_of(operation.by, minimum, maximum)
     return Incr(key, operation.by, _condition(operation), _ttl_ms(operation), bound)
 
 

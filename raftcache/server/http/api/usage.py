@@ -153,7 +153,8 @@ async def usage(request: web.Request, query: ReportQuery) -> web.Response:
 
 
 def _permissions(scope: bytes) -> list[RequiredPermissions]:
-    databases, prefixes = (database_of(scope),), ((READ, name_of(scope)),)
+    databases = (database_of(scope),)
+    prefixes = ((READ, name_of(scope)),)
     return [
         RequiredPermissions("scan", databases=databases),
         RequiredPermissions("get", databases=databases, key_prefixes=prefixes),
@@ -162,7 +163,9 @@ def _permissions(scope: bytes) -> list[RequiredPermissions]:
 
 def _readable_scopes(request: web.Request, wanted: tuple[bytes, ...]) -> tuple[bytes, ...]:
     """Return disjoint scopes within ``wanted``, which has the same name in each database."""
-    user, name, scopes = user_of(request), name_of(wanted[0]), list[bytes]()
+    user = user_of(request)
+    name = name_of(wanted[0])
+    scopes = list[bytes]()
     patterns = {literal_prefix(key) for selector in user.selectors for key, _ in selector.keys}
     names = [name, *sorted(each for each in patterns if each.startswith(name))[:MAX_PATTERNS]]
     for database in map(database_of, wanted):
@@ -176,7 +179,8 @@ def _readable_scopes(request: web.Request, wanted: tuple[bytes, ...]) -> tuple[b
 
 
 def _body(report: Report, prefix: bytes, limit: int, *, restricted: bool) -> UsageReport:
-    summary, found = report.summary, report.summary.usage
+    summary = report.summary
+    found = report.summary.usage
     rows = sorted(summary.prefixes(limit), key=lambda row: -row[1][BYTES])
     other = [max(0, found.total[x] - sum(row[x] for _, row in rows)) for x in FIGURES]
     return UsageReport(

@@ -133,7 +133,8 @@ def _open(request: web.Request, query: WatchQuery) -> Watcher:
     elif len(name) > MAX_PREFIX_BYTES:  # a lookup in ``PrefixIndex`` can take quadratic time
         raise bad_request(f"The prefix has {len(name)} bytes; the limit is {MAX_PREFIX_BYTES}.")
     else:
-        prefixes, databases = ((READ, name_of(name)),), (database_of(name),)
+        prefixes = ((READ, name_of(name)),)
+        databases = (database_of(name),)
         require(request, RequiredPermissions("get", databases=databases, key_prefixes=prefixes))
     cursor = request.headers.get("Last-Event-ID") or query.cursor or None
     try:

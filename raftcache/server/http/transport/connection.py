@@ -95,7 +95,8 @@ class HttpConnection(ClientConnection):
 
         The connection stays open, because a proxy may use it for requests of several users.
         """
-        self.authorization, self.fastpath_eligible = None, False
+        self.authorization = None
+        self.fastpath_eligible = False
         if self.user is not None:
             self.user = self.logins[-1].user
 
@@ -179,7 +180,9 @@ class HttpConnection(ClientConnection):
         self.charge(size - shared_bytes)
 
     def discard_input(self) -> None:
-        handler, self._handler, self._input = self._handler, None, bytearray()
+        handler = self._handler
+        self._handler = None
+        self._input = bytearray()
         if handler is not None:
             handler.abort()
         self._release_idle_handler()
@@ -201,7 +204,8 @@ class HttpConnection(ClientConnection):
     def _parse(self) -> None:
         """Parse buffered input up to the end of the current request."""
         while self._input and not self._close_after_request:
-            handler, size = self._handler, self.backlog
+            handler = self._handler
+            size = self.backlog
             if handler is None:
                 # Empty lines may precede a request (RFC 9112 section 2.2).
                 first = _REQUEST_START.search(self._input)
@@ -221,7 +225,8 @@ class HttpConnection(ClientConnection):
                 self._reject(problem)
                 return
             if in_headers and handler.head is not None:
-                self.busy, self.has_sent_request = True, True
+                self.busy = True
+                self.has_sent_request = True
                 handler.started_at = self.now()
                 handler.received_at = self.arrival.begin(handler.started_at)
                 timeout_s = self.server.limits.default_timeout
@@ -401,7 +406,8 @@ class HttpConnection(ClientConnection):
 
     def _reject(self, problem: ProblemError) -> None:
         """Stop parsing, and report ``problem`` unless the response has already been sent."""
-        handler, self._input = self._handler, bytearray()
+        handler = self._handler
+        self._input = bytearray()
         if self.busy and handler is not None:
             self._close_after_request = True
             handler.fail(problem)

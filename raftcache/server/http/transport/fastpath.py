@@ -86,9 +86,11 @@ class HttpFastPath(FastPath):
         self._counters.observe(ENDPOINTS[endpoint].name, _STATUSES[status], seconds, count)
 
     def render_reply(self, client: Any, text: bytes, results: list[Result]) -> bytes:
-        result, name = results[0], _ENDPOINT_NAMES[text[: text.index(b" ")]]
+        result = results[0]
+        name = _ENDPOINT_NAMES[text[: text.index(b" ")]]
         if text.startswith(b"POST /v1/batch/get"):
-            result, name = multi_get.failure_of(results) or result, multi_get.get_many.name
+            result = multi_get.failure_of(results) or result
+            name = multi_get.get_many.name
         problem = problem_for_result(result)
         problem.explain_unavailability(self._service.reporter.no_cluster_reason)
         response = problem.response()

@@ -85,7 +85,8 @@ def too_much_framing() -> ProblemError:
 
 def check_head(head: RawRequestMessage) -> None:
     """Reject invalid requests that aiohttp's parser accepts."""
-    target, version = head.path, head.version
+    target = head.path
+    version = head.version
     if head.method == "CONNECT":  # aiohttp ignores its body, regardless of the length
         raise malformed("CONNECT is not supported: this server is not a proxy.")
     if version not in (HttpVersion10, HttpVersion11) or not target.startswith(

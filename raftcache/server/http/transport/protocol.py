@@ -102,7 +102,8 @@ def handler_of(request: web.BaseRequest) -> SingleRequestHandler:
 # native="put_http_reply"
 async def on_response_prepare(request: web.Request, response: web.StreamResponse) -> None:
     """Set ``Date`` and the default ``Cache-Control``, and order the headers as on the fast path."""
-    handler, headers = handler_of(request), response.headers
+    handler = handler_of(request)
+    headers = response.headers
     handler.status = response.status
     del headers["Server"], headers["Date"]
     cache_control = headers.pop("Cache-Control", "no-store")
@@ -247,7 +248,9 @@ class SingleRequestHandler(web.RequestHandler):
             self._remaining -= len(chunk)
             self._consume(chunk)
             return
-        part, offset, in_head = bytes(data[:CHUNK_BYTES]), 0, self.head is None
+        part = bytes(data[:CHUNK_BYTES])
+        offset = 0
+        in_head = self.head is None
         while offset < len(part) and (self.head is None if in_head else not self.complete):
             end = part.find(_END, offset) + len(_END)
             if end < len(_END):  # hold back a possible partial terminator
@@ -286,7 +289,8 @@ class SingleRequestHandler(web.RequestHandler):
             raise framing.too_many_fields()
         if message is not None and body is not None:
             framing.check_head(message)
-            self.head, self.body = message, body
+            self.head = message
+            self.body = body
             if not message.chunked:
                 self._remaining = int(message.headers.get("Content-Length", "0"))
         elif chunk.endswith(_END):  # the HTTP/2 connection preface
@@ -347,14 +351,16 @@ class SingleRequestHandler(web.RequestHandler):
         output: list[bytes] = []
         shared = False
         if isinstance(resp, web.Response) and isinstance(resp.body, bytes | None):
-            self._output, self._buffered = output, True
+            self._output = output
+            self._buffered = True
             shared = len(resp.body or b"") > ZERO_COPY_BYTES and SHARED_BODY in resp
         if shared:
             with contextlib.suppress(ConnectionError):
                 await resp.prepare(request)
                 request.writer.send_headers()  # otherwise aiohttp may copy the body to join them
         resp, reset = await super().finish_response(request, resp, start_time)
-        self._output, self._finished = None, True
+        self._output = None
+        self._finished = True
         if isinstance(resp, web.Response):
             # aiohttp keeps the response while it waits for more input, and the body would no longer
             # count toward ``max_memory_clients``.
@@ -393,7 +399,8 @@ class SingleRequestHandler(web.RequestHandler):
 
     def on_transport_closed(self) -> None:
         """Handle aiohttp closing its transport, which it does at the latest when its task ends."""
-        attached, self.detached = not self.detached, True
+        attached = not self.detached
+        self.detached = True
         if self._finished:
             self.connection_lost(None)
         else:
@@ -407,7 +414,8 @@ class _Transport(asyncio.Transport):
     """The transport that aiohttp uses, and that endpoints see as ``request.transport``."""
 
     def __init__(self, handler: SingleRequestHandler) -> None:
-        self._handler, self._connection = handler, handler.connection
+        self._handler = handler
+        self._connection = handler.connection
         self._closed = False
 
     def write(self, data: bytes | bytearray | memoryview) -> None:

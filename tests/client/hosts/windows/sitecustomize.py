@@ -13,7 +13,9 @@ del os.fork, os.register_at_fork, os.getuid, os.uname, signal.SIGALRM, signal.pt
 del select.poll, select.epoll, select.POLLIN, select.POLLOUT
 del time.clock_gettime, time.CLOCK_MONOTONIC, time.CLOCK_BOOTTIME
 sys.modules.update(dict.fromkeys(("fcntl", "uvloop")))
-real_pair, real_connect, unix = socket.socketpair, socket.socket.connect_ex, socket.AF_UNIX
+real_pair = socket.socketpair
+real_connect = socket.socket.connect_ex
+unix = socket.AF_UNIX
 del socket.AF_UNIX, socket.MSG_DONTWAIT
 
 

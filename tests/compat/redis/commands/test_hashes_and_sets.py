@@ -75,9 +75,12 @@ def test_field_ttl_commands_reply_like_redis_7_4(name: str) -> None:
 
 
 def test_sscan_continues_on_another_replica_despite_writes() -> None:
-    server, stable = Server(), names(600)
+    server = Server()
+    stable = names(600)
     server.call("SADD", "k", *stable)
-    found, cursor, calls = [], b"", 0
+    found = []
+    cursor = b""
+    calls = 0
     while cursor != b"0":
         cursor, *members = texts(server, "SSCAN", "k", cursor or 0, "COUNT", 100)
         found += members
@@ -107,7 +110,8 @@ def test_scan_page_is_bounded_regardless_of_count() -> None:
 
 @pytest.mark.parametrize("args", [["SRANDMEMBER", "k"], ["SRANDMEMBER", "k", 2], ["SPOP", "k", 3]])
 def test_random_members_are_uniformly_distributed(args: list[str | int]) -> None:
-    server, counts = Server(), Counter[bytes]()
+    server = Server()
+    counts = Counter[bytes]()
     for _ in range(400):
         server.call("SADD", "k", *names(5))
         counts.update(texts(server, *args))
@@ -115,7 +119,8 @@ def test_random_members_are_uniformly_distributed(args: list[str | int]) -> None
 
 
 def test_command_over_work_limit_changes_nothing() -> None:
-    server, half = Server(), 1000
+    server = Server()
+    half = 1000
     server.call("SADD", "a", *names(half))
     server.call("SADD", "small", "m1", "other")
     server.call("SADD", "to", "old")

@@ -11,7 +11,9 @@ from tests.support.valkey import Reply, run_server
 
 
 def test_hyperloglog_matches_valkey_from_sparse_to_dense() -> None:
-    server, encodings, added = Server(), set(), 0
+    server = Server()
+    encodings = set()
+    added = 0
     with run_server() as valkey:
         for count in (0, 1, 9, 90, 900, *[100] * 9, 8000, 8000):
             elements = [b"element %d" % number for number in range(added, added + count)][::-1]

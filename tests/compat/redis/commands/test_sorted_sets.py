@@ -93,10 +93,12 @@ def test_negative_limit_offset_returns_nothing(large: Server) -> None:
 
 
 def test_zscan_returns_every_member_while_scores_change() -> None:
-    server, rng = Server(), random.Random(1)
+    server = Server()
+    rng = random.Random(1)
     members = [b"m%d" % number for number in range(300)]
     server.call("ZADD", "z", *(arg for member in members for arg in (0, member)))
-    cursor, found = b"", list[bytes]()
+    cursor = b""
+    found = list[bytes]()
     while cursor != b"0":
         cursor, *page = texts(server, "ZSCAN", "z", cursor or 0, "NOSCORES")
         assert len(page) <= 11

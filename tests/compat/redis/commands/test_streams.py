@@ -79,7 +79,8 @@ def test_xautoclaim_cursor_resumes_a_truncated_claim() -> None:
     server = server_with_stream(MAX_DELIVERED + 1)
     while read(server):
         pass
-    claim, options = ("XAUTOCLAIM", "k", "g", "d", 0), ("COUNT", 10**6, "JUSTID")
+    claim = ("XAUTOCLAIM", "k", "g", "d", 0)
+    options = ("COUNT", 10**6, "JUSTID")
     cursor, *claimed = numbers(server.call(*claim, 0, *options))
     assert claimed == [*range(MAX_DELIVERED)]
     assert numbers(server.call(*claim, f"1-{cursor}", *options)) == [MAX_DELIVERED]
@@ -95,7 +96,8 @@ def test_approximate_trim_removes_whole_nodes_within_limit() -> None:
 
 
 def test_groups_with_adjacent_names_have_separate_consumers() -> None:
-    server, names = server_with_stream(1), (b"\xfe", b"\xff", b"\0\0", b"\0\xff", b"\1\0")
+    server = server_with_stream(1)
+    names = (b"\xfe", b"\xff", b"\0\0", b"\0\xff", b"\1\0")
     for name in names:
         server.call("XGROUP", "CREATE", "k", name, 0)
         server.call("XREADGROUP", "GROUP", name, name, "STREAMS", "k", ">")
@@ -115,7 +117,8 @@ def test_destroyed_group_leaves_no_data() -> None:
 
 
 def test_overlong_name_is_rejected_and_nothing_is_delivered() -> None:
-    server, name = server_with_stream(1), bytes(MAX_NAME_BYTES + 1)
+    server = server_with_stream(1)
+    name = bytes(MAX_NAME_BYTES + 1)
     assert b"the limit is 1024" in server.call("XGROUP", "CREATE", "k", name, 0)
     rejected = server.call("XREADGROUP", "GROUP", "g", name, "STREAMS", "k", ">")
     assert b"the limit is 1024" in rejected

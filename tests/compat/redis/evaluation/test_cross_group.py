@@ -68,7 +68,8 @@ def test_script_with_many_undeclared_keys_restarts_its_timeout() -> None:
             sleep(node.runtime, 0.25)
         return Result(Status.OK)
 
-    stage, results = with_script(read_slowly), list[Result]()
+    stage = with_script(read_slowly)
+    results = list[Result]()
     node = stage.node("n1")
     node.sequence(
         RequestContext(node.now() + 2, extensible=True), (Eval(b"k", b""),), results.extend
@@ -84,7 +85,9 @@ def test_cross_group_commands_keep_values_and_expirations(
     stage = with_script(copy_value)
     if not has_replicas:
         monkeypatch.setattr(KeyReader, "has_replica", lambda reader, key: False)
-    one, two, three = stage.key_of(0), stage.key_of(1), stage.key_of(1, 1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
+    three = stage.key_of(1, 1)
     stage.write(command("sadd", two, b"a", b"b"))
     stage.set(three, b"text", ttl_ms=60_000, flags=7)
     expires_ms = stage.read(three).number
@@ -101,7 +104,8 @@ def test_cross_group_commands_keep_values_and_expirations(
 
 @also_busy
 def test_cross_group_evaluation_keeps_or_changes_each_ttl(stage: Stage) -> None:
-    kept, changed = stage.key_of(0), stage.key_of(1)
+    kept = stage.key_of(0)
+    changed = stage.key_of(1)
     for key in (kept, changed):
         stage.write(Atomic((command("sadd", key, b"a", b"b"), Expire(key, 60_000))))
     run_transaction(stage, Atomic((command("smove", kept, changed, b"a"), Expire(changed, 9000))))
@@ -109,7 +113,8 @@ def test_cross_group_evaluation_keeps_or_changes_each_ttl(stage: Stage) -> None:
 
 
 def test_cross_group_msetnx_fails_alone_in_a_transaction(stage: Stage) -> None:
-    one, two = stage.key_of(0), stage.key_of(1)
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     stage.set(two, b"old")
     ops = SetMany(((one, b"1"), (two, b"2")), only_new=True), Incr(one)
     parts = run_transaction(stage, Atomic(ops, independent=True)).parts
@@ -129,8 +134,11 @@ def test_cross_group_script_is_not_starved_by_writes(script_s: float) -> None:
             script_s / 50, node.submit, RequestContext(node.now() + 5), (Incr(hot),), increment
         )
 
-    stage, increments = with_script(slow_copy), list[Result]()
-    node, hot, other = stage.node("n2"), stage.key_of(1), stage.key_of(0)
+    stage = with_script(slow_copy)
+    increments = list[Result]()
+    node = stage.node("n2")
+    hot = stage.key_of(1)
+    other = stage.key_of(0)
     increment(())
     result = run_transaction(stage, Atomic((Eval(other, b"", args=(hot, other)),)), "n3")
     assert result.status is Status.OK and stage.read(other).value == result.parts[0].value
@@ -151,17 +159,21 @@ def test_cross_group_result_from_outdated_state_is_not_delivered(writes: bool) -
             overlay.evaluate(Incr(stage.key_of(0, 1)))
         return Result(Status.OK, number=int(runs[-1]))
 
-    stage, runs = with_script(compare), list[bool]()
-    one, two = stage.key_of(0), stage.key_of(1)
+    stage = with_script(compare)
+    runs = list[bool]()
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     assert run_transaction(stage, Atomic((Eval(one, b""),))).parts[0].number == 1
     assert runs == [False, True]
 
 
 def test_cross_group_scripts_of_a_pipeline_share_one_commit() -> None:
-    stage, results = with_script(copy_value), list[Result]()
+    stage = with_script(copy_value)
+    results = list[Result]()
     keys = [stage.key_of(number % 2, number) for number in range(21)]
     stage.set(keys[0], b"value")
-    before, node = entries(stage, 1), stage.node("n3")
+    before = entries(stage, 1)
+    node = stage.node("n3")
     ops = [Eval(keys[0], b"", args=pair) for pair in pairwise(keys)]
     node.sequence(RequestContext(node.now() + 5.0), ops, results.extend)
     stage.until(lambda: bool(results))
@@ -173,7 +185,8 @@ def test_cross_group_effects_are_split_into_several_votes(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster_overlay, "SLICE_KEYS", 1)
-    keys, other = [stage.key_of(0, number) for number in range(4)], stage.key_of(1)
+    keys = [stage.key_of(0, number) for number in range(4)]
+    other = stage.key_of(1)
     stage.set(keys[0], b"x" * 1000)
     ops = Set(keys[3], b"3"), Move(keys[0], keys[1]), Move(keys[1], other, True), Delete(keys[2])
     assert run_transaction(stage, Atomic(ops)).status is Status.OK
@@ -195,7 +208,8 @@ def test_locked_retry_detects_watched_key_that_was_created_and_deleted(writes: b
         return Result(Status.OK)
 
     stage = with_script(script)
-    watched, other = stage.key_of(1), stage.key_of(0)
+    watched = stage.key_of(1)
+    other = stage.key_of(0)
     token = watch_token(stage.submit(ReadUnchanged((watched,), 0), 1))
     op = Atomic((Eval(other, b""),), watched=((watched, token),))
     assert run_transaction(stage, op).status is Status.PRECONDITION_FAILED
@@ -219,7 +233,9 @@ def test_cross_group_script_with_staged_effects_is_not_starved_by_writes(
     monkeypatch.setattr(staging, "STAGE_ITEMS", 1)
     monkeypatch.setattr(staging, "STAGE_BYTES", 1)
     stage = with_script(slow_copy)
-    node, hot, copy = stage.node("n2"), stage.key_of(1), stage.key_of(1, 1)
+    node = stage.node("n2")
+    hot = stage.key_of(1)
+    copy = stage.key_of(1, 1)
     increment()
     result = run_transaction(stage, Atomic((Eval(hot, b"", args=(hot, copy)),)))
     assert result.status is Status.OK and stage.read(copy).value == result.parts[0].value
@@ -230,8 +246,11 @@ def test_long_cross_group_script_extends_the_timeouts_of_its_commit() -> None:
         sleep(stage.node().runtime, 7.0 if op.args[0] == one else 0.0)
         return copy_value(op, overlay)
 
-    stage, results = with_script(script), list[Result]()
-    node, one, two = stage.node("n3"), stage.key_of(0), stage.key_of(1)
+    stage = with_script(script)
+    results = list[Result]()
+    node = stage.node("n3")
+    one = stage.key_of(0)
+    two = stage.key_of(1)
     for args in ((two, one), (one, two)):
         context = RequestContext(node.now() + 5.0, extensible=True)
         node.sequence(context, [Eval(one, b"", args=args)], results.extend)
@@ -242,7 +261,8 @@ def test_long_cross_group_script_extends_the_timeouts_of_its_commit() -> None:
 @pytest.mark.parametrize("native", [False, True])
 def test_rejected_cross_group_del_deletes_nothing(native: bool) -> None:
     stage = Stage(durable=False, replication=1, native=native)
-    keys, node = (stage.key_of(0), stage.key_of(1)), stage.leader(0)
+    keys = (stage.key_of(0), stage.key_of(1))
+    node = stage.leader(0)
     client = Client(stage, node, front_end(stage, node, native))
     client.pipeline(*(("SET", key, "v") for key in keys))
     stage.isolate(stage.leader(1))

@@ -41,7 +41,8 @@ OK = Result(Status.OK, value=b"+OK\r\n")
 
 def submit(stage: Stage, via: str, *ops: Any, timeout_s: float = TIMEOUT_S) -> list[Result]:
     """Submit a request and return a list that receives its results."""
-    node, results = stage.node(via), list[Result]()
+    node = stage.node(via)
+    results = list[Result]()
     node.submit(RequestContext(node.now() + timeout_s), ops, results.extend)
     return results
 
@@ -68,10 +69,13 @@ class SuspendedScript:
     """A stand-in for Lua. Each run increments its key, and the first run then waits."""
 
     def __init__(self, stage: Stage, *, idle: bool = False) -> None:
-        self.runs, self._idle = 0, idle
+        self.runs = 0
+        self._idle = idle
         self.unwound = False
         self._finish: Callable[[None], None] | None = None
-        self._stage, self.leader, self.key = stage, stage.leader(0), stage.key_of(0)
+        self._stage = stage
+        self.leader = stage.leader(0)
+        self.key = stage.key_of(0)
         for node in stage.cluster.nodes.values():
             node.redis.run_script = self._run
 
@@ -98,7 +102,8 @@ class SuspendedScript:
 @pytest.mark.parametrize("at_leader", [True, False])
 def test_evaluation_logs_one_entry_for_concurrent_pipelines(stage: Stage, at_leader: bool) -> None:
     via = stage.leader(0) if at_leader else stage.followers(0)[0]
-    key, log = stage.key_of(0), leader_of(stage).raft.log
+    key = stage.key_of(0)
+    log = leader_of(stage).raft.log
     before = log.last_index
     first = submit(stage, via, *[call("hincrby", key, b"n", b"1")] * 100)
     second = run(stage, via, Atomic((call("hincrby", key, b"n", b"1"), Get(stage.key_of(0, 1)))))
@@ -109,7 +114,8 @@ def test_evaluation_logs_one_entry_for_concurrent_pipelines(stage: Stage, at_lea
 
 
 def test_evaluation_shares_its_entry_with_plain_writes(stage: Stage) -> None:
-    leader, log = stage.leader(0), leader_of(stage).raft.log
+    leader = stage.leader(0)
+    log = leader_of(stage).raft.log
     before = log.last_index
     plain = submit(stage, leader, Set(stage.key_of(0, 1), b"v"))
     assert values(run(stage, leader, call("sadd", stage.key_of(0), b"a"))) == [b":1\r\n"]
@@ -121,7 +127,8 @@ def test_long_pipeline_stays_at_the_leader_and_starves_no_write(
 ) -> None:
     monkeypatch.setattr(evaluation, "MAX_EVALUATION_OPERATIONS", 2)
     monkeypatch.setattr(evaluation, "MAX_HOLD_S", TIMEOUT_S)
-    key, via = stage.key_of(0), stage.followers(0)[0]
+    key = stage.key_of(0)
+    via = stage.followers(0)[0]
     long = submit(stage, via, *[call("rpush", key, b"x")] * 40)
     stage.until(lambda: leader_of(stage).metrics.evaluated > 0)
     run(stage, stage.leader(0), Set(stage.key_of(0, 1), b"v"))
@@ -134,7 +141,8 @@ def test_long_pipeline_stays_at_the_leader_and_starves_no_write(
 
 def test_suspended_evaluation_delays_only_the_writes_of_its_group(stage: Stage) -> None:
     script = SuspendedScript(stage)
-    results, term = script.start(), leader_of(stage).raft.log.term
+    results = script.start()
+    term = leader_of(stage).raft.log.term
     write = submit(stage, script.leader, Incr(script.key))
     stage.wait(2.0)
     assert stage.read(script.key, script.leader).status is Status.NOT_FOUND
@@ -148,8 +156,10 @@ def test_suspended_evaluation_delays_only_the_writes_of_its_group(stage: Stage) 
 @pytest.mark.parametrize("evaluated", [False, True])
 def test_suspended_evaluation_retains_no_timed_out_write(stage: Stage, evaluated: bool) -> None:
     """Such a write no longer counts toward the limits of the router's queue."""
-    script, key = SuspendedScript(stage), stage.key_of(0, 1)
-    results, node = script.start(), stage.node(script.leader)
+    script = SuspendedScript(stage)
+    key = stage.key_of(0, 1)
+    results = script.start()
+    node = stage.node(script.leader)
     op = call("sadd", key, b"a") if evaluated else Incr(key)
     waiting = submit(stage, script.leader, op)
 
@@ -169,7 +179,9 @@ def test_suspended_evaluation_retains_no_timed_out_write(stage: Stage, evaluated
 def test_suspended_evaluation_retains_no_timed_out_prepare(stage: Stage) -> None:
     script = SuspendedScript(stage)
     script.start()
-    node, leader, votes = stage.node(script.leader), leader_of(stage), list[Result]()
+    node = stage.node(script.leader)
+    leader = leader_of(stage)
+    votes = list[Result]()
     until_ms = leader.clock.now_ms() + 5000
     part = Atomic((call("sadd", stage.key_of(0, 1), b"a"),))
     for txn, timeout_s in (b"short", 0.1), (b"long", TIMEOUT_S):
@@ -188,7 +200,8 @@ def test_log_entry_has_the_unix_time_of_its_evaluation(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script = SuspendedScript(stage)
-    results, cache = script.start(), leader_of(stage).machine.cache
+    results = script.start()
+    cache = leader_of(stage).machine.cache
     clock_origin_ms = cache.clock_origin_ms
     monkeypatch.setattr(
         stage.node(script.leader).clock, "clock_origin_ms", lambda *_: clock_origin_ms - 500
@@ -210,7 +223,8 @@ def test_evaluation_that_waits_for_another_node_is_not_busy(stage: Stage, idle: 
 
 @also_busy
 def test_write_that_waited_for_an_evaluation_gets_its_full_ttl(stage: Stage) -> None:
-    script, key = SuspendedScript(stage), stage.key_of(0, 1)
+    script = SuspendedScript(stage)
+    key = stage.key_of(0, 1)
     script.start()
     stage.wait(1.0)
     submit(stage, script.leader, Set(key, b"v", ttl_ms=1000), call("sadd", key + b"s", b"a"))
@@ -250,8 +264,10 @@ def test_evaluation_is_repeated_by_the_next_leader(stage: Stage) -> None:
 
 
 def test_evaluation_is_not_proposed_during_a_backup_pause(stage: Stage) -> None:
-    script, leader = SuspendedScript(stage), leader_of(stage)
-    results, index = script.start(), leader.raft.log.last_index
+    script = SuspendedScript(stage)
+    leader = leader_of(stage)
+    results = script.start()
+    index = leader.raft.log.last_index
     leader.proposer.pause()
     script.resume()
     stage.wait(0.3)
@@ -264,7 +280,8 @@ def test_evaluation_is_not_proposed_during_a_backup_pause(stage: Stage) -> None:
 def test_outdated_effects_are_evaluated_again(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     monkeypatch.setattr(proposer, "buggify", lambda name: name.startswith("leader runs commands"))
     first = submit(stage, leader, call("rpush", key, b"a"))
     stage.until(lambda: leader_of(stage).metrics.evaluated > 0)
@@ -278,7 +295,8 @@ def test_exception_fails_only_its_command(stage: Stage) -> None:
         overlay.evaluate(Incr(op.key))
         raise RuntimeError("a bug")
 
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     stage.node(leader).redis.run_script = broken
     results = submit(stage, leader, Incr(key), Eval(key, b""), Incr(key))
     stage.scheduler.run(stage.scheduler.now + 0.2)
@@ -290,7 +308,8 @@ def test_exception_fails_only_its_command(stage: Stage) -> None:
 def test_effects_that_are_too_large_fail_only_their_command(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    key, leader = stage.key_of(0), leader_of(stage)
+    key = stage.key_of(0)
+    leader = leader_of(stage)
     monkeypatch.setattr(leader.proposer, "_options", leader.options._replace(max_frame=1000))
     ops = [call("rpush", key, value) for value in (b"a", bytes(2000), b"c")]
     small, large, last = run(stage, stage.leader(0), *ops)
@@ -300,7 +319,9 @@ def test_effects_that_are_too_large_fail_only_their_command(
 @pytest.mark.parametrize("at_leader", [True, False])
 def test_locked_key_stops_only_its_pipeline(stage: Stage, at_leader: bool) -> None:
     via = stage.leader(0) if at_leader else stage.followers(0)[0]
-    locked, other, leader = stage.key_of(0), stage.key_of(0, 1), leader_of(stage)
+    locked = stage.key_of(0)
+    other = stage.key_of(0, 1)
+    leader = leader_of(stage)
     until_ms = leader.clock.now_ms() + 10_000
     part = Atomic((call("rpush", locked, b"a"),))
     vote = stage.submit(Prepare(b"txn", ((0, until_ms),), until_ms, part), 0, via)
@@ -333,8 +354,10 @@ def test_idempotent_command_is_applied_once(stage: Stage) -> None:
 
 
 def test_timeout_is_extended_for_slow_command_after_cross_group_script(stage: Stage) -> None:
-    key, remote = stage.key_of(0), stage.key_of(1)
-    node, results = stage.node(stage.leader(0)), list[Result]()
+    key = stage.key_of(0)
+    remote = stage.key_of(1)
+    node = stage.node(stage.leader(0))
+    results = list[Result]()
 
     def run_script(op: Eval, overlay: Overlay) -> Result:
         if op.args:
@@ -352,7 +375,8 @@ def test_timeout_is_extended_for_slow_command_after_cross_group_script(stage: St
 @pytest.mark.parametrize("at_leader", [True, False])
 def test_write_to_awaited_key_delays_no_other_client(stage: Stage, at_leader: bool) -> None:
     via = stage.leader(0) if at_leader else stage.followers(0)[0]
-    locked, other = stage.key_of(0), stage.key_of(0, 1)
+    locked = stage.key_of(0)
+    other = stage.key_of(0, 1)
     Client(stage, via).send(("BLPOP", locked, "0"))
     stage.until(lambda: bool(leader_of(stage).evaluator.waiters))
     until_ms = leader_of(stage).clock.now_ms() + 10_000

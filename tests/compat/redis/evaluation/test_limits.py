@@ -183,7 +183,8 @@ def test_requests_outlast_the_locks_of_a_retried_evaluation(
 def test_time_limit_starts_when_another_write_waits(
     monkeypatch: pytest.MonkeyPatch, write: Commands, after_s: float, is_applied: bool
 ) -> None:
-    scene, commands = Scene(monkeypatch, max_command_time=1), SLOW["command"]
+    scene = Scene(monkeypatch, max_command_time=1)
+    commands = SLOW["command"]
     scene.sort_s = 1.6
     client = scene.start(commands)
     scene.stage.wait(after_s)
@@ -210,7 +211,8 @@ def test_slow_commands_each_get_a_full_evaluation(monkeypatch: pytest.MonkeyPatc
 
 
 def test_groups_and_sequencer_share_one_allowance(monkeypatch: pytest.MonkeyPatch) -> None:
-    scene, peak = Scene(monkeypatch, max_value_bytes=1024, max_work_bytes=16 * MB), 0
+    scene = Scene(monkeypatch, max_value_bytes=1024, max_work_bytes=16 * MB)
+    peak = 0
     lines = "SORT @list STORE @1", "SORT %list STORE %2", "SORT @other STORE %3"
     clients = [scene.start(parse(line)) for line in lines]
     while not any(each.unread for each in clients):
@@ -260,7 +262,8 @@ def test_smaller_claims_yield_and_only_a_read_is_rejected() -> None:
 @pytest.mark.parametrize("replication", [1, 3])
 def test_queue_purge_needs_no_round_trip_per_job(replication: int) -> None:
     stage = Stage(durable=False, replication=replication, max_script_steps=10**8)
-    sequencer, jobs = stage.node(stage.leader(0)), [f"{B}{n}" for n in range(600)]
+    sequencer = stage.node(stage.leader(0))
+    jobs = [f"{B}{n}" for n in range(600)]
     stage.until(lambda: stage.cluster.leader(1) not in (None, sequencer.name), 20)
     client = Client(stage, sequencer.name)
     client.pipeline(("RPUSH", A, *jobs), *(("HSET", job, "f", "v") for job in jobs))

@@ -69,7 +69,8 @@ def status_of(machine: Machine, entry: LogCommand) -> Status:
     ids=["queue", "rename", "expire", "edit", "edit and rename", "counter"],
 )
 def test_effects_contain_only_differences(ops: list[Any]) -> None:
-    machine, expected = Machine(), Machine()
+    machine = Machine()
+    expected = Machine()
     for each in (machine, expected):
         apply_ops(each, command("rpush list" + " element" * 5000), Set(b"long", LONG))
     entry = entry_for(machine, *ops)
@@ -140,7 +141,8 @@ def test_key_that_exists_only_within_one_entry_is_reported_as_changed(
     table: Any, form: str
 ) -> None:
     """The reader may be a client with ``CLIENT TRACKING``, which needs an invalidation."""
-    machine, ops = Machine(table_type=table), (Set(b"k", b"v"), Get(b"k"), Delete(b"k"))
+    machine = Machine(table_type=table)
+    ops = (Set(b"k", b"v"), Get(b"k"), Delete(b"k"))
     machine.cache.table.changed = []
     epoch = Prepare(b"txn", ((0, 1000),), 1000, Atomic(ops)), Decide(b"txn", 1000, commit=True)
     logged: Any = {"effects": entry_for(machine, *ops).ops, "epoch": epoch}.get(
@@ -200,7 +202,8 @@ def test_script_is_rolled_back_if_a_key_is_unavailable(error: type[Exception]) -
 def test_malformed_effects_are_invalid(fields: dict[str, Any]) -> None:
     machine = Machine()
     apply_ops(machine, command("rpush list a"))
-    before, change = snapshot_of(machine), replace(Change(b"k", 0, 1), **fields)
+    before = snapshot_of(machine)
+    change = replace(Change(b"k", 0, 1), **fields)
     effects = Effects(1, 1, 0, 0, (Change(b"good", 0, 1), change))
     assert status_of(machine, LogCommand(0, (), (effects,))) is Status.INVALID
     assert snapshot_of(machine) == before

@@ -47,7 +47,9 @@ def watches_missing_key(op: Any) -> bool:
 @given(seed=st.integers(0, 2**32), budget=st.sampled_from((0, 700, 1500)))
 def test_overlay_effects_equal_direct_application(table: Any, seed: int, budget: int) -> None:
     rng = random.Random(seed)
-    direct, leader, follower = Machine(), Machine(table_type=table), Machine(table_type=Table)
+    direct = Machine()
+    leader = Machine(table_type=table)
+    follower = Machine(table_type=Table)
     configure = Configure(budget, "noeviction", 2000, 100, events="KEA")
     for machine in (direct, leader, follower):
         machine.apply(LogCommand(1, (), (configure,), clock_origin_ms=10**12))
@@ -91,10 +93,13 @@ def names_later_version(op: Any, version: int) -> bool:
 def test_effects_that_pass_validation_equal_a_later_evaluation(table: Any, seed: int) -> None:
     """Other operations are applied between the evaluation and its effects."""
     rng = random.Random(seed)
-    direct, leader, model = Machine(), Machine(table_type=table), ReferenceModel()
+    direct = Machine()
+    leader = Machine(table_type=table)
+    model = ReferenceModel()
     generator = EntryGenerator(rng, model)
     for _ in range(100):
-        command, others = generator.command(), generator.command().ops
+        command = generator.command()
+        others = generator.command().ops
         for machine in (direct, leader):  # remove expired data first
             machine.apply(replace(command, ops=()))
         version = direct.cache.table.version

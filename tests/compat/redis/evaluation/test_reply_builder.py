@@ -12,7 +12,9 @@ CHUNK = bytes(SMALL_BYTES // 4)
 
 
 def test_reply_builder_bounds_memory_and_prioritizes_small_replies() -> None:
-    tick, results, size = BusyTick(), list[Result](), 50 * len(CHUNK)
+    tick = BusyTick()
+    results = list[Result]()
+    size = 50 * len(CHUNK)
     builder = ReplyBuilder(tick, size, now=lambda: 0.0, is_backlogged=lambda: False)
     for count in (*[50] * 10, 2):
         builder.write([repeat(CHUNK, count)], size, results.extend)
@@ -26,7 +28,8 @@ def test_reply_builder_bounds_memory_and_prioritizes_small_replies() -> None:
 
 
 def test_reply_builder_omits_replies_beyond_its_limit_only_on_request() -> None:
-    tick, size = BusyTick(), 10 * len(CHUNK)
+    tick = BusyTick()
+    size = 10 * len(CHUNK)
     builder = ReplyBuilder(tick, size, now=lambda: 0.0, is_backlogged=lambda: False)
     for may_omit, expected in ((True, 2), (False, 3)):
         results = list[Result]()
@@ -38,7 +41,9 @@ def test_reply_builder_omits_replies_beyond_its_limit_only_on_request() -> None:
 
 
 def test_reply_builder_waits_for_unsent_replies_for_a_limited_time() -> None:
-    tick, results, size = BusyTick(), list[Result](), 50 * len(CHUNK)
+    tick = BusyTick()
+    results = list[Result]()
+    size = 50 * len(CHUNK)
     clock = [0.0]
     builder = ReplyBuilder(tick, size, now=lambda: clock[0], is_backlogged=lambda: True)
     builder.write([repeat(CHUNK, 50)], size, results.extend)

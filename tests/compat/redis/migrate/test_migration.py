@@ -54,7 +54,8 @@ def test_import_copies_live_redis_and_leaves_it_unchanged(
     cluster: LocalCluster, other: RedisServer
 ) -> None:
     fill(other.port, large=1500)
-    settings, port = other.execute("CONFIG", "GET", "*"), port_of(cluster)
+    settings = other.execute("CONFIG", "GET", "*")
+    port = port_of(cluster)
     with CliProcess(cluster, "import", other.url) as command:
         with Writer.at(other.port) as writer:
             command.until(FOLLOWING)
@@ -311,7 +312,8 @@ def test_import_rdb_file_uses_compatible_server_and_keeps_file(
     with running(server=valkey.server_program()) as newer:
         fill(newer.port, large=0)
         newer.execute("SAVE")
-        expected, file = contents(newer.port), tmp_path / "a copy.rdb"
+        expected = contents(newer.port)
+        file = tmp_path / "a copy.rdb"
         file.write_bytes(data := (newer.folder / "dump.rdb").read_bytes())
     status, output = run(cluster, "import", file, "--server", "redis-server")
     assert (status, "failed to load the file" in output) == (2, True)
@@ -376,13 +378,12 @@ def test_import_follows_redis_cluster_during_slot_migration(cluster: LocalCluste
             lambda: all(b"state:ok" in x.execute("CLUSTER", "INFO") for x in masters),
             "the Redis Cluster to form",
         )
-        ids, slot = (
-            [x.execute("CLUSTER", "MYID") for x in masters],
-            one.execute("CLUSTER", "KEYSLOT", "b"),
-        )
+        ids = [x.execute("CLUSTER", "MYID") for x in masters]
+        slot = one.execute("CLUSTER", "KEYSLOT", "b")
         one.execute("MSET", "{b}early", 1, "{b}late", 1)
         two.execute("SET", "{a}", 1)
-        port, clients = port_of(cluster), [connect(x.port) for x in masters]
+        port = port_of(cluster)
+        clients = [connect(x.port) for x in masters]
         with CliProcess(cluster, "import", one.url) as command:
             with Writer(clients, ("{a}", "{c}", "{d}")) as writer:
                 command.until(FOLLOWING)

@@ -18,7 +18,8 @@ from tests.support.resp.simulated_client import Client, front_end
 
 class Listener:
     def __init__(self) -> None:
-        self.received, self.connected = 0, True
+        self.received = 0
+        self.connected = True
 
     def on_message(self, delivery: Delivery) -> None:
         self.received += 1
@@ -41,7 +42,8 @@ def test_slow_node_delays_publishers_without_disconnects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(channels, "WINDOW_BYTES", 20_000)
-    stage, tick = Stage(durable=False), BusyTick()
+    stage = Stage(durable=False)
+    tick = BusyTick()
     slow = stage.node("n3").redis.channels.subscriptions = Subscriptions(tick)
     bystanders = [subscriber(stage, name) for name in stage.cluster.names]
     first = Client(stage, "n1")
@@ -60,7 +62,8 @@ def test_slow_node_delays_publishers_without_disconnects(
 
 def test_publish_on_a_congested_connection_disconnects_no_subscriber() -> None:
     stage = Stage(durable=False)
-    listener_client, publisher = subscriber(stage, "n3"), Client(stage, "n1")
+    listener_client = subscriber(stage, "n3")
+    publisher = Client(stage, "n1")
     congest(stage, "n1", "n3")
     assert publisher.pipeline(("PUBLISH", "news", "a")) == [b":1\r\n"]
     stage.wait(1.0)
@@ -84,7 +87,8 @@ def test_query_skips_a_slow_congested_node_unless_needed_for_a_majority(
     monkeypatch: pytest.MonkeyPatch, needed: bool
 ) -> None:
     stage = Stage(durable=False)
-    client, received = Client(stage, "n1"), list[object]()
+    client = Client(stage, "n1")
+    received = list[object]()
     with monkeypatch.context() as patch:
         patch.setattr(stage.node("n3").redis.channels, "_send_reply", lambda *_: None)
         assert client.pipeline(("PUBSUB", "NUMPAT")) == [b":0\r\n"]
@@ -104,10 +108,13 @@ def test_query_skips_a_slow_congested_node_unless_needed_for_a_majority(
 def test_slow_node_is_counted_again_under_continuous_traffic(
     monkeypatch: pytest.MonkeyPatch, delay_s: float, receivers: int
 ) -> None:
-    stage, delays = Stage(durable=False), iter([0.5])
+    stage = Stage(durable=False)
+    delays = iter([0.5])
     subscriber(stage, "n3")
-    node, client = stage.node("n3"), Client(stage, "n1")
-    send_reply, publishers = node.redis.channels._send_reply, [client.another() for _ in range(10)]
+    node = stage.node("n3")
+    client = Client(stage, "n1")
+    send_reply = node.redis.channels._send_reply
+    publishers = [client.another() for _ in range(10)]
     monkeypatch.setattr(
         node.redis.channels,
         "_send_reply",
@@ -125,11 +132,9 @@ def test_slow_node_is_counted_again_under_continuous_traffic(
 def test_publishers_skip_a_node_that_stops_responding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channels, "WINDOW_BYTES", 1)
     stage = Stage(durable=False)
-    reachable, isolated, publisher = (
-        subscriber(stage, "n2"),
-        subscriber(stage, "n3"),
-        Client(stage, "n1"),
-    )
+    reachable = subscriber(stage, "n2")
+    isolated = subscriber(stage, "n3")
+    publisher = Client(stage, "n1")
     stage.isolate("n3")
     for text in "abc":
         assert publisher.pipeline(("PUBLISH", "news", text)) == [b":1\r\n"]
@@ -140,7 +145,8 @@ def test_publishers_skip_a_node_that_stops_responding(monkeypatch: pytest.Monkey
 
 def test_report_about_a_removed_sender_disconnects_no_subscriber() -> None:
     stage = Stage(durable=False)
-    listener_client, node = subscriber(stage, "n1"), stage.node("n1")
+    listener_client = subscriber(stage, "n1")
+    node = stage.node("n1")
     node.redis.channels.on_publish_request(
         "removed", PublishRequest(1, 7, 1, [Publication(b"news", b"a")])
     )
@@ -156,7 +162,9 @@ def test_notification_overflow_disconnects_only_subscribers_of_notifications(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(subscriptions, "MAX_NOTIFICATION_BYTES", 1000)
-    registry, events, news = Subscriptions(BusyTick()), Listener(), Listener()
+    registry = Subscriptions(BusyTick())
+    events = Listener()
+    news = Listener()
     registry.add(Topic.PATTERN, b"__keyspace@*", events)
     registry.add(Topic.CHANNEL, b"news", news)
     for _ in range(20):
@@ -166,7 +174,9 @@ def test_notification_overflow_disconnects_only_subscribers_of_notifications(
 
 
 def test_channel_search_does_not_delay_messages() -> None:
-    registry, listener, found = Subscriptions(BusyTick()), Listener(), list[object]()
+    registry = Subscriptions(BusyTick())
+    listener = Listener()
+    found = list[object]()
     for number in range(1000):
         registry.add(Topic.CHANNEL, b"%d" % number, listener)
     registry.find(Topic.CHANNEL, b"*", DEFAULT_USER, found.append)
@@ -175,8 +185,10 @@ def test_channel_search_does_not_delay_messages() -> None:
 
 
 def test_patterns_with_other_prefixes_add_no_delivery_steps() -> None:
-    tick, counts = BusyTick(), list[int]()
-    registry, listener = Subscriptions(tick), Listener()
+    tick = BusyTick()
+    counts = list[int]()
+    registry = Subscriptions(tick)
+    listener = Listener()
     for number in range(2000):
         registry.add(Topic.PATTERN, b"room:%d:*" % number, listener)
     registry.deliver([Publication(b"room:7:a", b"")], counts.extend)

@@ -43,7 +43,8 @@ class ServerPair:
     """A state machine and a Valkey server, both initially empty."""
 
     def __init__(self, valkey: Valkey, resp3: bool) -> None:
-        self.valkey, self.resp3 = valkey, resp3
+        self.valkey = valkey
+        self.resp3 = resp3
         self.server = Server(resp3=resp3)
         self.server.clock_origin_ms = int(time.time() * 1000) - self.server.time_ms
         self.last = valkey.send("FLUSHALL")
@@ -96,7 +97,8 @@ def compare(valkey: Valkey, name: str, seeds: range) -> Counter[str]:
     """
     successes = Counter[str]()
     for seed in seeds:
-        servers, sent = ServerPair(valkey, resp3=seed % 2 == 1), []
+        servers = ServerPair(valkey, resp3=seed % 2 == 1)
+        sent = []
         for args in random_commands(FAMILIES[name], Draw(f"{name} {seed}", valkey.send)):
             sent.append(args)
             if difference := servers.difference(args):
@@ -138,7 +140,8 @@ def random_commands(family: Family, draw: Draw) -> Iterator[Command]:
 def _generate(generator: CommandGenerator, draw: Draw) -> Command:
     args = [_bytes(arg) for arg in generator.args(draw)]
     if args and generator.mutable and draw.chance(MUTATION_RATE):
-        index, other = draw.randrange(len(args)), draw.randrange(len(args))
+        index = draw.randrange(len(args))
+        other = draw.randrange(len(args))
         wrong = _bytes(draw.one(draw.choice(EDGE_CASE_NUMBERS), "bogus", args[other]))
         match draw.randrange(6):
             case 0:
@@ -163,14 +166,16 @@ def _shrink(
 
     Return the shorter sequence and its difference.
     """
-    size, replays = len(sent) // 2, 0
+    size = len(sent) // 2
+    replays = 0
     while size:
         index = 0
         while index < len(sent) - 1 and replays < REPLAYS:
             fewer = [*sent[:index], *sent[min(index + size, len(sent) - 1) :]]
             replays += 1
             if found := _last_difference(ServerPair(valkey, resp3), fewer):
-                sent, difference = fewer, found
+                sent = fewer
+                difference = found
             else:
                 index += size
         size //= 2

@@ -140,7 +140,9 @@ class Family:
     def __init__(
         self, example: Arguments, state: Sequence[Arguments], uses: Sequence[str] = ()
     ) -> None:
-        self.example, self.state, self.uses = example, state, uses
+        self.example = example
+        self.state = state
+        self.uses = uses
         self.generators: dict[str, CommandGenerator] = {}
         self.reworded: dict[bytes, bytes] = {}
         """Maps patterns of errors that Valkey has reworded to their Redis 7.2 text."""

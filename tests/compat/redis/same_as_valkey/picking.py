@@ -43,7 +43,8 @@ def same_iteration(width: int) -> Comparator:
         members_only = {b"NOVALUES", b"NOSCORES"} & set(map(bytes.upper, options))
 
         def members(send: Send) -> set[tuple[bytes, ...]]:
-            found, cursor = [], b""
+            found = []
+            cursor = b""
             while cursor != b"0":
                 cursor, *page = send(name, key, cursor or 0, *options).texts
                 found += page
@@ -73,7 +74,8 @@ def equivalent_sample(*list_all: str) -> Comparator:
 
     def same(exchange: Exchange) -> bool:
         _, key, *rest = exchange.args
-        step, sample = max(1, len(rest)), exchange.ours.texts
+        step = max(1, len(rest))
+        sample = exchange.ours.texts
         existing = exchange.call_valkey(list_all[0], key, *list_all[1:]).texts
         width = 1 if list_all[0] == "SMEMBERS" else 2
         known = {tuple(existing[index : index + step]) for index in range(0, len(existing), width)}

@@ -79,7 +79,8 @@ def test_script_that_first_crosses_groups_mid_pipeline_keeps_its_order(
     setup: tuple[Stage, Client],
 ) -> None:
     stage, client = setup
-    own, other = stage.key_of(1), stage.key_of(2)
+    own = stage.key_of(1)
+    other = stage.key_of(2)
     assert client.pipeline(("EVAL", INCR_UNDECLARED, "1", own, own)) == numbers(1)
     commands = [("EVAL", INCR_UNDECLARED, "1", own, other), ("INCR", other), ("INCR", own)]
     assert client.pipeline(*commands) == numbers(1, 2, 2)
@@ -88,7 +89,8 @@ def test_script_that_first_crosses_groups_mid_pipeline_keeps_its_order(
 def test_new_script_can_be_called_by_hash_in_the_same_pipeline(setup: tuple[Stage, Client]) -> None:
     stage, client = setup
     for number in range(4):
-        source, key = f"{INCR} -- {number}", stage.key_of(1, number)
+        source = f"{INCR} -- {number}"
+        key = stage.key_of(1, number)
         load = ("SCRIPT", "LOAD", source) if number % 2 else ("EVAL", source, "1", stage.key_of(2))
         call = ("EVALSHA", sha(source), "1", key)
         commands = [call, load, call, ("INCR", key)]

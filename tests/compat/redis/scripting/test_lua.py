@@ -174,7 +174,8 @@ async def test_scripts_leave_no_garbage(served: Served) -> None:
 async def test_slow_scripts_do_not_starve_writes(served: Served) -> None:
     """A write takes several event-loop iterations, but must wait for only a few of the scripts."""
     wires = [await served.connect() for _ in range(10)]
-    other, finished = await served.connect(), list[str]()
+    other = await served.connect()
+    finished = list[str]()
 
     async def endless(number: int) -> None:
         script = "while true do end" if number % 2 else f"local n = {number} " + "x=x+1 " * 2500
@@ -284,7 +285,8 @@ async def test_transaction_mixes_scripts_and_commands(served: Served) -> None:
 
 
 async def test_transaction_with_script_honors_watch(served: Served) -> None:
-    wire, other = await served.connect(), await served.connect()
+    wire = await served.connect()
+    other = await served.connect()
     for changed in (False, True):
         await wire.call("WATCH", "n")
         await other.call("INCR", "n" if changed else "another")

@@ -39,11 +39,13 @@ def test_script_reads_previously_acknowledged_write() -> None:
     """Other scripts on the same key are in flight, and their reads may predate the write."""
     stage = Stage(groups=GROUPS)
     key = stage.key_of(1)
-    leader, reader = stage.leader(1), stage.followers(1)[0]
+    leader = stage.leader(1)
+    reader = stage.followers(1)[0]
     read = ("EVAL", "return redis.call('GET', KEYS[1])", "1", key)
     writer = Client(stage, leader)
     node = Client(stage, reader)
-    others, checker = [node.another() for _ in range(8)], node.another()
+    others = [node.another() for _ in range(8)]
+    checker = node.another()
     for value in range(200):
         writer.send(("SET", key, f"{value}"))
         for other in others:
@@ -110,11 +112,13 @@ def test_script_flush_is_deferred_until_transaction_ends() -> None:
 def test_script_deadline_is_not_extended_by_later_script() -> None:
     """Both wait behind another script on the same keys. Regression test for seed 810038."""
     stage = Stage(groups=GROUPS, replication=1)
-    key, leader = stage.key_of(1), stage.leader(1)
+    key = stage.key_of(1)
+    leader = stage.leader(1)
     other = next(name for name in stage.cluster.names if name != leader)
     server = front_end(stage, other, limits=Limits(default_timeout=1.0))
     first = Client(stage, other, server)
-    second, third = first.another(), first.another()
+    second = first.another()
+    third = first.another()
     stage.node(leader).process.pause()
     started = stage.scheduler.now
     for client, pause_s in ((first, 0.2), (second, 0.6), (third, 0.0)):

@@ -23,7 +23,8 @@ return redis.call('HINCRBY', KEYS[1] .. ':count', 'taken', 1)
 @pytest.fixture
 def runs(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """Return a counter of script runs, by node name."""
-    counts, run = Counter[str](), ScriptCommands.__init__
+    counts = Counter[str]()
+    run = ScriptCommands.__init__
 
     def counting(self: Any, executor: Any, *arguments: Any) -> Any:
         counts[executor.backend.service.name] += 1
@@ -126,7 +127,8 @@ def test_waiting_for_a_script_source_does_not_extend_timeouts(
     """The node that has the source may be partitioned, so the wait does not count as progress."""
     stage = Stage(durable=False)
     group = stage.slots.group_of(b"k")
-    leader, follower = stage.node(stage.leader(group)), stage.followers(group)[0]
+    leader = stage.node(stage.leader(group))
+    follower = stage.followers(group)[0]
     monkeypatch.setattr(leader.redis.scripts, "available", lambda sha: None)
     monkeypatch.setattr(
         stage.node(follower).redis.scripts, "on_request", lambda node, request: None

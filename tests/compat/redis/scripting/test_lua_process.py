@@ -57,7 +57,8 @@ async def test_known_exploits_return_a_reply(lua: Lua) -> None:
 async def test_worker_ignores_sigterm_and_sigint(lua: Lua) -> None:
     """``systemctl restart`` signals every process of the node, possibly while the worker starts."""
     for _ in range(2):
-        running, process = lua.run("return 1"), lua.workers[0].process
+        running = lua.run("return 1")
+        process = lua.workers[0].process
         assert process is not None
         process.send_signal(signal.SIGTERM)
         process.send_signal(signal.SIGINT)
@@ -66,7 +67,8 @@ async def test_worker_ignores_sigterm_and_sigint(lua: Lua) -> None:
 
 
 async def test_worker_killed_during_a_command_is_restarted(lua: Lua) -> None:
-    running, worker = lua.run("return redis.call('BLOCK')"), lua.workers[0]
+    running = lua.run("return redis.call('BLOCK')")
+    worker = lua.workers[0]
     while not lua.host.blocked:
         await asyncio.sleep(0.001)
     assert worker.process is not None
@@ -152,7 +154,8 @@ async def test_script_of_200_mb_is_rejected() -> None:
 
 
 async def test_long_script_does_not_block_other_scripts(lua: Lua) -> None:
-    long, host = lua.run("return redis.call('BLOCK')"), lua.host
+    long = lua.run("return redis.call('BLOCK')")
+    host = lua.host
     first, second = await asyncio.gather(lua.run("return 1"), lua.run("return 2"))
     assert (first, second) == (b":1\r\n", b":2\r\n")
     while not host.blocked:

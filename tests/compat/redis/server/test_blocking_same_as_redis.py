@@ -48,7 +48,8 @@ def parse(commands: str) -> list[list[str]]:
 
 async def run(connect: Callable[[], Awaitable[Wire]], blocking: str, pipeline: str) -> list[bytes]:
     """Return the replies to the pipeline, followed by those of the blocked clients."""
-    admin, clients = await connect(), []
+    admin = await connect()
+    clients = []
     await admin.call("FLUSHALL")
     await admin.call("XGROUP", "CREATE", "{t}t", "g", "$", "MKSTREAM")
     for args in parse(blocking):

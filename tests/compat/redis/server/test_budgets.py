@@ -201,7 +201,9 @@ class Ports(NamedTuple):
 @pytest.fixture
 async def ports(served: Served) -> AsyncIterator[Ports]:
     """Yield clients of a node with default limits, 30,000 short keys and 1,000 long ones."""
-    node, clients, limits = served.node, ConnectionLimiter(), Limits()
+    node = served.node
+    clients = ConnectionLimiter()
+    limits = Limits()
     context = ServerContext(node, limits, clients)
     resp = context.servers["resp"] = RespServer(context, served.redis)
     memcached = MemcachedServer(context, node.metrics.front_end("memcached"))
@@ -251,9 +253,11 @@ async def measure_request(
     client: ThreadedClient, label: str, data: bytes, clients: int = 1
 ) -> Measurement:
     """Measure the cost of sending ``data`` from ``clients`` concurrent clients."""
-    best, peak = float("inf"), 0
+    best = float("inf")
+    peak = 0
     for _ in range(TRIES):
-        ticks, before = TickMonitor(), _peak_memory(reset=True)
+        ticks = TickMonitor()
+        before = _peak_memory(reset=True)
         with ticks.measure():
             await client.send(data, clients)
         peak = max(peak, _peak_memory() - before)

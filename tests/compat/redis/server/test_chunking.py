@@ -64,7 +64,8 @@ async def test_chunked_commands_return_complete_replies(served: Served) -> None:
 async def test_partially_applied_command_returns_uncertain(
     served: Served, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit, writes = served.node.submit, count()
+    submit = served.node.submit
+    writes = count()
 
     def reject_after_first(
         context: RequestContext, ops: Sequence[Any], finish: Callable[..., None], **kwargs: Any
@@ -136,7 +137,8 @@ async def test_large_transaction_size_is_limited(served: Served) -> None:
 
 
 async def test_watch_of_many_keys_covers_last_key(served: Served) -> None:
-    watcher, other = await served.connect(), await served.connect()
+    watcher = await served.connect()
+    other = await served.connect()
     keys = [f"{{t}}{number}" for number in range(MANY)]
     assert await watcher.call("WATCH", *keys) == b"+OK\r\n"
     assert await other.call("SET", keys[-1], "theirs") == b"+OK\r\n"
@@ -229,7 +231,8 @@ def test_excess_arguments_are_discarded_on_arrival() -> None:
 
 
 def test_keys_of_indivisible_command_are_limited() -> None:
-    client, keys = Client(Stage(durable=False, size=1), "n1"), ["k"] * MAX_ATOMIC_KEYS
+    client = Client(Stage(durable=False, size=1), "n1")
+    keys = ["k"] * MAX_ATOMIC_KEYS
     script = "redis.call('SET', 'k', 1) return redis.pcall(unpack(ARGV))"
     assert client.pipeline(("SUNION", *keys)) == [b"*0\r\n"]
     for args in (
@@ -245,7 +248,8 @@ def test_keys_of_indivisible_command_are_limited() -> None:
 
 @pytest.mark.parametrize("native", [False, True])
 def test_command_size_is_limited_on_both_paths(native: bool) -> None:
-    stage, value = Stage(durable=False, size=1, groups=1), "v" * 50_000
+    stage = Stage(durable=False, size=1, groups=1)
+    value = "v" * 50_000
     sizes: Any = dict.fromkeys(("max_value_bytes", "max_batch_bytes", "max_response_bytes"), 2**16)
     limits = Limits(max_memory_clients=1024**2, **sizes)
     client = Client(stage, "n1", front_end(stage, "n1", native, limits))
@@ -269,7 +273,8 @@ async def test_dump_size_is_limited(served: Served, monkeypatch: pytest.MonkeyPa
 @pytest.mark.skipif(not ENABLED, reason="pure Python has other overheads")
 @pytest.mark.parametrize("name", ["SET", "MSET"])
 async def test_large_transaction_keeps_two_copies_of_its_values(served: Served, name: str) -> None:
-    size, keys = 1000, [b"k%d" % number for number in range(2 * MAX_ATOMIC_OPERATIONS)]
+    size = 1000
+    keys = [b"k%d" % number for number in range(2 * MAX_ATOMIC_OPERATIONS)]
     served.server.backend.max_command_bytes = 2 * size * len(keys)
     if name == "SET":
         sets = b"".join(command("SET", key, bytes(size), "EX", 600) for key in keys)

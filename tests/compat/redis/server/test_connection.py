@@ -181,7 +181,8 @@ async def test_value_survives_split_at_any_offset(served: Served) -> None:
 
 
 async def test_oversized_value_aborts_transaction(served: Served) -> None:
-    wire, value = await served.connect(), bytes(2 * SMALL.max_value_bytes)
+    wire = await served.connect()
+    value = bytes(2 * SMALL.max_value_bytes)
     replies = await wire.pipeline(("MULTI",), ("SET", "a", 1), ("SET", "b", value), ("EXEC",))
     assert replies[-1].startswith(b"-EXECABORT")
     assert await wire.call("EXISTS", "a", "b") == b":0\r\n"
@@ -303,7 +304,8 @@ def test_split_inline_rejects_unbalanced_quotes(line: bytes) -> None:
 async def test_flooding_client_does_not_starve_others(served: Served) -> None:
     """The flood consists of more immediate replies than fit in one event-loop iteration."""
     count = 100_000
-    flood, other = await served.connect(), await served.connect()
+    flood = await served.connect()
+    other = await served.connect()
     flood.writer.write(b"PING\r\n" * count)
     await other.call("PING")
     assert served.server.counters.commands < count / 5
@@ -330,7 +332,8 @@ async def test_large_pipeline_can_be_sent_before_reading(served: Served) -> None
 async def test_persist_touches_watched_key_only_if_it_had_ttl(
     served: Served,
 ) -> None:
-    wire, other = await served.connect(), await served.connect()
+    wire = await served.connect()
+    other = await served.connect()
     for options, reply in (((), b"*1\r\n+PONG\r\n"), (("EX", 100), b"*-1\r\n")):
         await other.call("SET", "k", "v", *options)
         await wire.call("WATCH", "k")

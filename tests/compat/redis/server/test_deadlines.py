@@ -89,7 +89,8 @@ def test_rejected_transaction_keeps_selected_database(
 )
 def test_cross_group_move_or_pop_times_out_with_its_pipeline(command: str) -> None:
     stage = Stage(size=1, groups=2, durable=False)
-    admin, source = Client(stage, "n1"), stage.key_of(0)
+    admin = Client(stage, "n1")
+    source = stage.key_of(0)
     admin.pipeline(("SADD" if "SMOVE" in command else "RPUSH", source, "a"))
     client = admin.another()
     pause(admin)
@@ -105,7 +106,8 @@ def test_half_closed_client_gets_replies_unless_paused(stage: Stage) -> None:
     client.half_close()
     assert client.replies(1) == [b":1\r\n"]
     pause(admin)
-    reader, writer = admin.another(), admin.another()
+    reader = admin.another()
+    writer = admin.another()
     for each, command in (reader, ("GET", "n")), (writer, ("INCR", "n")):
         each.send(command)
         each.half_close()
@@ -116,7 +118,9 @@ def test_half_closed_client_gets_replies_unless_paused(stage: Stage) -> None:
 
 def test_progressing_pipeline_does_not_time_out() -> None:
     """The client keeps receiving replies, so it has no reason to give up."""
-    stage, count, timeout_s = Stage(durable=False), 200, 0.05
+    stage = Stage(durable=False)
+    count = 200
+    timeout_s = 0.05
     client = Client(stage, "n1", front_end(stage, "n1", limits=Limits(default_timeout=timeout_s)))
     started = stage.scheduler.now
     replies = client.pipeline(*[("INCR", "n"), ("DBSIZE",)] * count)[::2]
@@ -182,7 +186,8 @@ def test_paused_command_without_keys_is_rejected_at_its_deadline(
 @pytest.mark.parametrize("native", sorted({False, ENABLED}))
 def test_success_just_before_the_deadline_restarts_the_timeout(native: bool) -> None:
     stage = Stage(size=1, groups=2, durable=False, native=native)
-    client, replicas = Client(stage, "n1", front_end(stage, "n1", native)), stage.node().replicas
+    client = Client(stage, "n1", front_end(stage, "n1", native))
+    replicas = stage.node().replicas
     replicas[0].proposer.pause()
     replicas[1].proposer.pause()
     client.send(("SET", stage.key_of(0), "1"), ("FLUSHALL",))

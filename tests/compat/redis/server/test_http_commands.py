@@ -28,7 +28,10 @@ class CommandsClient:
     def __init__(
         self, session: aiohttp.ClientSession, node: Served, server: HttpServer, port: int
     ) -> None:
-        self.session, self.node, self.server, self.port = session, node, server, port
+        self.session = session
+        self.node = node
+        self.server = server
+        self.port = port
 
     async def post(self, body: Any, **headers: str) -> tuple[int, Any]:
         async with self.session.post("/v1/commands", json=body, headers=headers) as response:
@@ -179,7 +182,8 @@ async def test_commands_blocking_pop_is_canceled_on_disconnect(http: CommandsCli
 
 async def test_commands_do_not_block_after_earlier_half_close(http: CommandsClient) -> None:
     """The client closes its side before the handler has started."""
-    connection, client = http.server.connection(), Transport()
+    connection = http.server.connection()
+    client = Transport()
     connection.connection_made(cast(Any, client))
     body = b'[["SET","k","v"],["BLPOP","jobs",0]]'
     headers = {"Content-Type": "application/json"}

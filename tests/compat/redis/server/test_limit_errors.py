@@ -180,7 +180,8 @@ async def test_multi_key_command_succeeds_or_changes_nothing(
         argv = [keys.get(arg, arg) for arg in line]
         await fill(kind)
         before = await state()
-        expected, after = await call(argv), await state()
+        expected = await call(argv)
+        after = await state()
         assert b"-ERR" not in expected and b"-WRONGTYPE" not in expected, line
         current = after
         for limit, (module, name, value, text) in LOWERED.items():
@@ -251,7 +252,8 @@ async def test_oversized_reply_aborts_transaction_before_delete(
     if sliced:
         use_slices(monkeypatch)
     other = ("{a}" if groups == 1 else tag_in_other_group(served)) + "other"
-    value, strings = bytes(SMALL.max_value_bytes), ["{a}1", "{a}2", "{a}3"]
+    value = bytes(SMALL.max_value_bytes)
+    strings = ["{a}1", "{a}2", "{a}3"]
     for key in strings:
         await wire.call("SET", key, value)
         await wire.call("RPUSH", "{a}list", value)
@@ -278,7 +280,8 @@ async def test_reply_limit_applies_to_the_sum_over_groups(
 ) -> None:
     if sliced:
         use_slices(monkeypatch)
-    value, other = bytes(SMALL.max_value_bytes), tag_in_other_group(served)
+    value = bytes(SMALL.max_value_bytes)
+    other = tag_in_other_group(served)
     keys = ["{a}1", "{a}2", other + "1", other + "2"]
     for key in keys:
         await wire.call("SET", key, value)
@@ -349,7 +352,8 @@ async def test_entry_reply_limit_rejects_writes_before_they_commit(
     wire: Wire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reply_limit, "MAX_ENTRY_REPLY_BYTES", 150_000)
-    value, keys = bytes(SMALL.max_value_bytes), [f"{{a}}{number}" for number in range(4)]
+    value = bytes(SMALL.max_value_bytes)
+    keys = [f"{{a}}{number}" for number in range(4)]
     for key in keys:
         await wire.call("SET", key, value)
     drains: list[list[CommandArgs]] = [[("GET", key), ("DEL", key)] for key in keys]
@@ -365,7 +369,8 @@ async def test_entry_reply_limit_rejects_writes_before_they_commit(
 async def test_transaction_returns_long_replies_within_default_limits(served: Served) -> None:
     server = RespServer(ServerContext(served.node, Limits(), ConnectionLimiter(50)), served.redis)
     await server.start("127.0.0.1", port := free_port())
-    wire, element = await Wire.open(port), b"e" * 100
+    wire = await Wire.open(port)
+    element = b"e" * 100
 
     async def count(*commands: CommandArgs) -> int:
         """Return the number of elements in the reply. ``Wire.reply`` is too slow for it."""

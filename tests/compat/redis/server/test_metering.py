@@ -264,7 +264,8 @@ async def test_pipeline_with_large_replies_completes_in_order(
     probe: Probe, monkeypatch: pytest.MonkeyPatch, first: CommandArgs
 ) -> None:
     """The replies exceed the number of bytes that the router buffers per request."""
-    returned, note_progress = [], Router._note_progress
+    returned = []
+    note_progress = Router._note_progress
 
     def record_progress(router: Router, batch: Any, results: list[Any]) -> None:
         note_progress(router, batch, results)
@@ -280,7 +281,8 @@ async def test_pipeline_with_large_replies_completes_in_order(
     _, *replies = await probe.wire.pipeline(first, *round_ * 40)
     long_reply = b"$%d\r\n%b\r\n" % (len(LONG), LONG)
     for n in range(1, 41):
-        count, text = b":%d\r\n" % n, b"$%d\r\n%d\r\n" % (len(str(n)), n)
+        count = b":%d\r\n" % n
+        text = b"$%d\r\n%d\r\n" % (len(str(n)), n)
         expected = [long_reply, b"*1\r\n" + long_reply, long_reply, count, count, count, text]
         expected += b"+OK\r\n", b"+QUEUED\r\n", b"*1\r\n" + count
         assert replies[10 * n - 10 : 10 * n] == expected
@@ -291,7 +293,8 @@ async def test_pipeline_with_large_replies_completes_in_order(
 async def test_suspended_pipeline_stops_after_permission_change(
     probe: Probe, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    port, paused = probe.wire.writer.get_extra_info("peername")[1], list[Connection]()
+    port = probe.wire.writer.get_extra_info("peername")[1]
+    paused = list[Connection]()
     pause_writing = Connection.pause_writing
     monkeypatch.setattr(Connection, "pause_writing", lambda x: (paused.append(x), pause_writing(x)))
     await probe.wire.call("RPUSH", "{a}l", LONG)

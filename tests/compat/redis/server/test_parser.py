@@ -52,7 +52,8 @@ def commands(parser: Parser) -> list[list[bytes]]:
 def test_parser_result_is_independent_of_chunking(
     sent: list[tuple[bytes, list[list[bytes]]]], chunk_sizes: list[int]
 ) -> None:
-    parser, found = Parser(MAX_BYTES, MAX_BYTES), list[list[bytes]]()
+    parser = Parser(MAX_BYTES, MAX_BYTES)
+    found = list[list[bytes]]()
     stream = b"".join(part for part, _ in sent)
     for chunk_size in [*chunk_sizes, len(stream)]:
         parser.feed(stream[:chunk_size])
@@ -77,7 +78,8 @@ def test_parser_splits_long_pipeline_into_batches() -> None:
 
 
 def test_parser_reassembles_command_with_many_arguments() -> None:
-    parser, args = Parser(MAX_BYTES, MAX_BYTES), [b"DEL", *[b"a"] * 2 * MAX_BATCH_ARGUMENTS]
+    parser = Parser(MAX_BYTES, MAX_BYTES)
+    args = [b"DEL", *[b"a"] * 2 * MAX_BATCH_ARGUMENTS]
     stream = command(*args)
     found: list[list[bytes]] = []
     for start in range(0, len(stream), 9999):

@@ -59,10 +59,12 @@ async def test_authentication_matches_redis(protected: Served, redis_port: int) 
     operator = await Wire.open(redis_port)
     await operator.call("CONFIG", "SET", "requirepass", PASSWORD)
     try:
-        raftcache, reference = await protected.connect(), await Wire.open(redis_port)
+        raftcache = await protected.connect()
+        reference = await Wire.open(redis_port)
         for line in CONVERSATION.strip().splitlines():
             args = split_inline(line.encode())
-            expected, actual = await reference.call(*args), await raftcache.call(*args)
+            expected = await reference.call(*args)
+            actual = await raftcache.call(*args)
             assert replies_match(args[0], actual, expected), (line, actual, expected)
         reference.close()
     finally:

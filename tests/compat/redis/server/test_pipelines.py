@@ -76,10 +76,12 @@ def test_mixed_pipeline_takes_one_log_entry(
 def test_transactions_that_publish_take_one_log_entry(stage: Stage, native: bool) -> None:
     leader = stage.leader(0)
     client = Client(stage, leader, front_end(stage, leader, native))
-    subscriber, log = client.another(), stage.node(leader).replicas[0].raft.log
+    subscriber = client.another()
+    log = stage.node(leader).replicas[0].raft.log
     subscriber.pipeline(("SUBSCRIBE", "done"))
     client.pipeline(("DEL", "n"))
-    before, commands = log.last_index, list[tuple[str, ...]]()
+    before = log.last_index
+    commands = list[tuple[str, ...]]()
     for text in "abc":
         publish = ("PUBLISH", "other", text), ("INCR", "n"), ("PUBLISH", "done", text)
         commands += ("MULTI",), *publish, ("EXEC",)

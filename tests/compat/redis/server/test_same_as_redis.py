@@ -26,7 +26,8 @@ SCRIPTS = sorted((ROOT / "tests/compat/redis/server/scripts").glob("*.txt"))
 
 
 async def connect_both(served: Served, port: int) -> tuple[Wire, Wire]:
-    raftcache, reference = await served.connect(), await Wire.open(port)
+    raftcache = await served.connect()
+    reference = await Wire.open(port)
     assert await reference.call("FLUSHALL") == await raftcache.call("FLUSHALL")
     return raftcache, reference
 
@@ -37,7 +38,8 @@ async def test_scripted_commands_match_redis(script: Path, served: Served, redis
     for number, line in enumerate(script.read_text().splitlines(), 1):
         if line and not line.startswith("#"):
             args = split_inline(line.encode())
-            expected, actual = await reference.call(*args), await raftcache.call(*args)
+            expected = await reference.call(*args)
+            actual = await raftcache.call(*args)
             assert replies_match(args[0], actual, expected), (number, line, actual, expected)
     reference.close()
 
@@ -98,10 +100,8 @@ async def test_glob_patterns_match_redis(served: Served, redis_port: int) -> Non
         assert await raftcache.call("SET", key, 1) == await reference.call("SET", key, 1)
     for _ in range(400):
         pattern = random_glob(rng)
-        found, expected = (
-            await raftcache.call("KEYS", pattern),
-            await reference.call("KEYS", pattern),
-        )
+        found = await raftcache.call("KEYS", pattern)
+        expected = await reference.call("KEYS", pattern)
         assert sorted(found.split(b"\r\n")) == sorted(expected.split(b"\r\n")), pattern
     reference.close()
 
@@ -126,8 +126,11 @@ def random_command(rng: random.Random) -> list[str]:
     TTLs are long and far apart, so that replies do not depend on timing.
     """
     seconds = str(rng.randrange(1000, 1_000_000, 10))
-    key, other, value = rng.choice(KEYS), rng.choice(KEYS), rng.choice(VALUES)
-    number, choose = rng.choice(NUMBERS), rng.choice
+    key = rng.choice(KEYS)
+    other = rng.choice(KEYS)
+    value = rng.choice(VALUES)
+    number = rng.choice(NUMBERS)
+    choose = rng.choice
     options = ["NX", "XX", "GET", "KEEPTTL", "EX", "PX", "1000", "0", "nx", "xx", "bogus"]
     flags = ["NX", "XX", "GT", "LT", "gt", "bogus"]
     span = [str(rng.randint(-12, 12)), str(rng.randint(-12, 12))]
@@ -196,7 +199,8 @@ async def test_random_commands_match_redis(seed: int, served: Served, redis_port
 @pytest.mark.parametrize("seed", range(3))
 async def test_random_lua_programs_match_redis(seed: int, served: Served, redis_port: int) -> None:
     raftcache, reference = await connect_both(served, redis_port)
-    programs, successes = ProgramGenerator(seed), 0
+    programs = ProgramGenerator(seed)
+    successes = 0
     for _ in range(400):
         program = programs.program()
         expected = normalize(await reference.call("EVAL", program, 0))
@@ -228,7 +232,8 @@ async def test_lex_ranges_over_different_scores_match_redis(
         scored = [arg for n, member in enumerate(members) for arg in (n // 2, member)]
         commands: list[tuple[str | int, ...]] = [("DEL", "{t}z"), ("ZADD", "{t}z", *scored)]
         for _ in range(8):
-            ends, limit = rng.choices(bounds, k=2), ("LIMIT", rng.randint(0, 2), rng.randint(-1, 3))
+            ends = rng.choices(bounds, k=2)
+            limit = ("LIMIT", rng.randint(0, 2), rng.randint(-1, 3))
             commands += [
                 ("ZLEXCOUNT", "{t}z", *ends),
                 ("ZRANGE", "{t}z", *ends, "BYLEX"),

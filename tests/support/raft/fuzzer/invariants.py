@@ -57,7 +57,8 @@ def _is_quorum(nodes: Iterable[str], of: Member | Configuration) -> bool:
 
 def _promised_s(member: Member, holder: Member) -> float:
     """Return the true time for which ``member`` expects that ``holder`` may have a lease."""
-    promises, clock = member.group.leases.promises, member.runtime.process.clock
+    promises = member.group.leases.promises
+    clock = member.runtime.process.clock
     until = max(promises.get(name, -math.inf) for name in (holder.name, ALL_NODES))
     return (until - clock.now()) / clock.rate
 
@@ -125,9 +126,11 @@ class Checker:
     # -- replicas
 
     def check(self, member: Member) -> None:
-        group, log = member.group, member.raft_log
+        group = member.group
+        log = member.raft_log
         if group.may_vote:
-            promised, end = self._promises[member.name], (log.last_term, log.last_index)
+            promised = self._promises[member.name]
+            end = (log.last_term, log.last_index)
             assert log.term >= promised.term, "term lost"
             if end < promised.forgotten:
                 assert not group.restart_check.may_elect(log.term + 1, *end), "outdated log trusted"
@@ -154,7 +157,8 @@ class Checker:
 
     def check_log(self, name: str, log: Log) -> None:
         """Check a log that is not being recovered, in memory or as a power failure leaves it."""
-        promised, entries = self._promises[name], self._entries(log)
+        promised = self._promises[name]
+        entries = self._entries(log)
         assert log.entries[2:] == entries[log.first_index + 1 :], "log differs from its leader's"
         assert self._has(log, promised.entries), "acknowledged entry lost"
         if snapshot := log.stored_snapshot:
@@ -171,7 +175,8 @@ class Checker:
         assert log.configurations.latest.voters in expected, "wrong configuration"
 
     def _on_elected(self, leader: Member) -> None:
-        log, term = leader.raft_log, leader.raft_log.last_term
+        log = leader.raft_log
+        term = leader.raft_log.last_term
         _, index, previous = next(x for x in reversed(log.entries) if x[2] < term)
         self._logs[term] = self._logs[previous][:index]
         votes = self._votes[leader.name, term].items()
@@ -201,7 +206,8 @@ class Checker:
         self._commits.append((self._cluster.now, len(entries)))
 
     def _check_change(self, leader: Member, earlier: list[Entry]) -> None:
-        committed, old = earlier[: leader.commit], self._configuration(earlier)
+        committed = earlier[: leader.commit]
+        old = self._configuration(earlier)
         assert self._configuration(committed) == old, "overlapping changes"
         assert _end(committed)[0] == _end(earlier)[0], "change before the term's first commit"
         assert len({*old.voters} ^ {*leader.voters}) <= 1, "change of several voters"
@@ -245,9 +251,12 @@ class Checker:
         if not member.has_replica:
             member.receive(source, message)
             return
-        log, promised = member.raft_log, self._promises[member.name]
-        vote, contact_at = (log.term, log.voted_for), member.group.election.last_contact_at
-        commit, was_querying = member.commit, member.group.recovery.ignores_messages
+        log = member.raft_log
+        promised = self._promises[member.name]
+        vote = (log.term, log.voted_for)
+        contact_at = member.group.election.last_contact_at
+        commit = member.commit
+        was_querying = member.group.recovery.ignores_messages
         if isinstance(message, _FROM_LEADER) and message.term >= max(log.term, promised.term):
             # This leader may replace the entries that it lacks.
             promised.entries = _common_prefix(promised.entries, self._logs[message.term])
@@ -281,7 +290,8 @@ class Checker:
                 entries = self._logs[term][: message.next_index - 1]
                 assert self._has(member.raft_log, entries), "wrong entries acknowledged"
                 self._check_following(member, term)
-                promised.term, promised.entries = term, max(promised.entries, entries, key=len)
+                promised.term = term
+                promised.entries = max(promised.entries, entries, key=len)
             case wire.Vote(term=term) | wire.RequestVote(term=term):
                 candidate = target if type(message) is wire.Vote else member.name
                 assert promised.votes.setdefault(term, candidate) == candidate, "two votes"
@@ -340,7 +350,8 @@ class Checker:
         promised = self._promises[name]
         promised.rolled_back = True
         kept = _common_prefix(promised.entries, self.committed)
-        promised.forgotten, promised.entries = max(promised.forgotten, _end(kept)), []
+        promised.forgotten = max(promised.forgotten, _end(kept))
+        promised.entries = []
         promised.term = min(promised.term, _end(self.committed)[0])
         promised.votes = {t: x for t, x in promised.votes.items() if t <= promised.term}
 
@@ -351,7 +362,9 @@ class Checker:
         staleness_s = STALENESS_S + _suspended_s(member) if kind == "bounded" else 0.0
         cutoff = max(0.0, self._cluster.now - staleness_s)
         required = next(index for at, index in reversed(self._commits) if at <= cutoff)
-        term, sent, delivered = member.term, len(self._confirmations), len(self._delivered)
+        term = member.term
+        sent = len(self._confirmations)
+        delivered = len(self._delivered)
         length = len(self._logs.get(term, ()))
         self.pending_reads[member] += 1
 

@@ -56,11 +56,14 @@ def settle(c: SteppedCluster) -> None:
 
 def check_service(c: SteppedCluster) -> None:
     """Check that earlier requests end, and that the voters serve new ones."""
-    checker, deadline = c.checker, c.now + RECOVERY_S
+    checker = c.checker
+    deadline = c.now + RECOVERY_S
     while True:  # a delayed message can still depose the leader
         settle(c)
         assert c.leader is not None
-        voters, reads, writes = c.leader.voters, checker.confirmed_reads, len(c.leader.state)
+        voters = c.leader.voters
+        reads = checker.confirmed_reads
+        writes = len(c.leader.state)
         c.propose(c.leader.name, 0)
         c.read(voters, "linearizable")
         c.run_pending()
@@ -87,7 +90,8 @@ def check_write_delay(c: SteppedCluster) -> None:
     assert leader is not None
     if len(leader.voters) < 3:
         return
-    name, commit = c.rng.choice(leader.group.other_voters), leader.commit
+    name = c.rng.choice(leader.group.other_voters)
+    commit = leader.commit
     limit_s = MAX_REPLY_TIMEOUT_S  # the silent follower may be the preferred one
     if name in c.readers:
         limit_s += c.lease_s[name] + c.options.heartbeat_s
@@ -100,9 +104,11 @@ def check_write_delay(c: SteppedCluster) -> None:
 
 def check_failover(c: SteppedCluster, fault: str, disks: str) -> None:
     """Check that the leader is replaced in time, also with slow disks or a hung minority."""
-    old, limit_s = c.leader, FAILOVER_S
+    old = c.leader
+    limit_s = FAILOVER_S
     assert old is not None
-    term, followers = old.term, old.group.other_voters
+    term = old.term
+    followers = old.group.other_voters
     returns = fault == "restart" and c.durable
     spare = len(followers) + returns - old.group.majority
     if spare < 0:

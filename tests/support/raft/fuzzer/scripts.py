@@ -121,7 +121,8 @@ def _arguments(c: SteppedCluster, rng: Random) -> dict[str, object]:
     other, *rest = rng.sample([name for name in names if name != leader], len(names) - 1)
     links = [link for link, queue in c.queues.items() if queue] or [*c.queues]
     voters = "".join(rng.sample(names, min(len(names), rng.choice((2, 3, 3, 3, 4, 5)))))
-    outdated, reader = c.outdated_node or other, rng.choice(c.readers or names)
+    outdated = c.outdated_node or other
+    reader = rng.choice(c.readers or names)
     holders = [name for name in (leader, *rest) if name != outdated][: len(names) // 2]
     return {name: rng.choice(values) for name, values in _CHOICES.items()} | {
         "all": "".join(names),
@@ -145,7 +146,9 @@ def _generate(c: SteppedCluster, rng: Random) -> Iterator[str]:
     moves = WEIGHTS | LEASE_WEIGHTS if c.readers else WEIGHTS
     weights = {move: x * rng.choice((0, 0, 0.5, 1, 4)) for move, x in moves.items()}
     weights |= {move: x * rng.choice((1, 2)) for move, x in STEADY_WEIGHTS.items()}
-    committed, stuck, patience = 0, 0, rng.choice((4, 8, 20))
+    committed = 0
+    stuck = 0
+    patience = rng.choice((4, 8, 20))
     for move in rng.choices([*weights], [*weights.values()], k=MOVES):
         stuck = stuck + 1 if committed == len(c.checker.committed) else 1
         committed = len(c.checker.committed)
@@ -208,7 +211,8 @@ def shrink(seed: int, script: Sequence[str], error: Exception) -> Sequence[str]:
 
 def fuzz(rng: Random) -> None:
     """Run one random script. A failure gets a note with the shrunk script."""
-    seed, script = rng.getrandbits(32), list[str]()
+    seed = rng.getrandbits(32)
+    script = list[str]()
     try:
         _run(seed, lambda c: _generate(c, rng), script)
     except Exception as error:

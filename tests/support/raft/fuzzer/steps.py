@@ -219,7 +219,8 @@ class SteppedCluster(RaftCluster):
 
     def wait(self, event: str, milliseconds: int) -> None:
         """Run until one of the ``EVENTS`` occurs, for a limited time."""
-        value, deadline = EVENTS[event], self.now + milliseconds / 1000
+        value = EVENTS[event]
+        deadline = self.now + milliseconds / 1000
         before = {member: value(member) for member in self.replicas}
         while True:
             is_late = self.now < deadline and self.rng.random() < self._lateness
@@ -240,7 +241,8 @@ class SteppedCluster(RaftCluster):
     def suspend(self, name: str, event: str, milliseconds: int) -> None:
         """Stop a machine, including its monotonic clock, for the duration of a ``wait``."""
         for member in self._running(name):
-            process, began_at = member.runtime.process, self.now
+            process = member.runtime.process
+            began_at = self.now
             process.pause()
             self.wait(event, milliseconds)
             process.clock.discount(self.now - began_at)
@@ -287,7 +289,8 @@ class SteppedCluster(RaftCluster):
 
     def release_grants(self) -> None:
         """Send the withheld grants, on whatever connections exist now."""
-        grants, self._grants = self._grants or [], None
+        grants = self._grants or []
+        self._grants = None
         for grant in grants:
             self.post(*grant)
 
@@ -462,7 +465,8 @@ class SteppedCluster(RaftCluster):
             self._boot(name)
 
     def _can_spare(self, name: str) -> bool:
-        others, possible = self._intact - {name}, self.checker.possible_configurations()
+        others = self._intact - {name}
+        possible = self.checker.possible_configurations()
         return all(len(others.intersection(each.voters)) >= each.majority for each in possible)
 
     def _erase(self, name: str, *, restart: bool) -> None:

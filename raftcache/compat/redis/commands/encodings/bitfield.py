@@ -40,7 +40,8 @@ Window = tuple[int, bytearray]
 
 def read_integer(value: bytes, op: BitFieldOp) -> int:
     """Return the integer that ``op`` addresses. Bits beyond the end of the value are 0."""
-    first, end = op.offset // 8, (op.offset + op.size + 7) // 8
+    first = op.offset // 8
+    end = (op.offset + op.size + 7) // 8
     return _integer(value[first:end].ljust(end - first, b"\0"), op)
 
 
@@ -52,7 +53,8 @@ def _integer(content: bytes | bytearray, op: BitFieldOp) -> int:
 def change_integer(window: Window, op: BitFieldOp) -> int | None:
     """Apply ``op``. Return the sum for ``INCRBY``, else the old integer, or None on failure."""
     begin, content = window
-    first, end = op.offset // 8 - begin, (op.offset + op.size + 7) // 8 - begin
+    first = op.offset // 8 - begin
+    end = (op.offset + op.size + 7) // 8 - begin
     old = _integer(content[first:end], op)
     if op.action is BitFieldAction.NONE:
         return old
@@ -77,7 +79,8 @@ def windows_of(value: bytes, ops: Sequence[BitFieldOp]) -> dict[int, Window]:
     begin = covered = -1
     content = bytearray()
     for offset, number in sorted([(op.offset, index) for index, op in enumerate(ops)]):
-        first, end = offset // 8, (offset + ops[number].size + 7) // 8
+        first = offset // 8
+        end = (offset + ops[number].size + 7) // 8
         if first > covered:
             begin = covered = first
             content = bytearray()

@@ -120,7 +120,8 @@ def _parse_hexadecimal(text: bytes) -> Decimal:
     exponent = int((power or b"0")[:9]) * (-1 if direction == b"-" else 1) - 4 * len(part)
     excess = number.bit_length() - SIGNIFICAND_BITS
     if excess > 0:
-        rest, half = number & ((1 << excess) - 1), 1 << (excess - 1)
+        rest = number & ((1 << excess) - 1)
+        half = 1 << (excess - 1)
         number >>= excess
         number += rest > half or (rest == half and number % 2)
         exponent += excess

@@ -62,7 +62,8 @@ def _cell_center(cell: int, bound: float) -> float:
 
 def encode(position: Position, max_latitude: float = MAX_LATITUDE) -> int:
     """Return the score of a position."""
-    column, row = _cell(position[0], MAX_LONGITUDE, STEPS), _cell(position[1], max_latitude, STEPS)
+    column = _cell(position[0], MAX_LONGITUDE, STEPS)
+    row = _cell(position[1], max_latitude, STEPS)
     return _spread(column) << 1 | _spread(row)
 
 
@@ -88,7 +89,9 @@ def _sin(angle: float) -> float:
     if abs(angle) > pi / 2:
         angle = (pi if angle > 0 else -pi) - angle
     square = -angle * angle
-    total, term, power = angle, angle * square / 6, 3.0
+    total = angle
+    term = angle * square / 6
+    power = 3.0
     while total + term != total:
         total += term
         power += 2
@@ -106,7 +109,9 @@ def _asin(sine: float) -> float:
     if sine > 0.5:
         return pi / 2 - 2 * _asin(sqrt((1 - sine) / 2))
     square = sine * sine
-    total, term, power = sine, sine * square / 6, 3.0
+    total = sine
+    term = sine * square / 6
+    power = 3.0
     while total + term != total:
         total += term
         term *= square * power * power / ((power + 1) * (power + 2))

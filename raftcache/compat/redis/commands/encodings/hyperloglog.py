@@ -73,7 +73,8 @@ def add(value: bytes, elements: Iterable[bytes]) -> bytes:
 
 def union(values: Sequence[bytes]) -> bytes:
     """Return the registers of the union, which are the maximum of each register over ``values``."""
-    greatest, tops = 0, int.from_bytes(b"\x80" * REGISTERS, "big")
+    greatest = 0
+    tops = int.from_bytes(b"\x80" * REGISTERS, "big")
     for value in values:
         charge(_MERGE_STEPS + decoding_steps(value), 0)
         other = int.from_bytes(_registers(value), "big")
@@ -145,7 +146,8 @@ def _lanes(pattern: bytes) -> int:
 
 
 def _dense(registers: bytes) -> bytes:
-    spread, first = int.from_bytes(registers, "little"), _lanes(b"\x3f\0\0\0")
+    spread = int.from_bytes(registers, "little")
+    first = _lanes(b"\x3f\0\0\0")
     packed = sum((spread >> 8 * lane & first) << 6 * lane for lane in range(4))
     data = bytearray(packed.to_bytes(REGISTERS, "little"))
     del data[3::4]
@@ -158,7 +160,8 @@ def _registers(value: bytes) -> bytes:
     data = bytearray(REGISTERS)
     for lane in range(3):
         data[lane::4] = value[_HEADER_BYTES + lane :: 3]
-    packed, first = int.from_bytes(data, "little"), _lanes(b"\x3f\0\0\0")
+    packed = int.from_bytes(data, "little")
+    first = _lanes(b"\x3f\0\0\0")
     spread = sum((packed >> 6 * lane & first) << 8 * lane for lane in range(4))
     return spread.to_bytes(REGISTERS, "little")
 
@@ -212,7 +215,9 @@ class _Sparse:
     def raise_to(self, index: int, rank: int) -> bool:
         """Raise a register to at least ``rank``. Return False if the result must be dense."""
         at = bisect_right(self._starts, index) - 1
-        old, start, stop = _rank_of(self._runs[at]), self._starts[at], self._starts[at + 1]
+        old = _rank_of(self._runs[at])
+        start = self._starts[at]
+        stop = self._starts[at + 1]
         if rank <= old:
             return True
         if rank > _MAX_SPARSE_VALUE:
@@ -230,11 +235,13 @@ class _Sparse:
 
     def _merge_runs(self, at: int) -> None:
         """Merge adjacent runs that have the same nonzero value, starting at ``at``."""
-        runs, starts = self._runs, self._starts
+        runs = self._runs
+        starts = self._starts
         for _ in range(5):
             if at + 1 >= len(runs):
                 return
-            rank, length = _rank_of(runs[at]), starts[at + 2] - starts[at]
+            rank = _rank_of(runs[at])
+            length = starts[at + 2] - starts[at]
             if length <= _MAX_RUN and rank and rank == _rank_of(runs[at + 1]):
                 runs[at : at + 2] = [_run(rank, length)]
                 del starts[at + 1]
@@ -262,14 +269,17 @@ def count(registers: bytes) -> int:
 
 def _histogram(registers: bytes) -> Iterator[int]:
     for rank in range(_MAX_RANK + 1):
-        before, registers = len(registers), registers.translate(None, bytes([rank]))
+        before = len(registers)
+        registers = registers.translate(None, bytes([rank]))
         yield before - len(registers)
 
 
 def _sigma(fraction: float) -> float:
     if fraction == 1:
         return inf
-    weight, total, before = 1.0, fraction, -1.0
+    weight = 1.0
+    total = fraction
+    before = -1.0
     while total != before:
         fraction *= fraction
         before, total = total, total + fraction * weight
@@ -280,7 +290,9 @@ def _sigma(fraction: float) -> float:
 def _tau(fraction: float) -> float:
     if fraction in (0, 1):
         return 0.0
-    weight, total, before = 1.0, 1 - fraction, -1.0
+    weight = 1.0
+    total = 1 - fraction
+    before = -1.0
     while total != before:
         fraction = sqrt(fraction)
         weight *= 0.5

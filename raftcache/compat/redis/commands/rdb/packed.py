@@ -45,17 +45,21 @@ def _back_length_bytes(size: int) -> int:
 
 
 def read_listpack(reader: PayloadReader) -> list[bytes]:
-    (data, count), offset, elements = _read_container(reader, 6), 6, []
+    data, count = _read_container(reader, 6)
+    offset = 6
+    elements = []
     for _ in range(count):
         first = data[offset]
         if first < 0x80:
-            size, element = 1, b"%d" % first
+            size = 1
+            element = b"%d" % first
         elif first < 0xC0:
             size = first - 0x7F
             element = data[offset + 1 : offset + size]
         elif first < 0xE0:
             number = (first & 0x1F) << 8 | data[offset + 1]
-            size, element = 2, b"%d" % (number - (number >> 12 << 13))
+            size = 2
+            element = b"%d" % (number - (number >> 12 << 13))
         elif first < 0xF0:
             size = 2 + ((first & 0x0F) << 8 | data[offset + 1])
             element = data[offset + 2 : offset + size]
@@ -77,7 +81,9 @@ def read_listpack(reader: PayloadReader) -> list[bytes]:
 
 
 def read_ziplist(reader: PayloadReader) -> list[bytes]:
-    (data, count), offset, elements = _read_container(reader, 10), 10, []
+    data, count = _read_container(reader, 10)
+    offset = 10
+    elements = []
     for _ in range(count):
         offset += 1 if data[offset] < 0xFE else 5  # skip the length of the previous entry
         first = data[offset]
@@ -89,7 +95,8 @@ def read_ziplist(reader: PayloadReader) -> list[bytes]:
             offset += 1
             elements.append(b"%d" % (first - 0xF1))
         else:
-            start, offset = offset + 1, offset + 1 + _ZIPLIST_INTEGERS[first]
+            start = offset + 1
+            offset = offset + 1 + _ZIPLIST_INTEGERS[first]
             elements.append(_decode_integer(data[start:offset]))
     require(offset == len(data) - 1)
     return elements
@@ -97,7 +104,8 @@ def read_ziplist(reader: PayloadReader) -> list[bytes]:
 
 def read_intset(reader: PayloadReader) -> list[bytes]:
     data = reader.string()
-    size, count = int.from_bytes(data[:4], "little"), int.from_bytes(data[4:8], "little")
+    size = int.from_bytes(data[:4], "little")
+    count = int.from_bytes(data[4:8], "little")
     require(size in (2, 4, 8) and len(data) == 8 + size * count)
     reader.charge(count)
     offsets = paced(range(8, len(data), size))

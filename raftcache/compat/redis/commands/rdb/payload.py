@@ -41,7 +41,8 @@ _CRC_OF_BYTE: Final = tuple(map(_crc_of_byte, range(256)))
 
 def expand_in_python(data: bytes, size: int) -> bytes | None:
     """Decompress LZF ``data`` to exactly ``size`` bytes. Return None if the data is corrupt."""
-    output, rest = bytearray(), iter(data)
+    output = bytearray()
+    rest = iter(data)
     try:
         for control in rest:
             if control < 32:
@@ -78,7 +79,8 @@ def _checksum(data: bytes, size: int, crc: int = 0) -> int:
 
 def footer(version: int, *chunks: bytes) -> bytes:
     """Return the RDB version and the checksum that follow ``chunks``."""
-    encoded_version, checksum = struct.pack("<H", version), 0
+    encoded_version = struct.pack("<H", version)
+    checksum = 0
     for chunk in (*chunks, encoded_version):
         checksum = _checksum(chunk, len(chunk), checksum)
     return encoded_version + struct.pack("<Q", checksum)
@@ -103,7 +105,8 @@ def dump_string(value: bytes) -> tuple[bytes, bytes, bytes]:
     number = parse_integer(value)
     for kind, codec in enumerate(_INTEGERS):
         if number is not None and -(1 << 8 * codec.size - 1) <= number < 1 << 8 * codec.size - 1:
-            head, value = bytes([STRING, _IS_INTEGER + kind]) + codec.pack(number), b""
+            head = bytes([STRING, _IS_INTEGER + kind]) + codec.pack(number)
+            value = b""
             break
     else:
         head = bytes([STRING]) + length(len(value))
@@ -149,7 +152,9 @@ class PayloadReader:
     """
 
     def __init__(self, dump: bytes, max_bytes: int) -> None:
-        self._data, self._offset, self._end = dump, 0, len(dump) - FOOTER_BYTES
+        self._data = dump
+        self._offset = 0
+        self._end = len(dump) - FOOTER_BYTES
         self._max_bytes = max_bytes
         self.version = int.from_bytes(dump[-FOOTER_BYTES:-8], "little")
         self.format = self.take(1)[0]

@@ -97,14 +97,16 @@ def _split_into_nodes(stream: Stream) -> Iterator[list[StreamEntry]]:
         size += sum(map(len, entry[1]))
         if len(node) == NODE_ENTRIES or size >= NODE_BYTES:
             yield node
-            node, size = [], 0
+            node = []
+            size = 0
     if node:
         yield node
 
 
 def _encode_node(node: list[StreamEntry]) -> bytes:
     charge(8 * len(node), 0)
-    first_id, names = node[0][0], node[0][1][::2]
+    first_id = node[0][0]
+    names = node[0][1][::2]
     elements: list[bytes | int] = [len(node), 0, len(names), *names, 0]
     for entry_id, fields in node:
         same_fields = fields[::2] == names
@@ -136,7 +138,8 @@ def _encode_group(group: ConsumerGroup) -> bytes:
 
 def read(reader: PayloadReader) -> Stream:
     """Read a stream of any supported type."""
-    stream, last = Stream(), -1
+    stream = Stream()
+    last = -1
     for _ in reader.count():
         for entry_id, fields in _read_node(reader):
             require(entry_id > last)
@@ -160,9 +163,11 @@ def _read_id(reader: PayloadReader) -> int:
 
 def _read_node(reader: PayloadReader) -> Iterator[StreamEntry]:
     """Read the next stream node and yield its entries, skipping deleted ones."""
-    key, elements = reader.string(), read_listpack(reader)
+    key = reader.string()
+    elements = read_listpack(reader)
     require(len(key) == ID_BYTES)
-    (ms, sequence), rest = divmod(unpack_id(key), 2**64), iter(elements)
+    ms, sequence = divmod(unpack_id(key), 2**64)
+    rest = iter(elements)
 
     def take(count: int) -> list[bytes]:
         items = list(islice(rest, count))
@@ -189,7 +194,8 @@ def _read_node(reader: PayloadReader) -> Iterator[StreamEntry]:
 
 
 def _read_group(reader: PayloadReader, stream: Stream) -> None:
-    name, last = reader.string(), _read_id(reader)
+    name = reader.string()
+    last = _read_id(reader)
     check_name(name, "group")
     require(stream.group(name) is None)
     read = stream.added_up_to(last) if reader.format == OLDEST else _signed(reader.length())
@@ -201,7 +207,8 @@ def _read_group(reader: PayloadReader, stream: Stream) -> None:
         unowned[entry_id] = reader.time(), min(reader.length(), INT64_MAX)
     require(len(unowned) == len(count))
     for _ in reader.count(_PENDING_STRINGS):
-        consumer, seen_ms = reader.string(), reader.time()
+        consumer = reader.string()
+        seen_ms = reader.time()
         check_name(consumer, "consumer")
         require(group.consumer(consumer) is None)
         active_ms = reader.time() if reader.format >= WITH_ACTIVITY else seen_ms

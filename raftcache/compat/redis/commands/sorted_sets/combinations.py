@@ -82,7 +82,9 @@ def _parse_request(keys: Keys, name: str, argv: Sequence[bytes]) -> _CombineArgs
         for key in _parse_numkeys(name, argv)
     ]
     allowed = COMMANDS_BY_NAME[name].options.encode().split()
-    aggregate, with_scores, limit = _AGGREGATES[b"SUM"], False, 0
+    aggregate = _AGGREGATES[b"SUM"]
+    with_scores = False
+    limit = 0
     rest = iter(argv[len(sources) + 1 :])
     for option in map(bytes.upper, rest):
         needed = {b"WEIGHTS": len(sources), b"WITHSCORES": 0}.get(option, 1)
@@ -112,7 +114,8 @@ def _union(request: _CombineArgs, args: Args) -> Iterator[Scored]:
     scores: dict[bytes, float] = {}
     for source in request.sources_by_size():
         for member, score in source.scored():
-            weighted, before = _nan_to_zero(score * source.weight), scores.get(member)
+            weighted = _nan_to_zero(score * source.weight)
+            before = scores.get(member)
             scores[member] = weighted if before is None else request.aggregate(before, weighted)
     return iter(paced(scores.items()))
 

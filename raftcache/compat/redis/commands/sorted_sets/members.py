@@ -27,7 +27,8 @@ class ZaddArgs(NamedTuple):
 
 def _parse_zadd(args: Args) -> ZaddArgs:
     flags = list(takewhile(ADD_OPTIONS.__contains__, map(bytes.upper, args)))
-    options, rest = frozenset(flags), args[len(flags) :]
+    options = frozenset(flags)
+    rest = args[len(flags) :]
     if not rest or len(rest) % 2:
         raise RedisError(SYNTAX)
     if {b"NX", b"XX"} <= options:
@@ -73,8 +74,11 @@ def _has_incr_option(args: Sequence[bytes]) -> bool:
     summary="Increments the score of a member.",
 )
 def zadd(zset: SortedSet, args: Args, parsed: ZaddArgs) -> Reply:
-    options, added, updated = parsed.options, 0, 0
-    increments, score = b"INCR" in options, None
+    options = parsed.options
+    added = 0
+    updated = 0
+    increments = b"INCR" in options
+    score = None
     for member, operand in parsed.scored:
         old = zset.score(member)
         score = _new_score(old, operand, options)
@@ -242,7 +246,8 @@ class SortedSetPopArgs(NamedTuple):
         end = 1 + integer_at_least(1, argv[0], "ERR numkeys should be greater than 0")
         if end >= len(argv) or argv[end].upper() not in (b"MIN", b"MAX"):
             raise RedisError(SYNTAX)
-        limit, rest = 1, argv[end + 1 :]
+        limit = 1
+        rest = argv[end + 1 :]
         if len(rest) >= 2 and rest[0].upper() == b"COUNT":
             limit = integer_at_least(1, rest[1], "ERR count should be greater than 0")
             rest = rest[2:]
@@ -303,7 +308,8 @@ def zscan(zset: SortedSet, args: Args, cursor: int) -> Reply:
     """Execute ``ZSCAN``. A small sorted set is returned in full, in score order."""
     options = sampling.scan_options(args)
     if zset.is_small:
-        found, cursor = [(key[SCORE_BYTES:], key) for key in zset.order.keys(0, len(zset))], 0
+        found = [(key[SCORE_BYTES:], key) for key in zset.order.keys(0, len(zset))]
+        cursor = 0
     else:
         found, cursor = page(zset.scores, cursor, options.limit)
     texts = []

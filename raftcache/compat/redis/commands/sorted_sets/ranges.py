@@ -55,7 +55,8 @@ def by_lex(min_text: bytes, max_text: bytes, reverse: bool = False, offset: int 
     def ranks(zset: SortedSet) -> range:
         if not zset or low is None:
             return range(0)
-        score, size = zset.at(0)[1], len(zset)
+        score = zset.at(0)[1]
+        size = len(zset)
         if score == zset.at(size - 1)[1]:
             return range(zset.rank(low, score), size if high is None else zset.rank(high, score))
         if zset.is_small:
@@ -132,14 +133,17 @@ def _parse_query(
 
     If the command name implies ``kind`` or ``reverse``, the corresponding options are not accepted.
     """
-    with_scores, offset, count = False, 0, -1
+    with_scores = False
+    offset = 0
+    count = -1
     index = 2
     while index < len(argv):
         option = argv[index].upper()
         if option == b"WITHSCORES" and not stored:
             with_scores = True
         elif option == b"LIMIT" and index + 2 < len(argv):
-            offset, count = integer_argument(argv[index + 1]), integer_argument(argv[index + 2])
+            offset = integer_argument(argv[index + 1])
+            count = integer_argument(argv[index + 2])
             index += 2
         elif option == b"REV" and reverse is None:
             reverse = True

@@ -79,17 +79,22 @@ def _parse_new_id(parsed: _Options, text: bytes) -> None:
 
 
 def _parse_options(args: Args) -> _Options:
-    parsed, index, is_xadd = _Options(), 0, args.name == "xadd"
+    parsed = _Options()
+    index = 0
+    is_xadd = args.name == "xadd"
     while index < len(args):
-        arg, has_value = args[index].upper(), index + 1 < len(args)
+        arg = args[index].upper()
+        has_value = index + 1 < len(args)
         if arg in (b"MAXLEN", b"MINID") and has_value:
             index = _parse_threshold(parsed, args, index)
         elif arg == b"LIMIT" and has_value:
-            parsed.limit, index = _parse_non_negative(args[index + 1], "LIMIT"), index + 2
+            parsed.limit = _parse_non_negative(args[index + 1], "LIMIT")
+            index = index + 2
         elif not is_xadd:
             raise RedisError(SYNTAX)
         elif arg == b"NOMKSTREAM":
-            parsed.creates, index = False, index + 1
+            parsed.creates = False
+            index = index + 1
         else:
             _parse_new_id(parsed, arg)
             parsed.fields = args[index + 1 :]
@@ -225,7 +230,8 @@ def _parse_header(args: Args) -> StreamHeader:
 def xsetid(stream: Stream, args: Args, parsed: StreamHeader) -> Reply:
     if not args.found:
         raise RedisError("ERR no such key")
-    old, (last, deleted, added) = stream.read_header(), parsed
+    old = stream.read_header()
+    last, deleted, added = parsed
     if last < old.max_deleted_id:
         raise RedisError(f"{_TOO_SMALL} current max_deleted_entry_id")
     if stream.span(last + 1):
@@ -256,7 +262,9 @@ def xlen(stream: Stream, args: Args) -> int:
 def _parse_range(args: Args) -> tuple[int, int, int | None]:
     """Parse a range query into its minimum ID, maximum ID and ``COUNT``."""
     low, high = args[:2] if args.name == "xrange" else args[1::-1]
-    start, end, count = parse_start(low), parse_end(high), None
+    start = parse_start(low)
+    end = parse_end(high)
+    count = None
     for option, value in options(args[2:]):
         if option != b"COUNT":
             raise RedisError(SYNTAX)

@@ -56,7 +56,9 @@ def named_group(stream: Stream, args: Args) -> ConsumerGroup:
 
 def _group_options(args: Args) -> tuple[bool, int]:
     """Parse the ``MKSTREAM`` and ``ENTRIESREAD`` options."""
-    creates, entries_read, rest = False, UNKNOWN, iter(args[4:])
+    creates = False
+    entries_read = UNKNOWN
+    rest = iter(args[4:])
     for option in map(bytes.upper, rest):
         if option == b"MKSTREAM" and args[0].upper() == b"CREATE":
             creates = True
@@ -194,7 +196,9 @@ def _parse_claim(args: Args) -> _Claim:
 
 def _claim_options(claim: _Claim, argv: list[bytes], now_ms: int) -> tuple[bool, int]:
     """Parse the options into ``claim``, and return ``FORCE`` and ``LASTID`` (0 if absent)."""
-    force, last_id, rest = False, 0, iter(argv)
+    force = False
+    last_id = 0
+    rest = iter(argv)
     for arg in rest:
         option = arg.upper()
         takes_value = option in (b"IDLE", b"TIME", b"RETRYCOUNT", b"LASTID")
@@ -230,7 +234,8 @@ def _claim_options(claim: _Claim, argv: list[bytes], now_ms: int) -> tuple[bool,
 )
 def xclaim(stream: Stream, args: Args) -> Reply:
     """Claim pending entries, and drop those that were deleted from the stream."""
-    group, claim = existing_group(stream, args.key, args[0]), _parse_claim(args)
+    group = existing_group(stream, args.key, args[0])
+    claim = _parse_claim(args)
     args.spend(len(args))
     ids = [*takewhile(lambda arg: id_or_none(arg) is not None, paced(args[3:]))]
     force, last_id = _claim_options(claim, args[3 + len(ids) :], args.now_ms)
@@ -251,7 +256,9 @@ def xclaim(stream: Stream, args: Args) -> Reply:
 
 def _parse_autoclaim(args: Args) -> tuple[_Claim, int, int]:
     """Parse ``XAUTOCLAIM`` into the claim options, the start ID and the count."""
-    claim, start, count = _parse_claim(args), parse_start(args[3]), 100
+    claim = _parse_claim(args)
+    start = parse_start(args[3])
+    count = 100
     rest = iter(args[4:])
     for option in map(bytes.upper, rest):
         if option == b"JUSTID":

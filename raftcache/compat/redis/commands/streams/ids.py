@@ -21,7 +21,8 @@ def id_or_none(text: bytes, sequence: int = 0) -> int | None:
     match = _ID.fullmatch(text) if len(text) <= _MAX_ID_LENGTH else None
     if match is None:
         return None
-    ms, sequence = int(match[1]), int(match[2] or sequence)
+    ms = int(match[1])
+    sequence = int(match[2] or sequence)
     return ms << 64 | sequence if max(ms, sequence) <= MAX_PART else None
 
 

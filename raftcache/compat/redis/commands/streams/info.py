@@ -33,16 +33,19 @@ class _PendingFilter(NamedTuple):
 
 def _parse_selection(args: Args) -> _PendingFilter | None:
     """Parse ``group [[IDLE min-idle-time] start end count [consumer]]``."""
-    argv, min_idle_ms = args[1:], 0
+    argv = args[1:]
+    min_idle_ms = 0
     if not argv:
         return None
     if not 3 <= len(argv) <= 6:
         raise RedisError(SYNTAX)
     if argv[0].upper() == b"IDLE":
-        min_idle_ms, argv = integer_argument(argv[1]), argv[2:]
+        min_idle_ms = integer_argument(argv[1])
+        argv = argv[2:]
         if len(argv) < 3:
             raise RedisError(SYNTAX)
-    limit, consumer = max(0, integer_argument(argv[2])), argv[3] if len(argv) > 3 else None
+    limit = max(0, integer_argument(argv[2]))
+    consumer = argv[3] if len(argv) > 3 else None
     return _PendingFilter(min_idle_ms, limit, parse_start(argv[0]), parse_end(argv[1]), consumer)
 
 
@@ -56,7 +59,8 @@ def _parse_selection(args: Args) -> _PendingFilter | None:
     summary="Returns the pending entries of a consumer group.",
 )
 def xpending(stream: Stream, args: Args, selection: _PendingFilter | None) -> Reply:
-    group, now_ms = existing_group(stream, args.key, args[0]), args.now_ms
+    group = existing_group(stream, args.key, args[0])
+    now_ms = args.now_ms
     if selection is None:
         return _summary(group, args)
 
@@ -84,7 +88,8 @@ def _summary(group: ConsumerGroup, args: Args) -> Reply:
     if not span:
         return [0, None, None, NULL_ARRAY]
     args.spend(group.consumer_count())
-    (first,), (last,) = group.pending_in(span[:1]), group.pending_in(span[-1:])
+    (first,) = group.pending_in(span[:1])
+    (last,) = group.pending_in(span[-1:])
     counts = ((each.name, len(group.span(each.name))) for each in group.consumers())
     owners: list[Reply] = [[name, b"%d" % count] for name, count in counts if count]
     return [len(span), format_id(first.id), format_id(last.id), owners]

@@ -48,15 +48,19 @@ def parse_read(name: str, argv: Sequence[bytes]) -> StreamReadArgs:
     """Parse the arguments after the name of ``XREAD`` or ``XREADGROUP``."""
     limit = block_ms = None
     group_and_consumer: Sequence[bytes] = ()
-    noack, index = False, 0
+    noack = False
+    index = 0
     while index < len(argv):
-        option, rest = argv[index].upper(), len(argv) - index - 1
+        option = argv[index].upper()
+        rest = len(argv) - index - 1
         if option == b"STREAMS" and rest:
             break
         if option == b"BLOCK" and rest:
-            block_ms, index = _parse_timeout(argv[index + 1]), index + 2
+            block_ms = _parse_timeout(argv[index + 1])
+            index = index + 2
         elif option == b"COUNT" and rest:
-            limit, index = max(0, integer_argument(argv[index + 1])) or None, index + 2
+            limit = max(0, integer_argument(argv[index + 1])) or None
+            index = index + 2
         elif option != b"NOACK" and (option != b"GROUP" or rest < 2):
             raise RedisError(SYNTAX)
         elif name == "xread":
@@ -65,9 +69,11 @@ def parse_read(name: str, argv: Sequence[bytes]) -> StreamReadArgs:
                 " You called XREAD instead."
             )
         elif option == b"GROUP":
-            group_and_consumer, index = argv[index + 1 : index + 3], index + 3
+            group_and_consumer = argv[index + 1 : index + 3]
+            index = index + 3
         else:
-            noack, index = True, index + 1
+            noack = True
+            index = index + 1
     else:
         raise RedisError(SYNTAX)
     streams = argv[index + 1 :]
@@ -119,7 +125,8 @@ def _start_id(stream: Stream, text: bytes) -> int:
     summary="Returns the entries after an ID from streams, optionally blocking.",
 )
 def xread(keys: Keys, args: Args) -> Reply:
-    read, found = parse_read("xread", args), []
+    read = parse_read("xread", args)
+    found = []
     for key, text in zip(read.keys, read.ids, strict=True):
         stream = keys.read(key, Stream)
         if span := stream.span(_start_id(stream, text)):
@@ -151,7 +158,8 @@ def _history_start(text: bytes) -> int:
     summary="Delivers stream entries to a consumer of a group, optionally blocking.",
 )
 def xreadgroup(keys: Keys, args: Args) -> Reply:
-    read, found = parse_read("xreadgroup", args), []
+    read = parse_read("xreadgroup", args)
+    found = []
     for key, text in zip(read.keys, read.ids, strict=True):
         stream = keys.change(key, Stream)
         group = existing_group(stream, key, read.group, " in XREADGROUP with GROUP option")
@@ -168,13 +176,18 @@ def xreadgroup(keys: Keys, args: Args) -> Reply:
 
 def _deliver(group: ConsumerGroup, read: StreamReadArgs, args: Args) -> list[Reply]:
     """Deliver entries that have not yet been delivered to the group."""
-    stream, streams = group.stream, len(read.keys)
+    stream = group.stream
+    streams = len(read.keys)
     span = stream.span(group.last_id + 1)[: read.limit][: max(1, MAX_DELIVERED // streams)]
-    ids, entries, fields, size = [], list[Reply](), 0, 0
+    ids = []
+    entries = list[Reply]()
+    fields = 0
+    size = 0
     for key, stored in walk(stream.entries, span.start, span.stop) if span else ():
         ids.append(unpack_id(key))
         entries.append(entry := entry_reply(key, stored))
-        fields, size = fields + len(entry[1]) // 2, size + len(stored)
+        fields = fields + len(entry[1]) // 2
+        size = size + len(stored)
         if fields * streams >= MAX_DELIVERED_FIELDS or size * streams >= MAX_DELIVERED_BYTES:
             break
     args.spend(len(ids))

@@ -37,7 +37,8 @@ class PublishingPlan(OpsPlan):
     def __init__(self, plan: OpsPlan, messages: list[Publication], placeholder: bytes) -> None:
         self._reply = _ExecReply(plan)
         super().__init__(plan.ops, self._reply.render, plan.confined)
-        self._messages, self._placeholder = messages, placeholder
+        self._messages = messages
+        self._placeholder = placeholder
 
     def record(self, session: Session, results: Sequence[Result]) -> None:
         """Queue the messages in ``session.script_outcomes`` if the transaction was applied."""
@@ -101,7 +102,8 @@ class AfterCommit:
     async def run(self, reply: bytes) -> bytes:
         """Run the commands and fill in their replies, unless the transaction was not applied."""
         *before, last = reply.split(self.placeholder)
-        session, replies = self._session, list[bytes]()
+        session = self._session
+        replies = list[bytes]()
         # Other commands could delay the messages until after a revocation.
         committed = {*map(type, self._items)} <= {Publication, Eval}
         for kind, group in groupby(self._items if before else (), type):

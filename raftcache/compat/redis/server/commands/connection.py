@@ -155,7 +155,8 @@ def _log_in(
     session: Session, name: bytes, password: bytes, on_success: Callable[[], bytes]
 ) -> Plan:
     """Authenticate the client as ``name``. ``on_success`` builds the reply."""
-    connection, context = session.connection, session.backend.context
+    connection = session.connection
+    context = session.backend.context
     assert connection is not None, "scripts cannot authenticate"
     access = context.access
 
@@ -206,8 +207,10 @@ def _log_in(
 )
 def hello(session: Session, args: list[bytes]) -> Plan:
     """Handle ``HELLO [protover [AUTH username password] [SETNAME name]]``."""
-    version, name = 3 if session.resp3 else 2, None
-    rest, login = iter(args[2:]), list[bytes]()
+    version = 3 if session.resp3 else 2
+    name = None
+    rest = iter(args[2:])
+    login = list[bytes]()
     if len(args) > 1:
         requested = parse_integer(args[1])
         if requested is None:
@@ -342,7 +345,8 @@ def _unblock(session: Session, args: list[bytes]) -> bytes:
     """Handle ``CLIENT UNBLOCK id [TIMEOUT | ERROR]``."""
     if len(args) > 4 or (len(args) == 4 and args[3].upper() not in (b"TIMEOUT", b"ERROR")):
         raise RedisError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-    client_id, with_error = integer_argument(args[2]), args[-1].upper() == b"ERROR"
+    client_id = integer_argument(args[2])
+    with_error = args[-1].upper() == b"ERROR"
     for each in session.backend.sessions():
         if each.client_id == client_id and each.blocked is not None:
             each.blocked.unblock(with_error=with_error)
@@ -392,7 +396,8 @@ def wait(session: Session, args: list[bytes]) -> Plan:
 
 @_command("readonly", 1, CONNECTION, summary="Allows stale reads from the local replica.")
 def readonly(session: Session, args: list[bytes]) -> Plan:
-    session.read_only, session.cluster_aware = session.tracker is None, True
+    session.read_only = session.tracker is None
+    session.cluster_aware = True
     return OK
 
 
@@ -494,7 +499,8 @@ def _by_type(name: bytes) -> ClientFilter:
 def _disconnect_matching(session: Session, filters: Iterable[ClientFilter]) -> int:
     """Disconnect and count the matching clients. If the caller matches, it gets its reply first."""
     assert session.connection is not None
-    server, count = session.connection.server, 0
+    server = session.connection.server
+    count = 0
     for each in [*server.connections, *server.departed]:
         if all(predicate(each.session) for predicate in filters):
             count += each in server.connections

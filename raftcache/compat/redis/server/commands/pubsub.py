@@ -117,7 +117,8 @@ class Subscriber:
 
     def __init__(self, session: Session) -> None:
         assert session.connection is not None
-        self._session, self._connection = session, session.connection
+        self._session = session
+        self._connection = session.connection
         self._registry = session.backend.redis.channels.subscriptions
         self._quotas = session.backend.shared(PatternQuotas)
         self.names: dict[Topic, dict[bytes, bytes]] = {topic: {} for topic in Topic}
@@ -170,11 +171,13 @@ class Subscriber:
                 self.remove(topic, name)
 
     def on_message(self, delivery: Delivery) -> None:
-        resp3, user = self._session.resp3, self._session.user
+        resp3 = self._session.resp3
+        user = self._session.user
         if not user.unrestricted and not may_receive(user, delivery.message):
             return
         if resp3 not in delivery.encoded:
-            message, pattern = delivery.message, delivery.pattern
+            message = delivery.message
+            pattern = delivery.pattern
             head = [b"smessage" if message.sharded else b"message"]
             parts = [*(head if pattern is None else (b"pmessage", pattern)), message.channel]
             delivery.encoded[resp3] = push_message(map(bulk, (*parts, message.data)), resp3)
@@ -340,7 +343,8 @@ async def publish_messages(
 
     A revocation does not cancel ``committed`` messages, which belong to an applied write.
     """
-    channels, connection = session.backend.redis.channels, session.connection
+    channels = session.backend.redis.channels
+    connection = session.connection
 
     def abandoned() -> bool:
         return is_revoked() or (connection is not None and connection.transport is None)
@@ -358,7 +362,8 @@ async def publish_messages(
 
     results: list[Result] = []
     while len(results) < len(messages):
-        batch, size = list[Publication](), 0
+        batch = list[Publication]()
+        size = 0
         for index in range(len(results), len(messages)):
             size += MESSAGE_BYTES + len(messages[index].channel) + len(messages[index].data)
             if batch and size > BATCH_BYTES:
@@ -394,7 +399,8 @@ async def publish_messages(
 @multi_step
 async def pubsub(session: Session, args: list[bytes]) -> bytes:
     """Handle the ``PUBSUB`` subcommands, which cover the clients of all nodes."""
-    backend, subcommand = session.backend, args[1].upper()
+    backend = session.backend
+    subcommand = args[1].upper()
     topic = Topic.SHARD_CHANNEL if subcommand.startswith(b"SHARD") else Topic.CHANNEL
     if subcommand.endswith(b"NUMSUB"):
         names = [_checked_name(backend, topic, name) for name in args[2:]]

@@ -109,7 +109,8 @@ class TrackingTable:
         backend.service.client_memory.sources.append(lambda: self._bytes)
         self.prefixes: PrefixIndex[Tracker] = PrefixIndex()
         """The clients that track each prefix."""
-        self._call_soon, self._sent_bytes = backend.call_soon, 0
+        self._call_soon = backend.call_soon
+        self._sent_bytes = 0
 
     def may_send(self, names: Sequence[bytes]) -> bool:
         """Count ``names`` toward ``MAX_INVALIDATED_BYTES``, and return whether they fit."""
@@ -134,7 +135,8 @@ class TrackingTable:
             self.prefixes.remove(prefix, tracker)
         if not self.trackers:
             del self._feeds.key_listeners[self]
-            self.readers, self._bytes = OrderedDict(), 0
+            self.readers = OrderedDict()
+            self._bytes = 0
 
     def track(self, name: bytes, client_id: int) -> None:
         """Register a client for an invalidation at the next change of the key ``name``."""
@@ -196,7 +198,8 @@ class TrackingTable:
             tracker.invalidate(names)
 
     def on_all_keys(self) -> None:
-        self.readers, self._bytes = OrderedDict(), 0
+        self.readers = OrderedDict()
+        self._bytes = 0
         for tracker in [*self.trackers.values()]:
             tracker.invalidate_all()
 
@@ -215,7 +218,8 @@ class Tracker:
     """The tracking state of one client."""
 
     def __init__(self, session: Session) -> None:
-        self.session, self._user = session, session.user
+        self.session = session
+        self._user = session.user
         self._tracking = session.backend.shared(TrackingTable)
         self.options: frozenset[bytes] = frozenset()
         self.no_loop = False
@@ -337,8 +341,12 @@ class Tracker:
             versions[:] = [*versions[-MAX_OWN_VERSIONS + 1 :], version]
             if len(self._own_versions) > MAX_OWN_CHANGES:
                 del self._own_versions[next(iter(self._own_versions))]
-        observed, untracked = self._observed, self._untracked
-        self._reading, self._writing, self._observed, self._untracked = {}, {}, [], False
+        observed = self._observed
+        untracked = self._untracked
+        self._reading = {}
+        self._writing = {}
+        self._observed = []
+        self._untracked = False
         names += [name for name, version in observed if not self.is_own_write(name, version)]
         overwritten, self._overwritten = self._overwritten, {}
         inline = self.session.resp3 and self.redirect in (None, self.session)
@@ -397,18 +405,22 @@ class Tracker:
         """Cancel the timer and return the deferred keys, or None for all keys."""
         if self._timer is not None:
             self._timer.cancel()
-        names, self._deferred, self._timer = self._deferred, {}, None
+        names = self._deferred
+        self._deferred = {}
+        self._timer = None
         return None if None in names else [name for name in names if name is not None]
 
     def invalidate_all(self) -> None:
-        self._reading, self._own_versions = dict.fromkeys(self._reading, True), {}
+        self._reading = dict.fromkeys(self._reading, True)
+        self._own_versions = {}
         if self._untracked:
             self._defer(None)
         else:
             self._send(None)
 
     def _send(self, names: Sequence[bytes] | None, after_replies: bool = False) -> None:
-        source, target = self.session, self.redirect or self.session
+        source = self.session
+        target = self.redirect or self.session
         assert source.connection is not None
         if names and not self._tracking.may_send(names):
             names = None
@@ -455,7 +467,9 @@ def _written_versions(ops: Iterable[Any], results: Sequence[Result]) -> Iterator
 
 def tracking(session: Session, args: list[bytes]) -> Plan:
     """Handle ``CLIENT TRACKING ON | OFF [option ...]``."""
-    options, prefixes, rest = set[bytes](), list[bytes](), iter(args[3:])
+    options = set[bytes]()
+    prefixes = list[bytes]()
+    rest = iter(args[3:])
     redirect: Session | None = None
     for arg in rest:
         option = arg.upper()
@@ -495,7 +509,8 @@ def _may_redirect(source: Session, target: Session) -> bool:
     connection = target.connection
     if connection is None or connection.transport is None or connection.front_end != "resp":
         return False
-    user, other = source.user, connection.user
+    user = source.user
+    other = connection.user
     return other is not None and (other.name, other.identity) == (user.name, user.identity)
 
 
@@ -534,8 +549,10 @@ async def _enable(
     checked(result, UNAVAILABLE=FEEDS_UNAVAILABLE)
     if session.connection is not None and session.connection.transport is not None:
         tracker = session.tracker = session.tracker or Tracker(session)
-        tracker.options, tracker.no_loop = options, b"NOLOOP" in options
-        tracker.redirect, tracker.broken = redirect, False
+        tracker.options = options
+        tracker.no_loop = b"NOLOOP" in options
+        tracker.redirect = redirect
+        tracker.broken = False
         if b"BCAST" in options:
             tracker.prefixes.update(dict.fromkeys(prefixes or [b""]))
             tracker.prefix_bytes = sum(PREFIX_BYTES + len(each) for each in tracker.prefixes)
@@ -571,7 +588,8 @@ def redirect_of(session: Session) -> int:
 
 def tracking_info(session: Session) -> bytes:
     """Handle ``CLIENT TRACKINGINFO``."""
-    tracker, flags = session.tracker, [b"off"]
+    tracker = session.tracker
+    flags = [b"off"]
     if tracker is not None:
         options = tracker.options
         found = {

@@ -196,7 +196,9 @@ def unwatch(session: Session, args: list[bytes]) -> Plan:
     summary="Executes the commands of a transaction.",
 )
 def exec_(session: Session, args: list[bytes]) -> Plan:
-    queue, watched, dirty = session.queue, tuple(session.watched.items()), session.dirty
+    queue = session.queue
+    watched = tuple(session.watched.items())
+    dirty = session.dirty
     in_chunks = (
         session.queued_keys > MAX_ATOMIC_OPERATIONS or session.transaction_bytes > LARGE_BYTES
     )
@@ -238,8 +240,11 @@ class _Planner:
     def __init__(
         self, session: Session, queue: Commands, watched: tuple[tuple[bytes, int], ...]
     ) -> None:
-        self._session, self._queue, self._watched = session, iter(queue), watched
-        self._resp3, self._settings = session.resp3, session.settings
+        self._session = session
+        self._queue = iter(queue)
+        self._watched = watched
+        self._resp3 = session.resp3
+        self._settings = session.settings
         self._remaining_bytes = session.backend.max_command_bytes
         self._after = AfterCommit(session)
         self._plans: list[bytes | OpsPlan] = []
@@ -248,7 +253,8 @@ class _Planner:
 
     def advance(self) -> bool:
         """Plan commands until one must wait or the tick is exhausted. Return True at the end."""
-        session, tick = self._session, self._session.backend.tick
+        session = self._session
+        tick = self._session.backend.tick
         try:
             for command, arguments in self._queue:
                 plan = _plan_queued_command(session, command, arguments, self._after)
@@ -300,7 +306,8 @@ class _Planner:
 
     def exec_plan(self) -> Plan:
         """Return the atomic plan, routed to its groups and followed by the postponed commands."""
-        session, settings = self._session, self._settings
+        session = self._session
+        settings = self._settings
 
         def restore_settings() -> None:
             """Undo changes such as those of ``HELLO`` if the transaction is not applied."""
@@ -395,7 +402,8 @@ async def _exec_in_chunks(
     session: Session, queue: Commands, watched: tuple[tuple[bytes, int], ...]
 ) -> bytes:
     """Execute a large transaction, and let other clients run in the meantime."""
-    resp3, settings = session.resp3, session.settings
+    resp3 = session.resp3
+    settings = session.settings
     transaction = _LargeTransaction(session, independent=True)
     try:
         for command, arguments in queue:
@@ -410,7 +418,8 @@ async def _exec_in_chunks(
     if result.status is Status.PRECONDITION_FAILED:
         session.settings = settings
         return NULL_ARRAY[resp3]
-    replies, after = await transaction.replies(), transaction.after
+    replies = await transaction.replies()
+    after = transaction.after
     session.backend.tick.release(replies)
     return await after.run(array(replies)) if after.placeholder else array(replies)
 
@@ -422,7 +431,9 @@ class _LargeTransaction:
     """
 
     def __init__(self, session: Session, *, independent: bool) -> None:
-        self._session, self._tick, self._independent = session, session.backend.tick, independent
+        self._session = session
+        self._tick = session.backend.tick
+        self._independent = independent
         self._slots = session.backend.topology.slots
         self._packer = packing.Packer()
         self.after = AfterCommit(session)
@@ -587,7 +598,8 @@ class _LargeTransaction:
 
     async def _wait_for_turn(self, queue: dict[object, None]) -> bool:
         """Return False if the wait is too long, or if the client may have retried elsewhere."""
-        session, client = self._session, self._session.connection
+        session = self._session
+        client = self._session.connection
         deadline = session.deadline()
         if session.timeout_s == session.limits.default_timeout:
             deadline += session.limits.max_extension_s
@@ -610,10 +622,12 @@ class _LargeTransaction:
 
     async def replies(self) -> list[bytes]:
         """Return the reply to each command, given the ``results``."""
-        replies, start = list[bytes](), 0
+        replies = list[bytes]()
+        start = 0
         for index, (render, count) in enumerate(zip(self._renders, self._counts, strict=True)):
             try:
-                results, start = self.results[start : start + count], start + count
+                results = self.results[start : start + count]
+                start = start + count
                 replies.append(
                     render if isinstance(render, bytes) else join_chunks(render(results))
                 )

@@ -16,5 +16,6 @@ def bzpopmin(draw: Draw) -> Arguments:
 
 @family.generates("bzmpop", weight=2, same=equal_ignoring_minus_zero)
 def bzmpop(draw: Draw) -> Arguments:
-    keys, count = draw.keys(), draw.maybe("COUNT", draw.integer(0, 4))
+    keys = draw.keys()
+    count = draw.maybe("COUNT", draw.integer(0, 4))
     return [timeout(draw), len(keys), *keys, draw.one("MIN", "MAX"), *count]

@@ -48,7 +48,8 @@ def position(draw: Draw) -> Arguments:
 
 
 def lengths(draw: Draw, count: int) -> Arguments:
-    unit, maximum = draw.choice(list(METERS)), draw.one(0, 300, 3e4, 3e4, 3e6, 3e7)
+    unit = draw.choice(list(METERS))
+    maximum = draw.one(0, 300, 3e4, 3e4, 3e6, 3e7)
     return [*(draw.uniform(0, maximum) / METERS[unit] for _ in range(count)), unit]
 
 

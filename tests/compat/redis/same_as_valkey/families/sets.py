@@ -44,7 +44,9 @@ def same_members(exchange: Exchange) -> bool:
 
 def equivalent_pop(exchange: Exchange) -> bool:
     """Resynchronize Valkey after ``SPOP`` by restoring its popped members and removing ours."""
-    key, ours, theirs = exchange.args[1], exchange.ours.texts, exchange.theirs.texts
+    key = exchange.args[1]
+    ours = exchange.ours.texts
+    theirs = exchange.theirs.texts
     if not same_shape(exchange):
         return False
     exchange.call_valkey("SADD", key, *theirs)

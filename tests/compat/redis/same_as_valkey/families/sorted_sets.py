@@ -212,7 +212,8 @@ def same_iteration(exchange: Exchange) -> bool:
     name, key, _, *options = exchange.args
 
     def found(send: Send) -> set[tuple[bytes, float | None]]:
-        cursor, texts = b"", list[bytes]()
+        cursor = b""
+        texts = list[bytes]()
         while cursor != b"0":
             cursor, *page = send(name, key, cursor or b"0", *options).texts
             texts += page

@@ -168,7 +168,9 @@ def rejected_by_front_end(args: list[bytes]) -> bool:
 
 @family.generates("xgroup", weight=5)
 def xgroup(draw: Draw) -> Arguments:
-    key, group, start = _key(draw), _group(draw), draw.one(0, 0, "$", _id(draw))
+    key = _key(draw)
+    group = _group(draw)
+    start = draw.one(0, 0, "$", _id(draw))
     read = draw.maybe("ENTRIESREAD", draw.randint(-2, 8), chance=0.3)
     create = ["CREATE", key, group, start, *draw.shuffled(draw.maybe("MKSTREAM"), read)]
     return draw.one(
@@ -225,7 +227,8 @@ def _equivalent(ours: Reply, theirs: Reply, label: bytes | None = None) -> bool:
     if label in (b"radix-tree-keys", b"radix-tree-nodes"):
         return ours.kind == theirs.kind
     if label in TIMES and ours.kind == theirs.kind == b":":
-        one, other = int(ours.texts[0]), int(theirs.texts[0])
+        one = int(ours.texts[0])
+        other = int(theirs.texts[0])
         return (one < 0) == (other < 0) and abs(one - other) <= SLACK_MS
     labels = [None, *(item.text for item in ours.items)]
     if len(ours.items) in (3, 4) and [item.kind for item in ours.items[-2:]] == [b":", b":"]:

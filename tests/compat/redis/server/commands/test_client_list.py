@@ -105,6 +105,7 @@ def test_client_kill_by_maxage() -> None:
     stage = Stage(durable=False, size=1)
     old = Client(stage, "n1")
     stage.wait(2.0)
-    young, caller = old.another(), old.another()
+    young = old.another()
+    caller = old.another()
     assert caller.pipeline(("CLIENT", "KILL", "MAXAGE", "2")) == [b":1\r\n"]
     assert (old.closed, young.closed) == (True, False)

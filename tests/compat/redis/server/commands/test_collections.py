@@ -22,7 +22,8 @@ def key_in_other_group(served: Served, key: str) -> str:
 
 @each_type
 async def test_generic_commands_accept_any_type(served: Served, kind: str) -> None:
-    wire, other = await served.connect(), key_in_other_group(served, "k")
+    wire = await served.connect()
+    other = key_in_other_group(served, "k")
     name = b"+%b\r\n" % kind.encode()
     await wire.call(*ADD[kind].format("a").split())
     await wire.call("SET", "s", "v")
@@ -57,7 +58,8 @@ async def test_generic_commands_accept_any_type(served: Served, kind: str) -> No
 
 
 async def test_set_commands_work_across_groups(served: Served) -> None:
-    wire, other = await served.connect(), key_in_other_group(served, "k")
+    wire = await served.connect()
+    other = key_in_other_group(served, "k")
     await wire.call("SADD", "k", 1, 2)
     await wire.call("SADD", other, 2, 3)
     assert await wire.call("SINTER", "k", other) == b"*1\r\n$1\r\n2\r\n"

@@ -17,10 +17,8 @@ def test_database_0_cannot_access_other_databases(native: bool) -> None:
     stage = Stage(durable=False, size=1)
     client = Client(stage, "n1", front_end(stage, "n1", native))
     client.pipeline(SELECT[0], ("SET", "u", "old"), ("SET", b"\0db2:u", "odd"), SELECT[1])
-    foreign_key, rejection = (
-        b"\0db1:u",
-        b"-ERR the key prefix \\x00db1: is reserved for database 1\r\n",
-    )
+    foreign_key = b"\0db1:u"
+    rejection = b"-ERR the key prefix \\x00db1: is reserved for database 1\r\n"
     attempts: list[tuple[Any, ...]] = [
         ("GET", foreign_key),
         ("SET", foreign_key, "new"),

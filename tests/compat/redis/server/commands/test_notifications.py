@@ -56,7 +56,9 @@ def events(stage: Stage, client: Client) -> list[bytes]:
 def test_notifications_arrive_once_with_or_without_replica() -> None:
     stage = Stage(durable=False, size=4, replication=2, notify_keyspace_events="KA")
     clients = [subscribe(stage, name) for name in stage.cluster.names]
-    writer, first, second = Client(stage, "n1"), stage.key_of(0), stage.key_of(1)
+    writer = Client(stage, "n1")
+    first = stage.key_of(0)
+    second = stage.key_of(1)
     writer.pipeline(("SET", first, "1"))
     writer.pipeline(("MULTI",), ("INCR", first), ("SET", second, "v", "PX", "100"), ("EXEC",))
     expected = [first + b" set", first + b" incrby"]
@@ -77,7 +79,8 @@ def test_eviction_sends_notification(native: bool) -> None:
 
 def test_notifications_arrive_once_across_failover() -> None:
     stage = Stage(durable=False, groups=1, notify_keyspace_events="KA")
-    leader, node = stage.leader(0), stage.followers(0)[0]
+    leader = stage.leader(0)
+    node = stage.followers(0)[0]
     client = subscribe(stage, node)
     Client(stage, node).pipeline(("SET", "k", "v", "PX", "200"))
     stage.cluster.crash(leader, power=False)
@@ -139,7 +142,8 @@ def test_notifications_are_not_replayed_to_a_new_subscriber(
     monkeypatch.setattr(recorder, "PAGE_BYTES", 1)
     stage = Stage(durable=False, groups=1, replication=1, notify_keyspace_events="KA")
     first, second = (name for name in stage.cluster.names if not stage.node(name).replicas)
-    early, writer = subscribe(stage, first), Client(stage, first)
+    early = subscribe(stage, first)
+    writer = Client(stage, first)
     for _ in range(5):
         writer.pipeline(("SET", "old", "v"))
     late = subscribe(stage, second)
@@ -203,7 +207,8 @@ def test_subscribers_are_disconnected_if_flags_are_cleared_during_gap(has_replic
     leader = stage.leader(0)
     others = (name for name in stage.cluster.names if name != leader)
     node = next(name for name in others if bool(stage.node(name).replicas) is has_replica)
-    client, writer = subscribe(stage, node), Client(stage, leader)
+    client = subscribe(stage, node)
+    writer = Client(stage, leader)
     if not has_replica:  # as if a report with the new flags had overtaken the feed
         stage.node(node).redis.feeds.flags = lambda group: ""  # type: ignore[method-assign]
     # A better connected leader would close the gap from its log.

@@ -78,7 +78,9 @@ async def test_pubsub_matches_redis(protocol: int, served: Served, redis_port: i
 
 def test_publish_counts_current_subscriptions_of_other_nodes() -> None:
     stage = Stage(durable=False)
-    first, second, publisher = subscriber(stage, "n1"), subscriber(stage, "n2"), Client(stage, "n3")
+    first = subscriber(stage, "n1")
+    second = subscriber(stage, "n2")
+    publisher = Client(stage, "n3")
     second.pipeline(("PSUBSCRIBE", "n*"), ("SSUBSCRIBE", "news"), ("UNSUBSCRIBE",))
     first.pipeline(("RESET",))
     for name in "PUBLISH", "SPUBLISH":
@@ -88,7 +90,8 @@ def test_publish_counts_current_subscriptions_of_other_nodes() -> None:
 def test_pipelined_messages_reach_all_nodes_in_order() -> None:
     stage = Stage(durable=False)
     subscribers = [subscriber(stage, name) for name in stage.cluster.names]
-    publisher, texts = Client(stage, "n2"), [b"%d" % number for number in range(50)]
+    publisher = Client(stage, "n2")
+    texts = [b"%d" % number for number in range(50)]
     assert publisher.pipeline(*(("PUBLISH", "news", text) for text in texts)) == [b":3\r\n"] * 50
     assert [received(each, 50) for each in subscribers] == [texts] * 3
     replies = publisher.pipeline(("PUBSUB", "NUMSUB", "news"), ("PUBSUB", "CHANNELS"))
@@ -97,7 +100,8 @@ def test_pipelined_messages_reach_all_nodes_in_order() -> None:
 
 def test_message_waits_for_earlier_writes_and_commit() -> None:
     stage = Stage(durable=False)
-    listener, client = subscriber(stage, "n1"), Client(stage, "n1")
+    listener = subscriber(stage, "n1")
+    client = Client(stage, "n1")
     group = stage.slots.group_of(b"k")
     client.send(("SET", "k", "v"), ("PUBLISH", "news", "set"))
     stage.until(lambda: listener.unread != b"")
@@ -129,7 +133,8 @@ def test_subscriber_survives_restart_of_other_node() -> None:
 
 def test_unresponsive_node_delays_once_and_loses_no_message() -> None:
     stage = Stage(durable=False)
-    listener, publisher = subscriber(stage, "n3"), Client(stage, "n1")
+    listener = subscriber(stage, "n3")
+    publisher = Client(stage, "n1")
     stage.isolate("n3")
     started_at = stage.scheduler.now
     for text in "abcde":
@@ -141,7 +146,8 @@ def test_unresponsive_node_delays_once_and_loses_no_message() -> None:
 
 def test_partitioned_node_drops_subscribers_and_rejects_publish() -> None:
     stage = Stage(durable=False)
-    listener, publisher = subscriber(stage, "n3"), Client(stage, "n3")
+    listener = subscriber(stage, "n3")
+    publisher = Client(stage, "n3")
     stage.isolate("n3")
     assert publisher.pipeline(("PUBLISH", "other", "a"))[0].startswith(b"-UNCERTAIN")
     stage.until(lambda: listener.closed, 10.0)
@@ -157,7 +163,8 @@ def test_message_lost_in_crash_disconnects_subscriber(restarted: bool) -> None:
         stage.cluster.crash("n1", power=False)
         stage.cluster.start("n1")
         stage.until(stage.ready)
-    reachable, unreachable = subscriber(stage, "n2"), subscriber(stage, "n3")
+    reachable = subscriber(stage, "n2")
+    unreachable = subscriber(stage, "n3")
     stage.cluster.network.block("n1", "n3")
     assert Client(stage, "n1").pipeline(("PUBLISH", "news", "a")) == [b":1\r\n"]
     stage.cluster.crash("n1", power=True)
@@ -180,12 +187,14 @@ def test_slow_subscriber_is_evicted_by_client_memory_limit() -> None:
 
 
 async def test_publish_on_reserved_channel_is_always_rejected(served: Served) -> None:
-    listener, client = await served.connect(), await served.connect()
+    listener = await served.connect()
+    client = await served.connect()
     await listener.call("PSUBSCRIBE", "*")
     code = "return redis.call(ARGV[1], ARGV[2], 'x')"
     for channel in ("+switch-master", "+sdown", "+sentinel", "__redis__:invalidate"):
         for verb in ("PUBLISH", "spublish"):
-            publish, script = (verb, channel, "x"), ("EVAL", code, 0, verb, channel)
+            publish = (verb, channel, "x")
+            script = ("EVAL", code, 0, verb, channel)
             for call in (publish, script):
                 assert b"is reserved" in await client.call(*call)
                 assert b"is reserved" in (await client.pipeline(("MULTI",), call, ("EXEC",)))[-1]

@@ -71,7 +71,8 @@ def stage() -> Stage:
 def test_change_expiration_and_flushall_invalidate_on_all_nodes(
     stage: Stage,
 ) -> None:
-    clients, writer = [tracker(stage, name) for name in stage.cluster.names], Client(stage, "n1")
+    clients = [tracker(stage, name) for name in stage.cluster.names]
+    writer = Client(stage, "n1")
     writer.pipeline(("SET", "brief", "v", "PX", "3000"))
     for client in clients:
         client.pipeline(("GET", "k"), ("GET", "brief"))
@@ -88,7 +89,8 @@ def test_own_write_invalidates_after_reply_unless_noloop(
     stage: Stage,
 ) -> None:
     for name in stage.cluster.names:
-        client, no_loop = tracker(stage, name), tracker(stage, name, "BCAST", "NOLOOP")
+        client = tracker(stage, name)
+        no_loop = tracker(stage, name, "BCAST", "NOLOOP")
         client.pipeline(("GET", "k"))
         client.send(("SET", "k", "v"), ("PING",))
         assert client.replies(3) == [b"+OK\r\n", invalidation(b"k"), b"+PONG\r\n"]
@@ -155,7 +157,8 @@ def test_partitioned_node_invalidates_all_keys_in_time(stage: Stage) -> None:
 
 
 async def test_redirect_to_resp2_client_works_until_it_disconnects(served: Served) -> None:
-    target, client = await served.connect(), await served.connect()
+    target = await served.connect()
+    client = await served.connect()
     number = int((await target.call("CLIENT", "ID"))[1:])
     await target.call("SUBSCRIBE", "__redis__:invalidate")
     await client.call("HELLO", 3)
@@ -180,7 +183,8 @@ def test_keys_above_tracking_limit_are_invalidated(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize("native", [False, True])
 def test_in_place_changes_send_invalidations(native: bool) -> None:
     stage = Stage(durable=False, size=1, native=native)
-    client, writer = tracker(stage, "n1", "BCAST"), Client(stage, "n1")
+    client = tracker(stage, "n1", "BCAST")
+    writer = Client(stage, "n1")
     for line in (
         *("SET k 1", "SET k 2", "INCR k", "EXPIRE k 9", "APPEND k " + "x" * 9000, "APPEND k y"),
         *("HSET h a 1", "HSET h b 1", "HDEL h a", "SADD s a", "SADD s b", "SREM s a"),
@@ -214,7 +218,8 @@ def test_invalidation_is_not_withheld_by_slow_pipeline(
     monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     stage = Stage(durable=False, size=1)
-    client, writer = tracker(stage, "n1", "NOLOOP"), Client(stage, "n1")
+    client = tracker(stage, "n1", "NOLOOP")
+    writer = Client(stage, "n1")
     client.pipeline(("GET", "k"))
     with monkeypatch.context() as patch:
         patch.setattr(Backend, "submit", lambda *args: None)  # the operation stays in flight
@@ -225,7 +230,8 @@ def test_invalidation_is_not_withheld_by_slow_pipeline(
 
 def test_invalidation_follows_reply_that_waits_for_publish() -> None:
     stage = Stage(durable=False, groups=1)
-    client, writer = tracker(stage, stage.leader(0)), Client(stage, stage.leader(0))
+    client = tracker(stage, stage.leader(0))
+    writer = Client(stage, stage.leader(0))
     writer.pipeline(("SET", "k", "old"), ("PUBLISH", "c", "m"))
     client.pipeline(("MULTI",), ("GET", "k"), ("PUBLISH", "c", "m"))
     stage.isolate(stage.followers(0)[0])  # PUBLISH waits for this node

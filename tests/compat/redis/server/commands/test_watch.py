@@ -50,8 +50,10 @@ def transaction_bodies(key: bytes, other: bytes) -> dict[str, Commands]:
 
 @pytest.mark.parametrize("body", transaction_bodies(b"", b""))
 def test_watch_detects_key_created_and_removed(stage: Stage, body: str) -> None:
-    key, other = stage.key_of(0), stage.key_of(1)
-    watcher, writer = Client(stage, "n1"), Client(stage, "n2")
+    key = stage.key_of(0)
+    other = stage.key_of(1)
+    watcher = Client(stage, "n1")
+    writer = Client(stage, "n2")
     for label, commands in create_and_remove(key).items():
         writer.pipeline(("DEL", key, other))
         watcher.pipeline(("WATCH", key))
@@ -65,8 +67,10 @@ def test_watch_detects_key_created_and_removed(stage: Stage, body: str) -> None:
 
 @pytest.mark.parametrize("body", transaction_bodies(b"", b""))
 def test_watch_ignores_no_op_writes_to_missing_key(stage: Stage, body: str) -> None:
-    key, other = stage.key_of(0), stage.key_of(1)
-    watcher, writer = Client(stage, "n1"), Client(stage, "n2")
+    key = stage.key_of(0)
+    other = stage.key_of(1)
+    watcher = Client(stage, "n1")
+    writer = Client(stage, "n2")
     writer.pipeline(("SET", key, "before"), ("DEL", key, other))
     watcher.pipeline(("WATCH", key))
     writer.pipeline(("DEL", key), ("EXPIRE", key, "10"), ("SET", stage.key_of(0, 1), "another"))
@@ -77,12 +81,14 @@ def test_watch_ignores_no_op_writes_to_missing_key(stage: Stage, body: str) -> N
 def test_watch_detects_removed_key_after_snapshot_restore(stage: Stage) -> None:
     """Every replica is restored from a snapshot between ``WATCH`` and ``EXEC``."""
     key = stage.key_of(0)
-    watcher, writer = Client(stage, "n1"), Client(stage, "n2")
+    watcher = Client(stage, "n1")
+    writer = Client(stage, "n2")
     writer.pipeline(("DEL", key))
     watcher.pipeline(("WATCH", key))
     writer.pipeline(("SET", key, "new"), ("DEL", key))
     for node in stage.cluster.nodes.values():
-        replica, restoring = node.replicas[0], node.replicas[0].snapshot_reader()
+        replica = node.replicas[0]
+        restoring = node.replicas[0].snapshot_reader()
         for chunk in replica.snapshot():
             restoring.add(chunk)
         replica.install(restoring.finish())
@@ -91,7 +97,8 @@ def test_watch_detects_removed_key_after_snapshot_restore(stage: Stage) -> None:
 
 @pytest.mark.parametrize("exists", [False, True])
 def test_second_watch_does_not_hide_earlier_change(stage: Stage, exists: bool) -> None:
-    watcher, writer = Client(stage, "n1"), Client(stage, "n2")
+    watcher = Client(stage, "n1")
+    writer = Client(stage, "n2")
     watcher.pipeline(("SET", "k", "first") if exists else ("DEL", "k"), ("WATCH", "k"))
     writer.pipeline(("SET", "k", "new"))
     replies = watcher.pipeline(("WATCH", "k"), ("MULTI",), ("SET", "k", "old"), ("EXEC",))

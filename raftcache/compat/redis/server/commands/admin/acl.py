@@ -268,7 +268,9 @@ async def _change(
     ``edit`` runs in a thread, because password hashing is slow. It is called again if the table
     changes concurrently.
     """
-    backend, actor, reply = session.backend, session.user, b""
+    backend = session.backend
+    actor = session.user
+    reply = b""
     if backend.context.access.reload is not None:
         raise RedisError(_FROM_FILE)
 
@@ -300,7 +302,8 @@ async def _change(
 
 
 async def _load(session: Session) -> Plan:
-    context, actor = session.backend.context, session.user.name
+    context = session.backend.context
+    actor = session.user.name
     if (reload := context.access.reload) is None:
         raise RedisError(_NO_FILE)
 

@@ -47,7 +47,8 @@ _command = partial(CommandSpec, "server")
 def command(session: Session, args: list[bytes]) -> Plan:
     if len(args) == 1:
         return array(_describe_command(each, session.resp3) for each in TABLE)
-    name, names = args[1].upper(), [arg.upper() for arg in args[2:]]
+    name = args[1].upper()
+    names = [arg.upper() for arg in args[2:]]
     if name == b"COUNT":
         return integer(len(TABLE))
     if name == b"LIST":
@@ -74,7 +75,8 @@ def _list_names(args: list[bytes]) -> list[str]:
         return names
     if len(args) != 3 or args[0].upper() != b"FILTERBY":
         raise RedisError(SYNTAX)
-    kind, value = args[1].upper(), args[2].lower()
+    kind = args[1].upper()
+    value = args[2].lower()
     if kind == b"MODULE":
         return []
     if kind == b"ACLCAT":

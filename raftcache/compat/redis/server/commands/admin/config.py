@@ -116,7 +116,8 @@ IMMUTABLE_SETTINGS: Final = {
     summary="Reads and changes settings.",
 )
 def config(session: Session, args: list[bytes]) -> Plan:
-    backend, name = session.backend, args[1].upper()
+    backend = session.backend
+    name = args[1].upper()
     if name == b"GET":
         settings = _configuration(backend)
         globs = [glob(pattern_argument(arg).lower()) for arg in args[2:]]
@@ -135,7 +136,8 @@ def config(session: Session, args: list[bytes]) -> Plan:
 
 def _configuration(backend: Backend) -> dict[str, Reply]:
     """Return all settings that ``CONFIG GET`` reports."""
-    status, log = backend.service.status(), backend.shared(SlowLog)
+    status = backend.service.status()
+    log = backend.shared(SlowLog)
     limit = min(map(backend.service.budgets.capacity, backend.topology.listed))  # same on all nodes
     slow = log.slower_than_s
     return {
@@ -219,7 +221,8 @@ async def _apply_override(
                 "CLUSTERDOWN Some groups have no leader and may not have applied the change;"
                 " retry the command"
             )
-    deadline, budgets = backend.deadline(), backend.service.budgets
+    deadline = backend.deadline()
+    budgets = backend.service.budgets
     while backend.now() < deadline and not all(
         group.policy == (policy or group.policy)
         and (requested.memory_limit is None or budgets.is_in_effect(requested.memory_limit))

@@ -287,14 +287,16 @@ class Rates:
 
 def _command_stats(seconds: Histogram) -> str:
     """Format a line of ``Commandstats``. Unlike in Redis, the times include waiting."""
-    calls, microseconds = seconds.count, seconds.total * 1e6
+    calls = seconds.count
+    microseconds = seconds.total * 1e6
     per_call = microseconds / calls if calls else 0.0
     return f"calls={calls},usec={microseconds:.0f},usec_per_call={per_call:.2f}"
 
 
 def _keyspace(groups: Sequence[GroupStatus]) -> dict[str, object]:
     """Return the ``Keyspace`` section for the given local replicas."""
-    entries, expiring = Counter[int](), Counter[int]()
+    entries = Counter[int]()
+    expiring = Counter[int]()
     for group in groups:
         for database, number, expires in group.databases:
             entries[database] += number

@@ -57,7 +57,8 @@ def _usage(session: Session, args: list[bytes]) -> Plan:
         len(args) != 5 or args[3].upper() != b"SAMPLES" or integer_argument(args[4]) < 0
     ):
         raise RedisError(SYNTAX)
-    key, resp3 = args[2], session.resp3
+    key = args[2]
+    resp3 = session.resp3
 
     def render(results: Sequence[Result]) -> bytes:
         result = checked_any_type(results[0])
@@ -72,7 +73,8 @@ def _usage(session: Session, args: list[bytes]) -> Plan:
 
 def _statistics(backend: Backend) -> Reply:
     groups = backend.service.status().groups
-    used, entries = sum(each.bytes for each in groups), sum(each.entries for each in groups)
+    used = sum(each.bytes for each in groups)
+    entries = sum(each.entries for each in groups)
     return {
         "total.allocated": used,
         "clients.normal": backend.context.clients.memory.used_bytes,

@@ -98,7 +98,8 @@ class FailoverAnnouncer:
         """Start checking for failed nodes. Checking stops when there are no more subscribers."""
         if not self._running:
             self._running = True
-            self._known, self._missed = self._usable_nodes(), frozenset()
+            self._known = self._usable_nodes()
+            self._missed = frozenset()
             self._backend.call_later(CHECK_INTERVAL_S, self._check_nodes)
 
     def _usable_nodes(self) -> frozenset[str]:
@@ -110,9 +111,11 @@ class FailoverAnnouncer:
         if not self._running:
             return
         self._backend.call_later(CHECK_INTERVAL_S, self._check_nodes)
-        service, usable = self._backend.service, self._usable_nodes()
+        service = self._backend.service
+        usable = self._usable_nodes()
         self._known |= usable
-        missed, previous = self._known - usable, self._missed
+        missed = self._known - usable
+        previous = self._missed
         self._missed = missed if service.not_ready_reason() is None else frozenset()
         if failed := self._missed & previous:
             arcs = service.topology.slots.arcs
@@ -128,13 +131,15 @@ class FailoverAnnouncer:
 
     def _announce(self, failed: frozenset[str], tls: bool) -> None:
         """Publish ``+switch-master`` to either the TLS or the plaintext subscribers."""
-        found, addresses = master(self._backend, tls), self._backend.addresses(tls)
+        found = master(self._backend, tls)
+        addresses = self._backend.addresses(tls)
         if found is None:
             return
         subscribers = {each.subscriber for each in self._backend.sessions() if each.tls == tls}
         for node in sorted(failed & addresses.keys()):
             for name in self.names():
-                (host, port), (_, new_host, new_port) = addresses[node], found
+                host, port = addresses[node]
+                _, new_host, new_port = found
                 text = f"{name} {host} {port} {new_host} {new_port}".encode()
                 self._subscriptions.deliver([Publication(SWITCH_MASTER, text)], only=subscribers)
 
@@ -145,8 +150,10 @@ def _connected_nodes(backend: Backend) -> frozenset[str]:
 
 def master(backend: Backend, tls: bool) -> tuple[str, str, int] | None:
     """Return the name, host and port of the best node for clients, preferably this one."""
-    service, addresses = backend.service, backend.addresses(tls)
-    preferred, own = service.balancer.preferred, service.name
+    service = backend.service
+    addresses = backend.addresses(tls)
+    preferred = service.balancer.preferred
+    own = service.name
     is_ready = service.not_ready_reason() is None
     if is_ready and own in addresses and not preferred.is_avoided(own):
         return own, *addresses[own]
@@ -171,7 +178,8 @@ def role(session: Session) -> tuple[str, str, int]:
 def _describe_instance(
     session: Session, name: str, found: tuple[str, str, int], flags: str
 ) -> bytes:
-    addresses, (node, host, port) = session.backend.addresses(session.tls), found
+    addresses = session.backend.addresses(session.tls)
+    node, host, port = found
     fields: dict[str, str | int] = {
         "name": name,
         "ip": host,
@@ -215,9 +223,11 @@ def _describe_instance(
     summary="Describes the cluster to Sentinel clients.",
 )
 def sentinel(session: Session, args: list[bytes]) -> Plan:
-    backend, subcommand = session.backend, args[1].upper()
+    backend = session.backend
+    subcommand = args[1].upper()
     name = args[2].decode(errors="replace") if len(args) > 2 else DEFAULT_NAME
-    found, addresses = master(backend, session.tls), backend.addresses(session.tls)
+    found = master(backend, session.tls)
+    addresses = backend.addresses(session.tls)
     if len(args) > 2:
         if not _NAME.fullmatch(name):
             if subcommand == b"GET-MASTER-ADDR-BY-NAME":

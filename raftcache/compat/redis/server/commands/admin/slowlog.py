@@ -63,7 +63,8 @@ class SlowLog:
     """Duration in seconds at which a command is logged as slow. ``inf`` disables the log."""
 
     def __init__(self, backend: Backend) -> None:
-        self._wall, self._traces = backend.service.wall, backend.context.traces
+        self._wall = backend.service.wall
+        self._traces = backend.context.traces
         self.entries: deque[SlowLogEntry] = deque(maxlen=DEFAULT_MAX_ENTRIES)
         self._next_id = 0
 
@@ -122,7 +123,8 @@ def summarize(command: list[bytes], max_bytes: int) -> list[bytes]:
     summary="Reads or resets the log of slow commands.",
 )
 def slowlog(session: Session, args: list[bytes]) -> Plan:
-    log, name = session.backend.shared(SlowLog), args[1].upper()
+    log = session.backend.shared(SlowLog)
+    name = args[1].upper()
     if name == b"GET" and len(args) <= 3:
         count = DEFAULT_COUNT
         if len(args) == 3:
@@ -144,7 +146,8 @@ def slowlog(session: Session, args: list[bytes]) -> Plan:
 
 def _subcommand_error(args: list[bytes]) -> RedisError:
     """Return Redis's error for a variadic subcommand with too many arguments."""
-    command, subcommand = args[0].decode().upper(), args[1].decode(errors="replace")
+    command = args[0].decode().upper()
+    subcommand = args[1].decode(errors="replace")
     return RedisError(
         f"ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command}"
         " HELP."

@@ -64,7 +64,8 @@ def plan_standalone(session: Session, args: list[bytes], planned: Plan) -> Plan:
 
     If it does neither, return ``planned``.
     """
-    spec, arguments = COMMANDS_BY_NAME[args[0].lower().decode()], args[1:]
+    spec = COMMANDS_BY_NAME[args[0].lower().decode()]
+    arguments = args[1:]
     attempt = CommandAttempt(session, spec, arguments)
     condition = _block_condition(spec, arguments) if "blocking" in spec.flags else None
     if condition is not None and session.connection is not None:
@@ -131,8 +132,11 @@ class BlockedCommand:
         arguments: list[bytes],
         condition: _BlockCondition,
     ) -> None:
-        self._session, self._backend = session, session.backend
-        self._spec, self._arguments, self._condition = spec, arguments, condition
+        self._session = session
+        self._backend = session.backend
+        self._spec = spec
+        self._arguments = arguments
+        self._condition = condition
         self._expires_at = inf
         self._resume: FinishCallback | None = None
         """Callback that resumes the blocked command, or None while the command is not waiting."""
@@ -145,7 +149,8 @@ class BlockedCommand:
 
     def unblock(self, *, with_error: bool) -> None:
         """Implement ``CLIENT UNBLOCK``. An attempt in progress still delivers its elements."""
-        self._unblocked, self._expires_at = with_error, -inf
+        self._unblocked = with_error
+        self._expires_at = -inf
         self._interrupt()
 
     def users_changed(self) -> bool:
@@ -155,7 +160,8 @@ class BlockedCommand:
         return denied
 
     def _denial_reply(self) -> bytes | None:
-        session, name = self._session, self._spec.name.upper().encode()
+        session = self._session
+        name = self._spec.name.upper().encode()
         if not self._backend.context.access.current:
             return error(UNAVAILABLE)
         denial = permissions.denial_of(
@@ -171,7 +177,8 @@ class BlockedCommand:
 
     async def run(self) -> bytes:
         """Wait for elements, the timeout or ``CLIENT UNBLOCK``, and return the reply."""
-        backend, since = self._backend, self._backend.service.wall()
+        backend = self._backend
+        since = self._backend.service.wall()
         if self._condition.timeout_ms:
             self._expires_at = backend.now() + self._condition.timeout_ms / 1000
         if self._condition.kind == Stream.number:
@@ -187,7 +194,8 @@ class BlockedCommand:
 
     async def _block(self, awaited: Sequence[WaitCondition], since: float) -> bytes | None:
         """Join the wait queues and return the reply, or None if a split requires a new wait."""
-        waits, ops = self._backend.redis.waits, self._leader_ops()
+        waits = self._backend.redis.waits
+        ops = self._leader_ops()
         self._waiter = waiter = waits.begin(awaited, self._condition.takes, since, ops, self._wake)
         self._session.blocked = self
         try:
@@ -227,7 +235,8 @@ class BlockedCommand:
 
         A cross-group pop has none, because each leader could remove an element.
         """
-        attempt, service = self._attempt(), self._backend.service
+        attempt = self._attempt()
+        service = self._backend.service
         groups = service.topology.slots.groups_of(attempt.keys)
         if self._spec.writes:
             if len(set(groups)) > 1:
@@ -248,7 +257,8 @@ class BlockedCommand:
 
     async def _on_wakeup(self) -> bytes | None:
         """Retry the command unless it has ended. Return its reply, or None to keep waiting."""
-        session, attempt = self._session, self._attempt()
+        session = self._session
+        attempt = self._attempt()
         if self._closing:
             return self._abandon()
         if self._unblocked:
@@ -256,7 +266,8 @@ class BlockedCommand:
         self._backend.context.access.check_lease()
         if (denial := self._denial_reply()) is not None:
             return denial
-        timed_out, null = self._backend.now() >= self._expires_at, NULL_ARRAY[session.resp3]
+        timed_out = self._backend.now() >= self._expires_at
+        null = NULL_ARRAY[session.resp3]
         if timed_out and self._condition.kind == Stream.number:
             return null
         if timed_out:  # the keys have not yet been confirmed to be empty
@@ -302,7 +313,8 @@ class BlockedCommand:
         return reply
 
     def _awaited(self) -> list[WaitCondition]:
-        keys, kind = self._attempt().keys, self._condition.kind
+        keys = self._attempt().keys
+        kind = self._condition.kind
         if kind != Stream.number:
             moves = self._spec.cross_group == "move"
             return [WaitCondition(key, kind) for key in (keys[:1] if moves else keys)]

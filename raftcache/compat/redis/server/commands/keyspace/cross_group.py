@@ -45,8 +45,11 @@ class CommandAttempt:
         waiter: tuple[str, int] | None = None,
     ) -> None:
         assert spec.find_keys is not None
-        self._session, self._backend = session, session.backend
-        self._spec, self._arguments, self._waiter = spec, arguments, waiter
+        self._session = session
+        self._backend = session.backend
+        self._spec = spec
+        self._arguments = arguments
+        self._waiter = waiter
         self._names = spec.find_keys(arguments)
         self.keys = [stored_key(session.database, name) for name in self._names]
         self._since = self._backend.now()
@@ -93,7 +96,8 @@ class CommandAttempt:
 
     async def _execute(self, arguments: Sequence[bytes], large: Sequence[bytes]) -> bytes:
         """Run the command with ``arguments``. The keys in ``large`` may hold many elements."""
-        op, service = self.make_op(*arguments), self._backend.service
+        op = self.make_op(*arguments)
+        service = self._backend.service
         if self._backend.in_one_group(keys_used(op)):
             if isinstance(op, ExecuteMany):
                 op = replace(op, waiter=self._waiter)
@@ -138,7 +142,8 @@ class CommandAttempt:
         Those cannot affect the reply, so they need not be fetched or locked. If that key has been
         emptied meanwhile, more keys are included, and finally all of them.
         """
-        arguments, count = self._arguments, len(self._names)
+        arguments = self._arguments
+        count = len(self._names)
         # Number of arguments before the keys: the timeout, if any, and ``numkeys``.
         leading = 0 if self._spec.keys_at[0] else 1 + ("blocking" in self._spec.flags)
         found = map(checked_any_type, await self.read([*map(Get, self.keys)]))

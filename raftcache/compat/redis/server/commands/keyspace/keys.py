@@ -142,7 +142,8 @@ async def _flush(session: Session, database: int) -> bytes:
     summary="Inspects the value of a key.",
 )
 def object_(session: Session, args: list[bytes]) -> Plan:
-    name, resp3 = args[1].upper(), session.resp3
+    name = args[1].upper()
+    resp3 = session.resp3
     if name == b"FREQ":
         return OpsPlan((Peek(args[2]),), partial(_reject_frequency, resp3))
 

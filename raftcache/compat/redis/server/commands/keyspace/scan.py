@@ -91,7 +91,8 @@ def scan(session: Session, args: list[bytes]) -> Plan:
     place, position = divmod(cursor, 1 << POSITION_BITS)
     initial_groups, point = divmod(place, POINTS)
     if cursor == 0 and session.aggregates_nodes:
-        initial_groups, point = session.backend.groups, _next_local_point(session, 0)
+        initial_groups = session.backend.groups
+        point = _next_local_point(session, 0)
     if initial_groups > POINTS:
         point = POINTS
     op = Scan(position, count, pattern, database=session.database, kind=kind or b"")
@@ -123,7 +124,9 @@ def checked_or_split(result: Result) -> Result:
 
 def scan_options(args: list[bytes]) -> tuple[bytes | None, int, bytes | None]:
     """Parse the ``MATCH``, ``COUNT`` and ``TYPE`` options, and return their values."""
-    pattern, count, kind = None, DEFAULT_COUNT, None
+    pattern = None
+    count = DEFAULT_COUNT
+    kind = None
     for name, value in options(args):
         if name == b"MATCH":
             pattern = pattern_argument(value)
@@ -146,7 +149,9 @@ async def _scan(
     Each read restarts the timeout, so none starts once 25% of it has elapsed since the command
     arrived. ``can_match`` is False for an empty ``TYPE``.
     """
-    found, steps, backend = KeyList(session), 0, session.backend
+    found = KeyList(session)
+    steps = 0
+    backend = session.backend
     full_bytes = min(FULL_REPLY_BYTES, session.limits.max_response_bytes // 2)
     op = replace(op, max_bytes=min(op.max_bytes, full_bytes))
     arrived = (session.connection and session.connection.arrival.since) or backend.now()
@@ -160,11 +165,13 @@ async def _scan(
         if not keep_scanning:
             visible = await _visible_page(session, op, point, op.count - found.count)
             found.add(visible.names if can_match else [])
-            op, steps = replace(op, cursor=visible.position), steps + 1
+            op = replace(op, cursor=visible.position)
+            steps = steps + 1
         while keep_scanning:
             page = ScanPage(await _read_at(session, op, point))
             found.add(visible_names(session, page.decode_keys()) if can_match else [])
-            op, steps = replace(op, cursor=page.cursor), steps + 1
+            op = replace(op, cursor=page.cursor)
+            steps = steps + 1
             # Without a filter, a short page means that the step examined expired or long keys.
             more = op.pattern is None and not op.kind and can_match and found.count < op.count
             more = more or op.count > steps * MAX_COUNT
@@ -251,7 +258,8 @@ async def delete_all(session: Session, arc: Arc, database: int) -> None:
 async def count_in_slot(session: Session, slot: int) -> bytes:
     """Handle ``CLUSTER COUNTKEYSINSLOT``."""
     first = Scan(0, PAGE_SIZE, None, slot, session.database)
-    total, scan = 0, FullScan(first, [_arc_at(session, POINT_OF_SLOT[slot])])
+    total = 0
+    scan = FullScan(first, [_arc_at(session, POINT_OF_SLOT[slot])])
     for op, arc in scan:
         total += len(await _next_names(session, scan, op, arc))
     return integer(total)
@@ -269,7 +277,9 @@ def keys_in_slot(session: Session, slot: int, count: bytes) -> Plan:
 @multi_step
 async def random_key(session: Session, args: list[bytes]) -> bytes:
     """Sample the arcs in turn, starting at a random one, and fall back to a scan."""
-    arcs, resp3, database = session.arcs(), session.resp3, session.database
+    arcs = session.arcs()
+    resp3 = session.resp3
+    database = session.database
     draw = session.backend.service.random_int()
     for attempt in range(len(arcs)):
         arc = arcs[(draw + attempt) % len(arcs)]

@@ -118,7 +118,8 @@ def test_read_before_readonly_is_linearizable() -> None:
     """The read and ``READONLY`` are sent in the same pipeline."""
     stage = Stage(groups=GROUPS)
     stage.wait(3.0)
-    key, leader = stage.key_of(0), stage.leader(0)
+    key = stage.key_of(0)
+    leader = stage.leader(0)
     follower = next(name for name in stage.cluster.names if name != leader)
     for number in range(30):
         stage.set(key, b"%d" % number)
@@ -228,7 +229,8 @@ def test_scan_of_all_nodes_survives_leader_change() -> None:
 def test_scan_continues_on_any_connection() -> None:
     """Clients have several connections per node, and request the topology on only one."""
     stage, keys = populated_cluster()
-    masters, others = NodeClients(stage), NodeClients(stage, aware=False)
+    masters = NodeClients(stage)
+    others = NodeClients(stage, aware=False)
     found = []
     for name in masters.clients:
         page, cursor = masters.page(name)

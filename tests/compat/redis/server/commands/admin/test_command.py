@@ -72,7 +72,8 @@ SHARD_CHANNELS = {"spublish", "ssubscribe", "sunsubscribe"}
 @pytest.mark.integration
 def test_arity_flags_and_key_positions_match_redis(redis_commands: dict[str, list[Any]]) -> None:
     for command in TABLE.values():
-        name, row = command.name, redis_commands.get(command.name)
+        name = command.name
+        row = redis_commands.get(command.name)
         if row is None:
             continue
         assert command.arity == row[1] or name in NEWER_ARITY, name

@@ -19,7 +19,8 @@ async def info(wire: Wire, section: str = "all") -> dict[str, str]:
 
 
 async def test_info_counts_bytes_and_commands_on_all_paths(served: Served) -> None:
-    wire, value = await served.connect(), b"v" * 90_000
+    wire = await served.connect()
+    value = b"v" * 90_000
     before = await info(wire, "stats")
     commands = [("SET", "k", value), ("GET", "k"), ("STRLEN", "k"), ("MGET", "k", "none")]
     replies = [await wire.call(*each) for each in commands]
@@ -42,7 +43,8 @@ async def test_info_counts_bytes_and_commands_on_all_paths(served: Served) -> No
 async def test_info_selects_sections_by_name(served: Served) -> None:
     wire = await served.connect()
     await wire.call("SET", "k", "v")
-    default, everything = await wire.call("INFO"), await wire.call("INFO", "everything")
+    default = await wire.call("INFO")
+    everything = await wire.call("INFO", "everything")
     assert b"# Latencystats" not in default and b"latency_percentiles_usec_set:p50=" in everything
     selected = await wire.call("INFO", "clients", "cpu")
     assert selected.count(b"# ") == 2

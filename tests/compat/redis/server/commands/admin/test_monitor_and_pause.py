@@ -46,7 +46,8 @@ async def test_monitor_receives_fast_path_commands(served: Served) -> None:
 
 
 async def test_monitoring_stops_after_last_monitor_leaves(served: Served) -> None:
-    backend, client = served.server.backend, await served.connect()
+    backend = served.server.backend
+    client = await served.connect()
     monitors = [await start_monitor(served) for _ in range(2)]
     assert await monitors[0].call("RESET") == b"+RESET\r\n"
     assert backend.monitors is not None
@@ -140,7 +141,8 @@ async def test_client_pause_delays_commands(served: Served) -> None:
 def test_write_pause_delays_publishing(command: str, in_transaction: bool) -> None:
     stage = Stage(size=1, durable=False)
     client = Client(stage, "n1")
-    admin, publish = client.another(), (command, "news", "a")
+    admin = client.another()
+    publish = (command, "news", "a")
     if in_transaction:
         client.pipeline(("MULTI",), publish)
     admin.pipeline(("CLIENT", "PAUSE", "3600000", "WRITE"))

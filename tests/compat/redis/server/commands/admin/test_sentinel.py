@@ -47,7 +47,8 @@ def test_node_reports_itself_as_master_unless_partitioned() -> None:
 def test_switch_master_announces_failed_node() -> None:
     stage = Stage(durable=False)
     server = front_end(stage, "n2")
-    client, other = Client(stage, "n2", server), Client(stage, "n2", server)
+    client = Client(stage, "n2", server)
+    other = Client(stage, "n2", server)
     other.pipeline(("SENTINEL", "MASTER", "cache"))
     assert client.pipeline(("SUBSCRIBE", "+switch-master")) == [
         b"*3\r\n$9\r\nsubscribe\r\n$14\r\n+switch-master\r\n:1\r\n"
@@ -107,7 +108,8 @@ def test_disconnected_subscriber_is_released() -> None:
 def test_service_name_cannot_inject_address() -> None:
     stage = Stage(durable=False)
     server = front_end(stage, "n2")
-    client, other = Client(stage, "n2", server), Client(stage, "n2", server)
+    client = Client(stage, "n2", server)
+    other = Client(stage, "n2", server)
     query = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster 10.0.0.1 1 10.0.0.2 2")
     assert other.pipeline(query) == [b"*-1\r\n"]
     for command in ("MASTER", "CKQUORUM", "SENTINELS"):
@@ -183,7 +185,8 @@ def test_partitioned_node_reports_itself_unhealthy(size: int) -> None:
 def test_switch_master_ports_match_client_tls() -> None:
     stage = Stage(durable=False)
     server = front_end(stage, "n2")
-    secure, plain = Client(stage, "n2", server), Client(stage, "n2", server)
+    secure = Client(stage, "n2", server)
+    plain = Client(stage, "n2", server)
     next(iter(server.connections)).on_handshake(())
     for name in stage.cluster.names:
         server.backend.topology.set_ports(

@@ -94,7 +94,8 @@ async def test_slowlog_ignores_fast_command(
 
 
 async def test_slowlog_is_bounded(served: Served) -> None:
-    log, wire = SlowLog(served.server.backend), await served.connect()
+    log = SlowLog(served.server.backend)
+    wire = await served.connect()
     await wire.call("PING")
     (session,) = served.server.backend.sessions()
     for _ in range(DEFAULT_MAX_ENTRIES + 10):

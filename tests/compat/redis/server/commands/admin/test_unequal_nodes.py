@@ -61,7 +61,8 @@ def test_maxmemory_is_the_same_on_every_node() -> None:
 
 
 def test_empty_node_gets_and_sets_maxmemory_and_policy(empty: Stage) -> None:
-    client, other = Client(empty, "n4"), Client(empty, "n1")
+    client = Client(empty, "n4")
+    other = Client(empty, "n1")
     configured = setting(other, "maxmemory")
     assert setting(client, "maxmemory") == configured != b"0"
     settings = "maxmemory", "5000000", "maxmemory-policy", "allkeys-s3fifo"
@@ -83,7 +84,8 @@ def test_empty_node_lists_all_keys_for_plain_clients(empty: Stage) -> None:
 
 
 def test_empty_node_lists_no_keys_for_cluster_clients(empty: Stage) -> None:
-    client, other = Client(empty, "n4"), Client(empty, "n1")
+    client = Client(empty, "n4")
+    other = Client(empty, "n1")
     for layout in ("SLOTS", "SHARDS"):
         assert client.pipeline(("CLUSTER", layout)) == other.pipeline(("CLUSTER", layout))
     assert client.pipeline(("CLUSTER", "NODES"))[0].count(b" connected 0-16383\n") == 1

@@ -121,7 +121,8 @@ def test_blocking_command_returns_written_element(
 
 def test_blocking_timeout_writes_no_log_entry(shared: BlockingCluster) -> None:
     shared.stage.wait(0.5)
-    before, started_at = shared.log_entries(), shared.stage.scheduler.now
+    before = shared.log_entries()
+    started_at = shared.stage.scheduler.now
     client = shared.blocked_client(f"BLPOP {shared.a} {shared.b} 1.5")
     client.send(("PING",))
     assert client.replies(2) == [NIL, b"+PONG\r\n"]
@@ -165,7 +166,8 @@ def test_pop_shares_log_entry_with_push_only_on_the_leaders_node(shared: Blockin
 def test_blocked_client_precedes_pipelined_pop(
     shared: BlockingCluster, node: str, keys: str
 ) -> None:
-    a, names = shared.a, keys.format(a=shared.a, a2=shared.a2, b=shared.b)
+    a = shared.a
+    names = keys.format(a=shared.a, a2=shared.a2, b=shared.b)
     client = shared.blocked_client(f"BLPOP {names} 0", node)
     replies = shared.admin.pipeline(("RPUSH", a, "x"), ("LLEN", a), ("LPOP", a))
     assert replies == [integer(1), integer(0), b"$-1\r\n"]
@@ -205,7 +207,8 @@ def test_blocked_client_is_served_however_its_key_becomes_ready(
 def test_blocked_client_precedes_pop_in_pipeline_with_cross_group_write(
     shared: BlockingCluster,
 ) -> None:
-    a, client = shared.a, shared.blocked_client(f"BLPOP {shared.a} 0")
+    a = shared.a
+    client = shared.blocked_client(f"BLPOP {shared.a} 0")
     mset = "MSET", shared.a2, "v", shared.b, "v"
     assert shared.admin.pipeline(mset, ("RPUSH", a, "x"), ("LPOP", a), mset)[2] == b"$-1\r\n"
     assert client.replies(1) == [resp_array(a, "x")]
@@ -409,8 +412,10 @@ def test_blocking_pop_applies_once_across_leader_crash(
     stage.lead(0, "n1")
     cluster.call(f"RPUSH {cluster.a} x y")
     stage.wait(0.1)
-    log, client = stage.node("n2").replicas[0].raft.log, cluster.client("n3")
-    other, before = stage.node("n3").replicas[0].raft.log, log.last_index
+    log = stage.node("n2").replicas[0].raft.log
+    client = cluster.client("n3")
+    other = stage.node("n3").replicas[0].raft.log
+    before = log.last_index
     client.send(tuple(command.format(a=cluster.a, b=cluster.b).split()))
     stage.until(lambda: max(log.last_index, other.last_index) > before)
     stage.cluster.crash("n1", power=True)
@@ -441,13 +446,16 @@ def test_client_stays_blocked_if_leader_crashes_during_push(
 
 def test_transaction_after_pop_survives_leader_crash(cluster: BlockingCluster) -> None:
     """Celery would otherwise lose the job, because it does not repeat the transaction."""
-    stage, queue, unacked = cluster.stage, cluster.a, cluster.a2
+    stage = cluster.stage
+    queue = cluster.a
+    unacked = cluster.a2
     stage.lead(0, "n1")
     worker = cluster.blocked_client(f"BRPOP {queue} 0")
     cluster.call(f"LPUSH {queue} job")
     assert worker.replies(1) == [resp_array(queue, "job")]
     log = stage.node("n1").replicas[0].raft.log
-    before, save = log.last_index, (("MULTI",), ("HSET", unacked, "tag", "job"), ("EXEC",))
+    before = log.last_index
+    save = (("MULTI",), ("HSET", unacked, "tag", "job"), ("EXEC",))
     stage.cluster.network.block_all([("n1", "n2"), ("n1", "n3")])
     worker.send(*save)
     stage.until(lambda: log.last_index > before)
@@ -511,7 +519,8 @@ def test_blocked_consumer_fails_when_its_group_is_destroyed(shared: BlockingClus
 
 
 def test_blocked_client_survives_flush_and_is_served_by_move(shared: BlockingCluster) -> None:
-    client, key = shared.blocked_client(f"BLPOP {shared.a} 0"), shared.a
+    client = shared.blocked_client(f"BLPOP {shared.a} 0")
+    key = shared.a
     shared.call("FLUSHDB")
     shared.client("n2").pipeline(("SELECT", "1"), ("RPUSH", key, "x"), ("MOVE", key, "0"))
     assert client.replies(1) == [resp_array(key, "x")]
@@ -576,7 +585,9 @@ POPS = {
 @pytest.mark.parametrize("fault", ["kill", "power", "freeze", "partition", "one-way partition"])
 def test_failed_node_takes_no_later_element(fault: str) -> None:
     cluster = BlockingCluster(leader_placement="follow")
-    stage, survivors, pushes = cluster.stage, [], []
+    stage = cluster.stage
+    survivors = []
+    pushes = []
     for group in range(2):
         stage.lead(group, "n1")
     for number, (pop, push) in enumerate(POPS.items()):
@@ -620,7 +631,8 @@ def test_reservation_outlasts_pop_that_fails_validation(
     cluster: BlockingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.stage.lead(0, "n1")
-    a, client = cluster.a, cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
+    a = cluster.a
+    client = cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
     cluster.stage.node("n2").process.pause()
     cluster.call(f"RPUSH {a} x")
     cluster.admin.send(("LPOP", a))
@@ -642,7 +654,8 @@ def test_reservation_outlasts_pop_that_fails_validation(
 
 def test_reservation_does_not_delay_other_commands(cluster: BlockingCluster) -> None:
     cluster.stage.lead(0, "n1")
-    a, client = cluster.a, cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
+    a = cluster.a
+    client = cluster.blocked_client(f"BLPOP {cluster.a} 0", "n2")
     cluster.stage.node("n2").process.pause()
     cluster.admin.send(("RPUSH", a, "x"), ("EXPIRE", a, "99"), ("RPUSH", a, "y"), ("RPOP", a))
     cluster.stage.until(lambda: cluster.admin.unread.endswith(bulk(b"y")), GRACE_S / 2)
@@ -733,10 +746,12 @@ def test_cross_group_moves_and_pops_fetch_no_collection(monkeypatch: pytest.Monk
 
 def test_producer_does_not_starve_transaction_that_fetches_its_list() -> None:
     cluster = BlockingCluster(size=5, replication=3, groups=5)
-    stage, placement = cluster.stage, cluster.stage.node().topology.placement
+    stage = cluster.stage
+    placement = cluster.stage.node().topology.placement
     stage.lead(0, placement[0][0])
     group = next(x for x, nodes in enumerate(placement) if placement[0][0] not in nodes)
-    queue, producer = stage.key_of(group).decode(), cluster.client(stage.leader(group))
+    queue = stage.key_of(group).decode()
+    producer = cluster.client(stage.leader(group))
     for _ in range(20):
         producer.pipeline(("RPUSH", queue, "x" * 60_000, "last"))
     cluster.admin.send(("MULTI",), ("RPOPLPUSH", queue, cluster.a), ("EXEC",))
@@ -746,7 +761,9 @@ def test_producer_does_not_starve_transaction_that_fetches_its_list() -> None:
 
 
 def test_lmove_of_large_list_across_groups(shared: BlockingCluster) -> None:
-    a, b, length = shared.a, shared.b, 20_001
+    a = shared.a
+    b = shared.b
+    length = 20_001
     for start in range(0, length, 7000):
         shared.admin.pipeline(("RPUSH", a, *map(str, range(start, min(length, start + 7000)))))
     assert shared.call(f"LMPOP 2 {b} {a} LEFT") == resp_array(a, resp_array("0"))
@@ -821,14 +838,17 @@ def test_xread_across_groups(shared: BlockingCluster) -> None:
 
 def test_xread_across_groups_is_atomic_if_it_finds_nothing(cluster: BlockingCluster) -> None:
     """One of the streams has an entry at all times, but each is empty when it is first read."""
-    a, b, stage = cluster.a, cluster.b, cluster.stage
+    a = cluster.a
+    b = cluster.b
+    stage = cluster.stage
     stage.lead(0, "n3")
     stage.lead(1, "n1")
     logged = cluster.log_entries()
     assert cluster.call(f"XREAD STREAMS {a} {b} 0 0") == NIL
     assert cluster.log_entries() == logged
     cluster.call(f"XADD {b} 1-1 f v")
-    reader, writer = cluster.client("n3"), cluster.client("n2")
+    reader = cluster.client("n3")
+    writer = cluster.client("n2")
     stage.cluster.network.delay("n3", "n1", 0.08)
     reader.send(("XREAD", "STREAMS", a, b, "0", "0"))
     stage.wait(0.01)

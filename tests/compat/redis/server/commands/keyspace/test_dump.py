@@ -151,7 +151,8 @@ def test_dump_round_trips_with_real_server(
     name: str, reference: Valkey, node: CommandRunner
 ) -> None:
     assert store_value(reference.send, name)
-    before, info = contents(reference.send), reference.send("XINFO", "GROUPS", "k")
+    before = contents(reference.send)
+    info = reference.send("XINFO", "GROUPS", "k")
     for source, target in ((reference.send, node), (node, reference.send)):
         assert target("RESTORE", "k", 0, source("DUMP", "k").text, "REPLACE").text == b"OK"
         assert contents(target) == before
@@ -208,7 +209,8 @@ def test_restore_accepts_dumps_of_other_versions(node: CommandRunner) -> None:
 @pytest.mark.parametrize("name", ["hash", "large hash"])
 def test_restore_options_apply_to_collections(node: CommandRunner, name: str) -> None:
     store_value(node, name)
-    dump, expected = node("DUMP", "k").text, contents(node)
+    dump = node("DUMP", "k").text
+    expected = contents(node)
     for payload in (dump, b"damaged"):
         assert node("RESTORE", "k", 0, payload).texts[0].startswith(b"BUSYKEY")
     assert node("RESTORE", "k", 1, dump, "REPLACE", "ABSTTL").text == b"OK"

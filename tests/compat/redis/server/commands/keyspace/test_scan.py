@@ -85,10 +85,12 @@ async def test_scan_fills_page_in_several_steps(
 
 
 async def test_scan_finds_stable_keys_during_writes(served: Served) -> None:
-    wire, other = await served.connect(), await served.connect()
+    wire = await served.connect()
+    other = await served.connect()
     keys = await fill(wire, 300)
     found: list[bytes] = []
-    cursor, round_ = b"0", 0
+    cursor = b"0"
+    round_ = 0
     while True:
         cursor, *page = strings(await wire.call("SCAN", cursor, "COUNT", 20))
         found += page

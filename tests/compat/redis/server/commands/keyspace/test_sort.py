@@ -27,7 +27,8 @@ def test_sort_patterns_read_keys_in_all_groups(database: str) -> None:
         assert client.pipeline(store, ("LRANGE", destination, "0", "-1")) == [b":8\r\n", NAMES]
     script = "return redis.call('SORT_RO', KEYS[1], unpack(ARGV))"
     assert client.pipeline(("EVAL_RO", script, "1", *SORT)) == [NAMES]
-    rename, changed = ("HSET", "user:7", "name", "xx"), NAMES.replace(b"n7", b"xx")
+    rename = ("HSET", "user:7", "name", "xx")
+    changed = NAMES.replace(b"n7", b"xx")
     replies = client.pipeline(("MULTI",), rename, ("SORT_RO", *SORT), ("EXEC",))
     assert replies[-1] == b"*2\r\n:0\r\n" + changed
     rename = ("HSET", "user:7", "name", "n7")
