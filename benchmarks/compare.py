@@ -35,8 +35,12 @@ FULL_KEYS, FULL_VALUE_BYTES = 100_000, 4000
 """About twice the default capacity."""
 ROUND_TRIP_MS = 30
 DELAY_RATE = 300
-ALL, LEADER, FOLLOWER, FOLLOWERS = (0, 3), (0, 1), (1, 2), (1, 3)
-"""Ranges of ``System.ports``."""
+# Ranges of `System.ports`.
+ALL = (0, 3)
+LEADER = (0, 1)
+FOLLOWER = (1, 2)
+FOLLOWERS = (1, 3)
+
 SCRIPT = b"""local count = redis.call('INCR', KEYS[1])
 if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
 return count"""

@@ -134,7 +134,8 @@ class InProcessRuntime(AsyncioRuntime):
         if port not in self.ports:
             raise ConnectionRefusedError
         ends = [Pipe(factory()), Pipe(self.ports[port]())]
-        ends[0].peer, ends[1].peer = ends[1], ends[0]
+        ends[0].peer = ends[1]
+        ends[1].peer = ends[0]
         for end in reversed(ends):
             end._protocol.connection_made(cast(asyncio.Transport, end))
         return cast(asyncio.Transport, ends[0])

@@ -36,7 +36,8 @@ def run_round(start: Callable[[ExitStack], System], seconds: float) -> RunResult
     """Return the goodput by offered load."""
     with ExitStack() as stack:
         system = start(stack)
-        ports, password = system.ports(), b""  # queried while no password is needed
+        ports = system.ports()  # queried while no password is needed
+        password = b""
         if system.protocol == "resp":
             password = PASSWORD
             with redis.Redis(HOST, ports[0]) as client:

@@ -167,7 +167,8 @@ class Cache(BaseCache):  # type: ignore[misc]
         scope = self._scope(key_prefix)
         text = str(key)
         if text.startswith(self._session_prefixes):
-            scope, version = _SESSIONS + scope, 1  # a new VERSION must not sign users out
+            scope = _SESSIONS + scope
+            version = 1  # a new VERSION must not sign users out
         elif text.startswith("lock:"):
             scope = _LOCKS + scope
         if self._custom_key_func:

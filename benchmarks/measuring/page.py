@@ -305,7 +305,8 @@ class Page:
                 return [markdown_table(("Failure", "Time in ms", "Failed requests in total"), rows)]
             case "overload":
                 rising, _ = _split(runs, list(runs)[-1])
-                title, points = "Successful requests per second", _panels(rising, "ops_per_s", {})
+                title = "Successful requests per second"
+                points = _panels(rising, "ops_per_s", {})
                 self.charts[section] = lambda x: chart.draw_lines(x, title, labels.OFFERED, points)
                 return [
                     f"![Line chart: {title}](../images/benchmarks/{section}.svg)",

@@ -82,7 +82,8 @@ def readiness_error(pod: Any, condition: str, port: int) -> dict[str, Any]:
     connection = http.client.HTTPConnection(*address, timeout=TIMEOUT_S)
     if probe.get("scheme") != "HTTP":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # as for the probe
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE  # as for the probe
         if (TLS_FILES / "tls.crt").exists():
             context.load_cert_chain(TLS_FILES / "tls.crt", TLS_FILES / "tls.key")
         connection = http.client.HTTPSConnection(*address, timeout=TIMEOUT_S, context=context)

@@ -122,7 +122,8 @@ class Trial:
         return time.monotonic() - self._origin
 
     async def _load(self) -> None:
-        self._origin, nodes = time.monotonic(), self._system.nodes
+        self._origin = time.monotonic()
+        nodes = self._system.nodes
         faults = FaultContext(self._system, self._clock, lambda _: None, print, durable=True)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(Injector(faults, schedule_files.load(SCHEDULE)).run(0.0))

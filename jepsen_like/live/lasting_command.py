@@ -492,7 +492,8 @@ class LastingRun(LiveRun):
                 self.violation("invalid response", f"{name} on {node}: {error}")
             except (Rejected, OutcomeUnknown) as error:
                 if node != self._impaired or self._unready_s < sent_s - 2 * MAX_PAUSE_S:
-                    resumed_s, failure = math.inf, f"{error!r} after {self._elapsed_s():.1f} s"
+                    resumed_s = math.inf
+                    failure = f"{error!r} after {self._elapsed_s():.1f} s"
                     self._log(f"{name} on {node}: {failure}")
                     await asyncio.sleep(PAUSE_S)
                     continue

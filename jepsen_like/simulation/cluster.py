@@ -816,7 +816,8 @@ class Cluster:
         self.network.window = 4 * high_water_bytes
         self._retention_bytes = None
         self._segment_bytes = 256 * 1024
-        self.small_memory, self.large_bytes = False, ReplicaOptions._field_defaults["large_bytes"]
+        self.small_memory = False
+        self.large_bytes = ReplicaOptions._field_defaults["large_bytes"]
 
     def slow_hardware(self, factor: float) -> None:
         """Multiply network and fsync latencies by ``factor``, but let some disks stay faster."""

@@ -227,7 +227,8 @@ class SimRun:
             self.cluster.zones = dict(zip(self.cluster.disks, cycle(zones), strict=False))
         network = self.cluster.network
         rng = scheduler.make_rng("network settings")
-        network.window, network.quantum = rng.choice(WINDOWS), rng.choice(DELIVERY_QUANTA_S)
+        network.window = rng.choice(WINDOWS)
+        network.quantum = rng.choice(DELIVERY_QUANTA_S)
         scheduler.environment_first = network.quantum > 0.0
         if any(fault.family == "replay" for fault in self.faults):
             self.cluster.network.recorded_port = PEER_PORT
@@ -255,7 +256,8 @@ class SimRun:
         self.pipelines = SimPipelineWorkload(self.target, self.invariants.state_checker)
         self.writers = Writers(self)
         if not options.clients:
-            self.strict, self.participants = [], [*TESTERS["observers"].clients(self)]
+            self.strict = []
+            self.participants = [*TESTERS["observers"].clients(self)]
             return
         testers = dict.fromkeys(x for name in options.testers for x in TESTERS[name].clients(self))
         self.participants += testers

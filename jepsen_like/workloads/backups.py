@@ -47,7 +47,8 @@ class CounterIncrement(NamedTuple):
 class BackupWorkload:
     def __init__(self, host: ClientHost) -> None:
         self._host = host
-        self._accounts, self._counters = self._keys("account"), self._keys("counter")
+        self._accounts = self._keys("account")
+        self._counters = self._keys("counter")
         self._increments: list[CounterIncrement] = []
         self._stopped = False
 

@@ -384,7 +384,8 @@ class QueueWorkload(SelfCheckingClient):
         finally:
             await client.close()
         if self._kind != "stream":
-            history.remaining, history.arrived = [*replies[0], *replies[1]], replies[2]
+            history.remaining = [*replies[0], *replies[1]]
+            history.arrived = replies[2]
             return {}
         history.remaining = [element for _, _, element in _entries(replies[1])]
         history.arrived = [element for _, _, element in _entries(replies[3])]

@@ -157,7 +157,8 @@ class WatchWorkload(SelfCheckingClient):
                 await self._execute(*self._random.choice(commands))
 
     async def _create(self, key: str) -> None:
-        self._created_before[key.encode()], sent_at = len(self._creations), self._host.time_s
+        self._created_before[key.encode()] = len(self._creations)
+        sent_at = self._host.time_s
         node = self._random.choice(self._host.nodes)
         response = await self._host.http(node, "PUT", f"/v1/keys/{key}", b"v")
         if response.status == 201:
@@ -192,7 +193,8 @@ class WatchWorkload(SelfCheckingClient):
         elif roll < 0.4 and stream.earlier_cursors:
             stream.cursor = self._random.choice(stream.earlier_cursors)
             stream.reported = {}
-            stream.received_at, stream.resynced_at = -RECENT_CURSOR_S, self._host.time_s
+            stream.received_at = -RECENT_CURSOR_S
+            stream.resynced_at = self._host.time_s
         committed = {group: self._committed(group) for group in range(self._host.slots.groups)}
         recent = stream.cursor and self._host.time_s - stream.received_at < RECENT_CURSOR_S
         header = f"Last-Event-ID: {stream.cursor}\r\n" if stream.cursor else ""
@@ -217,7 +219,8 @@ class WatchWorkload(SelfCheckingClient):
         if event.kind != "resync" and stream.cursor and (problem := self._mismatch(stream, event)):
             details = f"{stream.target} on {node}: {event}: {problem}"
             self._host.violation("watch events differ from the log", details)
-        stream.cursor, stream.received_at = event.cursor, self._host.time_s
+        stream.cursor = event.cursor
+        stream.received_at = self._host.time_s
         stream.earlier_cursors.append(event.cursor)
         stream.reported |= event.changes
         if event.kind == "resync":

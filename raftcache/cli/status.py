@@ -85,7 +85,9 @@ def status(
             code = 0 if ok else EXIT_FAILURE
             settled = ok or awaits_rollback(nodes, problems)
         except http_client.UnavailableError as error:
-            code, failure, settled = EXIT_UNAVAILABLE, str(error), False
+            code = EXIT_UNAVAILABLE
+            failure = str(error)
+            settled = False
         now = time.monotonic()
         settled_since = min(settled_since, now) if settled else math.inf
         recheck_s = RECHECK_S if code == EXIT_FAILURE else 0

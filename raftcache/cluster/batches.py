@@ -380,7 +380,9 @@ def sub_batch(batch: Batch, indexes: Sequence[int], skipped_result: Result = _LO
     part.ops = CommandBatch([batch.ops[index] for index in indexes])
     part.size = sum(map(size_of, part.ops))
     part.needs_leader = batch.needs_leader
-    part.parent, part.max_staleness_s, part.arc = batch, batch.max_staleness_s, batch.arc
+    part.parent = batch
+    part.max_staleness_s = batch.max_staleness_s
+    part.arc = batch.arc
     part.receipts = tuple(
         WriteReceipt(each.attempt, each.select(indexes)) for each in batch.receipts
     )

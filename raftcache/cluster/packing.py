@@ -117,7 +117,8 @@ class Packer:
     def _flush(self) -> None:
         if self._ops:
             self._chunks.append(_encode(((), self._ops)))
-            self._ops, self._flushed_size = [], self.size
+            self._ops = []
+            self._flushed_size = self.size
 
     def finish(self) -> list[bytes]:
         """Return the chunks, and keep no reference to them."""

@@ -190,7 +190,8 @@ class Topology:
     def on_committed(self, group: int, configuration: Configuration) -> None:
         """Record a committed configuration, unless a later version is already known."""
         if configuration.version > self.configurations[group].version:
-            self.configurations[group], self.placement[group] = configuration, configuration.voters
+            self.configurations[group] = configuration
+            self.placement[group] = configuration.voters
             self.changing = True
             if self._file is not None:
                 data = msgspec.msgpack.encode(self.configurations)

@@ -181,7 +181,8 @@ class RaftGroup:
         self.leases.drop()
         latest = self.log.configurations.latest
         if latest.voters != self.voters:
-            self.voters, self.majority = latest.voters, latest.majority
+            self.voters = latest.voters
+            self.majority = latest.majority
             self.other_voters = tuple(node for node in self.voters if node != self.node)
             self.reads.reconfigure()
         self.replication.reconfigure(self.reconfiguration.learner)

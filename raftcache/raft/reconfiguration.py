@@ -101,7 +101,8 @@ class Reconfiguration:
         Older acknowledgments do not count, because a follower may since have lost its replica.
         """
         self._append(NO_OP)
-        self._round_index, self._round_started_at = self._log.last_index, self._group.runtime.now()
+        self._round_index = self._log.last_index
+        self._round_started_at = self._group.runtime.now()
 
     def _caught_up(self, node: str) -> bool:
         group = self._group

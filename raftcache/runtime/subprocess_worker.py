@@ -90,7 +90,8 @@ class ProcessWorker:
         self.process: subprocess.Popen[bytes] | None = None
         self._started = self._ready = False
         """Whether the child has reported its startup, and whether it is waiting for a request."""
-        self._received, self._unsent = bytearray(), memoryview(b"")
+        self._received = bytearray()
+        self._unsent = memoryview(b"")
         self._failure: WorkerError | None = None
         """The reason why the child was killed."""
         self._deadline: float | None = None

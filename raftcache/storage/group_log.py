@@ -198,7 +198,8 @@ class GroupLog(Log):
         self.voted_for = end.vote
         self._snapshot_index = end.snapshot
         self.last_index = self._writing_index = end.last
-        self.durable_index, self.inherited_index = recovered.durable_index, end.last
+        self.durable_index = recovered.durable_index
+        self.inherited_index = end.last
         self.vote_durable = self._has_current_vote(self.durable)
         self._writing = recovered.unsynced
         self._in_wal = recovered.unsynced is None
@@ -400,7 +401,8 @@ class GroupLog(Log):
         record = LogRecord(
             self.group, self.term, self.voted_for, self._snapshot_index, prev_index, entries
         )
-        self._writing, self._writing_index = record, record.last
+        self._writing = record
+        self._writing_index = record.last
         if self._writing_index < self.last_index:
             self._wal.request_write(self)
         return record

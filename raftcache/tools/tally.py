@@ -300,7 +300,8 @@ class Observer:
         removed = [x.get("key") for x in data.get("changes", ()) if not x["version"]]
         for key in self._keys.values():
             if key.name in removed or data.get("reason") == "flush":
-                key.removed_at, key.was_flushed = time.monotonic(), key.name not in removed
+                key.removed_at = time.monotonic()
+                key.was_flushed = key.name not in removed
 
     async def _catch_up(self, events: int, done: Callable[[], bool] = lambda: False) -> None:
         target = self._progress + events

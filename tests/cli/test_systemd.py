@@ -44,7 +44,9 @@ class NotifierHarness:
         return self._now
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> Mock:
-        self._next_call_at, self._callback, self._timer = self._now + delay_s, callback, Mock()
+        self._next_call_at = self._now + delay_s
+        self._callback = callback
+        self._timer = Mock()
         return self._timer
 
     def advance(self, seconds: float, *, listening: bool = True) -> list[str]:

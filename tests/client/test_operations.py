@@ -118,7 +118,8 @@ def test_violated_bound_reports_the_counter(either: Any) -> None:
 
 
 def test_transaction_with_violated_bound_applies_nothing_and_runs_once(keys: Any) -> None:
-    names, calls = [f"sold{number}" for number in range(8)], []  # in both groups
+    names = [f"sold{number}" for number in range(8)]  # in both groups
+    calls = []
 
     @keys.transaction
     def sell(tx: Any) -> None:

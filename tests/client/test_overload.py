@@ -77,10 +77,8 @@ def test_rejected_calls_share_the_retry_budget() -> None:
 def test_all_calls_leave_a_failed_node(fault: str) -> None:
     client = warm_up(model := Model(), urls=1 if fault == "frozen backend" else 3)
     node = model.servers[0]
-    node.is_frozen, node.status = (
-        fault == "frozen",
-        {"rejecting": 503, "closing": 0}.get(fault, 200),
-    )
+    node.is_frozen = fault == "frozen"
+    node.status = {"rejecting": 503, "closing": 0}.get(fault, 200)
     for connection in node.connections[::2]:
         connection.is_frozen = fault == "frozen backend"
     for _ in range(CALLS):

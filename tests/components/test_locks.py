@@ -188,7 +188,8 @@ class Fuzzer:
         world = self.world
         node = self.node
         for _ in range(10):
-            node.fault_rate, node.has_leader = rng.choice((0.0, 0.1, 0.3)), rng.random() < 0.8
+            node.fault_rate = rng.choice((0.0, 0.1, 0.3))
+            node.has_leader = rng.random() < 0.8
             client = rng.choice(self.clients)
             if rng.random() < 0.2:
                 client.pause()

@@ -181,7 +181,8 @@ def keys(tag: bytes, size: int, client: Client) -> Iterator[Step]:
 
 
 def transactions(size: int, client: Client) -> Iterator[Step]:
-    size, jobs = min(size, MAX_TRANSACTION_KEYS // 10 * 10), size // 10
+    jobs = size // 10
+    size = min(size, MAX_TRANSACTION_KEYS // 10 * 10)
     numbers = numbered(b"%d", size)
     request = multi(line("HSET a:h", each, each) for each in numbers)
     yield "MULTI on one key", request, array(size) + rb"\n:1\r"

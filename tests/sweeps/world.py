@@ -67,7 +67,8 @@ class World:
             leader_placement="spread",
             near_cache_prefixes=("near:", A, "k:") if busy else ("near:",),
         )
-        self.cluster, self.network = self.stage.cluster, self.stage.cluster.network
+        self.cluster = self.stage.cluster
+        self.network = self.stage.cluster.network
         self.network.quantum = STEP_S
         self.network.split_probability = 0.0
         self.network.rto_max = 0.02

@@ -79,7 +79,8 @@ def _xadd(keys: Keyspace, key: str, *args: str) -> str | None:
     if new <= last:
         raise ErrorReplyError("ERR")
     require(pairs(fields))
-    stream["last"], stream["added"] = _text(new), stream["added"] + 1
+    stream["last"] = _text(new)
+    stream["added"] = stream["added"] + 1
     stream["entries"][_text(new)] = fields
     keys.notify("xadd", key)
     if trim:

@@ -65,7 +65,8 @@ class _Probe:
             self._longest = (0.0, "")
             self._sampled_at = time.monotonic()
         signal.setitimer(signal.ITIMER_PROF, LOCATE_AFTER_S)
-        self._location, self._ticked_at = "", time.thread_time()
+        self._location = ""
+        self._ticked_at = time.thread_time()
         asyncio.get_running_loop().call_later(TICK_S, self.tick)
 
 

@@ -59,7 +59,8 @@ class SimWorker:
         process.closers.append(lambda power: self.cancel())
 
     def start(self, request: bytes, on_message: MessageHandler) -> None:
-        self._on_message, self._running = on_message, greenlet(partial(_serve, self._command))
+        self._on_message = on_message
+        self._running = greenlet(partial(_serve, self._command))
         self.reply(request)
 
     def reply(self, message: bytes) -> None:

@@ -78,7 +78,8 @@ class MonotonicTimeChecker:
             self._time_lost = True
             return
         if self._time_lost:
-            self._time_lost, latest = False, min(latest, self._logged_time())
+            self._time_lost = False
+            latest = min(latest, self._logged_time())
             self._latest = latest
         for name, node in self._cluster.nodes.items():
             if not node.clock.known or node.clock.uncertainty_s() > TARGET_UNCERTAINTY_S:

@@ -86,7 +86,8 @@ class Probe:
                 for group in range(slots.groups)
             ]
         if self._peer not in (nodes := self._target.nodes):
-            self._key, self._peer = self._rng.choice(self._keys), self._rng.choice(nodes)
+            self._key = self._rng.choice(self._keys)
+            self._peer = self._rng.choice(nodes)
         self._value += 1
         try:
             await KINDS[self.kind](self)

@@ -260,7 +260,8 @@ class NearWorkload:
                     await client.set(wanted[0], "1", ttl=0.2)
                     await asyncio.sleep(0.15)
                 for key in wanted:
-                    first, keys = self._checker.timeline.position, client.namespace()
+                    first = self._checker.timeline.position
+                    keys = client.namespace()
                     if rng.random() < 0.7:
                         value = await keys.get(key)
                     else:

@@ -80,7 +80,8 @@ class SimPubSubWorkload(PubSubWorkload):
             status = results[0].status
             members = node.topology.listed.keys()
             for data in own:
-                self._outcomes[data], receivers = status, self._receivers[data]
+                self._outcomes[data] = status
+                receivers = self._receivers[data]
                 minority = len(members & receivers) < len(members - receivers) + (
                     node.topology.leaders[0] not in receivers
                 )

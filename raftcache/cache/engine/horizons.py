@@ -93,7 +93,8 @@ class Horizons(msgspec.Struct, array_like=True):
         if len(spans) > MAX_SPANS:
             index = max(range(len(spans) - 1), key=remoteness)
             lower, upper = spans[index], spans.pop(index + 1)
-            lower[HORIZON], lower[LAST] = max(lower[HORIZON], upper[HORIZON]), upper[LAST]
+            lower[HORIZON] = max(lower[HORIZON], upper[HORIZON])
+            lower[LAST] = upper[LAST]
         if len(self.spans) > MAX_USERS:
             last, idle = min((own[-1][LAST], name) for name, own in self.spans.items())
             self.floor = max(self.floor, last)

@@ -515,7 +515,8 @@ class SnapshotReader:
         for each, (_, started_us) in zip(self._sessions.tables, head.sessions, strict=True):
             each.version = started_us
         table = cache.table
-        table.time_ms, table.version = head.time_ms, head.version
+        table.time_ms = head.time_ms
+        table.version = head.version
         table.expected = head.entries + head.pinned
 
     def _add(self, columns: _Columns, pinned: bool) -> None:

@@ -137,7 +137,8 @@ class Cache:
 
     def set_seed(self, seed: int) -> None:
         """Set the hash seed of an empty cache."""
-        self.tables[0].seed, self.refresh_leases = seed, RefreshLeases(seed)
+        self.tables[0].seed = seed
+        self.refresh_leases = RefreshLeases(seed)
         if self.outgoing is not None:
             self.outgoing.set_seed(seed)
 
@@ -363,7 +364,8 @@ class Cache:
             outgoing.switch_rule(self.rule)
         middle = sum(self.arc) // 2
         slot_of = ColocationRules(self.colocate_prefixes).slot_of
-        self.outgoing, outgoing.arc = outgoing, (middle, self.arc[1])
+        self.outgoing = outgoing
+        outgoing.arc = (middle, self.arc[1])
 
         def leaves(key: bytes) -> bool:
             return POINT_OF_SLOT[slot_of(key)] >= middle
@@ -398,7 +400,8 @@ class Cache:
         self.arc = (self.arc[0], child.arc[0])
         child.clock_origin_ms = self.clock_origin_ms
         child.max_clock_origin_ms = self.max_clock_origin_ms
-        child.table.version, child.table.cleared = self.table.version, self.table.cleared
+        child.table.version = self.table.version
+        child.table.cleared = self.table.cleared
         removals = child.table.removals
         for bucket, version in self.table.removals.items():
             removals[bucket] = max(version, removals.get(bucket, 0))

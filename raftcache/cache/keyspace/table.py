@@ -676,13 +676,16 @@ class Table:
         """
         evictable = chain(self.condemned_keys, self.older, (key for key, _ in self.order.order()))
         self.unclassified_keys = Queue.fromkeys(evictable, 0), self.pinned_keys
-        self.condemned_keys, self.older, self.pinned_keys = Queue(), Queue(), Queue()
+        self.condemned_keys = Queue()
+        self.older = Queue()
+        self.pinned_keys = Queue()
         self.used = self.used + self.condemned_bytes
         self.condemned_bytes = 0
         self.unclassified_bytes = self.used
         self.unclassified_pinned_bytes = self.pinned_bytes
         self.pinned_bytes = self.older_bytes = 0
-        self.policy, self.ghosts = policy, Ghosts()
+        self.policy = policy
+        self.ghosts = Ghosts()
         self.order = ORDERS[policy](self)
 
     def classify(self, limit: int, is_pinned: Callable[[bytes, Entry], bool]) -> None:

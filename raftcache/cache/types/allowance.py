@@ -70,7 +70,9 @@ class Claim:
 
     def begin(self, measure: Callable[[], int]) -> None:
         """Start an operation. ``measure`` returns a running total of allocated bytes."""
-        self._measure, self._before, self._started = measure, measure(), self._allowance.now()
+        self._measure = measure
+        self._before = measure()
+        self._started = self._allowance.now()
         self._alone_s = 0.0
 
     def end(self) -> None:

@@ -407,7 +407,8 @@ def walk_keys(
     elements: Elements | PythonElements, start: int = 0, stop: int = maxsize
 ) -> Iterator[bytes]:
     """Like ``walk``, but yield only the keys. The values are not copied."""
-    elements, stop = elements.copy(), min(stop, len(elements))
+    stop = min(stop, len(elements))
+    elements = elements.copy()
     return chain.from_iterable(_chunks(elements, elements.keys, start, stop, False))
 
 

@@ -96,7 +96,8 @@ class _Hold:
 
     def warn(self, reason: str) -> None:
         if not self._warned:
-            self._warned, key = True, self.name.decode(errors="replace")
+            self._warned = True
+            key = self.name.decode(errors="replace")
             log_warning("lock lost: %r %s", key, reason)
 
 
@@ -119,7 +120,8 @@ async def _renew(dispatcher: Dispatcher, driver: Driver, holds: list[_Hold]) -> 
     request.needs_quorum = False
     request.renewer = holds[0].ttl_ms.bit_length()
     request.node_timeout = min(DEFAULT_TIMEOUT_S, max(min(each.ttl for each in holds) / 4, 0.1))
-    request.timeout, sent_at = 2 * request.node_timeout, driver.boottime()
+    request.timeout = 2 * request.node_timeout
+    sent_at = driver.boottime()
     try:
         results = (await dispatcher.send(driver, request)).json()["results"]
     except (Forbidden, TooLarge) as error:
@@ -356,7 +358,8 @@ class _LockBase:
         request = keys._put_request(self._name, holder, self._ttl_ms, IF_ABSENT).named(
             "acquire_lock"
         )
-        request.timeout, request.renewer = self._request_timeout(deadline), hold.ttl_ms.bit_length()
+        request.timeout = self._request_timeout(deadline)
+        request.renewer = hold.ttl_ms.bit_length()
         hold.renewed_at = self._now()
         hold.lost = False
         try:

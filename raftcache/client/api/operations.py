@@ -513,10 +513,8 @@ class Operations[V]:
             for read, lease in zip(reads, head.get("leases", ()), strict=True):
                 if lease is not None:
                     grant, read.version, ttl_ms = lease
-                    read.value, read.ttl = (
-                        found.get(read.key),
-                        None if ttl_ms < 0 else ttl_ms / 1000,
-                    )
+                    read.value = found.get(read.key)
+                    read.ttl = None if ttl_ms < 0 else ttl_ms / 1000
                     grants[read] = grant.encode()
             return omitted
         finally:

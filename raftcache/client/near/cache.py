@@ -254,4 +254,5 @@ class NearCache:
         self._updating = {}
         self._reads = set()
         self._revoke(None)
-        self._pid, self._unforked = getpid(), _fork_detector()
+        self._pid = getpid()
+        self._unforked = _fork_detector()

@@ -274,7 +274,9 @@ class Call:
                 if attempt is self._latest or not self._attempts:
                     if not (failure.is_timeout and self._has_responded(attempt.node)):
                         pool.demote(attempt.node)
-                    self._latest, self._progress_at, self._delay = None, pool.monotonic(), 0
+                    self._latest = None
+                    self._progress_at = pool.monotonic()
+                    self._delay = 0
                     is_failover = self._count < len(pool.nodes) and not failure.problem
                     self._needs_budget = failure.was_sent and not is_failover
                     if self._count >= len(pool.nodes):

@@ -483,5 +483,6 @@ async def probe_node(
         node.connections.add(0 if failure.is_timeout else cost)
         raise
     node.connections.add(cost if driver.monotonic() < prompt_until else cost - 1)
-    response.stream, connection.cluster = connection, response.headers.get(_DIGEST, b"")
+    response.stream = connection
+    connection.cluster = response.headers.get(_DIGEST, b"")
     return response

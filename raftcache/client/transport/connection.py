@@ -162,7 +162,8 @@ class Response:
         """Return the exception for a response that reports a failure."""
         try:
             document = self.json()
-            kind, detail = document["type"], document["detail"]
+            kind = document["type"]
+            detail = document["detail"]
             if kind.startswith(_PROBLEM_PREFIX):
                 problem = kind.removeprefix(_PROBLEM_PREFIX)
                 return error_for(self.status, problem, detail, document)

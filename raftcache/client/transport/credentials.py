@@ -36,7 +36,8 @@ class Credentials:
         if self._creates_context:
             files["ca"] = options.get("ca_file") or getenv("TLS_CA_FILE")
             files["crl"] = getenv("TLS_CRL_FILE")
-            files["cert"], files["key"] = options.get("cert_file"), options.get("key_file")
+            files["cert"] = options.get("cert_file")
+            files["key"] = options.get("key_file")
             if not files["cert"]:
                 files["cert"] = getenv("TLS_CERT_FILE")
                 files["key"] = files["key"] or getenv("TLS_KEY_FILE")

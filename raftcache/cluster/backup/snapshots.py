@@ -64,7 +64,8 @@ class FrozenGroup:
     def page(self, number: int) -> bytes | None:
         """Return a page, or None past the end. Raises ``LookupError`` if it is out of order."""
         if number == self._number + 1:
-            self._number, self._page = number, next(self._pages, None)
+            self._page = next(self._pages, None)
+            self._number = number
         elif number != self._number:
             raise LookupError(f"page requested out of order: the next page is {self._number + 1}")
         return self._page

@@ -265,7 +265,9 @@ class _Policy:
         known = self._demands[group]
         self._demands[group] = demand
         self._grow(group)
-        self._demands[group], self.targets, target = known, targets, self.targets[group]
+        target = self.targets[group]
+        self._demands[group] = known
+        self.targets = targets
         return target
 
     def _has_unused(self, node: str) -> bool:

@@ -207,7 +207,8 @@ class Reports:
             return
         copying = any(replica.raft.reconfiguration.learner for replica in led_replicas)
         interval_s = PROGRESS_INTERVAL_S if copying else REPORT_INTERVAL_S
-        self._reported_state, self._next_report_at = state, next_multiple(self._now(), interval_s)
+        self._reported_state = state
+        self._next_report_at = next_multiple(self._now(), interval_s)
         report = self._report()
         broadcast(self._peers, report)
         self.on_report(self._topology.node, report)

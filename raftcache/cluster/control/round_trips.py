@@ -105,7 +105,8 @@ class RoundTrips:
                 history.append(max(late_s, self._longest.pop(node)))
                 del history[:-HISTORY_INTERVALS]
         links = [*self._histories.values()] or [[]]
-        self._lows, self.highs = _medians(map(_lows, links)), _medians(map(_highs, links))
+        self._lows = _medians(map(_lows, links))
+        self.highs = _medians(map(_highs, links))
         limit_s = max(SLOW_ROUND_TRIP_S, SLOW_FACTOR * self._lows[0])
         self.slow_links = {x for x, each in self._histories.items() if _lows(each)[0] > limit_s}
         self._set_suspicion(self._peers.node, max(chain(*links), default=0) > SUSPICIOUS_S)

@@ -84,8 +84,11 @@ class ClusterClock:
         self._max_drift = max_drift
         self.known = False
         """Whether this node has obtained the cluster time since it started."""
-        self._base, self._at, self._uncertainty_s = 0.0, runtime.now(), 0.0
-        """The cluster time at the monotonic time ``_at``, and its maximum error."""
+        self._base = 0.0
+        """The cluster time at the monotonic time ``_at``."""
+        self._at = runtime.now()
+        self._uncertainty_s = 0.0
+        """The maximum error of ``_base``."""
         self._last_returned = 0.0
         self._samples: dict[str, tuple[float, float, float]] = {}
         """Each peer's (arrival time, wall clock offset, cluster time offset or 0).

@@ -175,7 +175,8 @@ class Forwarder:
                 batch.end_attempt(ProposalOutcome.TOO_LARGE)
                 return True
             if len(ops) > _MIN_FRAGMENTS * FRAGMENT_BYTES:
-                ops, fragments = b"", _split(ops)
+                fragments = _split(ops)
+                ops = b""
         staleness = batch.max_staleness_s
         message = Forward(
             self._last_id,

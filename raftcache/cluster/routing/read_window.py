@@ -57,7 +57,8 @@ class ReadWindow:
             self._release(key)
         if key in self.unanswered and len(batch.ops) < LARGE_BATCH_OPERATIONS:
             # ``merge`` appends operations, and the caller may still use its own.
-            batch.ops, (request, indexes, _) = CommandBatch(batch.ops), batch.parts[0]
+            batch.ops = CommandBatch(batch.ops)
+            request, indexes, _ = batch.parts[0]
             batch.parts[0] = request, indexes, slice(len(indexes))
             self._waiting[key] = batch, self._runtime.call_later(MAX_WAIT_S, self._release, key)
         else:

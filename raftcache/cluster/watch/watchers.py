@@ -186,7 +186,9 @@ class Watcher:
 
     def start(self, topic: _Topic) -> None:
         """Subscribe to ``topic``, and prepare a replay from the cursor or a ``resync``."""
-        self._topic, self._next, self.started = topic, topic.end, True
+        self._topic = topic
+        self._next = topic.end
+        self.started = True
         topic.watchers += 1
         if self._cursor is not None:
             self._resync = self._resume(topic, self._cursor)
@@ -224,7 +226,9 @@ class Watcher:
     def regroup(self, groups: range) -> None:
         """Unregister, and prepare to start again on ``groups``."""
         self._unregister()
-        self.groups, self.opened_at, self._topic = groups, self._owner.now(), None
+        self.groups = groups
+        self.opened_at = self._owner.now()
+        self._topic = None
         self._resync = self._resync or ResyncReason.SPLIT
 
     def _unregister(self) -> None:
@@ -348,7 +352,8 @@ class Watcher:
             queued = topic.queue[self._next - topic.first]
             queued.readers -= 1
             events.append(queued.event)
-            self._next, size = self._next + 1, size + queued.size
+            self._next = self._next + 1
+            size = size + queued.size
         self._owner.trim(topic)
         return events
 

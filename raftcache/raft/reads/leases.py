@@ -109,7 +109,8 @@ class ReadLeases:
     def _begin(self, term: int, sent_at: float, confirmed: bool) -> None:
         if confirmed and (term, sent_at) in self._requests:
             mark("replica holds a read lease")
-            self._term, self._expires_at = term, sent_at + self._duration_s()
+            self._term = term
+            self._expires_at = sent_at + self._duration_s()
 
     def _duration_s(self) -> float:
         """Return ``lease_s`` less the drift, because the other clocks may run faster."""

@@ -142,7 +142,8 @@ class GroupReads:
     def _check_leadership(self) -> None:
         """Fail the pending reads if the term or the leader has changed."""
         if self._term != self._log.term or self._leader != self._group.leader:
-            self._term, self._leader = self._log.term, self._group.leader
+            self._term = self._log.term
+            self._leader = self._group.leader
             self._fail_all()
 
     def _fail_all(self) -> None:

@@ -140,7 +140,8 @@ class StateCheck:
         """Start hashing. Call immediately after applying the entry at ``pending_index``."""
         self.pending_index = 0
         if self._group.fail_stop.may_snapshot:
-            self._chunks, self._hasher = self._group.snapshots.take(), mmh3.mmh3_x64_128()
+            self._chunks = self._group.snapshots.take()
+            self._hasher = mmh3.mmh3_x64_128()
             self._hasher.update(self._group.machine.derived_state())
             self._hashed_after_trial = self._runtime.now() >= self._trial_ends_at
             self._runtime.background.run(self._hash_next)

@@ -33,7 +33,8 @@ class LinkDelay:
     def update(self, durable_index: int, commit_index: int) -> None:
         """Call this when either index has advanced."""
         if self._stored_at is None and durable_index > self._index:
-            self._index, self._stored_at = durable_index, self._idle_time()
+            self._index = durable_index
+            self._stored_at = self._idle_time()
         if self._stored_at is not None and commit_index >= self._index:
             self._samples.append(self._idle_time() - self._stored_at)
             self.seconds = min(self._samples)

@@ -85,7 +85,8 @@ class Thrifty:
         self._timer_armed = False
 
     def reconfigure(self, ranking: PeerRanking) -> None:
-        self.ranking, self._needed = ranking, (len(ranking.nodes) + 1) // 2
+        self.ranking = ranking
+        self._needed = (len(ranking.nodes) + 1) // 2
 
     def select_preferred(self, index: int, size: int, link_delay_s: float) -> Sequence[str]:
         """Return the followers to which ``size`` bytes of entries up to ``index`` go now."""

@@ -145,7 +145,8 @@ class Membership:
         elif (child := member_list.groups - 1) >= self.member_list.groups:
             founds = self._node in member_list.founders.voters and self._may_found(child)
             self.founding = child if founds else 0
-        self.member_list, self.other_members = member_list, self.other_members_of(member_list)
+        self.member_list = member_list
+        self.other_members = self.other_members_of(member_list)
         self._on_change(self.state)
         return True
 

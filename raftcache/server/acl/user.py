@@ -17,8 +17,11 @@ from raftcache.cache.keyspace.glob import as_regex, ends_with_star, literal_pref
 from raftcache.server.acl.categories import COMMAND_CATEGORIES
 
 DEFAULT: Final = b"default"
-ANY, READ, WRITE = 0, 1, 2
-"""Key access modes. ``ANY`` is satisfied by either read or write permission, as for ``EXISTS``."""
+# Key access modes. `ANY` is satisfied by either read or write permission, as for `EXISTS`.
+ANY = 0
+READ = 1
+WRITE = 2
+
 KEY_MODES: Final = {
     "get": READ,
     "set": WRITE,

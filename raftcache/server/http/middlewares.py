@@ -96,7 +96,8 @@ async def render_problems(request: web.Request, handler: Handler) -> web.StreamR
     except web.HTTPClientError as error:
         response = _problem_for(error).response()
     except Exception as error:
-        transport, endpoint = request.transport, request.get(ENDPOINT)
+        transport = request.transport
+        endpoint = request.get(ENDPOINT)
         if isinstance(error, ConnectionError) and (transport is None or transport.is_closing()):
             return web.Response(status=CLIENT_CLOSED_REQUEST)
         _log.exception("request failed", operation="other" if endpoint is None else endpoint.name)

@@ -83,7 +83,8 @@ class HttpServer(Server[HttpConnection]):
     async def drain(self, timeout_s: float) -> None:
         """Finish in-flight requests with ``Connection: close``. End long polls and streams."""
         self.stop()
-        self.draining, deadline = True, self.service.now() + timeout_s
+        self.draining = True
+        deadline = self.service.now() + timeout_s
         for connection in self.connections:
             connection.update_fastpath()
             connection.end_wait()

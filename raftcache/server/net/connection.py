@@ -548,7 +548,8 @@ class ClientConnection(Client):
             self.denied = None
         else:
             selector = user.selectors[0]  # commands that need another selector fall back to Python
-            self.readable, self.writable = selector.readable, selector.writable
+            self.readable = selector.readable
+            self.writable = selector.writable
             in_database = selector.databases is None or self.database in selector.databases
             self.fastpath_eligible = in_database and self.restrict_fastpath(selector)
 

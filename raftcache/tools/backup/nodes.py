@@ -80,10 +80,8 @@ class FailoverClient:
             except (OSError, http.client.HTTPException) as error:
                 if (rejection := http_client.certificate_rejection_reason(error)) is not None:
                     raise BackupError(f"{url}: {rejection}") from None
-                self._reached, failures[url] = (
-                    True,
-                    f"{url}: no response: {str(error) or type(error).__name__}",
-                )
+                self._reached = True
+                failures[url] = f"{url}: no response: {str(error) or type(error).__name__}"
             else:
                 self._reached = True
                 if response.status not in _RETRYABLE_STATUSES:

@@ -124,7 +124,8 @@ def test_closed_present_offers_dates_that_all_groups_accept() -> None:
     idle = Group()
     busy.error_ms = 3_600_000
     busy.run(200, 30_000)
-    busy.error_ms, idle.time_ms = 0, busy.time_ms
+    busy.error_ms = 0
+    idle.time_ms = busy.time_ms
     rejection = busy.apply(busy.dated(busy.now_us))
     assert rejection.status is Status.DATE_REJECTED
     for second in range(10):

@@ -165,7 +165,8 @@ def test_s3fifo_matches_its_reference_model(budget: int, log: list[tuple[str, in
     machine = configured("allkeys-s3fifo", budget)
     reference = S3FifoModel(budget)
     for action, number in log:
-        key, value = KEYS[number], bytes(number * 13)  # a key's size never changes
+        key = KEYS[number]
+        value = bytes(number * 13)  # a key's size never changes
         if action == "r":
             machine.apply(LogCommand(0, (key,), ()))
             reference.read(key)

@@ -199,7 +199,9 @@ def test_writes_wait_only_once_for_an_unreachable_controller() -> None:
 
 
 def test_writes_that_can_evict_do_not_keep_waiting_for_a_creeping_budget() -> None:
-    machine, now, source = configured(budget=10 * len(VALUE)), 0, Mock()
+    machine = configured(budget=10 * len(VALUE))
+    now = 0
+    source = Mock()
     apply_ops(machine, *(Set(b"%d" % number, VALUE) for number in range(20)))
     source.limit.return_value = (MB, "")
     source.expected_budget.return_value = MB

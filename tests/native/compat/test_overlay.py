@@ -215,7 +215,8 @@ def test_cluster_overlay_reads_match_python(seed: int) -> None:
         python._native = None
         for key in random.choices(keys, k=400):
             replica = replicas[random.randrange(2)]
-            replica.applying, replica.machine = random.random() < 0.2, random.choice(machines)
+            replica.applying = random.random() < 0.2
+            replica.machine = random.choice(machines)
             op = random.choice((Get(key), Delete(key), Execute("hset", key, (b"g", b"1"))))
             assert native.evaluate(op) == python.evaluate(op), op
         assert native.parts() == python.parts()

@@ -7,8 +7,10 @@ import pytest
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 
-A, B, OTHER = "{b}a", "{a}b", "{b}other"
-"""Keys in groups 0, 1 and 0, respectively."""
+# Keys in groups 0, 1 and 0, respectively.
+A = "{b}a"
+B = "{a}b"
+OTHER = "{b}other"
 OLD = b"$3\r\nold\r\n"
 NEW = b"$3\r\nnew\r\n"
 NIL = b"$-1\r\n"

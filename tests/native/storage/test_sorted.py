@@ -40,7 +40,8 @@ def test_index_equals_python_specification() -> None:
         entry = Entry(bytes(rng.randrange(3)), step, rng.choice((0, step + 300)))
         draw = rng.random()
         for table in tables:
-            table.time_ms, table.budget = step, 3000 if step % 2000 < 1800 else 20
+            table.time_ms = step
+            table.budget = 3000 if step % 2000 < 1800 else 20
             if draw < 0.1:
                 table.remove(key)
             elif draw < 0.2 and key not in table:

@@ -106,7 +106,8 @@ def put(port: int, value: bytes) -> bytes:
 def test_large_write_is_applied_only_if_its_client_waits(port: int, departs: bool) -> None:
     """The TCP window holds back the end of the request, and with it the client's FIN."""
     stage = Stage(size=1, groups=1, native=True, memcached_bind=f"n1:{MEMCACHED_PORT}")
-    stage.cluster.network.window, value = 16 * 1024, bytes(60_000)
+    stage.cluster.network.window = 16 * 1024
+    value = bytes(60_000)
     pool = Pool(stage, port, put(port, value), attempts=1)
     with patch.object(AcceptQueue, "_defer_turns"):
         call = pool.call()

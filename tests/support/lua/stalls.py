@@ -40,7 +40,8 @@ def measure(scripts: Iterable[tuple[str, str]], steps: int, cpu_s: float) -> dic
     def checkpoint() -> None:
         nonlocal latest, longest
         now = time.thread_time()
-        latest, longest = now, max(longest, now - latest)
+        longest = max(longest, now - latest)
+        latest = now
         signal.setitimer(signal.ITIMER_PROF, 5)  # kills the process if it is stuck
 
     def run(source: bytes, keys: list[bytes], args: list[bytes]) -> bytes:

@@ -103,7 +103,8 @@ class ListMachine:
             self._cluster.record_violation(
                 f"state regressed from index {self.index} to {restored[0]}"
             )
-        self.index, self.state = restored[0], list(restored[1])
+        self.index = restored[0]
+        self.state = list(restored[1])
 
 
 class ListSnapshotReader:

@@ -68,7 +68,9 @@ def call(op: Call, value_of: Callable[[bytes], Any], unix_ms: int) -> CallResult
     spec = COMMANDS_BY_NAME[op.name]
     old = value_of(op.key)
     args = Args(op.args)
-    args.name, args.stored_key, args.found = spec.name, op.key, old is not None
+    args.name = spec.name
+    args.stored_key = op.key
+    args.found = old is not None
     args.resp3 = not op.resp2
     args.seed = op.seed
     args.now_ms = unix_ms

@@ -56,7 +56,9 @@ class Comparison:
         self.machine.arc_change = None
         if follow_child:
             child.succeed(Machine(), index=2)
-            handoffs, self.machine, self.model = self.model.handoffs, child, ReferenceModel()
+            handoffs = self.model.handoffs
+            self.machine = child
+            self.model = ReferenceModel()
             self.model.arc = NO_ARC
             self.model.handoffs = handoffs
             self.model.apply(LogCommand(0, (), (Adopt(handoff=op.handoff, arc=child.cache.arc),)))

@@ -291,7 +291,10 @@ class ReferenceModel(SessionModel):
             EvictionError: ``victims`` violates the eviction rules.
             SemanticsError: The server's code for collections contradicts the independent model.
         """
-        self.changed, self.reported, self.events, self._victims = {}, {}, [], iter(victims)
+        self.changed = {}
+        self.reported = {}
+        self.events = []
+        self._victims = iter(victims)
         if command.ops and type(stage := command.ops[0]) is Stage:
             return [self._stage(stage)]
         command = self.assembled(command)
@@ -430,7 +433,8 @@ class ReferenceModel(SessionModel):
         self._divided_with = None
         child = self.handoffs[op.handoff] = self.copy()
         for half, arc in ((self, lower), (child, upper)):
-            half.arc, changed = arc, half.changed.copy()
+            half.arc = arc
+            changed = half.changed.copy()
             half.entries = {key: x for key, x in half.entries.items() if is_within(key, arc)}
             half.condemned = {key: x for key, x in half.condemned.items() if key in half.entries}
             half._classify(rule)
@@ -1400,7 +1404,8 @@ class ReferenceModel(SessionModel):
             return Result(Status.OUT_OF_MEMORY)
         version = self.version
         for key, (value, record) in restored.items():
-            self.version, at_ms = version, record.expires_ms  # all writes share one version
+            self.version = version  # all writes share one version
+            at_ms = record.expires_ms
             if value is not None:
                 deadline = at_ms and self.time_ms + min(at_ms - now_ms, MAX_TTL_MS)
                 self._store(key, value, deadline, getattr(record, "flags", 0), at_ms)

@@ -8,7 +8,9 @@ from arq import Retry, Worker, create_pool
 from arq.connections import RedisSettings
 
 settings = RedisSettings("127.0.0.1", 6379, database=2)
-active, filled, done = Path("active"), Path("filled"), Path("done").open("a")  # noqa: SIM115
+active = Path("active")
+filled = Path("filled")
+done = Path("done").open("a")  # noqa: SIM115
 
 
 async def record_job(context: dict, number: int) -> None:

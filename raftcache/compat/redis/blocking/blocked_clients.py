@@ -180,7 +180,9 @@ class BlockedClients:
         if leader not in (None, state.leader):
             if state.leader is not None:
                 mark("blocked clients registered with new leader")
-            state.leader, state.unsent, reset = leader, dict.fromkeys(state.waits), True
+            state.leader = leader
+            state.unsent = dict.fromkeys(state.waits)
+            reset = True
         if state.leader is None:
             state.unsent.clear()
         if state.leader is None or not (state.unsent or reset):

@@ -61,7 +61,8 @@ class SortOptions:
                 case [b"ALPHA", *_]:
                     parsed.alpha = True
                 case [b"LIMIT", offset, count]:
-                    parsed.offset, parsed.count = integer_argument(offset), integer_argument(count)
+                    parsed.offset = integer_argument(offset)
+                    parsed.count = integer_argument(count)
                     index += 2
                 case [b"STORE", name, *_] if may_store:
                     parsed.destination = name

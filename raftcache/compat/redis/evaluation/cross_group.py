@@ -428,7 +428,8 @@ class _Evaluation:
             return None
         op = self._ops[0]
         if len(self._ops) > 1:  # find the operation that caused the rejection
-            self._ops, self._keys = (op,), dict.fromkeys(all_keys(op))
+            self._ops = (op,)
+            self._keys = dict.fromkeys(all_keys(op))
             return None
         per_part = reason.status is Status.OUT_OF_MEMORY or reason.status in LIMITS
         if type(op) is Atomic and per_part and not reason.parts:

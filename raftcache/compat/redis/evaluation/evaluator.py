@@ -392,10 +392,13 @@ class CommandEvaluator(Evaluator):
     # -- evaluation
 
     def start(self, clock_origin_ms: int) -> None:
-        self._clock_origin_ms, now, arc = clock_origin_ms, self._runtime.now(), self._leader.arc
+        self._clock_origin_ms = clock_origin_ms
+        now = self._runtime.now()
+        arc = self._leader.arc
         for submission in [x for x in self._submissions if x.batch.arc not in (None, arc)]:
             mark("queued commands rejected after a split")
-            submission.due, is_older = True, submission.batch.is_older_than(arc)
+            submission.due = True
+            is_older = submission.batch.is_older_than(arc)
             self._end_if_due(submission, now, ProposalOutcome.SPLIT if is_older else _NOT_APPLIED)
         prepares = bool(self.prepares) and (self._prepares_next or not self._runnable)
         claim = Claim(
@@ -781,7 +784,9 @@ class CommandEvaluator(Evaluator):
                 continue
             batch.mark_in_flight()
             logged = Batch(batch.group, BatchKind.WRITE, partial(_pass_on, batch), batch.deadline)
-            logged.ops, logged.size, logged.arc = CommandBatch(prepared), batch.size, batch.arc
+            logged.ops = CommandBatch(prepared)
+            logged.size = batch.size
+            logged.arc = batch.arc
             batches.append(logged)
         return batches
 
@@ -978,7 +983,8 @@ class CommandEvaluator(Evaluator):
             results[pipeline.applied : pipeline.stop] = [skipped] * (
                 pipeline.stop - pipeline.applied
             )
-        submission.ended, submission.pipelines = True, []  # avoid a reference cycle
+        submission.ended = True
+        submission.pipelines = []  # avoid a reference cycle
         del self._submissions[submission]
         if outcome is _APPLIED:
             batch.end_attempt(outcome, Results(results))

@@ -152,7 +152,8 @@ def _steps(
         try:
             for chunk in chain.from_iterable(map(_split, chunks)):
                 if buffer.tell() < PREALLOCATE_BYTES <= buffer.tell() + len(chunk):
-                    start, buffer = buffer.getvalue(), BytesIO(bytes(expected))
+                    start = buffer.getvalue()
+                    buffer = BytesIO(bytes(expected))
                     buffer.write(start)
                 buffer.write(chunk)
                 if buffer.tell() > limit and type(chunks) is not ReservedReply:

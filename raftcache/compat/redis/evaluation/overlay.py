@@ -685,7 +685,8 @@ class Overlay(Transaction):
             cost = self.cost + pending.cost - self._own_cost(key)
             if cost > self.cost and not self._fits(key, cost):
                 return Result(Status.TOO_LARGE)
-            self.cost, self._needs_memory = cost, self._needs_memory or needs_memory(op)
+            self.cost = cost
+            self._needs_memory = self._needs_memory or needs_memory(op)
             return None
         if self._is_memory_ample(pending.cost):
             return None
@@ -859,7 +860,8 @@ class Overlay(Transaction):
         listed = [*islice(reads, None if complete else MAX_LISTED_READS)]
         if not list_reads and self._key_bytes > MAX_LISTED_BYTES:
             fitting = bisect_right([*accumulate(len(key) for key, _ in listed)], MAX_LISTED_BYTES)
-            listed, complete = listed[:fitting], complete and fitting == len(listed)
+            complete = complete and fitting == len(listed)
+            listed = listed[:fitting]
         entries = -1 if complete else self._stored_entries
         effects = Effects(
             self._base,

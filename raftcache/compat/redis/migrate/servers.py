@@ -330,7 +330,8 @@ class RedisServer:
             ]
             owners[low : high + 1] = found[:1] * (high + 1 - low)
             self._addresses += [each for each in found if each not in self._addresses]
-        self._owners, self.masters = owners, sorted(set(owners))
+        self._owners = owners
+        self.masters = sorted(set(owners))
 
     async def replication_ids(self) -> set[str]:
         """Return the IDs that only a master and its replicas, or one cluster's nodes, share."""

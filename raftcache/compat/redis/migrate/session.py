@@ -90,7 +90,8 @@ class RedisUrl(NamedTuple):
         """Parse a Redis URL. Errors do not quote the URL, because it may contain a password."""
         try:
             parts = urlsplit(text)
-            tls, options = _SCHEMES[parts.scheme], parse_qs(parts.query, keep_blank_values=True)
+            tls = _SCHEMES[parts.scheme]
+            options = parse_qs(parts.query, keep_blank_values=True)
             database = options.pop("db", [""])[0]
             if parts.scheme == "unix":
                 address = RedisAddress(unquote(parts.path), 0)

@@ -164,7 +164,8 @@ def _read_value(server: RedisServer, key: bytes, kind: Any) -> ValueReader[ReadR
             base_ms = 0 if server.supports_expiretime else server.now_ms()
             return RedisValue(kind, data, None if expiry < 0 else base_ms + expiry)
         except ReplyError as error:
-            kind, reason = None, str(error)
+            kind = None
+            reason = str(error)
             if not any(x in reason for x in ("WRONGTYPE", "NOGROUP", "no such key")):
                 break  # otherwise the key's type has changed, so retry
     return Unreadable(reason)

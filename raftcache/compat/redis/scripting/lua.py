@@ -92,8 +92,10 @@ _MIN_READ_BYTES: Final = 448
 ``os.read`` shrinks its buffer to fit the data, so a larger one would fragment the ``malloc`` heap.
 """
 
-POLL, LOG, ACL_CHECK = -1, 0, 1
-"""Values of a ``CallNode``'s ``version`` that request something other than a command."""
+# Values of a `CallNode`'s `version` that request something other than a command.
+POLL = -1
+LOG = 0
+ACL_CHECK = 1
 
 CallNode = Callable[[int, list[bytes]], bytes]
 """A script's callback to the node, which takes a ``version`` and a command and returns RESP.
@@ -105,10 +107,17 @@ limits on time and memory, given the bytes that Lua uses. An exception aborts th
 
 _malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", lambda padding: 0)
 
-QUERY, RESULT, LAST_RESULT = b"?", b"!", b"."
-"""The first byte of a worker's message. The worker exits after ``LAST_RESULT``."""
-REPLY, COMPILE_ERROR, LIMIT_ERROR, TOO_LARGE, ABORTED = b"R", b"C", b"L", b"T", b"A"
-"""The second byte of a result. The first three types precede a reply or an error text."""
+# The first byte of a worker's message. The worker exits after `LAST_RESULT`.
+QUERY = b"?"
+RESULT = b"!"
+LAST_RESULT = b"."
+
+# The second byte of a result. The first three types precede a reply or an error text.
+REPLY = b"R"
+COMPILE_ERROR = b"C"
+LIMIT_ERROR = b"L"
+TOO_LARGE = b"T"
+ABORTED = b"A"
 
 
 class ScriptCompileError(Exception):
@@ -974,7 +983,10 @@ def install_sandbox() -> None:
     if syscalls is None:
         return
     machine, calls = syscalls
-    load, jump_if_equal, end = 0x20, 0x15, 0x06  # BPF opcodes
+    # BPF opcodes.
+    load = 0x20
+    jump_if_equal = 0x15
+    end = 0x06
     kill = 0x80000000
     allow = 0x7FFF0000
     rules = [(load, 0, 0, 4), (jump_if_equal, 1, 0, machine), (end, 0, 0, kill), (load, 0, 0, 0)]

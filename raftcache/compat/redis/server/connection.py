@@ -525,7 +525,8 @@ class Connection(ClientConnection):
             names.append(command.name)
         routed = counters.routed  # the fast path counts the operations of cluster-aware clients
         plan = plan_of(session, first)[1] if len(names) == 1 else self._plan_exec(commands)
-        counters.routed, session.last_command = routed, names[-1]
+        counters.routed = routed
+        session.last_command = names[-1]
         if isinstance(plan, OpsPlan):
             if session.read_only and Peek in map(type, plan.ops):
                 return None  # the fast path would treat it as a write
@@ -576,7 +577,8 @@ class Connection(ClientConnection):
         """Dispatch as many commands as fit in one batch, and submit their operations."""
         backend = self._backend
         session = self.session
-        self.busy, self._started_at = True, self.now()
+        self.busy = True
+        self._started_at = self.now()
         self._context = self.begin_request(self.arrival.begin(self._started_at), session.timeout_s)
         self._context.resubmits = self._resubmits
         self._expired = self._started_at >= self._context.deadline
@@ -816,7 +818,8 @@ class Connection(ClientConnection):
         if self._maybe_applied or not reads:
             results = mark_indeterminate(results, self._maybe_applied)
             if any(each.status not in _WITHOUT_EFFECT for each in results):
-                self._maybe_applied, self._context = True, self._context.shielded()
+                self._maybe_applied = True
+                self._context = self._context.shielded()
         await self.session.next_tick()
         if reads and self.session.working_bytes:
             await self._wait_for_pool()

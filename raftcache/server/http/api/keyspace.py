@@ -374,7 +374,8 @@ def _entry(key: bytes, result: Result, query: ListQuery) -> KeyEntry:
     elif result.status is Status.OK:
         binary = query.encoding == "base64"
         entry.value, entry.value_base64 = text_or_binary(result.value or b"", binary)
-        entry.ttl_ms, entry.flags = result.ttl_ms, flags_of(result)
+        entry.ttl_ms = result.ttl_ms
+        entry.flags = flags_of(result)
         entry.fencing_token = result.fencing_token
     else:
         entry.status = result.status.name.lower()

@@ -74,7 +74,8 @@ def test_overlay_effects_equal_direct_application(table: Any, seed: int, budget:
         follower.apply_payload(encode_command(entry))
         assert contents(leader) == contents(follower) == contents(direct)
         assert leader.cache.table.events == direct.cache.table.events
-        model.time_ms, model.version = direct.time_ms, direct.cache.table.version
+        model.time_ms = direct.time_ms
+        model.version = direct.cache.table.version
 
 
 def names_later_version(op: Any, version: int) -> bool:
@@ -118,4 +119,5 @@ def test_effects_that_pass_validation_equal_a_later_evaluation(table: Any, seed:
         else:
             direct.apply(replace(command, ops=()))
         assert contents(leader) == contents(direct)
-        model.time_ms, model.version = direct.time_ms, direct.cache.table.version
+        model.time_ms = direct.time_ms
+        model.version = direct.cache.table.version

@@ -159,7 +159,8 @@ def test_pipeline_times_out_with_its_first_command(
 ) -> None:
     stage = Stage(size=1, groups=3, durable=False, native=native)
     keys = {name: stage.key_of(group) for group, name in enumerate(("list", "other", "stalled"))}
-    keys["set"], client = stage.key_of(0, 1), Client(stage, "n1", front_end(stage, "n1", native))
+    keys["set"] = stage.key_of(0, 1)
+    client = Client(stage, "n1", front_end(stage, "n1", native))
     client.pipeline(("RPUSH", keys["list"], "a"), ("SADD", keys["set"], "a"))
     stage.node().replicas[2].proposer.pause()
     pipeline = [tuple(keys.get(x, x) for x in each.split()) for each in commands.split(";")]

@@ -130,7 +130,8 @@ def _index_and_rank(element: bytes) -> tuple[int, int]:
 
 
 def _add_dense(value: bytes, updates: Iterable[tuple[int, int]]) -> bytes:
-    data, changed = bytearray(value) + b"\0", False  # pad, since registers are read as 2 bytes
+    data = bytearray(value) + b"\0"  # pad, since registers are read as 2 bytes
+    changed = False
     for index, rank in updates:
         at, shift = divmod(_HEADER_BYTES * 8 + index * 6, 8)
         both = data[at] | data[at + 1] << 8
@@ -227,7 +228,8 @@ class _Sparse:
         growth = sum(map(len, runs.values())) - len(self._runs[at])
         if growth > 0 and self._bytes + growth > MAX_SPARSE_BYTES:
             return False
-        self._runs[at : at + 1], self._starts[at : at + 1] = runs.values(), runs.keys()
+        self._runs[at : at + 1] = runs.values()
+        self._starts[at : at + 1] = runs.keys()
         self._bytes += growth
         self.changed = True
         self._merge_runs(max(0, at - 1))

@@ -39,8 +39,13 @@ from raftcache.compat.redis.commands.rdb.payload import PayloadReader, length, r
 from raftcache.compat.redis.commands.streams.common import check_name
 from raftcache.compat.redis.commands.streams.ids import MAX_PART
 
-OLDEST, WITH_COUNTS, WITH_ACTIVITY, WITH_PRODUCERS, WITH_RELEASED = 15, 19, 21, 26, 27
-"""The stream types of Redis 5, 7.0, 7.2, 8.6 and 8.8. Producer deduplication state is ignored."""
+# The stream types of Redis 5, 7.0, 7.2, 8.6 and 8.8. Producer deduplication state is ignored.
+OLDEST = 15
+WITH_COUNTS = 19
+WITH_ACTIVITY = 21
+WITH_PRODUCERS = 26
+WITH_RELEASED = 27
+
 VERSION: Final = 10
 """The RDB version that introduced ``WITH_COUNTS``, the stream encoding that raftcache writes."""
 _DELETED: Final = 1

@@ -36,8 +36,12 @@ from raftcache.compat.redis.commands.rdb.payload import (
 
 MAX_DUMP_BYTES: Final = 64 * 1024 * 1024
 """Limits a collection's payload to the default ``max_frame``, above which ``RESTORE`` fails."""
-LIST, SET, HASH, SORTED_SET = 1, 2, 4, 5
-"""The RDB types that raftcache writes."""
+# The RDB types that raftcache writes.
+LIST = 1
+SET = 2
+HASH = 4
+SORTED_SET = 5
+
 VALKEY_VERSION: Final = 80
 """The RDB version of Valkey 9. Valkey and Redis assign different meanings to type numbers from 22
 up.

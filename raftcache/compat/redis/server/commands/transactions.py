@@ -133,7 +133,9 @@ _DENIED_COMMAND: Final = CommandSpec(
 def multi(session: Session, args: list[bytes]) -> Plan:
     if session.queue is not None:
         raise RedisError("ERR MULTI calls can not be nested")
-    session.queue, session.queued_user, session.queued_database = [], session.user, session.database
+    session.queue = []
+    session.queued_user = session.user
+    session.queued_database = session.database
     return OK
 
 

@@ -181,7 +181,8 @@ def no_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_subscribers_are_disconnected_when_feed_source_dies() -> None:
     stage = Stage(durable=False, size=4, groups=1, replication=3, notify_keyspace_events="KA")
     (node,) = (name for name in stage.cluster.names if not stage.node(name).replicas)
-    client, other = subscribe(stage, node), Client(stage, node)
+    client = subscribe(stage, node)
+    other = Client(stage, node)
     other.pipeline(("SUBSCRIBE", "news"))
     stage.cluster.crash(stage.leader(0), power=False)
     stage.until(lambda: client.closed)

@@ -64,7 +64,8 @@ class KeyList:
 
     def add(self, names: list[bytes]) -> None:
         self.chunks.append(b"".join(map(bulk, names)))
-        self.count, self.size = self.count + len(names), self.size + sum(map(len, names))
+        self.count = self.count + len(names)
+        self.size = self.size + sum(map(len, names))
         self._session.charge_reply(2 * len(self.chunks[-1]))  # the reply will be a copy
 
     def check_size(self) -> None:

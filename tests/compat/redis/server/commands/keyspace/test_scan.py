@@ -173,7 +173,8 @@ async def test_scan_returns_early_after_delay(queued: float, reading: float) -> 
     backend: Any = SimpleNamespace(now=lambda: clock[0], limits=Limits())
     backend.topology = SimpleNamespace(slots=SlotMap(2))
     session: Any = SimpleNamespace(backend=backend, user=DEFAULT_USER, database=0, limits=Limits())
-    session.charge_reply, session.timeout_s = lambda size: None, Limits().default_timeout
+    session.charge_reply = lambda size: None
+    session.timeout_s = Limits().default_timeout
     session.connection = SimpleNamespace(arrival=SimpleNamespace(since=1.0))
 
     async def read(op: Scan, arcs: object, halve: bool) -> list[Result]:
