@@ -416,7 +416,7 @@ def split_pipelines(batch: Batch) -> list[Batch]:
     start = 0
     for length in batch.pipelines:
         span = slice(start, start + length)
-        start = start + length
+        start += length
         part = Batch(
             batch.group, batch.kind, batch.attempt_ended, batch.deadline, batch.extensible_until
         )

@@ -110,7 +110,7 @@ class Packer:
                 continue
             self._chunks.append(_encode((run, ())))
             self._flushed_size = self.size = self.size + size
-            start = start + len(run)
+            start += len(run)
             count = min(CHUNK_ITEMS, 2 * count)
             yield
 

@@ -48,7 +48,7 @@ def quantile(bounds: Sequence[float], counts: Sequence[int], fraction: float) ->
     for bound, count in zip(bounds, counts, strict=False):
         if count and below + count >= rank:
             return lower + (bound - lower) * (rank - below) / count
-        below = below + count
+        below += count
         lower = bound
     return lower
 

@@ -168,7 +168,7 @@ class DataFile:
         while view:
             count = self._calls.pwrite(self._descriptor, view, offset)
             view = view[count:]
-            offset = offset + count
+            offset += count
 
     def sync(self) -> None:
         self._calls.fdatasync(self._descriptor)

@@ -192,7 +192,7 @@ class WriteAheadLog:
         last = tail.segment
         last.file = self._runtime.disk.open(last.path)
         segments.next_number = last.number + 1
-        last.blocks = last.blocks - 1
+        last.blocks -= 1
         last.end = tail.offset
         if last.blocks:
             segments.current = last

@@ -199,7 +199,7 @@ def test_init_cluster_serves_while_a_host_restarts(tls: bool, tmp_path: Path) ->
                 statuses: set[int | None] = {None}
                 while None in statuses:
                     statuses = {node.poll() for node in running[host]}
-                    count = count + 1
+                    count += 1
                     assert {*map(client.incr, keys)} == {count}
             assert statuses == {0}
             start(host)

@@ -306,7 +306,7 @@ def keep_writing(writer: Writer, stop: threading.Event) -> None:
     count = 0
     last = False
     while not last:
-        count = count + 1
+        count += 1
         last = stop.wait(0.01)
         assert writer() == [count] * GROUPS
 

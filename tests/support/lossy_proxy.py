@@ -65,8 +65,8 @@ class LossyProxy(socketserver.ThreadingTCPServer):
                     is_marked = self._remaining > 0 and self._marker in data
                     node.sendall(data)
                 elif is_marked:
-                    self._remaining = self._remaining - 1
-                    self.lost = self.lost + 1
+                    self._remaining -= 1
+                    self.lost += 1
                     return
                 else:
                     request.sendall(data)

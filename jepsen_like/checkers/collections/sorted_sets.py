@@ -64,8 +64,8 @@ def _zadd(keys: Keyspace, key: str, *args: str) -> Any:
             continue
         if old is not None and (("GT" in flags and new <= old) or ("LT" in flags and new >= old)):
             continue
-        added = added + (old is None)
-        changed = changed + (new != old)
+        added += old is None
+        changed += new != old
         scores[member] = last = new
     keys.notify("zincr" if "INCR" in flags else "zadd", key, changed)
     return _format(last) if "INCR" in flags else changed if "CH" in flags else added

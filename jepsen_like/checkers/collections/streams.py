@@ -80,7 +80,7 @@ def _xadd(keys: Keyspace, key: str, *args: str) -> str | None:
         raise ErrorReplyError("ERR")
     require(pairs(fields))
     stream["last"] = _text(new)
-    stream["added"] = stream["added"] + 1
+    stream["added"] += 1
     stream["entries"][_text(new)] = fields
     keys.notify("xadd", key)
     if trim:

@@ -343,8 +343,8 @@ def pages(keys: Iterable[StoredKey | None]) -> Iterator[bytes]:
                 page_bytes = 0
             if record is not None:
                 page.append(record)
-            page_rows = page_rows + rows
-            page_bytes = page_bytes + size
+            page_rows += rows
+            page_bytes += size
     if page:
         yield encode_page(page)
 

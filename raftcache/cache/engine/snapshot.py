@@ -308,7 +308,7 @@ def _encode_frames(frames: Iterator[tuple[int, Any]]) -> Iterator[bytes]:
         payload = _encoder.encode((count, checksums) if kind == END else content)
         start = _frame_head.pack(kind, len(payload))
         checksum = _checksum.pack(crc32(payload, crc32(start)))
-        count = count + 1
+        count += 1
         checksums = crc32(checksum, checksums)
         first_bytes = CHUNK_BYTES - _FRAME_HEAD_BYTES
         yield start + checksum + payload[:first_bytes]
@@ -388,7 +388,7 @@ class SnapshotReader:
                 break
             if self._preamble_read:
                 self._read_frame(data[offset : offset + needed])
-            offset = offset + needed
+            offset += needed
             self._preamble_read = True
         else:
             if data[offset:]:

@@ -66,12 +66,12 @@ def split(op: Effects, transfer: int) -> Iterator[Stage]:
         if count >= STAGE_ITEMS or size >= STAGE_BYTES:
             yield Stage(transfer, index, *map(tuple, lists))
             lists = ([], [], [], [])
-            index = index + 1
+            index += 1
             count = 0
             size = 0
         lists[field].append(item)
-        count = count + 1
-        size = size + item_bytes
+        count += 1
+        size += item_bytes
     yield Stage(transfer, index, *map(tuple, lists))
 
 

@@ -295,7 +295,7 @@ class Machine:
         for length, receipts in batches:
             results = Results()
             start = index
-            index = index + length
+            index += length
             if early and length:
                 results.append(early.pop())
                 start += 1
@@ -798,7 +798,7 @@ class Machine:
             result, pending = self._query_one(op, now_ms, accesses)
             results.append(result)
             expiry_pending = expiry_pending or pending
-            index = index + 1
+            index += 1
         if recorded and accesses is not None:
             accesses.add(recorded)
         return results, expiry_pending

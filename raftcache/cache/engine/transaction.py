@@ -284,7 +284,7 @@ class Transaction:
             cost -= 0 if before is None else cache.cost(key, size_of(before))
         if cost > self.cost and not all(cache.fits(key, cost) for key in sizes):
             return False
-        self._version = self._version + 1
+        self._version += 1
         self.cost = cost
         return True
 

@@ -679,7 +679,7 @@ class Table:
         self.condemned_keys = Queue()
         self.older = Queue()
         self.pinned_keys = Queue()
-        self.used = self.used + self.condemned_bytes
+        self.used += self.condemned_bytes
         self.condemned_bytes = 0
         self.unclassified_bytes = self.used
         self.unclassified_pinned_bytes = self.pinned_bytes

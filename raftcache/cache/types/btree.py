@@ -86,17 +86,17 @@ def _spliced(node: Node, start: int, stop: int, new: list[Element]) -> list[Node
     children = node.parts
     index = 0
     while start >= children[index].count and index < len(children) - 1:
-        start = start - children[index].count
-        stop = stop - children[index].count
-        index = index + 1
+        start -= children[index].count
+        stop -= children[index].count
+        index += 1
     result = children[:index] + _spliced(children[index], start, stop, new)
-    stop = stop - children[index].count
-    index = index + 1
+    stop -= children[index].count
+    index += 1
     while stop > 0 and index < len(children):
         if stop < children[index].count:
             result += _spliced(children[index], 0, stop, [])
-        stop = stop - children[index].count
-        index = index + 1
+        stop -= children[index].count
+        index += 1
     return _nodes(result + children[index:], leaf=False)
 
 
@@ -214,7 +214,7 @@ class PythonElements:
             if start > len(self) or offset > len(splices) or (new and removed > 1):
                 raise ValueError("invalid splice")
             stop = min(start + removed, len(self))
-            limit = limit - 1
+            limit -= 1
             if new or start < stop:
                 self._splice(start, stop, new)
         return offset
@@ -377,8 +377,8 @@ class PythonElements:
             if self.origin is None:
                 break
             if element is not None:
-                count = count + 1
-                size = size + len(element[0]) + len(element[1])
+                count += 1
+                size += len(element[0]) + len(element[1])
             self._record(start + index, stop - start, element, count, size)
 
 

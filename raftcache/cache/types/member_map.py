@@ -48,7 +48,7 @@ def page(elements: Elements, cursor: int, count: int) -> tuple[list[Element], in
         if full and prefix != last:
             return found, int.from_bytes(prefix)
         found.append((key[HASH_BYTES:], value))
-        size = size + len(key) + len(value)
+        size += len(key) + len(value)
         last = prefix
     return found, 0
 

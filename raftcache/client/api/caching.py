@@ -246,7 +246,7 @@ class Recaching:
             if pending != awaited:
                 awaited = pending
                 since = driver.monotonic()
-                waits_left = waits_left - 1
+                waits_left -= 1
             if waits_left < 0 or sent_at - since > self._lease_ms / 1000:
                 return None
             interval = min(max(MIN_POLL_INTERVAL_S, sent_at - since), MAX_POLL_INTERVAL_S)

@@ -707,7 +707,7 @@ class Operations[V]:
                     return self._decode(request.body or b"")
                 except Conflict as conflict:
                     request = None
-                    conflicts = conflicts + 1
+                    conflicts += 1
                     await self._handle_conflict("update", conflict, conflicts, started_at)
 
         return await self._resumable(steps)

@@ -226,7 +226,7 @@ async def transact[V](
                     return result
                 outcome = conflict
             pending = None
-            conflicts = conflicts + 1
+            conflicts += 1
             commit_s = keys._driver.monotonic() - sent_at
             await keys._handle_conflict("transaction", outcome, conflicts, started_at, commit_s)
 

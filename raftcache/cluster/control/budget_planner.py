@@ -369,8 +369,8 @@ class _Policy:
                 if own:
                     taken = min(own, -(-amount * own // total))
                     self.targets[group] -= taken
-                    amount = amount - taken
-                    total = total - own
+                    amount -= taken
+                    total -= own
         return amount
 
     # -- floors

@@ -137,7 +137,7 @@ def encode_replies(results: Results) -> bytes:
     while excess > 0 and sizes:
         size, index = sizes.pop()
         kept[index] = OMITTED
-        excess = excess - size
+        excess -= size
     return Results(kept).encode()
 
 

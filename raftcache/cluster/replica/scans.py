@@ -108,7 +108,7 @@ def scan_steps(machine: Callable[[], Machine], op: Scan, slots: SlotMap) -> Iter
             if rank != last_rank:  # a cursor cannot point between keys with the same position
                 cursor = scan_position(key, seed)
                 break
-        size = size + len(key)
+        size += len(key)
         last_rank = rank
         if matches(key) and key.startswith(prefix) and key >= start:
             entry = machine().cache.table.get(key)

@@ -592,7 +592,7 @@ class Sequencer:
         submission.reply_bytes += total_value_bytes(results)
         del pipeline.members[:count]
         if pipeline.members:
-            pipeline.index = pipeline.index + count
+            pipeline.index += count
             pipeline.since = self._runtime.now()
             self._schedule()
         if submission.remaining:

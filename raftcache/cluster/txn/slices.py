@@ -107,8 +107,8 @@ def split_into_slices(
             if start:
                 yield
             ops = bucket.ops[start : start + KEYS_PER_STEP]
-            more_keys = more_keys + count_keys(ops)
-            more_size = more_size + sum(map(size_of, ops))
+            more_keys += count_keys(ops)
+            more_size += sum(map(size_of, ops))
         fullness = max(more_keys / SLICE_KEYS, more_size / SLICE_BYTES)
         if fullness > BUCKET_SLICES and level < _MAX_LEVELS and _is_divisible(bucket.ops):
             indexed = zip(bucket.indexes, bucket.ops, strict=True)
@@ -122,8 +122,8 @@ def split_into_slices(
         else:
             slices.append(bucket)
             keys = size = 0
-        keys = keys + more_keys
-        size = size + more_size
+        keys += more_keys
+        size += more_size
         if len(pending) % 16 == 0 or keys > SLICE_KEYS:
             yield
     return slices

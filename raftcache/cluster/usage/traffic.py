@@ -125,7 +125,7 @@ class Traffic:
             self._closed += self._encode_open()
             self._open.clear()
             self._open_bytes = 0
-            self._opened_at = self._opened_at + periods * PERIOD_S
+            self._opened_at += periods * PERIOD_S
             while self._closed and self._closed[0][0] + PERIOD_S + WINDOW_S <= now:
                 self._closed.popleft()
             for sampler in self.reads, self.writes, self.evictions:
@@ -152,8 +152,8 @@ def _thinned(
     weights = sorted([weight for weight, _ in names.values()])
     total = sum(weights)
     while weights[-1] * count > total:
-        total = total - weights.pop()
-        count = count - 1
+        total -= weights.pop()
+        count -= 1
     distance = -(-total // count)
     kept = {}
     position = int(offset * distance)
@@ -163,5 +163,5 @@ def _thinned(
             kept[name] = item
         elif (position := position + weight) >= distance:
             kept[name] = (distance, own)
-            position = position - distance
+            position -= distance
     return kept

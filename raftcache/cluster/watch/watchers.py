@@ -352,8 +352,8 @@ class Watcher:
             queued = topic.queue[self._next - topic.first]
             queued.readers -= 1
             events.append(queued.event)
-            self._next = self._next + 1
-            size = size + queued.size
+            self._next += 1
+            size += queued.size
         self._owner.trim(topic)
         return events
 

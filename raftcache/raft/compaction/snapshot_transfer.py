@@ -280,7 +280,7 @@ class SnapshotTransfer:
             return
         # An open snapshot retains all overwritten values. Close it explicitly, because an
         # exception's traceback would keep it alive.
-        self.storing = self.storing + 1
+        self.storing += 1
         self.peak_bytes = 0
         try:
             with closing(self._counted(self._machine.snapshot())) as chunks:

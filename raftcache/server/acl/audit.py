@@ -131,7 +131,7 @@ class Audit:
             entry.entry_id = self._next_entry_id
             entry.created = now
             self._next_entry_id += 1
-        entry.count = entry.count + 1
+        entry.count += 1
         entry.updated = now
         entry.client_info = info or (
             f"id=0 addr={connection.address} laddr={connection.local_address}"

@@ -92,8 +92,8 @@ class Model:
     def write(self, number: int, cached: int = 0) -> None:
         group = self.groups[number]
         stored = min(group.waiting, group.budget - group.pinned)
-        group.pinned = group.pinned + stored
-        group.waiting = group.waiting - stored
+        group.pinned += stored
+        group.waiting -= stored
         group.used = min(group.used + stored + cached, max(group.used, group.budget))
 
     def report(self, number: int) -> None:

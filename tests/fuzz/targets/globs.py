@@ -30,7 +30,7 @@ def reference_match(pattern: bytes, key: bytes) -> bool:
             negated = True
         elif char == ord("\\") and offset < len(pattern):
             accepted = {pattern[offset]}
-            offset = offset + 1
+            offset += 1
         elif char == ord("["):
             negated = pattern[offset : offset + 1] == b"^"
             accepted, offset = parse_class(pattern, offset + negated)

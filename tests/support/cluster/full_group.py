@@ -25,7 +25,7 @@ def fill(stage: Stage, group: int) -> None:
     stored = rejected = 0
     while rejected < 3:
         if stage.set(stage.key_of(group, stored), VALUE).status is Status.CREATED:
-            stored = stored + 1
+            stored += 1
             rejected = 0
         else:
             rejected += 1

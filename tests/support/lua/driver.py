@@ -57,7 +57,7 @@ class Host:
 
     def restart(self) -> None:
         self.calls = 0
-        self.restarts = self.restarts + 1
+        self.restarts += 1
 
 
 class Lua:

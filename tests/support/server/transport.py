@@ -50,7 +50,7 @@ class SlowReader(Transport):
     def write(self, data: bytes) -> None:
         super().write(data)
         first = data and not self.unread
-        self.unread = self.unread + len(data)
+        self.unread += len(data)
         if first:
             self.connection.pause_writing()
 

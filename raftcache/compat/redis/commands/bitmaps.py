@@ -134,7 +134,7 @@ def _parse_fields(args: Sequence[bytes]) -> tuple[BitFieldOp, ...]:
             if kind is None:
                 raise RedisError("ERR Invalid OVERFLOW type specified")
             overflow = kind
-            index = index + 2
+            index += 2
             continue
         change = _OPERATIONS.get(name)
         if change is None or remaining < 2 + (change > 0):

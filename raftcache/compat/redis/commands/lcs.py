@@ -125,9 +125,9 @@ class LcsTable:
             if size and not (matched and position == j):
                 found.append(LcsMatch(i, j, size))
                 size = 0
-            i = i - 1
+            i -= 1
             j = position - matched
-            size = size + matched
+            size += matched
         if size:
             found.append(LcsMatch(i, j, size))
         return found

@@ -66,10 +66,10 @@ class SortOptions:
                     index += 2
                 case [b"STORE", name, *_] if may_store:
                     parsed.destination = name
-                    index = index + 1
+                    index += 1
                 case [b"BY", pattern, *_]:
                     parsed.by = pattern
-                    index = index + 1
+                    index += 1
                     parsed.unsorted |= b"*" not in pattern
                 case [b"GET", pattern, *_]:
                     parsed.gets.append(pattern)

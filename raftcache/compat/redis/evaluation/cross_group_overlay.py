@@ -351,8 +351,8 @@ class ClusterOverlay(Overlay):
                     checkpoint()
                 part_of[key] = own[0 if first else -1]
             part = part_of[key]
-            part.keys = part.keys + 1
-            part.size = part.size + len(key) + size
+            part.keys += 1
+            part.size += len(key) + size
             return part
 
         for change in checkpointed(whole.changes):  # a part validates the sources of its changes

@@ -610,7 +610,7 @@ class Overlay(Transaction):
             cost += pending.cost - self._own_cost(key)
         if cost > self.cost and not all(self._fits(key, cost) for key in paced(entries)):
             return False
-        self._version = self._version + 1
+        self._version += 1
         self.cost = cost
         for (key, entry), pending in zip(paced(entries.items()), states, strict=True):
             self._put(key, pending, entry)
@@ -748,10 +748,10 @@ class Overlay(Transaction):
         before = after = pinned_before = pinned_after = 0
         for key, old, new in checkpointed(changes):
             cost, pinned = usage(key, old)
-            before = before + cost
-            pinned_before = pinned_before + pinned
-            after = after + new.cost
-            pinned_after = pinned_after + usage(key, new)[1]
+            before += cost
+            pinned_before += pinned
+            after += new.cost
+            pinned_after += usage(key, new)[1]
         if self._pinned_bytes is None:
             self._pinned_bytes = table.pinned_bytes + table.unclassified_bytes
             for key, pending in checkpointed(self._pending.items()):

@@ -483,7 +483,7 @@ def _unpack(context: Context, data: bytes, limit: int, offset: int) -> tuple[Any
 def _unpack_value(context: Context, data: bytes, pos: int, depth: int) -> tuple[Any, int]:
     """Unpack the value at ``pos``, and return it with its end offset."""
     first = data[pos]
-    pos = pos + 1
+    pos += 1
     if first < 0x80 or first >= 0xE0:
         return first if first < 0x80 else first - 256, pos
     if first in _SIMPLE:

@@ -96,7 +96,7 @@ def read_ziplist(reader: PayloadReader) -> list[bytes]:
             elements.append(b"%d" % (first - 0xF1))
         else:
             start = offset + 1
-            offset = offset + 1 + _ZIPLIST_INTEGERS[first]
+            offset += 1 + _ZIPLIST_INTEGERS[first]
             elements.append(_decode_integer(data[start:offset]))
     require(offset == len(data) - 1)
     return elements

@@ -89,12 +89,12 @@ def _parse_options(args: Args) -> _Options:
             index = _parse_threshold(parsed, args, index)
         elif arg == b"LIMIT" and has_value:
             parsed.limit = _parse_non_negative(args[index + 1], "LIMIT")
-            index = index + 2
+            index += 2
         elif not is_xadd:
             raise RedisError(SYNTAX)
         elif arg == b"NOMKSTREAM":
             parsed.creates = False
-            index = index + 1
+            index += 1
         else:
             _parse_new_id(parsed, arg)
             parsed.fields = args[index + 1 :]

@@ -57,10 +57,10 @@ def parse_read(name: str, argv: Sequence[bytes]) -> StreamReadArgs:
             break
         if option == b"BLOCK" and rest:
             block_ms = _parse_timeout(argv[index + 1])
-            index = index + 2
+            index += 2
         elif option == b"COUNT" and rest:
             limit = max(0, integer_argument(argv[index + 1])) or None
-            index = index + 2
+            index += 2
         elif option != b"NOACK" and (option != b"GROUP" or rest < 2):
             raise RedisError(SYNTAX)
         elif name == "xread":
@@ -70,10 +70,10 @@ def parse_read(name: str, argv: Sequence[bytes]) -> StreamReadArgs:
             )
         elif option == b"GROUP":
             group_and_consumer = argv[index + 1 : index + 3]
-            index = index + 3
+            index += 3
         else:
             noack = True
-            index = index + 1
+            index += 1
     else:
         raise RedisError(SYNTAX)
     streams = argv[index + 1 :]
@@ -186,8 +186,8 @@ def _deliver(group: ConsumerGroup, read: StreamReadArgs, args: Args) -> list[Rep
     for key, stored in walk(stream.entries, span.start, span.stop) if span else ():
         ids.append(unpack_id(key))
         entries.append(entry := entry_reply(key, stored))
-        fields = fields + len(entry[1]) // 2
-        size = size + len(stored)
+        fields += len(entry[1]) // 2
+        size += len(stored)
         if fields * streams >= MAX_DELIVERED_FIELDS or size * streams >= MAX_DELIVERED_BYTES:
             break
     args.spend(len(ids))

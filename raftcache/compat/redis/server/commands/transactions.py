@@ -629,7 +629,7 @@ class _LargeTransaction:
         for index, (render, count) in enumerate(zip(self._renders, self._counts, strict=True)):
             try:
                 results = self.results[start : start + count]
-                start = start + count
+                start += count
                 replies.append(
                     render if isinstance(render, bytes) else join_chunks(render(results))
                 )

@@ -64,8 +64,8 @@ class KeyList:
 
     def add(self, names: list[bytes]) -> None:
         self.chunks.append(b"".join(map(bulk, names)))
-        self.count = self.count + len(names)
-        self.size = self.size + sum(map(len, names))
+        self.count += len(names)
+        self.size += sum(map(len, names))
         self._session.charge_reply(2 * len(self.chunks[-1]))  # the reply will be a copy
 
     def check_size(self) -> None:
@@ -167,12 +167,12 @@ async def _scan(
             visible = await _visible_page(session, op, point, op.count - found.count)
             found.add(visible.names if can_match else [])
             op = replace(op, cursor=visible.position)
-            steps = steps + 1
+            steps += 1
         while keep_scanning:
             page = ScanPage(await _read_at(session, op, point))
             found.add(visible_names(session, page.decode_keys()) if can_match else [])
             op = replace(op, cursor=page.cursor)
-            steps = steps + 1
+            steps += 1
             # Without a filter, a short page means that the step examined expired or long keys.
             more = op.pattern is None and not op.kind and can_match and found.count < op.count
             more = more or op.count > steps * MAX_COUNT
