@@ -110,7 +110,8 @@ class RequestContext(msgspec.Struct, eq=False):
         remaining_s = self.deadline - now
         if remaining_s > DEADLINE_TOLERANCE_S + EXPIRY_MARGIN_S:
             return False
-        return remaining_s <= DEADLINE_TOLERANCE_S or (
-            is_near_deadline(remaining_s, self.timeout_s)
-            and any(each.status in TIMEOUTS for each in results)
-        )
+        if remaining_s <= DEADLINE_TOLERANCE_S:
+            return True
+        if not is_near_deadline(remaining_s, self.timeout_s):
+            return False
+        return any(result.status in TIMEOUTS for result in results)

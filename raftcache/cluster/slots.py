@@ -39,9 +39,9 @@ class SlotMap:
 
     def membership_test(self, group: int) -> Callable[[bytes], bool]:
         """Return a fast test of whether a key belongs to ``group``."""
-        if (native := self.native) is None:
+        if self.native is None:
             return lambda key: self.group_of(key) == group
-        return partial(core.is_in_group, group, native)
+        return partial(core.is_in_group, group, self.native)
 
     def groups_of(self, keys: Sequence[bytes]) -> list[int]:
         if self.groups == 1:
@@ -71,13 +71,13 @@ def _pack(table: bytes, patterns: Sequence[bytes]) -> bytes:
 @lru_cache(maxsize=8)
 def _ranges(groups: int) -> tuple[tuple[int, int, int], ...]:
     table = slot_table(groups)
-    found: list[tuple[int, int, int]] = []
+    ranges: list[tuple[int, int, int]] = []
     first = 0
     for slot in range(1, SLOTS + 1):
         if slot == SLOTS or table[slot] != table[first]:
-            found.append((first, slot - 1, table[first]))
+            ranges.append((first, slot - 1, table[first]))
             first = slot
-    return tuple(found)
+    return tuple(ranges)
 
 
 UNSPLIT: Final = SlotMap(1)

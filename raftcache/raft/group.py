@@ -82,7 +82,8 @@ class RaftGroup:
         """Voters in the current configuration, with the preferred leader first."""
         self.other_voters: tuple[str, ...] = ()
         self.majority = 1
-        self.runtime = self._runtime = network.runtime
+        self.runtime = network.runtime
+        self._runtime = network.runtime  # for ``aborts_on_error``
         self.options = options
         self.log = log
         self.machine = machine
@@ -94,8 +95,9 @@ class RaftGroup:
         """Whether this node believes that it is the leader."""
         self.term_start_index = 0
         """On the leader, the index of the first entry of its term."""
-        self.commit_index = self.applied_index = self._restore()
-        """Copies of the engine's indexes, changed only by its callbacks and by snapshots."""
+        self.applied_index = self._restore()
+        self.commit_index = self.applied_index
+        """Both are copies of the engine's indexes, changed only by its callbacks and snapshots."""
         self.installed_index = self.applied_index
         """Index of the last installed snapshot. This replica has applied every later entry."""
         self._notified: tuple[str | None, int, bool] = (None, -1, False)
@@ -220,8 +222,10 @@ class RaftGroup:
     @property
     def has_leader(self) -> bool:
         """Whether this node is the leader or is connected to a known leader."""
-        if self.leader is None or self.is_leader:
-            return self.is_leader
+        if self.is_leader:
+            return True
+        if self.leader is None:
+            return False
         return not self.election.no_leader_expected and self.network.connected(self.leader)
 
     def is_responsive(self, node: str) -> bool:
@@ -496,7 +500,8 @@ class RaftGroup:
             self._store_snapshot_if_due()  # the timer could do this during the delay
             self.runtime.call_later(0.02, self.schedule)
             return
-        if (resumed := self.machine.applying) or buggify("one entry applied per tick"):
+        resumed = self.machine.applying
+        if resumed or buggify("one entry applied per tick"):
             max_entries = 1
         last_index = min(self.commit_index, self.applied_index + max_entries)
         bytes_left = MAX_APPLY_BYTES
@@ -588,7 +593,9 @@ class RaftGroup:
 
     def on_installed(self, index: int) -> None:
         """Handle a snapshot that has replaced the state and the log up to ``index``."""
-        self.commit_index = self.applied_index = self.installed_index = index
+        self.commit_index = index
+        self.applied_index = index
+        self.installed_index = index
         self.engine.on_snapshot()
         self.proposals.complete_compacted(index, self.log.last_term)
         self.fail_stop.on_installed(index)
@@ -599,7 +606,8 @@ class RaftGroup:
         index = header.index
         self.log.configurations.on_applied_through(index)
         self.commit(index)
-        self.applied_index = self.installed_index = index
+        self.applied_index = index
+        self.installed_index = index
         self.engine.on_snapshot()
         self.log.drop_unread(header)
         self.log.compact(index)

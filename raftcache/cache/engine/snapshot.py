@@ -308,7 +308,7 @@ def _encode_frames(frames: Iterator[tuple[int, Any]]) -> Iterator[bytes]:
         payload = _encoder.encode((count, checksums) if kind == END else content)
         start = _frame_head.pack(kind, len(payload))
         checksum = _checksum.pack(crc32(payload, crc32(start)))
-        count += 1
+        count += 1  # noqa: SIM113 (``enumerate`` would keep ``content`` alive)
         checksums = crc32(checksum, checksums)
         first_bytes = CHUNK_BYTES - _FRAME_HEAD_BYTES
         yield start + checksum + payload[:first_bytes]

@@ -219,7 +219,8 @@ class Machine:
             setattr(table, name, getattr(table, name) + getattr(old.table, name))
         self.cache.limits = old.limits
         self.cache.allowance = old.allowance
-        old.table.changed = old.table.events = None
+        old.table.changed = None
+        old.table.events = None
         self.free(previous)
 
     def free(self, other: Machine) -> None:
@@ -230,7 +231,9 @@ class Machine:
     @property
     def tables(self) -> tuple[AnyTable, ...]:
         """The tables of entries, sessions and ghosts."""
-        ghosts = [x.ghosts.table for x in self.cache.tables if x.ghosts.table is not None]
+        ghosts = [
+            table.ghosts.table for table in self.cache.tables if table.ghosts.table is not None
+        ]
         return *self.cache.tables, *self.sessions.tables, *ghosts
 
     def reclaim(self, limit: int) -> bool:
@@ -277,17 +280,19 @@ class Machine:
             ValueError: The receipts are malformed, and the state is unchanged. The replica must
                 not continue, because other replicas may have applied the entry.
         """
-        now_ms, touched, commands, clock_origin_ms, min_version, encoded = entry
+        now_ms, touched, commands, clock_origin_ms, min_version, encoded_receipts = entry
         batches: EntryReceipts
-        if encoded:
-            batches = _decode_receipts(encoded, len(commands))
+        if encoded_receipts:
+            batches = _decode_receipts(encoded_receipts, len(commands))
         elif proposed is None:
             batches = [(len(commands), ())]
         else:
-            batches = [(len(each), ()) for each in proposed]
+            batches = [(len(batch), ()) for batch in proposed]
         first = commands[0] if commands.heavy else None
         staged = self.cache.staged
-        size = size if commands else 0
+        if not commands:
+            size = 0
+        # The first operation's result, if it had to be applied before the cleanup.
         early = self._begin(now_ms, clock_origin_ms, touched, min_version, first, size)
         batch_results: list[Results] = []
         index = 0
@@ -311,12 +316,13 @@ class Machine:
     def is_cheap(self, entry: EntryFields, size: int) -> bool:
         """Return whether ``apply_entry`` needs no steps, which cost small writes 5% more CPU."""
         cache = self.cache
-        table = self.cache.table
+        table = cache.table
         if size > MAX_CHEAP_BYTES or cache.staged or table.used > table.budget:
             return False
         if table.unclassified or cache.next_rule or table.policy == "s3fifo":
             return False  # finding one victim can take long
-        return not entry[2].heavy
+        _, _, commands, _, _, _ = entry
+        return not commands.heavy
 
     def apply(self, command: LogCommand) -> list[Result]:
         """Apply a decoded log entry in a test, and return one result per operation."""
@@ -521,7 +527,10 @@ class Machine:
         cache.touch((op.key,))
         table.hits += entry is not None
         table.misses += entry is None
-        result: Result = spec_of(op).function(cache, op, entry, 0)[0] if needed else Result(_OK)
+        if not needed:
+            return Result(_OK)
+        evaluated: Evaluated = spec_of(op).function(cache, op, entry, 0)
+        result, _ = evaluated
         return result
 
     # native="apply_commands"
@@ -638,7 +647,8 @@ class Machine:
         cache = self.cache
         if isinstance(op, Divide):
             divisible = cache.outgoing is None and cache.arc[1] - cache.arc[0] > 1
-            if accepted := divisible and not cache.changing_policy:
+            accepted = divisible and not cache.changing_policy
+            if accepted:
                 cache.colocate_prefixes = op.colocate_prefixes
                 cache.divide()
             return accepted
@@ -658,7 +668,10 @@ class Machine:
         used = self.cache.table.used
         child = self.cache.detach()
         moved = child.table.used
-        share = moved + (total - used) // 2 if used <= total else total * moved // used
+        if used <= total:
+            share = moved + (total - used) // 2
+        else:
+            share = total * moved // used
         inherited = replace(
             self.settings,
             budget_bytes=total and max(1, min(share, total - 1)),
@@ -770,7 +783,8 @@ class Machine:
         expiry_pending = False
         index = 0
         count = len(ops)
-        generation, limit = (0, 0) if accesses is None else (accesses.generation, accesses.capacity)
+        generation = 0 if accesses is None else accesses.generation
+        limit = 0 if accesses is None else accesses.capacity
         cache = self.cache
         recorded = list[bytes]()
         while index < count:
@@ -809,18 +823,17 @@ class Machine:
     ) -> tuple[Result, bool]:
         if type(op) is ReadUnchanged:
             self._charge_read(_READ_STEPS + len(op.keys))
-            parts, expiry_pending = self._query(
-                CommandBatch([Get(key) for key in op.keys]), now_ms, accesses
-            )
+            gets = CommandBatch([Get(key) for key in op.keys])
+            parts, expiry_pending = self._query(gets, now_ms, accesses)
             return self._unchanged(op, parts), expiry_pending
         if type(op) is Query:
             return self._query_call(op, now_ms, accesses)
         if type(op) is Export:
             result, expiry_pending = self._query_one(Get(op.key), now_ms, accesses)
             self.read_meter.allow(UNLIMITED, UNLIMITED)  # ``to_export_result`` has its own limits
-            return self.read_meter.run(
-                to_export_result, result, self.cache.table.get(op.key), self.long_replies
-            ), expiry_pending
+            entry = self.cache.table.get(op.key)
+            exported = self.read_meter.run(to_export_result, result, entry, self.long_replies)
+            return exported, expiry_pending
         if type(op) is Peek:
             entry = self.cache.table.get(op.key)
             result = peek(self.cache, entry, max(now_ms, self.cache.time_ms))
@@ -847,7 +860,8 @@ class Machine:
         if len(op.args) > _READ_STEPS:  # a deferred read is not otherwise charged
             self._charge_read(4 * len(keys) + len(op.args) // 4)
         for key in keys:
-            if (entry := table.get(key)) is None:
+            entry = table.get(key)
+            if entry is None:
                 continue
             if 0 < entry.deadline <= now_ms:
                 expiry_pending = True
@@ -872,18 +886,22 @@ class Machine:
     def _query_other(self, op: Any) -> Result:
         if type(op) is Count:
             return Result(Status.OK, number=self.cache.size_of(op.database))
-        return self.cache.random_key(op.draw) if type(op) is RandomKey else Result(Status.INVALID)
+        if type(op) is RandomKey:
+            return self.cache.random_key(op.draw)
+        return Result(Status.INVALID)
 
     def next_deadline_ms(self) -> int | None:
         """Return the group clock time, possibly past, at which the next cleanup is due, or None.
 
         Cleanup runs only when a log entry is applied, so one must be appended at that time.
         """
-        first = self.cache.next_deadline_ms()
-        other = self.sessions.next_drop_ms()
-        if first is None or other is None:
-            return other if first is None else first
-        return min(first, other)
+        keys_ms = self.cache.next_deadline_ms()
+        sessions_ms = self.sessions.next_drop_ms()
+        if keys_ms is None:
+            return sessions_ms
+        if sessions_ms is None:
+            return keys_ms
+        return min(keys_ms, sessions_ms)
 
     def snapshot(self) -> Iterator[bytes]:
         """Return a snapshot of the current state in chunks of at most 256 KiB.
@@ -945,16 +963,16 @@ class SnapshotRestorer:
 def merge_settings(old: Configure, new: Configure) -> Configure:
     """Apply ``new`` to ``old``. An override ends when its setting's configured value changes."""
     same_memory = old.configured_memory in (0, new.configured_memory)
-    policy = old.configured_policy != "" and old.configured_policy == new.policy
-    events = old.configured_events == new.events
+    same_policy = old.configured_policy != "" and old.configured_policy == new.policy
+    same_events = old.configured_events == new.events
     return replace(
         new,
-        events=old.events if events else new.events,
-        configured_events=new.events if events else None,
+        events=old.events if same_events else new.events,
+        configured_events=new.events if same_events else None,
         cluster_id=old.cluster_id or new.cluster_id,
         memory_limit=old.memory_limit if same_memory else 0,
-        policy=old.policy if policy else new.policy,
-        configured_policy=new.policy if policy else "",
+        policy=old.policy if same_policy else new.policy,
+        configured_policy=new.policy if same_policy else "",
     )
 
 

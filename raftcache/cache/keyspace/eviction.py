@@ -75,9 +75,11 @@ class Lru:
     def victim(self, spared: Collection[bytes]) -> bytes:
         """Return the next key to evict that is not in ``spared``. One must exist."""
         queue = self.queues[0]
-        while (key := next(iter(queue))) in spared:
-            queue.move_to_end(key)
-        return key
+        while True:
+            oldest = next(iter(queue))
+            if oldest not in spared:
+                return oldest
+            queue.move_to_end(oldest)
 
     def small(self) -> int:
         """Return the length of S3-FIFO's small queue."""
@@ -113,13 +115,16 @@ class S3Fifo(Lru):
         self.queues = [Queue(), Queue()]
 
     def queue_of(self, key: bytes) -> Queue:
-        return self.queues[key not in self.queues[0]]
+        small, main = self.queues
+        return small if key in small else main
 
     def add(self, key: bytes) -> None:
-        if self.table.ghosts.remove(hash_of(key, self.table.seed)):
-            self.queues[1][key] = 0
+        small, main = self.queues
+        was_evicted = self.table.ghosts.remove(hash_of(key, self.table.seed))
+        if was_evicted:
+            main[key] = 0
         else:
-            self.queues[0][key] = 0
+            small[key] = 0
             self.small_bytes += self.table.cost(key)
 
     def use(self, key: bytes) -> None:
@@ -139,16 +144,16 @@ class S3Fifo(Lru):
         strategies = [self._victim_from_main, self._victim_from_small, self._victim_from_main]
         if self.small_bytes >= self.table.budget // 10:
             strategies.insert(0, self._victim_from_small)
-        return next(key for strategy in strategies if (key := strategy(spared)) is not None)
+        candidates = (strategy(spared) for strategy in strategies)
+        return next(key for key in candidates if key is not None)
 
     def _victim_from_small(self, spared: Collection[bytes]) -> bytes | None:
         small, main = self.queues
         while small:
             key, uses = next(iter(small.items()))
             if key not in spared and uses <= 1:
-                self.table.ghosts.add(
-                    hash_of(key, self.table.seed), self.table.evictable, self.table.budget
-                )
+                ghost = hash_of(key, self.table.seed)
+                self.table.ghosts.add(ghost, self.table.evictable, self.table.budget)
                 return key
             self.small_bytes -= self.table.cost(key)
             del small[key]

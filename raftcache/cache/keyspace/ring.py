@@ -20,11 +20,31 @@ Arc = tuple[int, int]
 POINTS: Final = 256
 FULL_ARC: Final[Arc] = (0, POINTS)
 NO_ARC: Final[Arc] = (0, 0)
-_BLOCKS: Final = bytes(sorted(range(POINTS), key=lambda block: mmh3.hash128(bytes([block]))))
-POINT_OF_SLOT: Final = b"".join(
-    bytes([_BLOCKS.index(block)]) * (SLOTS // POINTS) for block in range(POINTS)
-)
-_REVERSED: Final = bytes(int(f"{number:08b}"[::-1], 2) for number in range(POINTS))
+_SLOTS_PER_BLOCK: Final = SLOTS // POINTS
+
+
+def _hash_of(block: int) -> int:
+    return mmh3.hash128(bytes([block]))
+
+
+def _reverse_bits(byte: int) -> int:
+    bits = f"{byte:08b}"
+    return int(bits[::-1], 2)
+
+
+def _points_of_slots() -> bytes:
+    """Return the point of each slot, which is the rank of its block's hash."""
+    blocks_by_hash = sorted(range(POINTS), key=_hash_of)
+    points = bytearray()
+    for block in range(POINTS):
+        point = blocks_by_hash.index(block)
+        points += bytes([point]) * _SLOTS_PER_BLOCK
+    return bytes(points)
+
+
+POINT_OF_SLOT: Final = _points_of_slots()
+_REVERSED: Final = bytes(map(_reverse_bits, range(POINTS)))
+"""Maps a group to the start of its arc, and back. Groups 0 to 3 start at 0, 128, 64 and 192."""
 
 
 def arc_of(group: int, groups: int) -> Arc:
@@ -32,14 +52,22 @@ def arc_of(group: int, groups: int) -> Arc:
     if group >= groups:
         return NO_ARC
     start = _REVERSED[group]
+    # The group's children are ``group + 2**n``, and each has taken half of its arc.
     halvings = max(group, groups - 1 - group).bit_length()
-    return start, start + (POINTS >> halvings)
+    length = POINTS >> halvings
+    return start, start + length
 
 
 def weights(groups: int) -> list[int]:
     """Return the length of each group's arc relative to the shortest: 1 or 2."""
-    lengths = [end - start for start, end in (arc_of(group, groups) for group in range(groups))]
-    return [length // lengths[-1] for length in lengths]
+    lengths = [_length_of(arc_of(group, groups)) for group in range(groups)]
+    shortest = lengths[-1]
+    return [length // shortest for length in lengths]
+
+
+def _length_of(arc: Arc) -> int:
+    start, end = arc
+    return end - start
 
 
 def owner_of(arc: Arc) -> int:
@@ -49,25 +77,30 @@ def owner_of(arc: Arc) -> int:
 
 def halves(arc: Arc) -> tuple[Arc, Arc]:
     """Return the arcs of the parent and the child after a split of ``arc``."""
-    middle = sum(arc) // 2
-    return (arc[0], middle), (middle, arc[1])
+    start, end = arc
+    middle = (start + end) // 2
+    return (start, middle), (middle, end)
 
 
 def parent_of(group: int) -> int:
     """Return the group from which ``group`` splits. Group 0 has none."""
-    return group - (1 << group.bit_length() - 1)
+    highest_bit = 1 << (group.bit_length() - 1)
+    return group - highest_bit
 
 
 def next_child(group: int, arc: Arc) -> int:
     """Return the group that takes the upper half of ``arc`` from ``group``."""
-    return group + POINTS // (arc[1] - arc[0])
+    return group + POINTS // _length_of(arc)
 
 
 def groups_for(group: int, arc: Arc) -> int:
     """Return the smallest number of groups at which ``group`` has ``arc``."""
     if arc == NO_ARC:
         return 0
-    return (group | POINTS // (arc[1] - arc[0]) // 2) + 1
+    # The last split either created ``group``, or gave it the child with this bit.
+    last_split_bit = POINTS // _length_of(arc) // 2
+    newest_group = group | last_split_bit
+    return newest_group + 1
 
 
 def slot_table(groups: int) -> bytes:

@@ -108,18 +108,19 @@ class Proposer:
         self._replica = replica
         self._host = host
         self._runtime = host.runtime
-        self._options = options = replica.options
+        self._options = replica.options
         self._recency = recency
         self._settings_writer = settings_writer
         self._next_split_step = next_split_step
         self._split_due = False
         self._small: list[Batch] = []
+        """Queued batches of at most ``ReplicaOptions.large_bytes``."""
         self._large: list[Batch] = []
         self._large_next = False
         """Entries of small and large batches alternate."""
         self._plain_next = False
         """Whether the next log entry is reserved for writes that the leader need not evaluate."""
-        self._in_flight = InFlight(host.peers.batching, self.schedule, options.max_in_flight)
+        self._in_flight = InFlight(host.peers.batching, self.schedule, self._options.max_in_flight)
         """Flow control that decides when the next log entry may be proposed."""
         self._wait: WaitReason | None = None
         self.pauses = 0
@@ -144,7 +145,8 @@ class Proposer:
 
     def submit(self, batch: Batch) -> None:
         """Queue a write batch to be proposed at the end of the current event-loop iteration."""
-        (self._small if batch.size <= self._options.large_bytes else self._large).append(batch)
+        queue = self._small if batch.size <= self._options.large_bytes else self._large
+        queue.append(batch)
         self.schedule()
 
     def schedule(self) -> None:
@@ -179,11 +181,10 @@ class Proposer:
             return WaitReason.EARLIER_TERMS
         if self._awaits_clock:
             return WaitReason.DOWNTIME
-        if not (
-            self._clock_origin_ms
-            or (replica.machine.cache.clock_origin_ms and self.has_awaited_time)
-        ):
-            return WaitReason.CLUSTER_TIME
+        if not self._clock_origin_ms:
+            may_use_logged = replica.machine.cache.clock_origin_ms and self.has_awaited_time
+            if not may_use_logged:
+                return WaitReason.CLUSTER_TIME
         if self.pauses:
             return WaitReason.PAUSE
         if replica.raft.throttled:
@@ -220,8 +221,10 @@ class Proposer:
         pipelined = raft.replication.link_delay.is_slow
         if pipelined or buggify("entry pipelined across a fast link"):
             # Pipelined entries delay heartbeats and small writes no more than one entry can.
-            sent = sum([len(entry[0]) for entry in raft.log.entries_after(raft.applied_index)])
-            pipelined = sent + sum([batch.size for batch in queued]) <= MAX_ENTRY_BYTES
+            unapplied = raft.log.entries_after(raft.applied_index)
+            sent_bytes = sum([len(command) for command, _, _ in unapplied])
+            queued_bytes = sum([batch.size for batch in queued])
+            pipelined = sent_bytes + queued_bytes <= MAX_ENTRY_BYTES
         return self._in_flight.may_dispatch(operations, alone=alone, pipelined=pipelined)
 
     def _admit_next(self, evaluated: int = 0) -> list[Batch]:
@@ -254,22 +257,21 @@ class Proposer:
         # Until the cluster time is known, only writes use the wall clock, which may be wrong.
         raise_version = term != self._raised_term and (clock_origin_ms or any(map(_is_write, ops)))
         min_version = self._host.clock.stamp_us() if raise_version else 0
-        entry = encode_entry(
-            now_ms, touched, ops, clock_origin_ms, min_version, _receipts_of(batches)
-        )
+        receipts = _receipts_of(batches)
+        entry = encode_entry(now_ms, touched, ops, clock_origin_ms, min_version, receipts)
         if len(entry) > self._options.max_frame and self._reject_oversized(batches):
             return
         for batch in batches:
             batch.mark_in_flight()
         count = sum(map(len, ops)) + extra
         raised_term = term if clock_origin_ms else self._raised_term
-        applied = partial(replica.isolated, self._entry_ended, batches, count, now, raised_term)
+        on_ended = partial(replica.isolated, self._entry_ended, batches, count, now, raised_term)
         if replica.machine.settings.near_cache_prefixes:
             replica.leases.on_propose(ops)
         self._in_flight.dispatch(pipelined=replica.raft.replication.link_delay.is_slow)
         replica.demand.on_propose(touched)
         replica.backpressure.on_propose()
-        replica.raft.propose(entry, ops, applied)
+        replica.raft.propose(entry, ops, on_ended)
 
     def _entry_ended(
         self,
@@ -312,7 +314,7 @@ class Proposer:
         if replica.machine.postponed:
             mark("log entry hit work limit, operations postponed")
             self._requeue_postponed(completed)
-        for_each(completed, lambda pair: pair[0].end_attempt(ProposalOutcome.APPLIED, pair[1]))
+        for_each(completed, _deliver)
         replica.evictor.advance()
 
     # -- queues
@@ -378,10 +380,14 @@ class Proposer:
 
         They go to its front, so that they do not wait behind the expensive batch again.
         """
-        first = completed[0][0].ops
-        self._plain_next |= bool(first) and _is_evaluated(first[0])
-        while completed and completed[-1][1] and completed[-1][1][0] == POSTPONED:
-            batch, _ = completed.pop()
+        first, _ = completed[0]
+        if first.ops and _is_evaluated(first.ops[0]):
+            self._plain_next = True
+        while completed:
+            batch, results = completed[-1]
+            if not results or results[0] != POSTPONED:
+                break
+            completed.pop()
             batch.mark_waiting()
             self._requeue([batch])
         self.schedule()
@@ -401,7 +407,10 @@ class Proposer:
         """Drop recalled batches, and timed-out ones, which the router's limits no longer count."""
         now = self._runtime.now()
         for queue in (self._small, self._large, self._replica.evaluator.prepares):
-            if queue and (canceled := [batch for batch in queue if batch.is_canceled(now)]):
+            if not queue:
+                continue
+            canceled = [batch for batch in queue if batch.is_canceled(now)]
+            if canceled:
                 waiting = [batch for batch in queue if not batch.is_canceled(now)]
                 queue.clear()
                 queue.extend(waiting)
@@ -410,7 +419,9 @@ class Proposer:
     def decline_votes(self) -> None:
         """Reject queued ``Prepare`` batches as ``BUSY`` (see ``can_be_declined``)."""
         for queue in (self._small, self._large, self._replica.evaluator.prepares):
-            declined = dict.fromkeys(x for x in queue if x.ops and all(map(can_be_declined, x.ops)))
+            declined = dict.fromkeys(
+                batch for batch in queue if batch.ops and all(map(can_be_declined, batch.ops))
+            )
             waiting = [batch for batch in queue if batch not in declined]
             queue.clear()
             queue.extend(waiting)
@@ -433,7 +444,7 @@ class Proposer:
             else:
                 self._hold_for_eviction(batch)
         if admitted != batches:
-            growth = sum(each.size + ENTRY_BYTES * len(each.ops) for each in admitted)
+            growth = sum(batch.size + ENTRY_BYTES * len(batch.ops) for batch in admitted)
         return admitted, growth
 
     def _hold_for_eviction(self, batch: Batch) -> None:
@@ -462,7 +473,7 @@ class Proposer:
         if growth <= demand.credit:
             return not demand.holds_all and demand.admit(growth)
         largest = max(batch.size // max(1, len(batch.ops)) for batch in batches)
-        exact = any(x.ops.heavy and _must_not_evict(x.ops[0]) for x in batches)
+        exact = any(batch.ops.heavy and _must_not_evict(batch.ops[0]) for batch in batches)
         return not demand.holds_all and demand.admit(growth, largest, exact=exact)
 
     def _admit(self, batches: list[Batch]) -> list[Batch]:
@@ -480,7 +491,11 @@ class Proposer:
         """Fail the batches that are canceled or bound to another term, and return the rest."""
         now = self._runtime.now()
         term = self._replica.raft.log.term
-        canceled = {x: None for x in batches if x.is_canceled(now) or not x.may_be_logged_in(term)}
+        canceled = {
+            batch: None
+            for batch in batches
+            if batch.is_canceled(now) or not batch.may_be_logged_in(term)
+        }
         if not canceled:
             return batches
         for_each(canceled, lambda batch: batch.end_attempt(ProposalOutcome.NOT_APPLIED))
@@ -488,7 +503,8 @@ class Proposer:
 
     def _reject_oversized(self, batches: Sequence[Batch]) -> bool:
         """Reject oversized batches and propose the rest, or return False if all of them fit."""
-        oversized = [x for x in batches if len(x.ops.encode()) > self._options.max_frame]
+        max_frame = self._options.max_frame
+        oversized = [batch for batch in batches if len(batch.ops.encode()) > max_frame]
         if not oversized:
             return False
         if others := [batch for batch in batches if batch not in oversized]:
@@ -574,8 +590,10 @@ class Proposer:
         if batches:
             self._small[:0] = batches
             self._large_next = False
-        if (self._small or self._large) and (batches := self._admit_next(len(batches))):
-            self._propose(batches, extra, self._evaluation_origin_ms)
+        if self._small or self._large:
+            admitted = self._admit_next(len(batches))
+            if admitted:
+                self._propose(admitted, extra, self._evaluation_origin_ms)
         self._plain_next = bool(self._small or self._large)
         self.schedule()
         return WaitReason.RESCHEDULED
@@ -616,7 +634,7 @@ class Proposer:
         if self._recency.due or buggify("entry without operations"):
             self._propose(())
         elif self.idle:
-            tail_bytes = sum([len(entry[0]) for entry in replica.raft.log.entries[-2:]])
+            tail_bytes = sum([len(command) for command, _, _ in replica.raft.log.entries[-2:]])
             if tail_bytes > self._options.max_idle_log_bytes and not replica.raft.lag:
                 self._propose(())
             elif self._cleanup_due(replica.clock.now_ms()):
@@ -671,11 +689,9 @@ class Proposer:
         """The value that ``Cache.clock_origin_ms`` will have after this leader's next entry."""
         logged_ms = self._replica.machine.cache.clock_origin_ms
         known_ms = self._clock_origin_ms
-        return (
-            known_ms
-            if known_ms and abs(known_ms - logged_ms) > CLOCK_ORIGIN_SLACK_MS
-            else logged_ms
-        )
+        if known_ms and abs(known_ms - logged_ms) > CLOCK_ORIGIN_SLACK_MS:
+            return known_ms
+        return logged_ms
 
     @property
     def has_awaited_time(self) -> bool:
@@ -702,12 +718,19 @@ class Proposer:
             self._raised_term = -1
 
 
+def _deliver(completed: tuple[Batch, Results]) -> None:
+    batch, results = completed
+    batch.end_attempt(ProposalOutcome.APPLIED, results)
+
+
 def _receipts_of(batches: Sequence[Batch]) -> bytes:
     """Return ``LogCommand.receipts``."""
     for batch in batches:
         if batch.receipts:
-            return encode_receipts([(len(each.ops), each.receipts) for each in batches])
-    return b""
+            break
+    else:
+        return b""
+    return encode_receipts([(len(batch.ops), batch.receipts) for batch in batches])
 
 
 def _is_write(ops: CommandBatch) -> bool:
@@ -715,7 +738,8 @@ def _is_write(ops: CommandBatch) -> bool:
 
 
 def _is_evaluated(op: object) -> bool:
-    return type(op.part if type(op) is Prepare else op) is Effects
+    inner = op.part if type(op) is Prepare else op
+    return type(inner) is Effects
 
 
 def _must_not_evict(op: Op) -> bool:

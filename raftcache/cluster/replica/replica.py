@@ -98,12 +98,14 @@ class Replica:
         self.idle = False
         """Whether ``on_timer`` can wait for ``NodeEvent.CONTROL``. It requires quiescence."""
         self._host = host
-        self.runtime = runtime = host.runtime
+        runtime = host.runtime
+        self.runtime = runtime
         self.topology = host.topology
         self.options = options
         self._transfers: list[Batch] = []
         self.clock = GroupClock(runtime.now, options.raft.max_clock_drift)
-        self.clock.stopped = self.clock.unverified = True
+        self.clock.stopped = True
+        self.clock.unverified = True
         self.applying = False
         """Whether a large log entry is partly applied. The state must not be read in the meantime.
         """
@@ -410,13 +412,18 @@ class Replica:
             self._transfers.append(batch)
 
     def _check_transfers(self) -> None:
+        """End the requested transfers once they have failed, or another node leads."""
+        if not self._transfers:
+            return
         raft = self.raft
-        if self._transfers and (not raft.transfers.active if raft.is_leader else raft.leader):
-            result = _UNAVAILABLE if raft.is_leader else _OK
-            ended, self._transfers = self._transfers, []
-            for_each(
-                ended, lambda batch: batch.end_attempt(ProposalOutcome.APPLIED, Results([result]))
-            )
+        if raft.is_leader and not raft.transfers.active:
+            result = _UNAVAILABLE
+        elif not raft.is_leader and raft.leader:
+            result = _OK
+        else:
+            return
+        ended, self._transfers = self._transfers, []
+        for_each(ended, lambda batch: batch.end_attempt(ProposalOutcome.APPLIED, Results([result])))
 
     def on_leadership(self) -> None:
         self.isolated(self._on_leadership)
@@ -460,7 +467,8 @@ class Replica:
 
     def on_timer(self) -> None:
         """Run the Raft timers and periodic maintenance, every half heartbeat unless ``idle``."""
-        if control_due := self.topology.control_due:
+        control_due = self.topology.control_due
+        if control_due:
             self.receipts.expire()
         if control_due or (self.raft.is_leader and self.clock.unverified):
             self.update_time()
@@ -505,10 +513,12 @@ class Replica:
             return False
         if self._transfers or self._recency.waiting or self.locks.waiting or self.demand.holding:
             return False
-        parts = raft.reads, raft.leases, self.proposer, self.evaluator, self.leases
+        components = raft.reads, raft.leases, self.proposer, self.evaluator, self.leases
         deadline_ms = self.machine.next_deadline_ms() if raft.is_leader else None
         horizon_ms = self.clock.now_ms() + 1000 * CONTROL_INTERVAL_S
-        return all(x.idle for x in parts) and (deadline_ms is None or deadline_ms > horizon_ms)
+        if deadline_ms is not None and deadline_ms <= horizon_ms:
+            return False
+        return all(component.idle for component in components)
 
     def _run_leader_duties(self) -> None:
         """Propose settings, membership changes, touches and timestamps for expiration."""
@@ -529,10 +539,11 @@ class Replica:
     def _is_reserved(self) -> bool:
         """Return whether any node that ``target_voters`` adds has reserved memory."""
         grant = self._host.budgets.grant(self.id)
-        settings = self.machine.settings
-        current = grant is not None and grant.revision == settings.budget_revision
-        incoming = grant.incoming if grant is not None and current else ""
-        return all(x in self.raft.voters or x == incoming for x in self.target_voters or ())
+        incoming = ""
+        if grant is not None and grant.revision == self.machine.settings.budget_revision:
+            incoming = grant.incoming
+        targets = self.target_voters or ()
+        return all(node in self.raft.voters or node == incoming for node in targets)
 
     def on_budgets(self) -> None:
         """Handle a change of the groups' memory budgets or of their reported demand."""

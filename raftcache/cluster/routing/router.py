@@ -37,6 +37,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, groupby, islice
+from operator import itemgetter
 from typing import Any, Final, Protocol
 
 from raftcache.cache.command_batch import LIGHT, CommandBatch, Results, total_value_bytes
@@ -233,11 +234,13 @@ class Router:
         if not count or (self._full(count, size) and not is_step):
             finish([POOL_FULL] * count)
             return
-        self.total_operations += 0 if is_step else count
+        if not is_step:
+            self.total_operations += count
         request = ClientRequest(context, count, finish)
         if max_staleness is not None:
             read_kind = _STALE_READ
-        group = group if arc is None else owner_of(arc)
+        if arc is not None:
+            group = owner_of(arc)
         if group is not None:
             request.is_keyed = False
             self._add(group, arc, ops, size, request, range(count), read_kind, max_staleness)
@@ -249,7 +252,7 @@ class Router:
             group_ops: Sequence[Op] = ops
             if len(indexes) < count:
                 group_ops = [ops[index] for index in indexes]
-                size = keys_and_size(group_ops)[1]
+                _, size = keys_and_size(group_ops)
             arc = slots.arcs[group_id]
             self._add(group_id, arc, group_ops, size, request, indexes, read_kind, max_staleness)
 
@@ -464,19 +467,16 @@ class Router:
             bound_s = batch.max_staleness_s
             if bound_s is None or replica.raft.reads.is_fresh(bound_s):
                 return replica
-        return None if batch.needs_leader or not replica.raft.can_serve_reads else replica
+        if batch.needs_leader or not replica.raft.can_serve_reads:
+            return None
+        return replica
 
     def _dispatch(self, batch: Batch) -> None:
         """Submit the batch to the local replica, forward it or park it."""
         if batch.finished or (self.revocations.draining and self._drop_revoked(batch)):
             return
         if batch.kind is _SEQUENCE:
-            node = (
-                None if buggify("second sequencer") else self.leaders.select_sequencer(batch.group)
-            )
-            batch.ticket = None if node is None else self.resolver.new_ticket()
-            if node is None or batch.ticket is None or not self.forwarder.send(node, batch):
-                self._park(batch)
+            self._send_to_sequencer(batch)
             return
         if batch.arc in self._topology.slots.split_arcs and batch.attempt is None:
             self._on_split(batch)
@@ -491,14 +491,21 @@ class Router:
             return
         node = None if batch.needs_leader else self.leaders.select_read_replica(batch.group)
         batch.to_read_replica = node is not None
-        if node is None and not (
-            self.leaders.no_leader_expected(batch.group) and _fails_without_leader(batch)
-        ):
-            node = self.leaders.select_node(batch.group)
+        if node is None:
+            stranded = self.leaders.no_leader_expected(batch.group) and _fails_without_leader(batch)
+            if not stranded:
+                node = self.leaders.select_node(batch.group)
         if node is None or buggify("batch parked") or not self.forwarder.send(node, batch):
             self._park(batch)
         else:
             self._metrics[batch.group].forwarded += len(batch.ops)
+
+    def _send_to_sequencer(self, batch: Batch) -> None:
+        """Forward a cross-group transaction to the sequencer, or park it."""
+        node = None if buggify("second sequencer") else self.leaders.select_sequencer(batch.group)
+        batch.ticket = None if node is None else self.resolver.new_ticket()
+        if node is None or batch.ticket is None or not self.forwarder.send(node, batch):
+            self._park(batch)
 
     def _park(self, batch: Batch) -> None:
         """Queue the batch until its group has a leader, or fail it if none is expected.
@@ -524,7 +531,8 @@ class Router:
         if batch.attempt is not None:
             results = self._settle(batch, outcome, results)
         if outcome is ProposalOutcome.APPLIED:
-            if (admitted := self.memory.admit(batch, results, self._dispatch)) is None:
+            admitted = self.memory.admit(batch, results, self._dispatch)
+            if admitted is None:
                 return
             results = admitted
             if results.has_memory_error:
@@ -532,11 +540,7 @@ class Router:
             if batch.maybe_applied and type(batch.ops[0]) is Prepare:
                 results = Results([Vote.as_resent(vote) for vote in results])
             if results.locked:
-                result_list = [*results]
-                if results.locked < len(result_list) and POSTPONED in result_list:
-                    self._note_progress(batch, result_list)
-                retry = [x.status is _LOCKED for x in result_list]
-                self._finish_some(batch, result_list, retry, _find_crossing(batch, result_list))
+                self._retry_locked(batch, results)
             else:
                 self._finish(batch, results)
         elif outcome is ProposalOutcome.FULL and not _resolves_transaction(batch.ops[0]):
@@ -549,7 +553,8 @@ class Router:
         elif outcome is ProposalOutcome.UNKNOWN and batch.kind is _SEQUENCE:
             self.resolver.resolve(batch, results)
         elif outcome is ProposalOutcome.SPLIT and batch.arc is not None:
-            self._topology.advance_slots(owner_of(halves(batch.arc)[1]) + 1)
+            _, child_arc = halves(batch.arc)
+            self._topology.advance_slots(owner_of(child_arc) + 1)
             self._dispatch(batch)
         elif outcome is ProposalOutcome.AT_LEADER or batch.to_read_replica:
             batch.needs_leader = True
@@ -564,6 +569,14 @@ class Router:
                 batch.mark_in_doubt()
             self._park(batch)
 
+    def _retry_locked(self, batch: Batch, results: Results) -> None:
+        """Resubmit the locked and postponed operations, and complete the others."""
+        result_list = [*results]
+        if results.locked < len(result_list) and POSTPONED in result_list:
+            self._note_progress(batch, result_list)
+        retry = [result.status is _LOCKED for result in result_list]
+        self._finish_some(batch, result_list, retry, _find_crossing(batch, result_list))
+
     def _settle(self, batch: Batch, outcome: ProposalOutcome, results: Results) -> Results:
         """Release the attempt of a forwarded batch once its outcome is known."""
         if not batch.maybe_applied:
@@ -571,10 +584,11 @@ class Router:
                 self.forwarder.release(batch)
         elif outcome is ProposalOutcome.APPLIED:  # any other outcome is that of the ``Resolve``
             self.forwarder.release(batch)
-            pairs = zip(results, batch.abandoned_flags(), strict=True)
-            return Results(
-                [_UNAVAILABLE if gone and x.status is _LOCKED else x for x, gone in pairs]
-            )
+            settled = []
+            for result, abandoned in zip(results, batch.abandoned_flags(), strict=True):
+                dropped = abandoned and result.status is _LOCKED
+                settled.append(_UNAVAILABLE if dropped else result)
+            return Results(settled)
         return results
 
     def _note_progress(self, batch: Batch, results: list[Result]) -> None:
@@ -583,7 +597,8 @@ class Router:
         A request that has buffered too many replies gets errors in ``results`` instead.
         """
         ops = [*batch.ops]
-        if all(type(op) in LIGHT or x != POSTPONED for op, x in zip(ops, results, strict=True)):
+        pairs = zip(ops, results, strict=True)
+        if all(type(op) in LIGHT or result != POSTPONED for op, result in pairs):
             return
         if batch.extensible_until:
             batch.deadline = max(batch.deadline, self._runtime.now() + self.limits.default_timeout)
@@ -612,8 +627,8 @@ class Router:
 
     def _resume_across_groups(self, batch: Batch, span: range) -> None:
         """Send the first operation in ``span`` to the sequencer, then resubmit the rest."""
-        owners = [(request, i) for request, indexes, _ in batch.parts for i in indexes]
-        request = owners[span[0]][0]
+        owners = [(request, index) for request, indexes, _ in batch.parts for index in indexes]
+        request, _ = owners[span[0]]
         indexes = [owners[position][1] for position in span]
         ops = [batch.ops[position] for position in span]
         coroutines.start(self.reroute(batch, request, indexes, ops).run(sequence_first=True))
@@ -639,7 +654,7 @@ class Router:
                 request.add_results(indexes, [result] * len(ops))
                 return
             owned = zip(request.callers_at(indexes), indexes, ops, strict=True)
-            for _, pipeline in groupby(owned, lambda each: each[0]):
+            for _, pipeline in groupby(owned, itemgetter(0)):
                 _, own_indexes, own_ops = zip(*pipeline, strict=True)
                 coroutines.start(self.reroute(batch, request, own_indexes, own_ops).run())
 
@@ -650,7 +665,9 @@ class Router:
 
     def _give_up(self, batch: Batch) -> None:
         """Fail the batch without retrying and without waiting for the current attempt."""
-        cause = BLOCKED if batch.blocked and not self.leaderless(batch.group) else _UNAVAILABLE
+        cause = _UNAVAILABLE
+        if batch.blocked and not self.leaderless(batch.group):
+            cause = BLOCKED
         if self.memory.is_waiting(batch):
             cause = POOL_FULL
         maybe_applied = batch.in_flight_write or batch.maybe_applied
@@ -709,33 +726,41 @@ class Router:
         done: list[tuple[ClientRequest, list[int], list[Result]]] = []
         all_ops = [*batch.ops]
         pending = [*retry]
-        for each in crossing:
-            pending[each.start : each.stop] = [True] * len(each)
+        for positions in crossing:
+            pending[positions.start : positions.stop] = [True] * len(positions)
         for request, indexes, span in batch.parts:
-            parts = [*zip(indexes, all_ops[span], results[span], retry[span], strict=True)]
-            remaining = [(index, op) for index, op, _, needs_retry in parts if needs_retry]
-            if remaining:
-                ops = [op for _, op in remaining]
-                rest.add(request, [index for index, _ in remaining], ops, keys_and_size(ops)[1])
-            completed = [
-                (x[0], x[2]) for x, waits in zip(parts, pending[span], strict=True) if not waits
-            ]
-            if completed:
-                done.append((request, [index for index, _ in completed], [x for _, x in completed]))
+            retried_indexes = []
+            retried_ops = []
+            own_indexes = []
+            own_results = []
+            columns = indexes, all_ops[span], results[span], retry[span], pending[span]
+            for index, op, result, needs_retry, is_pending in zip(*columns, strict=True):
+                if needs_retry:
+                    retried_indexes.append(index)
+                    retried_ops.append(op)
+                if not is_pending:
+                    own_indexes.append(index)
+                    own_results.append(result)
+            if retried_ops:
+                _, retried_size = keys_and_size(retried_ops)
+                rest.add(request, retried_indexes, retried_ops, retried_size)
+            if own_results:
+                done.append((request, own_indexes, own_results))
         flags = iter(retry)
-        lengths = batch.pipeline_lengths()
-        rest.pipelines = [n for length in lengths if (n := sum(islice(flags, length)))]
+        lengths = [sum(islice(flags, length)) for length in batch.pipeline_lengths()]
+        rest.pipelines = [length for length in lengths if length]
         self._remove(batch)
         self.operations += len(rest.ops)
         self.bytes += rest.size
         if rest.ops:
             size = total_value_bytes(results)
-            for part in split_pipelines(rest) if rest.kind is _SEQUENCE else (rest,):
+            parts = split_pipelines(rest) if rest.kind is _SEQUENCE else (rest,)
+            for part in parts:
                 self.outstanding[part] = None
                 if not self.memory.postpone(part, size, self._dispatch):
                     self._dispatch(part)
-        for each in crossing:
-            self._call_guarded(self._resume_across_groups, batch, each)
+        for positions in crossing:
+            self._call_guarded(self._resume_across_groups, batch, positions)
         for request, indexes, own_results in done:
             self._call_guarded(request.add_results, indexes, own_results)
 
@@ -758,7 +783,7 @@ class Router:
 
     def _drop_revoked(self, batch: Batch) -> bool:
         """Fail the revoked operations and resubmit the others, or return False to keep all."""
-        retry = [not each for each in batch.revoked_flags()]
+        retry = [not is_revoked for is_revoked in batch.revoked_flags()]
         if all(retry) or batch.maybe_applied:
             return False
         mark("queued operations of a revoked client dropped")
@@ -786,7 +811,7 @@ class Router:
             abandoned = () if batch.finished or batch.attempt else batch.abandoned_flags()
             if any(abandoned):
                 mark("abandoned operations dropped")
-                retry = [not each for each in abandoned]
+                retry = [not is_abandoned for is_abandoned in abandoned]
                 result = _UNKNOWN if batch.maybe_applied else _UNAVAILABLE
                 self._finish_some(batch, [result] * len(abandoned), retry)
             else:
@@ -844,7 +869,13 @@ class Router:
 
 
 def _spans_groups(ops: Sequence[Op], slots: SlotMap) -> bool:
-    return any(len({*slots.groups_of(all_keys(op))}) > 1 for op in ops if type(op) in _MULTI_KEY)
+    """Return whether any single operation has keys of several groups."""
+    for op in ops:
+        if type(op) in _MULTI_KEY:
+            groups = set(slots.groups_of(all_keys(op)))
+            if len(groups) > 1:
+                return True
+    return False
 
 
 def _fails_without_leader(batch: Batch) -> bool:

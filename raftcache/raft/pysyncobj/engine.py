@@ -97,7 +97,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         # The simulator replaces ``host.commit`` later, so it must be looked up on each call.
         journal = Journal(host.log, host.commit_index, lambda index: host.commit(index))
         # PySyncObj has no parameter for a custom journal.
-        create_journal, base_module.createJournal = base_module.createJournal, lambda _: journal
+        create_journal = base_module.createJournal
+        base_module.createJournal = lambda _: journal
         try:
             super().__init__(_Node(host.node), [], conf, transport=self._outbox)
         finally:
@@ -118,8 +119,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
     def __getEntries(
         self, index: int, _count: int | None = None, batch_bytes: float | None = None
     ) -> list[Entry]:
-        """Return the entry at ``index``, or the entries for one AppendEntries if ``batch_bytes`` is
-        given.
+        """Return the entry at ``index`` or, with ``batch_bytes``, those of one AppendEntries.
 
         Returning only one entry keeps PySyncObj from truncating a follower's log after it (defect
         ``truncating-appends``) and from applying many entries at once (``unbounded-apply``). A
@@ -131,7 +131,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
             return entries[start : start + 1] if start >= 0 else []
         if self._page:
             entries = self._page
-            start = index - entries[0][1]
+            _, page_index, _ = entries[0]
+            start = index - page_index
         size = 0
         for end in range(start, len(entries)):
             command = entries[end][0]
@@ -193,7 +194,10 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         self.__raftElectionDeadline = -math.inf
         self.doTick()
         requests, self._outbox.messages = self._outbox.messages, []
-        return {node: (each["last_log_index"], each["last_log_term"]) for node, each in requests}
+        return {
+            node: (request["last_log_index"], request["last_log_term"])
+            for node, request in requests
+        }
 
     def grant_vote(self, candidate: str, term: int, last_index: int, last_term: int) -> bool:
         """Return whether ``candidate`` gets the vote. A higher term is adopted regardless."""
@@ -272,7 +276,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         self._page = page
         self.__sendAppendEntries()
         self._page = None
-        message = self._outbox.messages.pop()[1]
+        _, message = self._outbox.messages.pop()
         entries = message["entries"]
         if entries and (not max_bytes or entries[0][0] is PAGED_OUT):
             self.next_index[node] = next_index
@@ -403,7 +407,10 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         if self.__raftLeader != self._leader:
             self._report_leader()
         replies = self._outbox.messages
-        return replies.pop()[1] if replies else {}
+        if not replies:
+            return {}
+        _, reply = replies.pop()
+        return reply
 
     def _report_leader(self) -> None:
         leader = self.__raftLeader

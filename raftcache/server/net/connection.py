@@ -144,7 +144,9 @@ class ClientConnection(Client):
         self._throttled_at: float | None = None
         """Monotonic time at which ``ClientMemoryBudget`` paused reading, or None."""
         self._paused = False
+        """Whether the transport has paused reading."""
         self._is_wide = False
+        """Whether ``widen_socket`` has run."""
 
     # -- protocol interface
 
@@ -245,7 +247,9 @@ class ClientConnection(Client):
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the connection's buffers, and stop counting it toward ``max_clients``."""
         self.on_client_eof()
-        self.transport = self.write = self.writelines = None
+        self.transport = None
+        self.write = None
+        self.writelines = None
         self.stop_input()
         self._writer.clear()
         self._messages = None
@@ -270,7 +274,8 @@ class ClientConnection(Client):
             self._abandonable = None
 
     def pause_writing(self) -> None:
-        self._writer.writable = self.fastpath_eligible = False
+        self._writer.writable = False
+        self.fastpath_eligible = False
         self._memory.record_reading(self, False)
         self._pause_or_resume()
         asyncio.get_running_loop().call_soon(self.account_memory)  # a write is in progress
@@ -316,7 +321,8 @@ class ClientConnection(Client):
 
     def record_auth_failure(self, name: bytes, info: str = "") -> None:
         """``info`` is the client's ``CLIENT LIST`` line."""
-        name = name if name in self.access.users else b""  # could be a password or a value
+        if name not in self.access.users:
+            name = b""  # could be a password or a value
         self.server.context.audit.auth_failure(self, name, info)
         self.access.record_failure(self.front_end, self.host, self.now())
 
@@ -328,7 +334,8 @@ class ClientConnection(Client):
 
     def on_users_changed(self) -> None:
         """Apply a change to the user table or the ACL lease, also after a disconnection."""
-        earlier, self.logins = self.logins, [*map(self.access.latest, self.logins)]
+        earlier = self.logins
+        self.logins = [self.access.latest(login) for login in earlier]
         lease_expired = self._user_confirmed and not self.access.current
         if lease_expired or not all(map(Login.covers, self.logins, earlier)):
             self.revoke()
@@ -524,7 +531,8 @@ class ClientConnection(Client):
             if self.transport is not None and (self._lingering_since is None or self.disconnected):
                 self.transport.close()
             return
-        if not (mid_request := self.mid_request):
+        mid_request = self.mid_request
+        if not mid_request:
             self._has_departed = None
         self.arrival.idle(mid_request=mid_request)
         if self.memory_bytes:
@@ -670,15 +678,17 @@ class ClientConnection(Client):
 
     def account_memory(self) -> None:
         """Report the connection's memory use to ``ClientMemoryBudget``."""
-        self._uncounted = size = 0
+        self._uncounted = 0
         writer = self._writer
         reply_bytes = 0
         if self.transport is not None:
             reply_bytes = self.unencoded_bytes + writer.queued_bytes
-            reply_bytes += 0 if writer.writable else self.unsent
+            if not writer.writable:
+                reply_bytes += self.unsent
         if reply_bytes != self._reply_bytes:
             self._reply_bytes = reply_bytes
             self._memory.update_replies(self, reply_bytes)
+        size = 0
         if self.transport is not None:
             size = self.input_bytes + self.fastpath_bytes + self._message_bytes
             size += self._writer.memory_bytes(self.transport, self._unread)
@@ -819,7 +829,8 @@ class ClientConnection(Client):
             transport.close()
         else:
             transport.write_eof()
-            self._lingering_since = self.last_active_at = self.now()
+            self.last_active_at = self.now()
+            self._lingering_since = self.last_active_at
 
     @property
     def lingers(self) -> bool:

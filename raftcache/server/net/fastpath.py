@@ -32,14 +32,15 @@ from raftcache.server.net.output_buffer import LazyReply
 REDIS, HTTP, MEMCACHED = range(3)
 """Values of ``Client.protocol``."""
 _BATCH_KINDS: Final = (
-    *(
-        BatchKind.READ,
-        BatchKind.STALE_READ,
-        BatchKind.WRITE,
-        BatchKind.EVALUATE,
-        BatchKind.SEQUENCE,
-    ),
-    *(BatchKind.READ, BatchKind.STALE_READ, BatchKind.WRITE),  # with a client's timeout
+    BatchKind.READ,
+    BatchKind.STALE_READ,
+    BatchKind.WRITE,
+    BatchKind.EVALUATE,
+    BatchKind.SEQUENCE,
+    # The remaining kinds have a client's timeout.
+    BatchKind.READ,
+    BatchKind.STALE_READ,
+    BatchKind.WRITE,
 )
 """The kinds of batches per group, in the order of ``native/batches/fastpath.h``."""
 RETRY_WITHIN_S: Final = 0.05
@@ -246,7 +247,8 @@ class FastPath:
         results: Sequence[Result],
     ) -> None:
         now = self._now()
-        self.seconds = seconds = now - started
+        seconds = now - started
+        self.seconds = seconds
         self.deadline = context.deadline
         if type(results) is PartialResults:
             callers = callers.select(results.indexes)

@@ -380,18 +380,7 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
     else:
         result = await execute(request, context, Get(key))
     if early_ms and _needs_recaching(result, early_ms):
-        lease_ms = min(early_ms, int(server_of(request).limits.max_wait * 1000))
-        take = TakeRefreshLease(key, result.version, lease_ms, query.recache_owner or 0)
-        lease = await service.write(context_of(request, query), take)
-        # If the write fails, it is better for two clients to recompute the value than none.
-        another = lease.status is Status.PRECONDITION_FAILED
-        headers[RECACHE] = "pending" if another else "granted"
-        if lease.status is Status.CREATED:
-            headers[RECACHE_TOKEN] = str(RefreshLeaseResult(lease).token)
-        elif another:
-            headers[RECACHE_PENDING] = str(RefreshLeaseResult(lease).token)
-        outcome = headers[RECACHE] if another or RECACHE_TOKEN in headers else "unrecorded"
-        server_of(request).counters.recaches[outcome] += 1
+        headers |= await _take_refresh_lease(request, query, key, result.version, early_ms)
     if result.status is not Status.OK:
         raise problem_for_result(result, headers)
     status = read_status(request.headers, result.version)
@@ -400,12 +389,12 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
     if status == 304:
         headers = {"Cache-Control": "no-cache"} | headers | _etag(result)
         return web.Response(status=304, headers=headers)
-    entry = _VALUE_HEADERS | _version_headers(result)
+    entry_headers = _VALUE_HEADERS | _version_headers(result)
     if result.ttl_ms >= 0:
-        entry["Raftcache-TTL-Ms"] = str(result.ttl_ms)
+        entry_headers["Raftcache-TTL-Ms"] = str(result.ttl_ms)
     if flags := flags_of(result):
-        entry["Raftcache-Flags"] = str(flags)
-    response = web.Response(headers=entry | headers, body=result.value or b"")
+        entry_headers["Raftcache-Flags"] = str(flags)
+    response = web.Response(headers=entry_headers | headers, body=result.value or b"")
     response[SHARED_BODY] = True
     return response
 
@@ -462,7 +451,8 @@ async def put(request: web.Request, query: PutQuery) -> web.Response:
 )
 async def delete(request: web.Request, query: WriteQuery) -> web.Response:
     """Delete a key."""
-    await _write(request, query, Delete(key_of(request), _condition(request, query)))
+    operation = Delete(key_of(request), _condition(request, query))
+    await _write(request, query, operation)
     return web.Response(status=204)
 
 
@@ -511,9 +501,8 @@ async def incr(request: web.Request, query: IncrQuery) -> web.Response:
 async def expire(request: web.Request, query: ExpireQuery) -> web.Response:
     """Set or remove the TTL of a key."""
     ttl_ms = int(query.ttl)
-    result = await _write(
-        request, query, Expire(key_of(request), ttl_ms, _condition(request, query))
-    )
+    operation = Expire(key_of(request), ttl_ms, _condition(request, query))
+    result = await _write(request, query, operation)
     return json_response(ExpireResponse(result.version, ttl_ms or None), _version_headers(result))
 
 
@@ -560,13 +549,14 @@ async def _write(
 ) -> Result:
     """Apply a write at most once per idempotency key, or raise ``ProblemError``."""
     session = session_of(request)
-    result = await execute(
-        request,
-        context_of(request, query),
-        operation if session is None else Idempotent(session, date_of(request), operation),
-    )
+    context = context_of(request, query)
+    if session is None:
+        result = await execute(request, context, operation)
+    else:
+        result = await execute(request, context, Idempotent(session, date_of(request), operation))
     applied = result.status in (Status.OK, Status.CREATED)
-    leased = operation.condition is not None and operation.condition.match is Match.REFRESH_LEASE
+    condition = operation.condition
+    leased = condition is not None and condition.match is Match.REFRESH_LEASE
     if leased and (applied or result.status is Status.PRECONDITION_FAILED):
         server_of(request).counters.recaches["stored" if applied else "rejected"] += 1
     if applied:
@@ -576,7 +566,8 @@ async def _write(
     if result.version == 0 and isinstance(operation, Delete | Expire):
         # Conditions are ignored if the response would otherwise be 404 (RFC 9110 section 13.2.1).
         raise problem_for_result(Result(Status.NOT_FOUND))
-    if operation.condition and (text := _CONDITION_FAILURES.get(operation.condition.match)):
+    if condition and condition.match in _CONDITION_FAILURES:
+        text = _CONDITION_FAILURES[condition.match]
         raise ProblemError(ProblemType.PRECONDITION_FAILED, text, version=result.version)
     raise _precondition_failed(request, result.version)
 
@@ -591,15 +582,36 @@ def _precondition_failed(
     if tag == '"0"':
         reason = "can never match. To require a missing key, send If-None-Match: * instead."
     elif tag.startswith("W/"):
-        reason = "is weak and can never match. Proxies that compress responses weaken ETags;"
-        reason += " disable compression for this API, or remove the W/ prefix."
+        reason = (
+            "is weak and can never match. Proxies that compress responses weaken ETags;"
+            " disable compression for this API, or remove the W/ prefix."
+        )
     else:
         reason = (
             "was not issued by this API. Proxies that compress responses may add a suffix, such as"
+            " Apache's -gzip; disable compression for this API, or remove the suffix."
         )
-        reason += " Apache's -gzip; disable compression for this API, or remove the suffix."
     text = f"The tag {tag[:40]} in If-Match {reason}"
     return ProblemError(ProblemType.PRECONDITION_FAILED, text, headers=headers, version=version)
+
+
+async def _take_refresh_lease(
+    request: web.Request, query: ReadQuery, key: bytes, version: int, early_ms: int
+) -> dict[str, str]:
+    """Try to obtain the refresh lease of ``key``, and return the headers with the outcome."""
+    server = server_of(request)
+    lease_ms = min(early_ms, int(server.limits.max_wait * 1000))
+    operation = TakeRefreshLease(key, version, lease_ms, query.recache_owner or 0)
+    lease = await server.service.write(context_of(request, query), operation)
+    if lease.status is Status.CREATED:
+        server.counters.recaches["granted"] += 1
+        return {RECACHE: "granted", RECACHE_TOKEN: str(RefreshLeaseResult(lease).token)}
+    if lease.status is Status.PRECONDITION_FAILED:
+        server.counters.recaches["pending"] += 1
+        return {RECACHE: "pending", RECACHE_PENDING: str(RefreshLeaseResult(lease).token)}
+    # The write has failed. It is better for two clients to recompute the value than none.
+    server.counters.recaches["unrecorded"] += 1
+    return {RECACHE: "granted"}
 
 
 def _needs_recaching(result: Result, early_ms: int) -> bool:

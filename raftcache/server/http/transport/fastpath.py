@@ -61,8 +61,8 @@ class HttpFastPath(FastPath):
         "idle_handlers": "HttpConnection._pop_idle_handler HttpConnection._release_handler",
         "max_command_time": "Limits.max_extension_s",
         "keepalive_timeout": "SingleRequestHandler.__init__",  # aiohttp's own timer
-        "max_wait": "get read_blocking",  # only with ?recache or ?wait
-        "recaches": "get _write",  # only with ?recache or ?recache_token
+        "max_wait": "_take_refresh_lease read_blocking",  # only with ?recache or ?wait
+        "recaches": "_take_refresh_lease _write",  # only with ?recache or ?recache_token
         "traces": "observe",  # only with a sampled traceparent
     }
 
