@@ -6,10 +6,14 @@ bytes per key. It includes the ``used_memory`` of Valkey.
 With ``--churn``, a new process fills a state machine with strings under each eviction policy, and
 then churns the keyspace with inserts, reads and overwrites.
 
+With ``--cachetools``, the server's table and ``cachetools.LRUCache`` each receive twice as many new
+keys as they hold. The result is the memory per key and the CPU time of the longest write.
+
 This benchmark calibrates ``ENTRY_BYTES`` and ``Collection.size``. Linux only.
 
     python benchmarks/memory.py [--megabytes 16] [--shape hash]
     python benchmarks/memory.py --churn [--entries 1000000] [--policy lru] [--value 100] [--ttl]
+    python benchmarks/memory.py --cachetools [--entries 1000000] [--value 100]
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ from pathlib import Path
 from typing import Any
 
 import redis
+from cachetools import LRUCache
 from measuring.prerequisites import program
 from measuring.shapes import SHAPES, charged_bytes, commands_for_keys, fill, key_name
 from measuring.stats import Runs, print_tables
@@ -149,17 +154,52 @@ def measure_churn(policy: str, entries: int, value: int, ttl: bool) -> None:
     report("churned")
 
 
+def table_writer(entries: int, value: int) -> Callable[[bytes, bytes], object]:
+    """Return a function that writes to a state machine with space for ``entries`` keys."""
+    machine = Machine()
+
+    def write(key: bytes, data: bytes) -> None:
+        machine.apply_payload(encode_command(LogCommand(0, (), (Set(key, data),))))
+
+    write(b"key:%012d" % 0, bytes(value))
+    budget_bytes = entries * machine.stats.bytes
+    machine.apply(LogCommand(0, (), (Configure(budget_bytes, "allkeys-lru", 1000, 1000),)))
+    return write
+
+
+def measure_lru(use_cachetools: bool, entries: int, value: int) -> tuple[float, float]:
+    """Return the resident bytes per key, and the CPU time of the longest write in seconds."""
+    gc.disable()
+    base = resident_bytes()
+    write = LRUCache(entries).__setitem__ if use_cachetools else table_writer(entries, value)
+    longest_s = 0.0
+    for number in range(2 * entries):
+        key = b"key:%012d" % number
+        data = os.urandom(value)
+        started_s = time.thread_time()
+        write(key, data)
+        longest_s = max(longest_s, time.thread_time() - started_s)
+    return (resident_bytes() - base) / entries, longest_s
+
+
 def main() -> None:
     """Run each measurement in its own process."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=16, help="data to store per shape")
     parser.add_argument("--shape", default="", help="measure only shapes with this substring")
     parser.add_argument("--churn", action="store_true", help="measure strings under eviction")
+    parser.add_argument("--cachetools", action="store_true", help="compare with its LRUCache")
     parser.add_argument("--entries", type=int, default=1_000_000)
     parser.add_argument("--policy")
     parser.add_argument("--value", type=int, default=100)
     parser.add_argument("--ttl", action="store_true")
     options = parser.parse_args()
+    if options.cachetools:
+        for name, use_cachetools in ("raftcache", False), ("cachetools", True):
+            arguments = use_cachetools, options.entries, options.value
+            size, longest_s = in_new_process(measure_lru, *arguments)
+            print(f"{name}: {size:.0f} bytes per key, longest write {1000 * longest_s:.1f} ms")
+        return
     if not options.churn:
         shapes = [name for name in SHAPES if options.shape in name]
         print_tables(measure(shapes, options.megabytes), bytes="Bytes per key")
