@@ -75,6 +75,7 @@ def bench(
     """
     import uvloop
 
+    from raftcache.tools.event_loop import run_interruptible
     from raftcache.tools.loadgen.load import measure
     from raftcache.tools.loadgen.protocols import DIALECTS
     from raftcache.tools.loadgen.workload import WORKLOADS, Workload
@@ -98,7 +99,8 @@ def bench(
         load = Workload(name, keys, value_size, zipf, pipeline)
         dialect = DIALECTS[protocol]
         progress = _progress_printer(name)
-        report = uvloop.run(measure(dialect, servers, load, clients, seconds, warm_up, progress))
+        measuring = measure(dialect, servers, load, clients, seconds, warm_up, progress)
+        report = run_interruptible(measuring, uvloop.new_event_loop)
         _clear_progress()
         results[name] = summary = report.summary()
         if not as_json:

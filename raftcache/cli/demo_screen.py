@@ -32,7 +32,11 @@ _STYLES: Final = {"ready": "green", "down": "bold red", "unreachable": "bold red
 
 def run(cluster: LocalCluster, *, workload: bool) -> int:
     """Show the cluster. Return the signal that has ended the demo. The key q counts as SIGINT."""
-    return asyncio.run(_Screen(cluster, workload=workload).run())
+    screen = _Screen(cluster, workload=workload)
+    # An exception from a signal handler would not get past the event loop.
+    signals.on_interrupt(screen.on_signal)
+    signal.signal(signal.SIGQUIT, screen.on_signal)
+    return asyncio.run(screen.run())
 
 
 def _owns_terminal() -> bool:
@@ -57,13 +61,10 @@ class _Screen:
         """The processes whose exit has been reported."""
         self._paused: NodeProcess | None = None
 
-    async def run(self) -> int:
-        # An exception from a signal handler would not get past the event loop.
-        def on_signal(signum: int, _frame: object) -> None:
-            self._signals.append(signum)
+    def on_signal(self, signum: int, _frame: object) -> None:
+        self._signals.append(signum)
 
-        signals.on_interrupt(on_signal)
-        signal.signal(signal.SIGQUIT, on_signal)
+    async def run(self) -> int:
         observing = asyncio.create_task(self._observer.run(workload=self._workload))
         try:
             while not self._signals:

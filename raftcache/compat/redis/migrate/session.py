@@ -36,6 +36,7 @@ from raftcache.compat.redis.migrate.servers import (
 )
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE, EXIT_USAGE
+from raftcache.tools.event_loop import run_interruptible
 from raftcache.tools.formatting import pluralize
 
 REDIS_PORT: Final = 6379
@@ -131,7 +132,7 @@ def run(migration: MigrationOptions) -> int:
                 )
                 external = MigrationEndpoint([address], ServerCredentials())
             endpoints = (external, cluster) if migration.is_import else (cluster, external)
-            return asyncio.run(
+            return run_interruptible(
                 _run_session(migration, *endpoints, display=display, once=migration.once or is_file)
             )
     except KeyboardInterrupt, asyncio.CancelledError:
