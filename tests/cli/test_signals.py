@@ -55,8 +55,7 @@ class Command:
         self._log = log
         self.pid = process.pid
         if in_container:
-            wait_until(self.children, "the container")
-            (self.pid,) = self.children()
+            (self.pid,) = wait_until(self.children, "the container")
 
     def children(self) -> list[int]:
         return [*map(int, Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split())]

@@ -6,8 +6,9 @@ import contextlib
 import signal
 import subprocess
 import sys
+from http.client import HTTPConnection
 from pathlib import Path
-from urllib.request import Request, urlopen
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -35,11 +36,32 @@ def apply_or_fail(machine, entry, size, proposed):
 
 Machine.apply_entry = apply_or_fail
 """
+ELECTION_ERRORS = (
+    "no stopped replica of group",
+    "is not the leader",
+    "is becoming leader",
+    "fewer than a majority",
+    "may have applied the entry",
+)
+"""Rejections of ``skip-entry`` until a leader has responses from all restarted followers."""
 
 
 def raftcache(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "raftcache", *arguments, "--url", cluster.urls[0]]
     return subprocess.run(command, capture_output=True, text=True)
+
+
+def run_with_leader(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Repeat a command while it is rejected because of an election."""
+
+    def attempt() -> subprocess.CompletedProcess[str] | None:
+        result = raftcache(cluster, *arguments)
+        print(result.stderr)
+        if result.returncode == 1 and any(text in result.stderr for text in ELECTION_ERRORS):
+            return None
+        return result
+
+    return wait_until(attempt, "the group has a stable leader")
 
 
 @pytest.mark.parametrize("memory", [False, True])
@@ -60,8 +82,13 @@ def test_skip_entry_recovers_from_a_poison_entry(tmp_path: Path, memory: bool) -
     with LocalCluster(plan) as cluster:
         cluster.wait_until_ready()
         expected = write(cluster, "kept")
-        with contextlib.suppress(OSError):
-            urlopen(Request(f"{cluster.urls[0]}/v1/keys/bad", b"poison", method="PUT"), timeout=20)
+        address = urlsplit(cluster.urls[0]).netloc
+        with (
+            contextlib.suppress(OSError),
+            contextlib.closing(HTTPConnection(address, timeout=20)) as connection,
+        ):
+            connection.request("PUT", "/v1/keys/bad", b"poison")
+            connection.getresponse().read()
         exits: set[int] = set()
 
         def stopped() -> list[dict[str, int]] | None:
@@ -74,17 +101,19 @@ def test_skip_entry_recovers_from_a_poison_entry(tmp_path: Path, memory: bool) -
             ]
             return found if len(found) == 3 and any(x["leader"] for x in found) else None
 
-        wait_until(stopped, "all replicas are stopped")
-        group, index = next((x["group"], x["index"]) for x in stopped() or ())
+        replica = wait_until(stopped, "all replicas are stopped")[0]
+        group = replica["group"]
+        index = replica["index"]
         assert exits == (set() if memory else {-signal.SIGKILL, EXIT_STATUS})
         if not memory:
             assert "terminated while applying" in cluster.nodes[0].log.read_text()
-        assert f"group {group} is stopped at entry {index}" in raftcache(cluster, "status").stdout
+        problem = f"group {group} is stopped at entry {index}"
+        wait_until(lambda: problem in raftcache(cluster, "status").stdout, "the stop is reported")
 
         skip = ["skip-entry", "--yes", f"--group={group}", *["--keep-partial"] * memory]
-        wrong = raftcache(cluster, *skip, f"--index={index + 1}")
+        wrong = run_with_leader(cluster, *skip, f"--index={index + 1}")
         assert wrong.returncode == 1 and f"stopped at entry {index}" in wrong.stderr
-        done = raftcache(cluster, *skip, f"--index={index}")
+        done = run_with_leader(cluster, *skip, f"--index={index}")
         assert done.returncode == 0, done.stderr
         assert raftcache(cluster, "status", "--wait=30").returncode == 0
         expected |= write(cluster, "later")

@@ -10,16 +10,17 @@ from typing import Final
 WAIT_TIMEOUT_S: Final = 60.0
 
 
-def wait_until(condition: Callable[[], object], description: str) -> None:
-    """Wait until ``condition()`` is true, or fail the test with ``description`` after
+def wait_until[T](condition: Callable[[], T | None], description: str) -> T:
+    """Return the first true result of ``condition()``, or fail the test with ``description`` after
     ``WAIT_TIMEOUT_S``.
     """
     deadline = time.monotonic() + WAIT_TIMEOUT_S
-    while not condition():
+    while not (result := condition()):
         assert time.monotonic() < deadline, (
             f"condition not met within {WAIT_TIMEOUT_S:.0f} s: {description}"
         )
         time.sleep(0.05)
+    return result
 
 
 def is_alive(pid: int) -> bool:
