@@ -49,9 +49,7 @@ def test_installation_page_names_python_versions_of_metadata() -> None:
     project = tomllib.loads(read("pyproject.toml"))["project"]
     versions = re.findall(r"Python :: (3\.\d+)", " ".join(project["classifiers"]))
     assert project["requires-python"] == f">={versions[0]}"
-    assert f"CPython {versions[0]} to {versions[-1]}," in read(
-        "docs/getting-started/installation.md"
-    )
+    assert f"CPython {versions[0]} or later," in read("docs/getting-started/installation.md")
 
 
 def test_package_data_covers_all_data_files() -> None:
