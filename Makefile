@@ -8,6 +8,7 @@ NATIVE := $(shell find raftcache/native -name '*.[ch]')
 C_FILES := $(shell find raftcache jepsen_like benchmarks -name '*.[ch]')
 CONSTRAINTS := constraints.txt
 PINNED := --constraint $(CONSTRAINTS) --build-constraint $(CONSTRAINTS)
+GET_PYTHON := see "Get Python 3.15" in docs/getting-started/installation.md
 SMOKE_VENV := $(VENV)/smoke
 VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 # PySyncObj has no wheel, but it is pure Python and needs no compiler.
@@ -180,29 +181,25 @@ clean: ## Remove the virtual environment, build output and caches
 $(VENV)/bin/python:
 	@echo 'Creating $(VENV) ...'
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 15))' \
-	    || { echo 'raftcache requires Python 3.15 or later; set PYTHON=python3.x'; exit 1; }
+	    || { echo 'raftcache requires Python 3.15 or later. Set PYTHON=python3.15, or $(GET_PYTHON)'; exit 1; }
 	@"$(PYTHON)" -m venv $(VENV) >/dev/null 2>&1 || { \
 	    rm -rf $(VENV); \
-	    if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-	        echo 'Installing python3-venv ...'; \
-	        apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
-	            apt-get -qq -y install python3-venv >/dev/null && "$(PYTHON)" -m venv $(VENV); \
-	    else \
-	        echo 'python3 -m venv failed. Install the venv module:'; \
-	        echo '    sudo apt-get install python3-venv'; exit 1; \
-	    fi; }
+	    echo '$(PYTHON) -m venv failed. Install its venv module, or $(GET_PYTHON)'; exit 1; }
 
 # The C extension needs a compiler and Python.h. RAFTCACHE_PURE_PYTHON=1 installs without it.
 $(VENV)/compiler: | $(VENV)/bin/python
-	@if command -v $(firstword $(CC)) >/dev/null && $(BIN)/python -c 'import os, sys, sysconfig; \
-	    sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))'; then :; \
+	@$(BIN)/python -c 'import os, sys, sysconfig; \
+	    sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' || { \
+	    echo 'Cannot build the C extension: Python.h is missing.'; \
+	    echo 'Install the Python headers, or $(GET_PYTHON)'; exit 1; }
+	@if command -v $(firstword $(CC)) >/dev/null; then :; \
 	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null \
-	    && echo 'Installing gcc and python3-dev ...' \
+	    && echo 'Installing gcc ...' \
 	    && apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
-	        apt-get -qq -y install gcc libc6-dev python3-dev >/dev/null; then :; \
+	        apt-get -qq -y install gcc libc6-dev >/dev/null; then :; \
 	else \
-	    echo 'Cannot build the C extension: a C compiler or Python.h is missing. Install them:'; \
-	    echo '    sudo apt-get install gcc libc6-dev python3-dev'; \
+	    echo 'Cannot build the C extension: a C compiler is missing. Install one:'; \
+	    echo '    sudo apt-get install gcc libc6-dev'; \
 	    echo 'Or use pure Python, which is several times slower:'; \
 	    echo '    make $(MAKECMDGOALS) RAFTCACHE_PURE_PYTHON=1'; exit 1; \
 	fi

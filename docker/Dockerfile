@@ -1,4 +1,4 @@
-# Image for a raftcache node. Any base image with Python 3.15 or later works:
+# Image for a raftcache node. Any base image with Python 3.15 or later and its headers works:
 #   docker build -f docker/Dockerfile --build-arg BASE=python:3.15 -t raftcache .
 ARG BASE=python:3.15-slim
 
@@ -21,13 +21,9 @@ project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
 extras = [project["optional-dependencies"][name] for name in sys.argv[1].split(",") if name]; \
 print("\n".join(sum(extras, project["dependencies"])))' "server,$EXTRAS" > requirements.txt \
     && /opt/raftcache/bin/pip install -r requirements.txt
-# Install a compiler and Python headers for the C extension, unless the base image has them. They
-# are not copied to the final stage.
-RUN headers='import os, sys, sysconfig; \
-sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))'; \
-    { command -v cc && python3 -c "$headers"; } || { apt-get update \
-        && apt-get install -y --no-install-recommends gcc libc6-dev \
-        && { python3 -c "$headers" || apt-get install -y --no-install-recommends python3-dev; }; }
+# Install a compiler for the C extension, unless the base image has one. It is not copied to the final
+# stage.
+RUN command -v cc || { apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev; }
 COPY README.md LICENSE setup.py ./
 COPY raftcache raftcache
 # To reduce the image size, remove lupa's sources and its runtimes other than Lua 5.1, and strip debug

@@ -37,7 +37,7 @@ def reinstall_advice(*, editable: bool = False) -> str:
     return (
         "raftcache is not on PyPI. To install the server, run this command in a checkout:\n"
         f"    RAFTCACHE_REQUIRE_EXTENSION=1 {pip} {options} '.[server]'\n"
-        "It needs a C compiler and the Python headers (Debian, Ubuntu: gcc libc6-dev python3-dev)."
+        "It needs a C compiler (Debian, Ubuntu: gcc libc6-dev) and the Python headers."
     )
 
 
