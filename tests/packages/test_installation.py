@@ -18,6 +18,7 @@ import pytest
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.deploy.checkout import copy_checkout
 from tests.support.paths import ROOT
+from tests.support.programs import install_python
 
 pytestmark = pytest.mark.e2e
 
@@ -33,7 +34,7 @@ def test_with_cluster(raftcache_client): raftcache_client.set("key", "value")
 class User:
     """An unprivileged user with a Git checkout and an active virtual environment."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, python: Path) -> None:
         self.home = home
         self.checkout = copy_checkout(home / "raftcache")
         self._id = NOBODY if os.geteuid() == 0 else None
@@ -41,8 +42,7 @@ class User:
         if self._id:
             subprocess.run(["chown", "-R", f"{self._id}:{self._id}", home], check=True)
         self.run("git init && git add . && git -c user.name=a -c user.email=a@b commit -m first")
-        # Root's interpreter may be in a private directory.
-        self.run(f"{'python3' if self._id else shlex.quote(sys.executable)} -m venv ~/venv")
+        self.run(f"{shlex.quote(str(python))} -m venv ~/venv")
 
     def run(self, line: str, *, fails: bool = False, **variables: str) -> str:
         """Run a shell command in the checkout, and return its output."""
@@ -86,10 +86,22 @@ class User:
         return self.run(f"cd && python -c '{code}' -W error --basetemp t test_user.py", fails=fails)
 
 
+@pytest.fixture(scope="module")
+def python() -> Iterator[Path]:
+    """An interpreter that ``User`` can run. Root's may be in a private directory."""
+    if os.geteuid() != 0:
+        yield Path(sys.executable)
+        return
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        install_python(Path(directory, "python"))
+        yield Path(directory, "python/bin/python3")
+
+
 @pytest.fixture
-def user() -> Iterator[User]:
+def user(python: Path) -> Iterator[User]:
     with tempfile.TemporaryDirectory() as home:  # other users cannot enter tmp_path
-        yield User(Path(home))
+        yield User(Path(home), python)
 
 
 def test_client_works_without_compiler(user: User, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -151,22 +151,28 @@ def scrape_metrics(host: SystemdContainer, directory: Path) -> None:
     wait_until(lambda: '"3"' in host.run(query).stdout, "Prometheus has scraped all nodes")
 
 
+def run_with_opt(opt: Path, lines: list[str], cwd: Path) -> None:
+    """Run commands in a shell that has ``opt`` mounted at ``/opt``, as the containers do."""
+    opt.mkdir(exist_ok=True)
+    script = "\n".join([f"mount --bind {opt} /opt", "unset PYTHONPATH", *lines])
+    subprocess.run(["unshare", "--mount", "sh", "-ec", script], cwd=cwd, check=True)
+
+
 @pytest.mark.nightly
 def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("starting containers requires root")
+    if shutil.which("micromamba") is None:
+        pytest.skip("installing Python for the containers requires micromamba")
     program("curl", "curl")
     program("redis-cli", "redis-tools")
     *install_commands, link_command = shell_lines(
         "docs/getting-started/installation.md", "Install the wheel"
     )
-    for line in install_commands:
-        line = line.replace("/opt/", f"{tmp_path}/opt/").replace("python3", "/usr/bin/python3")
-        subprocess.run(f"env -u PYTHONPATH {line}", shell=True, cwd=dist.parent, check=True)
+    python_commands = shell_lines("docs/getting-started/installation.md", "Get Python 3.15")
+    run_with_opt(tmp_path / "opt", [*python_commands, *install_commands], cwd=dist.parent)
     init_command, _scp = shell_lines(GUIDE, "Generate the configuration")
-    command = tmp_path / "opt/raftcache/bin/raftcache"
-    subprocess.run(f"{command.parent}/{init_command}", shell=True, cwd=tmp_path, check=True)
-    command.write_text(command.read_text().replace(str(tmp_path), ""))
+    run_with_opt(tmp_path / "opt", [f"/opt/raftcache/bin/{init_command}"], cwd=tmp_path)
     with network(3) as namespaces, contextlib.ExitStack() as stack:
         nodes = [stack.enter_context(boot_container(namespaces, x, tmp_path)) for x in (1, 2, 3)]
         for number, node in enumerate(nodes, 1):

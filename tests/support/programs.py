@@ -9,6 +9,7 @@ import fcntl
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from functools import cache
@@ -18,6 +19,7 @@ import pytest
 
 APT_TIMEOUT_S = 1200.0
 """Time limit for apt-get. It is generous, because killing apt-get leaves packages unconfigured."""
+PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 forbidden = False
 """Whether the running test must not need external programs."""
 
@@ -79,6 +81,21 @@ def from_conda_forge(name: str, package: str) -> str:
             " from conda-forge"
         )
     return found
+
+
+def install_python(directory: Path, used_at: Path | None = None) -> None:
+    """Install the running minor version of Python from conda-forge into ``directory``.
+
+    Debian's Python is too old, and other users and containers may have no access to the running
+    one. ``used_at`` is the path of the directory in a container.
+    """
+    micromamba = shutil.which("micromamba")
+    if micromamba is None:
+        pytest.skip(f"installing Python {PYTHON_VERSION} requires micromamba")
+    command = [micromamba, "create", "--quiet", "--yes", "--always-copy", f"--prefix={directory}"]
+    command += [f"--relocate-prefix={used_at or directory}"]
+    command += ["--override-channels", "--channel=conda-forge", f"python={PYTHON_VERSION}"]
+    subprocess.run(command, stdin=subprocess.DEVNULL, timeout=300, check=True)
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 The base image is built with mmdebstrap, which is twice as fast as debootstrap. Docker Compose is
 extracted from the package of a newer Debian release. Both use the host's configured Debian mirror.
+The image's Python comes from conda-forge.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.programs import apt_lock, program
+from tests.support.programs import PYTHON_VERSION, apt_lock, install_python, program
 
 if TYPE_CHECKING:
     from tests.support.deploy.docker_engine import DockerEngine
@@ -27,10 +28,11 @@ key.
 """
 BOOTSTRAP_TIMEOUT_S = 900.0
 """Time limit for building the base image, which can take over 4 minutes on a busy host."""
-_PACKAGES = "ca-certificates,python3,python3-venv,python3-dev,gcc,libc6-dev"
+_PACKAGES = "ca-certificates,gcc,libc6-dev"
 """Packages of the base image. They include a compiler, because the build container may not be able
 to reach a mirror.
 """
+_PYTHON = Path("/opt/python")
 _KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 _CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
 
@@ -40,17 +42,24 @@ def base_image(engine: DockerEngine, name: str, cache: Path) -> None:
 
     The image includes the host's CA certificates, because the package index may use a private CA.
     """
-    archive = cache / f"{BASE_RELEASE}.tar"
+    archive = cache / f"{BASE_RELEASE}-python{PYTHON_VERSION}.tar"
     if not archive.exists():
         temporary = archive.with_suffix(".new")
-        _bootstrap(temporary)
+        with tempfile.TemporaryDirectory(prefix="raftcache-python-") as scratch:
+            python = Path(scratch, _PYTHON.name)
+            install_python(python, used_at=_PYTHON)
+            _bootstrap(temporary, python)
         temporary.rename(archive)
     engine.docker("import", str(archive), name)
 
 
-def _bootstrap(archive: Path) -> None:
+def _bootstrap(archive: Path, python: Path) -> None:
     mmdebstrap = program("mmdebstrap", "mmdebstrap")
     command = [mmdebstrap, "--variant=minbase", f"--include={_PACKAGES}"]
+    command += [
+        f"--customize-hook=copy-in {python} {_PYTHON.parent}",
+        f'--customize-hook=ln -s {_PYTHON}/bin/python3 "$1/usr/local/bin"',
+    ]
     if Path("/", _CERTIFICATES).exists():
         config = f"[global]\\ncert = /{_CERTIFICATES}\\n"
         command += [
