@@ -6,7 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import tls from "node:tls";
 import pLimit from "p-limit";
 import WebSocket from "ws";
-import { type Entry, NearCache } from "./near.js";
+import { type Entry, NearCache } from "./near.ts";
 
 export interface Options {
   user?: string;
@@ -239,6 +239,7 @@ export class Client {
       socket.destroy();
       throw new Error(`/healthz (status ${status}) does not identify this client's cluster`);
     }
+    if (!socket.writable) throw new Error("the connection was closed after /healthz");
     this.setTime(Number(headers["raftcache-time"]));
     return socket;
   }

@@ -1,5 +1,5 @@
 import { readFileSync } from "node:fs";
-import { Client } from "./client.js";
+import { Client } from "./client.ts";
 
 const { env } = process;
 const read = (file?: string) => (file ? readFileSync(file) : undefined);

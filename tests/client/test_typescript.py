@@ -23,7 +23,7 @@ pytestmark = pytest.mark.e2e
 EXAMPLE = ROOT / "examples/typescript"
 LEASE_MS = 200
 MUTANTS = {
-    "near.js": [
+    "near.ts": [
         ("revocation", "this.copies.delete(key)", ""),
         ("revocationOfAll", "this.copies.clear()", ""),
         ("overtakenRead", "keys.has(read.key)", "false"),
@@ -34,9 +34,9 @@ MUTANTS = {
         ("lateResponse", "read.elapsedMs", "stopwatch()"),
         ("newSession", 'grant.split(" ")', 'grant.split(" ").fill("1", 0, 1)'),
         ("expiration", "copy.elapsedMs() < copy.ttlMs", "true"),
-        ("release", "undefined;\n        this.dropAll()", "undefined"),
+        ("release", "undefined;\n    this.dropAll()", "undefined"),
     ],
-    "client.js": [
+    "client.ts": [
         ("modifiedResult", "Buffer.from(entry.value)", "entry.value"),
         ("lostResponse", ", ...dated", ""),
         ("lostResponse", "id ??=", "id ="),
@@ -53,7 +53,7 @@ MUTANTS = {
         ("largeCounter", "BigInt(digits)", "BigInt(Number(digits))"),
     ],
 }
-"""By compiled file: the schedule that must fail, the code of a safety rule, and its replacement."""
+"""By file: the schedule that must fail, the code of a safety rule, and its replacement."""
 
 
 @dataclass(frozen=True)
@@ -80,27 +80,27 @@ def environment(cluster: Cluster) -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def build(tmp_path_factory: pytest.TempPathFactory) -> Build:
-    """Type-check and compile the example together with the test programs."""
+    """Type-check the example together with the test programs."""
     with apt_lock():  # test workers share the installation
         node, installed = packages.node(project=EXAMPLE)
     directory = tmp_path_factory.mktemp("typescript")
-    ignore = shutil.ignore_patterns("node_modules", "dist")
+    ignore = shutil.ignore_patterns("node_modules")
     for source in (EXAMPLE, ROOT / "tests/client/typescript"):
         shutil.copytree(source, directory, ignore=ignore, dirs_exist_ok=True)
     (directory / "node_modules").symlink_to(installed / "node_modules")
     subprocess.run([node, "node_modules/.bin/tsc"], cwd=directory, timeout=240, check=True)
-    return Build(node, directory / "dist")
+    return Build(node, directory)
 
 
 def test_typescript_client_is_consistent_while_leaders_fail(build: Build) -> None:
     # Naming the default placement skips the wait for node 1 to lead all groups.
     with secure_cluster(near_cache_prefixes=["flags:"], leader_placement="follow") as cluster:
-        demo = build.run(cluster, "demo.js")
+        demo = build.run(cluster, "demo.ts")
         expected = re.findall(r"; // (.+)", (EXAMPLE / "demo.ts").read_text())
         assert (demo.stdout.splitlines(), demo.returncode) == (expected, 0), demo.stderr
 
         with subprocess.Popen(
-            [build.node, build.directory / "workload.js"],
+            [build.node, build.directory / "workload.ts"],
             env=environment(cluster),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -139,5 +139,5 @@ def test_typescript_client_passes_schedules_only_with_every_safety_rule(build: B
     with secure_cluster(
         1, memory=True, near_cache_prefixes=["flags:"], near_cache_lease=f"{LEASE_MS}ms"
     ) as cluster:
-        result = build.run(cluster, "schedules.js", *mutants)
+        result = build.run(cluster, "schedules.ts", *mutants)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -4,7 +4,7 @@ import http from "node:http";
 import https from "node:https";
 import type { AddressInfo } from "node:net";
 import WebSocket, { WebSocketServer } from "ws";
-import { options, urls } from "./environment.js";
+import { options, urls } from "./environment.ts";
 
 export type Response = { status: number; headers: http.IncomingHttpHeaders; body?: Buffer };
 /** Returns the response for the client, or nothing to close the connection. */

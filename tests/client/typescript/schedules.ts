@@ -3,9 +3,9 @@
 // The client's clocks move only when a schedule moves them, so the machine's speed is irrelevant.
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import * as original from "./client.js";
-import { options, until } from "./environment.js";
-import { Proxy, type Response, type Step } from "./proxy.js";
+import * as original from "./client.ts";
+import { options, until } from "./environment.ts";
+import { Proxy, type Response, type Step } from "./proxy.ts";
 
 const LEASE_MS = Number(process.env.LEASE_MS);
 const clocks = { monotonic: 0, wall: Date.now() };
@@ -205,7 +205,7 @@ async function run(name: string): Promise<void> {
 for (const name of Object.keys(schedules)) await run(name);
 for (const mutant of process.argv.slice(2)) {
   const [directory, name] = mutant.split(":");
-  ({ Client, NotApplied, OutcomeUnknown } = await import(`./${directory}/client.js`));
+  ({ Client, NotApplied, OutcomeUnknown } = await import(`./${directory}/client.ts`));
   await assert.rejects(run(name), assert.AssertionError, `${mutant} was not detected`);
 }
 process.exit();

@@ -3,8 +3,8 @@
 import assert from "node:assert/strict";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client } from "./client.js";
-import { options, until, urls } from "./environment.js";
+import { Client } from "./client.ts";
+import { options, until, urls } from "./environment.ts";
 
 setTimeout(() => assert.fail("the workload made no progress"), 240_000).unref();
 
