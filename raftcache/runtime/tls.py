@@ -121,7 +121,9 @@ def _as_file(content: bytes) -> Iterator[str]:
             memory.write(content)
             yield f"/proc/self/fd/{memory.fileno()}"
     else:
-        with tempfile.NamedTemporaryFile(buffering=0) as file:
+        # A Python that was built for an old glibc, such as conda-forge's, lacks ``memfd_create``.
+        directory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+        with tempfile.NamedTemporaryFile(buffering=0, dir=directory) as file:
             file.write(content)
             yield file.name
 

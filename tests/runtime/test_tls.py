@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import random
 import subprocess
 import sys
+import tempfile
 
 import pytest
 from hypothesis import given
@@ -80,3 +82,12 @@ def test_small_messages_do_not_fragment_the_heap() -> None:
     # The free space in the heap of this process would hide the growth.
     code = f"from {__name__} import measure_heap_growth; print(measure_heap_growth())"
     assert int(subprocess.check_output([sys.executable, "-c", code], cwd=ROOT)) < 2**20
+
+
+@pytest.mark.skipif(not os.access("/dev/shm", os.W_OK), reason="requires /dev/shm")
+def test_handshake_needs_neither_memfd_nor_temporary_directory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr(tempfile, "tempdir", "/nonexistent")
+    connect()
