@@ -179,7 +179,7 @@ def test_typescript_client(demo: LocalCluster, secured: Cluster, tmp_path: Path)
         node, installed = packages.node(project=PROGRAMS)
     generate(tmp_path, demo, TYPESCRIPT)
     (tmp_path / "node_modules").symlink_to(installed / "node_modules")
-    run(tmp_path, f"{node} node_modules/.bin/tsc --strict --target es2022 --module nodenext *.ts")
+    run(tmp_path, f"{node} node_modules/.bin/tsc --strict --types node --module nodenext *.ts")
     for environment in {"RAFTCACHE_URLS": demo.urls[0]}, environment_of(secured):
         output = run(tmp_path, f"{node} main.js", environment)
         assert output.splitlines() == documented_output("main.ts")
