@@ -96,6 +96,9 @@ def install_python(directory: Path, used_at: Path | None = None) -> None:
     command += [f"--relocate-prefix={used_at or directory}"]
     command += ["--override-channels", "--channel=conda-forge", f"python={PYTHON_VERSION}"]
     subprocess.run(command, stdin=subprocess.DEVNULL, timeout=300, check=True)
+    # Copying invalidates the bytecode, and the users of the directory cannot write to it.
+    library = directory / f"lib/python{PYTHON_VERSION}"
+    subprocess.run([sys.executable, "-m", "compileall", "-q", "-x/tests?/", library], check=True)
 
 
 @contextlib.contextmanager
