@@ -64,8 +64,10 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
         if (outcome == FALLBACK && (pipeline->snapshot_read || pipeline->sequenced))
             outcome = DEFERRED;
         if (outcome == FALLBACK && fastpath->plan != Py_None) {
-            input.pos = pipeline->end, pipeline->transaction = 0; /* back to ``MULTI``, if in a transaction */
-            pipeline->command_count = commands, pipeline->operation_count = operations;
+            input.pos = pipeline->end;
+            pipeline->transaction = 0; /* back to ``MULTI``, if in a transaction */
+            pipeline->command_count = commands;
+            pipeline->operation_count = operations;
             outcome = parse_planned(fastpath, &input, pipeline);
         }
         /* Keep the earlier commands if Python has planned any, so that it does not plan them twice. */
@@ -97,12 +99,14 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
             pipeline->end = input.pos;
             for (uint32_t i = operations; i < pipeline->operation_count; i++)
                 pipeline->reads += pipeline->operations[i].code != SET;
-            commands = pipeline->command_count, operations = pipeline->operation_count;
+            commands = pipeline->command_count;
+            operations = pipeline->operation_count;
         }
         if (outcome == PARSED && input.pos < input.end && pipeline->reads >= pipeline_reads(fastpath))
             outcome = DEFERRED;
         if (outcome == DEFERRED || (size_t)(pipeline->end - pipeline->begin) > knobs.max_pipeline_bytes) {
-            pipeline->command_count = commands, pipeline->operation_count = operations;
+            pipeline->command_count = commands;
+            pipeline->operation_count = operations;
             pipeline->missing = input.missing;
             return DEFERRED;
         }
@@ -110,7 +114,8 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
     if (pipeline->transaction == 0)
         return PARSED;
     /* The input ends inside a transaction, and the client may be waiting for the reply to ``MULTI``. */
-    pipeline->command_count = commands, pipeline->operation_count = operations;
+    pipeline->command_count = commands;
+    pipeline->operation_count = operations;
     return (pipeline->plans != NULL || pipeline->sequenced) && pipeline->end > pipeline->begin ? DEFERRED : FALLBACK;
 }
 
@@ -130,7 +135,8 @@ static int submit_batch(FastPath *fastpath, uint32_t batch_index)
 {
     CommandBatch *batch = fastpath->open_batches[batch_index].batch;
     Callers *callers = fastpath->open_batches[batch_index].callers;
-    fastpath->open_batches[batch_index].batch = NULL, fastpath->open_batches[batch_index].callers = NULL;
+    fastpath->open_batches[batch_index].batch = NULL;
+    fastpath->open_batches[batch_index].callers = NULL;
     PyObject *result = PyObject_CallFunction(fastpath->submit, "INNI", batch_index / BATCH_KINDS, batch, callers,
                                              batch_index % BATCH_KINDS);
     Py_XDECREF(result);
@@ -156,7 +162,8 @@ static int enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *c
                                                : batch_add_operation(*batch, op);
         if (added)
             return add_caller(*callers, client, (uint32_t)(op - pipeline->operations));
-        (*batch)->count = count, (*batch)->data.used = used;
+        (*batch)->count = count;
+        (*batch)->data.used = used;
     }
     if (*batch != NULL && (*batch)->count == 0) {
         Py_CLEAR(*batch);
@@ -266,12 +273,16 @@ static int process_input(Client *client, PyObject *data)
 {
     FastPath *fastpath = (FastPath *)client->fastpath;
     Pipeline pipeline;
-    pipeline.client = client, pipeline.command_count = pipeline.operation_count = pipeline.transaction = 0;
-    pipeline.keys = (Buffer){0}, pipeline.plans = NULL, pipeline.snapshot_read = pipeline.confined = 0,
+    pipeline.client = client;
+    pipeline.command_count = pipeline.operation_count = pipeline.transaction = 0;
+    pipeline.keys = (Buffer){0};
+    pipeline.plans = NULL;
+    pipeline.snapshot_read = pipeline.confined = 0;
     pipeline.session.key.length = 0;
     pipeline.reads = 0;
     pipeline.missing = 0;
-    pipeline.sequenced = pipeline.awaits_value = 0, pipeline.timeout_ms = 0;
+    pipeline.sequenced = pipeline.awaits_value = 0;
+    pipeline.timeout_ms = 0;
     pipeline.staleness_s = client->read_only ? fastpath->readonly_staleness_s : LINEARIZABLE;
     PyObject *scope = Py_XNewRef(client->session_scope); /* ``pipeline.session`` may point into it */
     int ok = parse_pipeline(fastpath, data, &pipeline) != FALLBACK;
@@ -292,8 +303,10 @@ static int process_input(Client *client, PyObject *data)
             memcpy(client->commands, pipeline.commands, pipeline.command_count * sizeof(Command));
             client->pipeline_data = rest ? PyBytes_FromStringAndSize((const char *)pipeline.begin, parsed_bytes)
                                          : Py_NewRef(data);
-            client->received_commands = 1, client->last_command = client->commands[client->command_count - 1].kind;
-            client->plans = pipeline.plans, pipeline.plans = NULL;
+            client->received_commands = 1;
+            client->last_command = client->commands[client->command_count - 1].kind;
+            client->plans = pipeline.plans;
+            pipeline.plans = NULL;
             client->snapshot_read = (uint8_t)pipeline.snapshot_read;
             fastpath->received_bytes += (uint64_t)parsed_bytes;
         } else
@@ -491,7 +504,8 @@ static void abort_client(PyObject *client)
 /* Resume the scheduled clients, and submit the batches of this tick. */
 static PyObject *fastpath_end_tick(FastPath *fastpath, PyObject *unused)
 {
-    fastpath->scheduled = 0, fastpath->tick_operations = 0;
+    fastpath->scheduled = 0;
+    fastpath->tick_operations = 0;
     PyObject *resumed = fastpath->resumed;
     fastpath->resumed = NULL;
     for (Py_ssize_t i = 0; resumed != NULL && i < PyList_GET_SIZE(resumed); i++) {
@@ -781,7 +795,8 @@ static PyObject *fastpath_new(PyTypeObject *type, PyObject *args, PyObject *keyw
     Py_SETREF(fastpath->led_groups, PyByteArray_FromStringAndSize(NULL, MAX_GROUPS));
     fastpath->groups = 1;
     fastpath->read_capacity = PY_SSIZE_T_MAX;
-    fastpath->max_key_bytes = (size_t)max_key_bytes, fastpath->max_value_bytes = (size_t)max_value_bytes;
+    fastpath->max_key_bytes = (size_t)max_key_bytes;
+    fastpath->max_value_bytes = (size_t)max_value_bytes;
     fastpath->max_response_bytes = (size_t)max_response_bytes;
     fastpath->open_batches = raw_calloc(BATCH_KINDS * MAX_GROUPS, sizeof *fastpath->open_batches);
     if (fastpath->open_batches == NULL || fastpath->led_groups == NULL || fastpath->hosts == NULL) {

@@ -82,12 +82,14 @@ static inline void unlock_extents(void)
 static inline void ring_insert(Ring *previous, Ring *member)
 {
     *member = (Ring){previous->next, previous};
-    member->next->previous = member, previous->next = member;
+    member->next->previous = member;
+    previous->next = member;
 }
 
 static inline void ring_remove(Ring *member)
 {
-    member->previous->next = member->next, member->next->previous = member->previous;
+    member->previous->next = member->next;
+    member->next->previous = member->previous;
 }
 
 static inline Extent *extent_at(void *address, ptrdiff_t offset)
@@ -124,7 +126,8 @@ static inline size_t releasable_in(const Extent *extent)
 
 static inline void set_extent(Extent *extent, size_t bytes, int is_free)
 {
-    extent->bytes = (uint32_t)bytes, extent->is_free = is_free != 0;
+    extent->bytes = (uint32_t)bytes;
+    extent->is_free = is_free != 0;
     extent_at(extent, bytes)->previous_bytes = (uint32_t)bytes;
 }
 
@@ -138,8 +141,10 @@ static inline void add_free_extent(Extent *extent, size_t bytes, size_t dirty_by
     size_t bin = bin_of(bytes), releasable = releasable_in(extent);
     ring_insert(&extents.bins[bin], &extent->in_bin);
     extents.occupied[bin / 64] |= (uint64_t)1 << bin % 64;
-    if (releasable > 0)
-        ring_insert(extents.dirty.previous, &extent->in_dirty), extents.releasable_bytes += releasable;
+    if (releasable > 0) {
+        ring_insert(extents.dirty.previous, &extent->in_dirty);
+        extents.releasable_bytes += releasable;
+    }
 }
 
 static inline void remove_free_extent(Extent *extent)
@@ -148,8 +153,10 @@ static inline void remove_free_extent(Extent *extent)
     if (extent->in_bin.next == extent->in_bin.previous)
         extents.occupied[bin / 64] &= ~((uint64_t)1 << bin % 64);
     ring_remove(&extent->in_bin);
-    if (releasable > 0)
-        ring_remove(&extent->in_dirty), extents.releasable_bytes -= releasable;
+    if (releasable > 0) {
+        ring_remove(&extent->in_dirty);
+        extents.releasable_bytes -= releasable;
+    }
 }
 
 /* Return one of the smallest free extents that have at least ``bytes``, or NULL if out of memory. */
@@ -206,8 +213,10 @@ static void shrink_huge(size_t bytes)
         size_t size = malloc_usable_size(block);
         if (size > bytes && size - bytes > RELEASE_STEP_BYTES && (rest = realloc(block, size - bytes)) != NULL)
             extents.huge = rest;
-        else
-            extents.huge = *block, free(block);
+        else {
+            extents.huge = *block;
+            free(block);
+        }
         bytes -= Py_MIN(bytes, size);
     }
     unlock_extents();
@@ -223,7 +232,8 @@ static void release_free_pages(size_t left, size_t spare)
         uintptr_t start = first_free_page(extent) + releasable - bytes;
         madvise((void *)start, bytes, MADV_DONTNEED);
         extent->dirty_bytes = start - (uintptr_t)extent;
-        extents.releasable_bytes -= bytes, left -= bytes;
+        extents.releasable_bytes -= bytes;
+        left -= bytes;
         if (bytes == releasable)
             ring_remove(&extent->in_dirty);
     }
@@ -289,8 +299,10 @@ static void extent_free(void *context, void *block)
         if (before > 0)
             remove_free_extent(previous);
         add_free_extent(before > 0 ? previous : extent, before + extent->bytes, before + dirty_bytes);
-    } else
-        *(void **)block = extents.huge, extents.huge = block;
+    } else {
+        *(void **)block = extents.huge;
+        extents.huge = block;
+    }
     unlock_extents();
 }
 
@@ -317,14 +329,17 @@ static void *extent_realloc(void *context, void *block, size_t bytes)
         return realloc(block, bytes);
     }
     void *moved = extent_malloc(context, bytes);
-    if (moved != NULL && block != NULL)
-        memcpy(moved, block, kept), extent_free(context, block);
+    if (moved != NULL && block != NULL) {
+        memcpy(moved, block, kept);
+        extent_free(context, block);
+    }
     return moved;
 }
 
 static void install_extents(void)
 {
-    extents.installed = 1, extents.page_bytes = (size_t)sysconf(_SC_PAGESIZE);
+    extents.installed = 1;
+    extents.page_bytes = (size_t)sysconf(_SC_PAGESIZE);
     extents.spare_bytes = SIZE_MAX;
     extents.dirty = (Ring){&extents.dirty, &extents.dirty};
     for (Ring *bin = extents.bins; bin < extents.bins + BINS; bin++)

@@ -24,11 +24,15 @@ typedef struct {
 
 static inline void sip_round(uint64_t v[4])
 {
-    v[0] += v[1], v[2] += v[3];
-    v[1] = rotl64(v[1], 13) ^ v[0], v[3] = rotl64(v[3], 16) ^ v[2];
+    v[0] += v[1];
+    v[2] += v[3];
+    v[1] = rotl64(v[1], 13) ^ v[0];
+    v[3] = rotl64(v[3], 16) ^ v[2];
     v[0] = rotl64(v[0], 32);
-    v[2] += v[1], v[0] += v[3];
-    v[1] = rotl64(v[1], 17) ^ v[2], v[3] = rotl64(v[3], 21) ^ v[0];
+    v[2] += v[1];
+    v[0] += v[3];
+    v[1] = rotl64(v[1], 17) ^ v[2];
+    v[3] = rotl64(v[3], 21) ^ v[0];
     v[2] = rotl64(v[2], 32);
 }
 
@@ -53,7 +57,9 @@ static uint64_t sip_hash(const Seed *seed, const uint8_t *data, size_t length)
     sip_round(v);
     v[0] ^= last;
     v[2] ^= 0xff;
-    sip_round(v), sip_round(v), sip_round(v);
+    sip_round(v);
+    sip_round(v);
+    sip_round(v);
     return v[0] ^ v[1] ^ v[2] ^ v[3];
 }
 
@@ -86,18 +92,25 @@ static Hash128 murmur_hash128(const uint8_t *data, size_t length)
         h2 ^= rotl64(load_u64(tail + 8) * c2, 33) * c1;
     if (length > 0)
         h1 ^= rotl64(load_u64(tail) * c1, 31) * c2;
-    h1 ^= size, h2 ^= size;
-    h1 += h2, h2 += h1;
-    h1 = murmur_fmix(h1), h2 = murmur_fmix(h2);
+    h1 ^= size;
+    h2 ^= size;
+    h1 += h2;
+    h2 += h1;
+    h1 = murmur_fmix(h1);
+    h2 = murmur_fmix(h2);
     return (Hash128){h1 + h2, h1 + 2 * h2};
 }
 
 static inline void blake_mix(uint64_t v[16], int a, int b, int c, int d, uint64_t x, uint64_t y)
 {
-    v[a] += v[b] + x, v[d] = rotl64(v[d] ^ v[a], 32);
-    v[c] += v[d], v[b] = rotl64(v[b] ^ v[c], 40);
-    v[a] += v[b] + y, v[d] = rotl64(v[d] ^ v[a], 48);
-    v[c] += v[d], v[b] = rotl64(v[b] ^ v[c], 1);
+    v[a] += v[b] + x;
+    v[d] = rotl64(v[d] ^ v[a], 32);
+    v[c] += v[d];
+    v[b] = rotl64(v[b] ^ v[c], 40);
+    v[a] += v[b] + y;
+    v[d] = rotl64(v[d] ^ v[a], 48);
+    v[c] += v[d];
+    v[b] = rotl64(v[b] ^ v[c], 1);
 }
 
 /* Return the first 8 bytes of BLAKE2b-512 (RFC 7693). */
@@ -121,8 +134,10 @@ static uint64_t blake_hash(const uint8_t *data, size_t length)
         size_t size = length - done < sizeof block ? length - done : sizeof block;
         memcpy(block, data + done, size);
         done += size;
-        memcpy(v, h, sizeof h), memcpy(v + 8, iv, sizeof iv);
-        v[12] ^= done, v[14] ^= done == length ? UINT64_MAX : 0;
+        memcpy(v, h, sizeof h);
+        memcpy(v + 8, iv, sizeof iv);
+        v[12] ^= done;
+        v[14] ^= done == length ? UINT64_MAX : 0;
 #pragma GCC unroll 96
         for (int step = 0; step < 96; step++) { /* 12 rounds of 4 columns and 4 diagonals */
             int i = step % 4, slope = step / 4 % 2;

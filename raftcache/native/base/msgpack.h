@@ -26,7 +26,8 @@ static inline char *buffer_reserve(Buffer *buffer, size_t extra)
         char *bytes = raw_realloc(buffer->bytes, capacity);
         if (bytes == NULL)
             return NULL;
-        buffer->bytes = bytes, buffer->capacity = capacity;
+        buffer->bytes = bytes;
+        buffer->capacity = capacity;
     }
     return buffer->bytes + buffer->used;
 }
@@ -149,7 +150,8 @@ static int unpack_header(Input *input, uint64_t *number, unsigned fix_base, uint
         return 0;
     uint8_t first = *input->pos;
     if (first >= fix_base && first - fix_base < fix_limit) {
-        *number = first - fix_base, input->pos++;
+        *number = first - fix_base;
+        input->pos++;
         return 1;
     }
     for (int form = 0; form < 4; form++)
@@ -243,7 +245,8 @@ static int unpack_int(Input *input, int64_t *number)
         return 0;
     uint8_t first = *input->pos;
     if (first >= 0xe0) {
-        *number = (int8_t)first, input->pos++;
+        *number = (int8_t)first;
+        input->pos++;
         return 1;
     }
     if (first >= 0xd0 && first <= 0xd3) {
@@ -253,7 +256,8 @@ static int unpack_int(Input *input, int64_t *number)
         raw = input->pos[1] & 0x80 ? UINT64_MAX : 0;
         for (int i = 1; i <= bytes; i++)
             raw = raw << 8 | input->pos[i];
-        *number = (int64_t)raw, input->pos += bytes + 1;
+        *number = (int64_t)raw;
+        input->pos += bytes + 1;
         return 1;
     }
     if (!unpack_uint(input, &raw) || raw > INT64_MAX)

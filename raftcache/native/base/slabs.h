@@ -89,7 +89,8 @@ static inline void push_slab(Slab **list, Slab *slab)
 {
     if ((slab->next = *list) != NULL)
         slab->next->link = &slab->next;
-    *list = slab, slab->link = list;
+    *list = slab;
+    slab->link = list;
 }
 
 static inline void unlink_slab(Slab *slab)
@@ -125,7 +126,8 @@ static __attribute__((noinline)) Slab *new_slab(SizeClass *classes, size_t size_
         .block_bytes = (uint16_t)kind->block_bytes,
         .size_class = (uint8_t)size_class,
     };
-    kind->slabs++, kind->free_blocks += slab->blocks;
+    kind->slabs++;
+    kind->free_blocks += slab->blocks;
     push_slab(&kind->partial, slab);
     return slab;
 }
@@ -159,7 +161,9 @@ static inline void return_block(SizeClass *classes, Slab *slab, void *block)
     else if (slab->used == 0) {
         unlink_slab(slab);
         push_slab(&heap.empty, slab);
-        kind->slabs--, kind->free_blocks -= slab->blocks, heap.empty_slabs++;
+        kind->slabs--;
+        kind->free_blocks -= slab->blocks;
+        heap.empty_slabs++;
         heap.used_slabs -= classes == heap.classes;
     }
 }
@@ -230,7 +234,8 @@ static void drain_sparsest(SizeClass *kind)
             if (slab->used * (size_t)OCCUPANCY_STEPS <= slab->blocks * step) {
                 unlink_slab(slab);
                 push_slab(&heap.draining, slab);
-                slab->draining = 1, count--;
+                slab->draining = 1;
+                count--;
             }
         }
 }

@@ -138,16 +138,19 @@ static int reserve_pipeline(Client *client, uint32_t commands, uint32_t operatio
         Command *resized = raw_realloc(client->commands, commands * sizeof *resized);
         if (resized == NULL)
             return 0;
-        client->commands = resized, client->command_capacity = (uint16_t)commands;
+        client->commands = resized;
+        client->command_capacity = (uint16_t)commands;
     }
     if (client->operation_capacity < operations) {
         ResultRef *resized = raw_realloc(client->result_refs, operations * sizeof *resized);
         if (resized == NULL)
             return 0;
-        client->result_refs = resized, client->operation_capacity = (uint16_t)operations;
+        client->result_refs = resized;
+        client->operation_capacity = (uint16_t)operations;
     }
     memset(client->result_refs, 0, operations * sizeof *client->result_refs);
-    client->command_count = (uint16_t)commands, client->operation_count = (uint16_t)operations;
+    client->command_count = (uint16_t)commands;
+    client->operation_count = (uint16_t)operations;
     return 1;
 }
 
@@ -162,7 +165,8 @@ static void end_pipeline(Client *client)
     if (client->operation_capacity > knobs.max_idle_operations) {
         raw_free(client->commands);
         raw_free(client->result_refs);
-        client->commands = NULL, client->result_refs = NULL;
+        client->commands = NULL;
+        client->result_refs = NULL;
         client->command_capacity = client->operation_capacity = 0;
     }
 }

@@ -257,8 +257,10 @@ static int pack_single(Buffer *out, const Operation *op, Record *record)
         fields = 3;
     if (!pack_array(out, fields) || !pack_uint(out, op->is_inspect ? INSPECT : op->code) || !pack_bin(out, op->key))
         return 0;
-    if (record != NULL)
-        record->key_offset = (uint32_t)(out->used - op->key.length), record->key_bytes = (uint32_t)op->key.length;
+    if (record != NULL) {
+        record->key_offset = (uint32_t)(out->used - op->key.length);
+        record->key_bytes = (uint32_t)op->key.length;
+    }
     if (op->code == GET)
         return fields < 3 || put_bytes(out, "\xc2", 1);
     if (op->code == DELETE)
@@ -268,9 +270,10 @@ static int pack_single(Buffer *out, const Operation *op, Record *record)
             && (fields < 5 || pack_int(out, op->initial_ttl_ms)) && (fields < 6 || pack_int(out, op->bound));
     if (!pack_bin(out, op->value))
         return 0;
-    if (record != NULL)
-        record->value_offset = (uint32_t)(out->used - op->value.length),
+    if (record != NULL) {
+        record->value_offset = (uint32_t)(out->used - op->value.length);
         record->value_bytes = (uint32_t)op->value.length;
+    }
     return (fields < 4 || pack_uint(out, (uint64_t)op->number)) && (fields < 5 || pack_uint(out, op->flags))
         && (fields < 6 || pack_condition(out, op));
 }
@@ -309,7 +312,8 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
         ok = pack_call(out, op);
     else if (op->code == READ_UNCHANGED) {
         ok = pack_array(out, 3) && pack_uint(out, op->code) && pack_array(out, 1) && pack_bin(out, op->key);
-        record->key_offset = (uint32_t)(out->used - op->key.length), record->key_bytes = (uint32_t)op->key.length;
+        record->key_offset = (uint32_t)(out->used - op->key.length);
+        record->key_bytes = (uint32_t)op->key.length;
         ok = ok && pack_uint(out, op->version);
     } else {
         ok = pack_array(out, op->code == ATOMIC ? 5 : 2) && pack_uint(out, op->code) && pack_array(out, op->parts);
@@ -325,9 +329,10 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
     record->bytes = (uint32_t)(out->used - record->offset);
     batch->writes += !reads_keys(op->code);
     const uint8_t *begin = (const uint8_t *)out->bytes;
-    if (op->evaluated && !unpack_call(&(Input){begin + record->offset, begin + out->used}, record, begin))
-        record->code = OTHER, batch->heavy++;
-    else
+    if (op->evaluated && !unpack_call(&(Input){begin + record->offset, begin + out->used}, record, begin)) {
+        record->code = OTHER;
+        batch->heavy++;
+    } else
         batch->changes += is_call(op->code) ? changes_of_call((size_t)op->number) : op->parts ? op->parts : 1;
     return 1;
 }
@@ -345,7 +350,9 @@ static int batch_add_idempotent(CommandBatch *batch, const SessionId *session, c
         || !batch_add_operation(batch, op))
         return 0;
     Record *record = &batch->records[batch->count - 1];
-    record->idempotent = 1, record->offset = offset, record->bytes = (uint32_t)out->used - offset;
+    record->idempotent = 1;
+    record->offset = offset;
+    record->bytes = (uint32_t)out->used - offset;
     return 1;
 }
 
@@ -363,7 +370,8 @@ static int batch_add_object(CommandBatch *batch, PyObject *op, size_t bytes)
     int light = record == NULL ? -1 : PySet_Contains(light_types, type);
     if (light < 0)
         return 0;
-    record->code = type == get_type ? GET : OTHER, record->op = Py_NewRef(op);
+    record->code = type == get_type ? GET : OTHER;
+    record->op = Py_NewRef(op);
     if (type == get_type) {
         PyObject *is_access = PyObject_GetAttrString(op, "is_access");
         if (is_access == NULL)
@@ -372,8 +380,10 @@ static int batch_add_object(CommandBatch *batch, PyObject *op, size_t bytes)
         Py_DECREF(is_access);
     }
     batch->writes += type != get_type && type != read_unchanged_type && type != query_type;
-    batch->heavy += !light, batch->changes += (uint32_t)light;
-    batch->unencoded++, batch->unencoded_bytes += bytes;
+    batch->heavy += !light;
+    batch->changes += (uint32_t)light;
+    batch->unencoded++;
+    batch->unencoded_bytes += bytes;
     return 1;
 }
 
@@ -607,7 +617,8 @@ static int unpack_single(Input *input, Record *record, const uint8_t *begin)
         || !unpack_bin(input, &key))
         return 0;
     record->code = (uint8_t)code;
-    record->key_offset = (uint32_t)(key.data - begin), record->key_bytes = (uint32_t)key.length;
+    record->key_offset = (uint32_t)(key.data - begin);
+    record->key_bytes = (uint32_t)key.length;
     return unpack_fields(input, record, fields - 2, begin);
 }
 
@@ -631,7 +642,8 @@ static int unpack_idempotent(Input *input, Record *record, const uint8_t *begin)
     if (!unpack_single(&rest, &write, begin) || write.code == GET)
         return 0;
     write.idempotent = 1;
-    *record = write, *input = rest;
+    *record = write;
+    *input = rest;
     return 1;
 }
 
@@ -643,8 +655,10 @@ static int unpack_inspect(Input *input, Record *record, const uint8_t *begin)
     Span key;
     if (!unpack_array(&rest, &fields) || fields != 2 || !consume_byte(&rest, INSPECT) || !unpack_bin(&rest, &key))
         return 0;
-    record->code = GET, record->is_inspect = 1;
-    record->key_offset = (uint32_t)(key.data - begin), record->key_bytes = (uint32_t)key.length;
+    record->code = GET;
+    record->is_inspect = 1;
+    record->key_offset = (uint32_t)(key.data - begin);
+    record->key_bytes = (uint32_t)key.length;
     *input = rest;
     return 1;
 }
@@ -658,8 +672,10 @@ static int unpack_read_unchanged(Input *input, Record *record, const uint8_t *be
     if (!unpack_array(&rest, &fields) || fields != 3 || !consume_byte(&rest, READ_UNCHANGED)
         || !unpack_array(&rest, &keys) || keys != 1 || !unpack_bin(&rest, &key) || !unpack_uint(&rest, &version))
         return 0;
-    record->code = READ_UNCHANGED, record->version = version;
-    record->key_offset = (uint32_t)(key.data - begin), record->key_bytes = (uint32_t)key.length;
+    record->code = READ_UNCHANGED;
+    record->version = version;
+    record->key_offset = (uint32_t)(key.data - begin);
+    record->key_bytes = (uint32_t)key.length;
     *input = rest;
     return 1;
 }
@@ -683,9 +699,13 @@ static int unpack_call(Input *input, Record *record, const uint8_t *begin)
     if ((resp2 && !consume_byte(&rest, FALSE_ + 1)) || (fields > 5 && !consume_byte(&rest, 0))
         || (fields > 6 && !consume_byte(&rest, 0)))
         return 0;
-    record->code = (uint8_t)code, record->call = (uint8_t)call, record->resp2 = (uint8_t)resp2;
-    record->key_offset = (uint32_t)(key.data - begin), record->key_bytes = (uint32_t)key.length;
-    record->value_offset = (uint32_t)(encoded_args.data - begin), record->value_bytes = (uint32_t)encoded_args.length;
+    record->code = (uint8_t)code;
+    record->call = (uint8_t)call;
+    record->resp2 = (uint8_t)resp2;
+    record->key_offset = (uint32_t)(key.data - begin);
+    record->key_bytes = (uint32_t)key.length;
+    record->value_offset = (uint32_t)(encoded_args.data - begin);
+    record->value_bytes = (uint32_t)encoded_args.length;
     record->number = (int64_t)count;
     *input = rest;
     return 1;
@@ -716,7 +736,8 @@ static int unpack_multi_key(CommandBatch *batch, Input *input, Record *record, c
     if (!unpack_array(input, &fields) || fields < 2 || !unpack_uint(input, &code) || !is_multi_key(code)
         || !unpack_array(input, &count) || count > MAX_PARTS)
         return 0;
-    record->code = (uint8_t)code, record->part_count = (uint32_t)count;
+    record->code = (uint8_t)code;
+    record->part_count = (uint32_t)count;
     for (; count > 0; count--) {
         Record *part = add_to_records(&batch->parts, &batch->part_count, &batch->part_capacity);
         if (part == NULL)
@@ -729,8 +750,10 @@ static int unpack_multi_key(CommandBatch *batch, Input *input, Record *record, c
         if (!unpack_array(input, &pair) || pair != 2 || !unpack_bin(input, &key) || !unpack_bin(input, &value))
             return 0;
         part->code = SET;
-        part->key_offset = (uint32_t)(key.data - begin), part->key_bytes = (uint32_t)key.length;
-        part->value_offset = (uint32_t)(value.data - begin), part->value_bytes = (uint32_t)value.length;
+        part->key_offset = (uint32_t)(key.data - begin);
+        part->key_bytes = (uint32_t)key.length;
+        part->value_offset = (uint32_t)(value.data - begin);
+        part->value_bytes = (uint32_t)value.length;
     }
     if (code == SET_MANY) /* the only-if-absent variant is left to Python */
         return fields == 2 || (fields == 3 && consume_byte(input, FALSE_));
@@ -756,10 +779,13 @@ static int unpack_record(CommandBatch *batch, Input *input, PyObject *op, PyObje
     *record = empty;
     if (!unpack_single(input, record, begin)) {
         uint32_t parts = batch->part_count;
-        input->pos = start, *record = empty;
+        input->pos = start;
+        *record = empty;
         if (!unpack_call(input, record, begin) && !unpack_read_unchanged(input, record, begin)
             && !unpack_idempotent(input, record, begin) && !unpack_multi_key(batch, input, record, begin)) {
-            input->pos = start, *record = empty, batch->part_count = parts;
+            input->pos = start;
+            *record = empty;
+            batch->part_count = parts;
             if (!skip_value(input, 0))
                 return 0;
             Input head = {start, input->pos};
@@ -831,8 +857,10 @@ static PyObject *decode_entry(PyObject *module, PyObject *args)
     for (uint64_t i = 0; i < records; i++, record_index++) {
         PyObject *op = NULL;
         if (batches != Py_None) {
-            while (batch_index < PyList_GET_SIZE(batches) && record_index == batch_at(batches, batch_index)->count)
-                batch_index++, record_index = 0;
+            while (batch_index < PyList_GET_SIZE(batches) && record_index == batch_at(batches, batch_index)->count) {
+                batch_index++;
+                record_index = 0;
+            }
             if (batch_index == PyList_GET_SIZE(batches))
                 goto end;
             op = batch_at(batches, batch_index)->records[record_index].op;

@@ -280,7 +280,8 @@ static int add_parts(Pipeline *pipeline, uint32_t first)
     parent->parts = (uint16_t)(pipeline->operation_count - first - 1);
     if (parent->parts == 0)
         return FALLBACK;
-    parent->key = parent[1].key, parent->group = parent[1].group;
+    parent->key = parent[1].key;
+    parent->group = parent[1].group;
     int writes = 0;
     for (uint16_t i = 1; i <= parent->parts; i++) {
         parent->cross_group |= parent[i].group != parent->group;

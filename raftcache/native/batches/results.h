@@ -150,7 +150,8 @@ static int attach_value(Results *results, OpResult *res, Span value, PyObject *o
     res->has_value = 1;
     if (value.length > knobs.inline_bytes)
         return (res->object = object != NULL ? Py_NewRef(object) : as_bytes(value)) != NULL;
-    res->value_offset = (uint32_t)results->values.used, res->value_bytes = (uint32_t)value.length;
+    res->value_offset = (uint32_t)results->values.used;
+    res->value_bytes = (uint32_t)value.length;
     return put_bytes(&results->values, value.data, value.length);
 }
 
@@ -251,15 +252,18 @@ static int copy_py_result(OpResultArray *array, PyObject *result)
         PyErr_NoMemory();
         return 0;
     }
-    res->py_result = Py_NewRef(result), res->from_python = 1;
+    res->py_result = Py_NewRef(result);
+    res->from_python = 1;
     res->version = integer_field(result, VERSION_FIELD);
     res->token = integer_field(result, TOKEN_FIELD);
     res->ttl_ms = (int64_t)integer_field(result, TTL_FIELD);
     res->flags = (uint32_t)integer_field(result, FLAGS_FIELD);
     res->number = (int64_t)integer_field(result, NUMBER_FIELD);
     PyObject *value = result_field(result, VALUE_FIELD);
-    if (PyBytes_Check(value))
-        res->object = Py_NewRef(value), res->has_value = 1; /* share the value, regardless of its length */
+    if (PyBytes_Check(value)) {
+        res->object = Py_NewRef(value);
+        res->has_value = 1;
+    } /* share the value, regardless of its length */
     return 1;
 }
 
@@ -269,7 +273,8 @@ static int append_py_result(Results *results, PyObject *result)
     if (!copy_py_result(&results->all, result))
         return 0;
     OpResult *res = &results->all.items[results->all.count - 1];
-    results->locked += !is_final(res->status), results->size += total_value_bytes(result);
+    results->locked += !is_final(res->status);
+    results->size += total_value_bytes(result);
     PyObject *parts = result_field(result, PARTS_FIELD);
     res->parts_start = results->parts.count;
     for (; PyTuple_Check(parts) && res->part_count < PyTuple_GET_SIZE(parts); res->part_count++)
@@ -421,8 +426,14 @@ static int unpack_result(Results *results, OpResultArray *array, Input *input)
     OpResult *res = append_result(array, (int)status);
     if (res == NULL || (value.data != NULL && !attach_value(results, res, value, NULL)))
         return PyErr_NoMemory() != NULL;
-    res->version = version, res->ttl_ms = ttl_ms, res->flags = (uint32_t)flags, res->number = number;
-    res->token = token, res->has_parts = parts > 0, res->parts_start = parts_start, res->part_count = (uint32_t)parts;
+    res->version = version;
+    res->ttl_ms = ttl_ms;
+    res->flags = (uint32_t)flags;
+    res->number = number;
+    res->token = token;
+    res->has_parts = parts > 0;
+    res->parts_start = parts_start;
+    res->part_count = (uint32_t)parts;
     results->locked += !nested && !is_final((int)status);
     return 1;
 }

@@ -140,7 +140,8 @@ static PyObject *expand(PyObject *module, PyObject *args)
             if (count > length - in_pos || count > size - out_pos)
                 goto invalid;
             memcpy(out + out_pos, data + in_pos, (size_t)count);
-            in_pos += count, out_pos += count;
+            in_pos += count;
+            out_pos += count;
             continue;
         }
         in_pos++;
@@ -148,7 +149,8 @@ static PyObject *expand(PyObject *module, PyObject *args)
             count += data[in_pos++];
         if (in_pos == length)
             goto invalid;
-        distance += data[in_pos++] + 1, count += 2;
+        distance += data[in_pos++] + 1;
+        count += 2;
         if (distance > out_pos || count > size - out_pos)
             goto invalid;
         /* A back reference may overlap its own output, which repeats the pattern. */
@@ -156,7 +158,8 @@ static PyObject *expand(PyObject *module, PyObject *args)
         while (count > 0) {
             Py_ssize_t available = out + out_pos - src, step = count < available ? count : available;
             memcpy(out + out_pos, src, (size_t)step);
-            out_pos += step, count -= step;
+            out_pos += step;
+            count -= step;
         }
     }
     if (out_pos == size)

@@ -391,7 +391,8 @@ static int parse_ranks(const Call *call, size_t *start, size_t *stop)
         return 0;
     first = first < -count ? 0 : first < 0 ? first + count : first;
     last = last >= count ? count - 1 : last < 0 ? last + count : last;
-    *start = first > last ? 0 : (size_t)first, *stop = first > last ? 0 : (size_t)last + 1;
+    *start = first > last ? 0 : (size_t)first;
+    *stop = first > last ? 0 : (size_t)last + 1;
     return 1;
 }
 
@@ -500,7 +501,8 @@ static int call_lrem(Call *call)
         add_cost(&call->cost, ELEMENT_STEPS + 2, call->args[1].length);
         if (!splice_part(items, (size_t)rank, (size_t)rank + 1, NULL))
             return 0;
-        start = limit < 0 ? 0 : (size_t)rank, stop = limit < 0 ? (size_t)rank : items->count;
+        start = limit < 0 ? 0 : (size_t)rank;
+        stop = limit < 0 ? (size_t)rank : items->count;
     }
     return reply_count(call, removed);
 }
@@ -558,8 +560,10 @@ enum { ORDER_PART, SCORES_PART };
 static int is_plain_score(Span arg)
 {
     size_t digits = 0, points = 0, signs = arg.length > 0 && arg.data[0] == '-';
-    for (size_t i = signs; i < arg.length && i < MAX_SCORE_DIGITS; i++)
-        digits += arg.data[i] >= '0' && arg.data[i] <= '9', points += arg.data[i] == '.';
+    for (size_t i = signs; i < arg.length && i < MAX_SCORE_DIGITS; i++) {
+        digits += arg.data[i] >= '0' && arg.data[i] <= '9';
+        points += arg.data[i] == '.';
+    }
     return digits > 0 && points <= 1 && signs + digits + points == arg.length;
 }
 
@@ -903,8 +907,10 @@ static int call_xadd(Call *call)
     if (call->parts[HEADER_PART]->count > 0)
         memcpy(header, element_at(call->parts[HEADER_PART], 0).value.data, sizeof header);
     uint64_t ms = read_big_endian(header), sequence = read_big_endian(header + 8) + 1;
-    if (ms < call->now_ms)
-        ms = call->now_ms, sequence = 0;
+    if (ms < call->now_ms) {
+        ms = call->now_ms;
+        sequence = 0;
+    }
     write_big_endian(write_big_endian((char *)header, ms, 8), sequence, 8);
     write_big_endian((char *)header + ENTRIES_ADDED_OFFSET, read_big_endian(header + ENTRIES_ADDED_OFFSET) + 1, 8);
     Buffer *buffer = &call->scratch;

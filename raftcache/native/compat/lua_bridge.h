@@ -142,14 +142,17 @@ static void bridge_run_command(LuaBridge *bridge, const Span *args, int count)
         if (traceback != NULL)
             PyException_SetTraceback(error, traceback);
         reply = PyObject_CallOneArg(bridge->on_error, error);
-        Py_XDECREF(type), Py_XDECREF(error), Py_XDECREF(traceback);
+        Py_XDECREF(type);
+        Py_XDECREF(error);
+        Py_XDECREF(traceback);
     }
     if (reply == NULL || !PyBytes_Check(reply)) {
         bridge->watchdog->exceeded |= reply == NULL;
         PyErr_Clear();
         Py_CLEAR(reply);
     }
-    Py_XDECREF(version), Py_XDECREF(list);
+    Py_XDECREF(version);
+    Py_XDECREF(list);
     Py_XSETREF(bridge->reply, reply);
     PyGILState_Release(gil);
 }
@@ -273,7 +276,9 @@ static int bridge_put_line(BridgeReply *out, const char *marker, const void *tex
     if (length > BRIDGE_MAX_BYTES || out->used + prefix + length + 2 > BRIDGE_MAX_BYTES)
         return 0;
     char *end = out->bytes + out->used;
-    memcpy(end, marker, prefix), memcpy(end + prefix, text, length), memcpy(end + prefix + length, "\r\n", 2);
+    memcpy(end, marker, prefix);
+    memcpy(end + prefix, text, length);
+    memcpy(end + prefix + length, "\r\n", 2);
     out->used += prefix + length + 2;
     return 1;
 }
@@ -338,7 +343,9 @@ static int bridge_encode_reply(lua_State *state)
 {
     const LuaBridge *bridge = bridge_of(state);
     BridgeReply out;
-    out.budget = BRIDGE_MAX_VALUES, out.resp3 = bridge->client_resp3, out.used = 0;
+    out.budget = BRIDGE_MAX_VALUES;
+    out.resp3 = bridge->client_resp3;
+    out.used = 0;
     lua.settop(state, 1);
     if (bridge->script_resp3 || !bridge_put_value(state, &out, 0))
         return 0;
@@ -398,7 +405,8 @@ static PyObject *bridge_begin(LuaBridge *bridge, PyObject *const *args, Py_ssize
         return PyErr_Format(PyExc_TypeError, "expected 3 arguments");
     Py_XSETREF(bridge->call_node, Py_NewRef(args[0]));
     Py_XSETREF(bridge->on_error, Py_NewRef(args[1]));
-    bridge->client_resp3 = args[2] == Py_True, bridge->script_resp3 = 0;
+    bridge->client_resp3 = args[2] == Py_True;
+    bridge->script_resp3 = 0;
     Py_RETURN_NONE;
 }
 

@@ -393,7 +393,8 @@ static PyObject *watchdog_arm(LuaWatchdog *watchdog, PyObject *max_bytes)
     watchdog->steps = watchdog->busy_since = 0;
     watchdog->next_poll = WATCHDOG_POLL_STEPS;
     watchdog->hook_tick = watchdog->allocator_tick = watchdog_tick(watchdog);
-    watchdog->armed = 1, watchdog->exceeded = 0;
+    watchdog->armed = 1;
+    watchdog->exceeded = 0;
     watchdog_set_stride(watchdog, watchdog->large_blocks ? 1 : WATCHDOG_STRIDE);
     Py_RETURN_NONE;
 }

@@ -71,7 +71,8 @@ static int parse_parameters(const FastPath *fastpath, Input *line, Operation *op
         return 0;
     if (op->condition == IF_VERSION && !parse_bounded(line, INT64_MAX, &version))
         return 0;
-    op->flags = (uint32_t)flags, op->version = (uint64_t)version;
+    op->flags = (uint32_t)flags;
+    op->version = (uint64_t)version;
     return 1;
 }
 

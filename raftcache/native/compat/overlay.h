@@ -450,8 +450,10 @@ static PyObject *new_result(Step *step, const OpResult *res, PyObject *value)
     if (res->ttl_ms == -1 && !res->flags && !res->number && !res->token)
         return construct(result_type, args, TTL_FIELD);
     args[TTL_FIELD] = PyLong_FromLongLong(res->ttl_ms);
-    args[FLAGS_FIELD] = PyLong_FromLongLong(res->flags), args[NUMBER_FIELD] = PyLong_FromLongLong(res->number);
-    args[PARTS_FIELD] = PyTuple_New(0), args[TOKEN_FIELD] = PyLong_FromUnsignedLongLong(res->token);
+    args[FLAGS_FIELD] = PyLong_FromLongLong(res->flags);
+    args[NUMBER_FIELD] = PyLong_FromLongLong(res->number);
+    args[PARTS_FIELD] = PyTuple_New(0);
+    args[TOKEN_FIELD] = PyLong_FromUnsignedLongLong(res->token);
     return construct(result_type, args, RESULT_FIELDS);
 }
 
@@ -487,13 +489,16 @@ static int stage_entry(Step *step, PyObject *key, Fields *new, PyObject *source,
     }
     if (!transaction_fits(step->table, counters[OVERLAY_COST], counters[OVERLAY_COST] + cost - own_cost))
         return 0;
-    counters[OVERLAY_COST] += cost - own_cost, counters[OVERLAY_TOTAL_COST] += cost - old_cost;
+    counters[OVERLAY_COST] += cost - own_cost;
+    counters[OVERLAY_TOTAL_COST] += cost - old_cost;
     new->version = ++counters[OVERLAY_VERSION];
     PyObject *args[] = {new_python_entry(new), PyLong_FromLongLong(cost), Py_NewRef(source), Py_NewRef(Py_None),
                         PyBool_FromLong(keeps_lease)};
     PyObject *state = construct(pending_type, args, PENDING_FIELDS);
-    if (state != NULL)
-        step->keys[step->count] = key, step->states[step->count++] = state;
+    if (state != NULL) {
+        step->keys[step->count] = key;
+        step->states[step->count++] = state;
+    }
     return state != NULL;
 }
 
@@ -503,7 +508,7 @@ static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec
 {
     PyObject *name = op_field(layout, op, OP_NAME), *old = entry.value, *reply = NULL, *result = NULL;
     Call call;
-    call.now_ms = (uint64_t)(step->time_ms + step->clock_origin_ms),
+    call.now_ms = (uint64_t)(step->time_ms + step->clock_origin_ms);
     call.resp2 = op_field(layout, op, OP_RESP2) == Py_True;
     PyObject *value = run_command(&call, spec, op_field(layout, op, OP_ARGS), old, &reply);
     if (value == NULL)
@@ -514,7 +519,8 @@ static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec
     if (spec->effect == READS)
         step->counters[old != NULL ? OVERLAY_HITS : OVERLAY_MISSES]++;
     else if (has_changed(value, kind)) {
-        entry.value = has_members(value, kind) ? value : NULL, entry.token = 0;
+        entry.value = has_members(value, kind) ? value : NULL;
+        entry.token = 0;
         if (entry.value != NULL || old != NULL) {
             ok = stage_entry(step, key, &entry, Py_None, 0);
             step->needs_memory |= PySet_Contains(denyoom_commands, name) == 1;
@@ -532,12 +538,14 @@ static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec
 static PyObject *step_list_command(Step *step, const char *name, PyObject *args, PyObject *key, Fields *entry)
 {
     Call call;
-    call.now_ms = 0, call.resp2 = 0;
+    call.now_ms = 0;
+    call.resp2 = 0;
     PyObject *reply = NULL, *value = run_command(&call, find_call(text_span(name)), args, entry->value, &reply);
     if (value == NULL)
         return NULL;
     add_cost(&step->cost, call.cost.steps + KEY_STEPS, call.cost.bytes);
-    entry->value = has_members(value, kind_of(value)) ? value : NULL, entry->token = 0;
+    entry->value = has_members(value, kind_of(value)) ? value : NULL;
+    entry->token = 0;
     if (!stage_entry(step, key, entry, Py_None, 0))
         Py_CLEAR(reply);
     Py_DECREF(value);
@@ -584,7 +592,10 @@ static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyO
     step->needs_memory = 1;
     if (pushed != NULL)
         result = command_result(step, source.value == NULL ? 0 : source.version, reply);
-    Py_XDECREF(none), Py_XDECREF(reply), Py_XDECREF(element), Py_XDECREF(pushed);
+    Py_XDECREF(none);
+    Py_XDECREF(reply);
+    Py_XDECREF(element);
+    Py_XDECREF(pushed);
     return result;
 }
 
@@ -680,8 +691,10 @@ static PyObject *step_basic(Step *step, const OpLayout *layout, PyObject *object
         ok = stage_write(step, layout, object, key, &out.entry);
     else if (effect == EFFECT_REMOVE)
         ok = stage_entry(step, key, &(Fields){0}, Py_None, 0);
-    else if (effect == EFFECT_MISS)
-        step->keys[step->count] = key, step->states[step->count++] = NULL;
+    else if (effect == EFFECT_MISS) {
+        step->keys[step->count] = key;
+        step->states[step->count++] = NULL;
+    }
     return ok ? new_result(step, &out.result, out.result.has_value ? fields->value : NULL) : NULL;
 }
 
@@ -756,8 +769,10 @@ static int charge_step(const Step *step, int running)
     int64_t steps = 0, bytes = 0;
     int ok = meter != NULL && Py_IS_TYPE(meter, &MeterType) && as_natural(native_item(step, NATIVE_STEPS), &steps)
         && as_natural(native_item(step, NATIVE_BYTES), &bytes);
-    if (ok && !running)
-        meter->before = meter->used, meter->allowed = (Cost){(uint64_t)steps, (uint64_t)bytes};
+    if (ok && !running) {
+        meter->before = meter->used;
+        meter->allowed = (Cost){(uint64_t)steps, (uint64_t)bytes};
+    }
     ok = ok && meter->used.steps + step->cost.steps - meter->before.steps <= meter->allowed.steps
         && meter->used.bytes + step->cost.bytes - meter->before.bytes <= meter->allowed.bytes;
     if (ok) {
@@ -817,15 +832,23 @@ static PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py
         supported = as_natural(overlay_slot(overlay, i), &before[i]);
     if (!supported || before[OVERLAY_VERSION] > INT64_MAX - MAX_STEP_OPERATIONS)
         Py_RETURN_NONE;
-    step.overlay = overlay, step.native = Py_NewRef(native), step.table = (Table *)native_item(&step, NATIVE_TABLE);
-    step.cost = (Cost){0}, step.reply_bytes = step.count = 0, step.needs_memory = 0;
+    step.overlay = overlay;
+    step.native = Py_NewRef(native);
+    step.table = (Table *)native_item(&step, NATIVE_TABLE);
+    step.cost = (Cost){0};
+    step.reply_bytes = step.count = 0;
+    step.needs_memory = 0;
     memcpy(step.counters, before, sizeof before);
-    if (!running)
-        step.counters[OVERLAY_OPERATION_BASE] = before[OVERLAY_VERSION], step.counters[OVERLAY_COST] = 0;
+    if (!running) {
+        step.counters[OVERLAY_OPERATION_BASE] = before[OVERLAY_VERSION];
+        step.counters[OVERLAY_COST] = 0;
+    }
     PyObject *result = layout->code == ATOMIC ? step_atomic(&step, layout, op) : step_single(&step, op);
     if (!running) /* only a running operation needs these counters */
-        step.counters[OVERLAY_OPERATION_BASE] = before[OVERLAY_OPERATION_BASE],
+    {
+        step.counters[OVERLAY_OPERATION_BASE] = before[OVERLAY_OPERATION_BASE];
         step.counters[OVERLAY_COST] = before[OVERLAY_COST];
+    }
     int changes = step.counters[OVERLAY_VERSION] > before[OVERLAY_VERSION];
     if (result != NULL
         && !((running || !changes || is_memory_ample(&step)) && charge_step(&step, running)

@@ -33,8 +33,11 @@ static PyObject *reply_encoder_new(PyTypeObject *type, PyObject *args, PyObject 
     ReplyEncoder *self = (ReplyEncoder *)type->tp_alloc(type, 0);
     if (self == NULL)
         return NULL;
-    self->next = Py_NewRef(reply), self->open = Py_NewRef(open), self->resp3 = resp3;
-    self->max_elements = (size_t)max_elements, self->max_bytes = (size_t)max_bytes;
+    self->next = Py_NewRef(reply);
+    self->open = Py_NewRef(open);
+    self->resp3 = resp3;
+    self->max_elements = (size_t)max_elements;
+    self->max_bytes = (size_t)max_bytes;
     if ((self->stack = PyList_New(0)) == NULL)
         Py_CLEAR(self);
     return (PyObject *)self;

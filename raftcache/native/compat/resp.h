@@ -131,8 +131,10 @@ static PyObject *declare_command(PyObject *module, PyObject *args)
     if (!ok)
         return NULL;
     memcpy(RESP_COMMANDS[kind].name, name, length);
-    RESP_COMMANDS[kind].code = writes ? EXECUTE : QUERY, RESP_COMMANDS[kind].reply = REPLY_RAW;
-    RESP_COMMANDS[kind].arguments = ARGS_CALL, RESP_COMMANDS[kind].number = (int8_t)arity;
+    RESP_COMMANDS[kind].code = writes ? EXECUTE : QUERY;
+    RESP_COMMANDS[kind].reply = REPLY_RAW;
+    RESP_COMMANDS[kind].arguments = ARGS_CALL;
+    RESP_COMMANDS[kind].number = (int8_t)arity;
     index_commands();
     Py_RETURN_NONE;
 }
@@ -156,7 +158,8 @@ static inline int parse_length(Input *input, char mark, size_t max_length, size_
         return FALLBACK;
     if (pos + 1 == input->end)
         return DEFERRED;
-    input->pos = pos + 2, *length = number;
+    input->pos = pos + 2;
+    *length = number;
     return pos[1] == '\n' ? PARSED : FALLBACK;
 }
 
@@ -279,8 +282,10 @@ static int parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pip
             return outcome;
         pack_bin(out, arg);
     }
-    op->value = (Span){(const uint8_t *)out->bytes + start, out->used - start}, op->number = (int64_t)count;
-    op->resp2 = !pipeline->client->resp3, op->evaluated = 1;
+    op->value = (Span){(const uint8_t *)out->bytes + start, out->used - start};
+    op->number = (int64_t)count;
+    op->resp2 = !pipeline->client->resp3;
+    op->evaluated = 1;
     return PARSED;
 }
 
@@ -417,8 +422,10 @@ static PyObject *callers_summary(Callers *callers, PyObject *unused)
         if (client->pending_operations != end - first || client->pipeline_data == NULL)
             continue;
         int64_t weight = ((int64_t)(client->plans != NULL) << 32) + PyBytes_GET_SIZE(client->pipeline_data);
-        if (weight > max_weight)
-            chosen = client, max_weight = weight;
+        if (weight > max_weight) {
+            chosen = client;
+            max_weight = weight;
+        }
         commands += client->command_count;
     }
     return chosen == NULL ? Py_NewRef(Py_None) : Py_BuildValue("ONi", chosen, first_command_args(chosen), commands - 1);
@@ -445,7 +452,8 @@ static int can_render(const FastPath *fastpath, const Command *command, const Re
                       size_t *size)
 {
     int reply = RESP_COMMANDS[command->kind].reply;
-    *found = 0, *size = 0;
+    *found = 0;
+    *size = 0;
     for (uint16_t i = 0; i < command->count; i++) {
         const OpResult *each = deref_result(&refs[i]);
         int is_collection = each->status == WRONG_TYPE && RESP_COMMANDS[command->kind].code == GET

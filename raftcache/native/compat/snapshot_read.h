@@ -28,7 +28,8 @@ static int convert_to_read_unchanged(FastPath *fastpath, Pipeline *pipeline)
         PyObject *version = PyList_GetItem(fastpath->versions, op->group);
         if (version == NULL)
             return 0;
-        op->code = READ_UNCHANGED, op->version = PyLong_AsUnsignedLongLong(version);
+        op->code = READ_UNCHANGED;
+        op->version = PyLong_AsUnsignedLongLong(version);
     }
     return !PyErr_Occurred();
 }
@@ -43,8 +44,10 @@ static uint16_t count_unchanged_commands(Client *client)
             const OpResult *res = deref_result(ref);
             if (res->status == PRECONDITION_FAILED)
                 return number;
-            if (res->part_count == 1)
-                ref->index = res->parts_start, ref->in_parts = 1;
+            if (res->part_count == 1) {
+                ref->index = res->parts_start;
+                ref->in_parts = 1;
+            }
         }
     }
     return client->command_count;
@@ -65,7 +68,8 @@ static int retry_reads(FastPath *fastpath, Client *client, uint16_t first, int m
             PyBytes_ConcatAndDel(&text, client->unparsed);
         return (client->unparsed = text) != NULL;
     }
-    client->attempts = 0, client->python_has_input = 1;
+    client->attempts = 0;
+    client->python_has_input = 1;
     PyObject *result = PyObject_CallFunction(fastpath->fall_back, "ON", client, text);
     Py_XDECREF(result);
     return result != NULL;

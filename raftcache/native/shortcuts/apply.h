@@ -97,8 +97,10 @@ static int is_pinned(const ApplyContext *ctx, Span key, int64_t deadline, int is
         return 1;
     if (ctx->scope == SCOPE_NOTHING || (ctx->scope == SCOPE_VOLATILE && deadline == 0))
         return 1;
-    if (database_of(key.data, key.length))
-        key.data += DATABASE_PREFIX, key.length -= DATABASE_PREFIX;
+    if (database_of(key.data, key.length)) {
+        key.data += DATABASE_PREFIX;
+        key.length -= DATABASE_PREFIX;
+    }
     return matches_any(ctx->prefixes, key, 0) || matches_any(ctx->names, key, 1);
 }
 
@@ -184,8 +186,10 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
     Evaluated out;
     Effect effect = apply_rule(&(RuleContext){table, table->time_ms, ctx->clock_origin_ms, table->version + 1}, &op,
                                old, &out);
-    if (op.code == GET)
-        table->hits += entry != NULL, table->misses += entry == NULL;
+    if (op.code == GET) {
+        table->hits += entry != NULL;
+        table->misses += entry == NULL;
+    }
     if (effect == EFFECT_STORE) {
         if (needs_memory(op.code) && !has_capacity(table, &key, 1, cost_for(table, key, out.entry.value.length)))
             return add_status(ctx, OUT_OF_MEMORY);

@@ -186,7 +186,8 @@ static int parse_condition(Span value, int negated, Operation *op)
     }
     if (!is_quoted(value) || !parse_decimal(unquoted(value), &version) || version == 0)
         return 0;
-    op->condition = negated ? IF_NOT_VERSION : IF_VERSION, op->version = (uint64_t)version;
+    op->condition = negated ? IF_NOT_VERSION : IF_VERSION;
+    op->version = (uint64_t)version;
     return 1;
 }
 
@@ -375,7 +376,8 @@ static int parse_key_path(const FastPath *fastpath, Input *input, Buffer *keys, 
         size_t suffix = sizeof INCR_SUFFIX - 1; /* it must not be percent-encoded */
         if (op->key.length < suffix || memcmp(input->pos - suffix, INCR_SUFFIX, suffix) != 0)
             return 0;
-        op->key.length -= suffix, op->number = 1;
+        op->key.length -= suffix;
+        op->number = 1;
     }
     return op->key.length > 0 && op->key.length <= fastpath->max_key_bytes;
 }
@@ -410,7 +412,8 @@ static int parse_base64_key(Input *input, Buffer *keys, Span *key)
     if (!consume_byte(input, '"'))
         return 0;
     for (int digit; input->pos < input->end && (digit = base64_digit(*input->pos)) >= 0; input->pos++) {
-        pending = pending << 6 | (uint32_t)digit, bits += 6;
+        pending = pending << 6 | (uint32_t)digit;
+        bits += 6;
         if (bits >= 8) {
             bits -= 8;
             out[key->length++] = (uint8_t)(pending >> bits);
@@ -463,7 +466,8 @@ static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline
     if (pipeline->command_count > 0
         && (session.key.length > 0 || timeout_ms != pipeline->timeout_ms || staleness_s != pipeline->staleness_s))
         return DEFERRED;
-    pipeline->timeout_ms = timeout_ms, pipeline->staleness_s = staleness_s;
+    pipeline->timeout_ms = timeout_ms;
+    pipeline->staleness_s = staleness_s;
     if (max_length > 0) {
         if (input->end - input->pos < length)
             return incomplete_value(input, (size_t)length); /* many clients send the body in a separate write */
@@ -477,7 +481,8 @@ static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline
     int outcome = kind == GET_MANY ? add_reads(fastpath, op.value, pipeline) : add_operation(fastpath, pipeline, &op);
     if (outcome == PARSED && (outcome = add_command(pipeline, (uint8_t)kind, begin, first)) == PARSED) {
         Command *command = &pipeline->commands[pipeline->command_count - 1];
-        command->condition = condition, command->version = op.version;
+        command->condition = condition;
+        command->version = op.version;
         pipeline->session = session;
     }
     return outcome;

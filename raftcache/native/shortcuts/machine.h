@@ -102,7 +102,9 @@ static int add_unchanged(const Table *table, Results *results, int changed)
     if (res == NULL)
         return 0;
     res->version = table->version;
-    res->has_parts = 1, res->parts_start = results->parts.count, res->part_count = 1;
+    res->has_parts = 1;
+    res->parts_start = results->parts.count;
+    res->part_count = 1;
     return 1;
 }
 
@@ -148,7 +150,8 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
             int served = query_shortcut.serve(batch, record, entry, results);
             if (served < 0)
                 break;
-            table->hits += entry != NULL, table->misses += entry == NULL;
+            table->hits += entry != NULL;
+            table->misses += entry == NULL;
             ok = served && (entry == NULL || record_access(entry, generation, limit, accessed));
             continue;
         }
@@ -170,7 +173,8 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
             ok = res != NULL;
             if (ok && !expired)
                 res->number = (int64_t)removed_version(table, key);
-            any_expired |= expired, table->misses++;
+            any_expired |= expired;
+            table->misses++;
             continue;
         }
         table->hits++;

@@ -71,7 +71,9 @@ static inline Span counter_text(int64_t number, char digits[COUNTER_BYTES])
 /* Like ``apply.read_entry``. ``res`` must be a ``bare_result``. */
 static inline void read_entry(const Content *entry, int64_t now_ms, int64_t clock_origin_ms, OpResult *res)
 {
-    res->version = entry->version, res->token = entry->token, res->flags = entry->flags;
+    res->version = entry->version;
+    res->token = entry->token;
+    res->flags = entry->flags;
     res->has_value = 1;
     res->ttl_ms = remaining_ttl(entry, now_ms);
     if (entry->deadline != 0)
@@ -108,8 +110,10 @@ static inline Effect apply_get(const RuleContext *ctx, const Content *old, Evalu
 static inline Effect apply_inspect(const RuleContext *ctx, const Content *old, Evaluated *out)
 {
     Effect effect = apply_get(ctx, old, out);
-    if (old != NULL)
-        out->result.has_value = 0, out->result.flags = (uint32_t)old->value.length;
+    if (old != NULL) {
+        out->result.has_value = 0;
+        out->result.flags = (uint32_t)old->value.length;
+    }
     return effect;
 }
 
@@ -132,7 +136,8 @@ static inline Effect apply_expire(const RuleContext *ctx, const Operation *op, c
     if (old == NULL)
         return reject(out, NOT_FOUND);
     out->entry = *old;
-    out->entry.deadline = deadline_after(ctx->time_ms, op->number), out->entry.date = 0;
+    out->entry.deadline = deadline_after(ctx->time_ms, op->number);
+    out->entry.date = 0;
     out->entry.token = fencing_token(old->token, old->version);
     return store_entry(ctx, op->key, old, out);
 }
@@ -156,9 +161,11 @@ static inline Effect apply_incr(const RuleContext *ctx, const Operation *op, con
     if (status != OK)
         return reject(out, status);
     out->entry = (Content){.value = counter_text(out->result.number, out->digits)};
-    if (old != NULL)
-        out->entry.deadline = old->deadline, out->entry.date = old->date, out->entry.flags = old->flags;
-    else
+    if (old != NULL) {
+        out->entry.deadline = old->deadline;
+        out->entry.date = old->date;
+        out->entry.flags = old->flags;
+    } else
         out->entry.deadline = deadline_after(ctx->time_ms, op->initial_ttl_ms);
     return store_entry(ctx, op->key, old, out);
 }
@@ -170,7 +177,8 @@ static inline Py_ALWAYS_INLINE Effect apply_rule(const RuleContext *ctx, const O
     uint64_t version = old == NULL ? 0 : old->version;
     out->result = bare_result(OK);
     if (!condition_holds(op->condition, op->version, old != NULL, version)) {
-        out->result.status = PRECONDITION_FAILED, out->result.version = version;
+        out->result.status = PRECONDITION_FAILED;
+        out->result.version = version;
         return EFFECT_READ;
     }
     switch (op->code) {

@@ -98,7 +98,8 @@ static Change *stage_change(Transaction *transaction, Span key, const Content *c
     *new = (Change){.removed = content == NULL};
     if (content != NULL)
         new->content = *content;
-    transaction->cost = cost, new->content.version = ++transaction->version;
+    transaction->cost = cost;
+    new->content.version = ++transaction->version;
     return new;
 }
 
@@ -310,7 +311,8 @@ static int evaluate_set_many(Transaction *transaction, const CommandBatch *batch
         Span key = span_in(batch, pair->key_offset, pair->key_bytes);
         if (!entry_fits(transaction->table, key, content.value.length)
             || stage_change(transaction, key, &content) == NULL) {
-            transaction->changed.count = 0, transaction->version = before;
+            transaction->changed.count = 0;
+            transaction->version = before;
             return TOO_LARGE;
         }
         /* All pairs share one version. */
@@ -383,7 +385,8 @@ static int apply_multi_key(Table *table, const CommandBatch *batch, const Record
     if (op->code == ATOMIC && status > OK && status != LIMIT_EXCEEDED)
         ok = touch_aborted(table, batch, op);
     if (status == OK && !has_capacity_for_all(&transaction)) {
-        status = OUT_OF_MEMORY, version = 0;
+        status = OUT_OF_MEMORY;
+        version = 0;
         drop_parts(results, first);
         for (uint32_t i = 0; ok && op->code == ATOMIC && i < op->part_count; i++)
             ok = append_result(&results->parts, OUT_OF_MEMORY) != NULL;
@@ -395,9 +398,12 @@ static int apply_multi_key(Table *table, const CommandBatch *batch, const Record
     if (ok && status >= 0 && status != LIMIT_EXCEEDED && ctx->results != NULL) {
         OpResult *res = append_top_level(results, status);
         ok = res != NULL;
-        if (ok)
-            res->version = version, res->has_parts = results->parts.count > first, res->parts_start = first,
+        if (ok) {
+            res->version = version;
+            res->has_parts = results->parts.count > first;
+            res->parts_start = first;
             res->part_count = results->parts.count - first;
+        }
     }
     for (uint32_t i = 0; i < transaction.changed.count; i++)
         Py_XDECREF(transaction.changes[i].value_ref);

@@ -292,8 +292,8 @@ static Tree make_leaf(Slice left, const Element *middle, Slice right)
         leaf->bytes = (uint32_t)bytes;
         copy_slice(leaf, 0, 0, left);
         if (middle != NULL) {
-            leaf->starts[2 * left_count] = (uint16_t)start,
-                             leaf->starts[2 * left_count + 1] = (uint16_t)(start + middle->key.length);
+            leaf->starts[2 * left_count] = (uint16_t)start;
+            leaf->starts[2 * left_count + 1] = (uint16_t)(start + middle->key.length);
             memcpy(data_of(leaf) + start, middle->key.data, middle->key.length);
             memcpy(data_of(leaf) + start + middle->key.length, middle->value.data, middle->value.length);
         }
@@ -310,7 +310,8 @@ static Tree make_branch(const Tree *children, size_t count)
     Tree tree = {(Node *)branch, 0, 0, children[0].prefix};
     for (size_t i = 0; branch != NULL && i < count; i++) {
         branch->children[i] = share_tree(&children[i]);
-        tree.count += children[i].count, tree.bytes += children[i].bytes;
+        tree.count += children[i].count;
+        tree.bytes += children[i].bytes;
     }
     return tree;
 }
@@ -349,7 +350,8 @@ static void merge_siblings(Siblings *siblings, size_t index)
         merged = make_leaf((Slice){(Leaf *)one->node, 0, first}, NULL, (Slice){(Leaf *)other->node, 0, count - first});
     if (merged.node == NULL)
         return;
-    release_node(one->node), release_node(other->node);
+    release_node(one->node);
+    release_node(other->node);
     *one = merged;
     memmove(other, other + 1, (--siblings->count - index - 1) * sizeof(Tree));
 }
@@ -403,7 +405,10 @@ static int splice_node(const Tree *tree, size_t start, size_t stop, const Elemen
         size_t removed = remaining < child->count - start ? remaining : child->count - start;
         if (new != NULL || removed < child->count)
             ok = splice_node(child, start, start + removed, new, &all);
-        remaining -= removed, start = 0, new = NULL, child++;
+        remaining -= removed;
+        start = 0;
+        new = NULL;
+        child++;
     } while (ok && remaining > 0);
     size_t changed_end = all.count;
     for (; child < end; child++)
@@ -429,8 +434,10 @@ static int splice_in_place(Tree *tree, size_t start, size_t stop, const Element 
             return 0; /* the leaf is deleted, split or possibly merged */
         Leaf *old = (Leaf *)tree->node;
         Tree leaf = make_leaf((Slice){old, 0, start}, new, (Slice){old, stop, tree->count});
-        if (leaf.node != NULL)
-            *tree = leaf, release_node(&old->node);
+        if (leaf.node != NULL) {
+            *tree = leaf;
+            release_node(&old->node);
+        }
         return leaf.node != NULL;
     }
     size_t count = stop - start;
@@ -438,7 +445,8 @@ static int splice_in_place(Tree *tree, size_t start, size_t stop, const Element 
     if (tree->node->references > 1 || start + count > child->count
         || !splice_in_place(child, start, start + count, new))
         return 0;
-    tree->count += child->count - before.count, tree->bytes += child->bytes - before.bytes;
+    tree->count += child->count - before.count;
+    tree->bytes += child->bytes - before.bytes;
     tree->prefix = children_of(tree)[0].prefix;
     return 1;
 }
@@ -467,7 +475,9 @@ static int splice_tree(Tree *tree, size_t start, size_t stop, const Element *new
         ok = root.node != NULL;
     }
     release_siblings(&roots);
-    if (ok)
-        drop_tree(tree), *tree = root;
+    if (ok) {
+        drop_tree(tree);
+        *tree = root;
+    }
     return ok;
 }

@@ -17,8 +17,11 @@ static int move_nodes(Tree *tree, size_t *rank, int64_t *work)
 {
     *work -= BLOCK_WORK;
     Node *copy;
-    if (should_move(tree->node) && tree->node->references == 1 && (copy = copy_block(tree->node)) != NULL)
-        small_free(tree->node), tree->node = copy, *work -= 2 * BLOCK_WORK;
+    if (should_move(tree->node) && tree->node->references == 1 && (copy = copy_block(tree->node)) != NULL) {
+        small_free(tree->node);
+        tree->node = copy;
+        *work -= 2 * BLOCK_WORK;
+    }
     if (!tree->node->is_branch || tree->node->references > 1)
         return 1;
     size_t start = 0;
@@ -44,7 +47,8 @@ static int move_parts(uint8_t *packed, DefragmentCursor *cursor, int64_t *work)
         memcpy(packed + offset, &tree, sizeof tree);
         if (!finished)
             return 0;
-        cursor->part++, cursor->rank = 0;
+        cursor->part++;
+        cursor->rank = 0;
     }
     return 1;
 }
@@ -82,8 +86,10 @@ static PyObject *table_defragment(Table *table, PyObject *argument)
             __builtin_prefetch(entry_in(slot[32]));
         if (!holds_entry(*slot))
             continue;
-        if (should_move(entry_in(*slot)) && snapshot_needing(table->snapshots, entry_in(*slot)) == NULL)
-            move_entry(table, slot), work -= 12 * BLOCK_WORK;
+        if (should_move(entry_in(*slot)) && snapshot_needing(table->snapshots, entry_in(*slot)) == NULL) {
+            move_entry(table, slot);
+            work -= 12 * BLOCK_WORK;
+        }
         if (table->collections == 0)
             continue;
         work -= BLOCK_WORK;
@@ -113,7 +119,10 @@ static PyObject *table_shrink(Table *table, PyObject *argument)
     HeapItem *items;
     uint32_t removed = Py_MIN(deadlines->capacity / 2, RELEASE_STEP_BYTES / sizeof *items);
     if (deadlines->capacity > 8 && deadlines->count < deadlines->capacity / 3
-        && (items = raw_realloc(deadlines->items, (deadlines->capacity - removed) * sizeof *items)) != NULL)
-        deadlines->items = items, deadlines->capacity -= removed, limit = 0;
+        && (items = raw_realloc(deadlines->items, (deadlines->capacity - removed) * sizeof *items)) != NULL) {
+        deadlines->items = items;
+        deadlines->capacity -= removed;
+        limit = 0;
+    }
     return PyBool_FromLong(limit <= 0);
 }

@@ -112,8 +112,10 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
     if (!apply_patches((uint8_t *)PyBytes_AS_STRING(object_of(entry)), size, patches))
         return NULL;
     sorted_update(&table->sorted, entry, (uint32_t)size, entry->pinned);
-    entry->version = version, heap.other_bytes += (size_t)delta;
+    entry->version = version;
+    heap.other_bytes += (size_t)delta;
     set_token(entry, 0);
-    table->used += delta, queue_of(&table->order, entry)->bytes += delta;
+    table->used += delta;
+    queue_of(&table->order, entry)->bytes += delta;
     return entry->pinned || touch_entry(table, entry) ? Py_NewRef(Py_None) : NULL;
 }

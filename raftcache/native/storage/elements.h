@@ -49,7 +49,8 @@ static int as_rank(PyObject *object, size_t end, size_t *rank)
 /* Convert the arguments ``(start, stop)``, which may be missing or NULL, to a clamped range of ranks. */
 static int as_range(const Elements *self, PyObject *const *args, Py_ssize_t count, size_t *start, size_t *stop)
 {
-    *start = 0, *stop = SIZE_MAX;
+    *start = 0;
+    *stop = SIZE_MAX;
     if ((count > 0 && args[0] != NULL && !as_rank(args[0], SIZE_MAX, start))
         || (count > 1 && args[1] != NULL && !as_rank(args[1], SIZE_MAX, stop)))
         return 0;
@@ -136,7 +137,8 @@ static PyObject *elements_copy(Elements *self, PyObject *unused)
     Elements *copy = (Elements *)ElementsType.tp_alloc(&ElementsType, 0);
     if (copy != NULL) {
         copy->tree = share_tree(&self->tree);
-        copy->origin = Py_XNewRef(self->origin), copy->journal = share_journal(&self->journal);
+        copy->origin = Py_XNewRef(self->origin);
+        copy->journal = share_journal(&self->journal);
     }
     return (PyObject *)copy;
 }
@@ -146,8 +148,10 @@ static PyObject *elements_tracked(Elements *self, PyObject *origin)
     if (!PyBytes_CheckExact(origin))
         return PyErr_Format(PyExc_TypeError, "the origin must be bytes");
     Elements *copy = (Elements *)ElementsType.tp_alloc(&ElementsType, 0);
-    if (copy != NULL)
-        copy->tree = share_tree(&self->tree), copy->origin = Py_NewRef(origin);
+    if (copy != NULL) {
+        copy->tree = share_tree(&self->tree);
+        copy->origin = Py_NewRef(origin);
+    }
     return (PyObject *)copy;
 }
 

@@ -156,7 +156,8 @@ static inline int compare_key(Entry *entry, Span key)
     size_t length = Py_MIN(entry->key_bytes, key.length);
     for (size_t end = 8; end <= 16 && end <= length; end += 8) {
         uint64_t own, other;
-        memcpy(&own, key_of(entry) + end - 8, 8), memcpy(&other, key.data + end - 8, 8);
+        memcpy(&own, key_of(entry) + end - 8, 8);
+        memcpy(&other, key.data + end - 8, 8);
         if (own != other)
             return __builtin_bswap64(own) < __builtin_bswap64(other) ? -1 : 1;
     }
@@ -180,7 +181,8 @@ static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t dat
     Entry *entry = small_malloc(Py_MAX(bytes, sizeof(Entry)));
     if (entry == NULL)
         return NULL;
-    heap.entries++, heap.other_bytes += is_object ? value_bytes : 0;
+    heap.entries++;
+    heap.other_bytes += is_object ? value_bytes : 0;
     memset(entry, 0, sizeof(Entry));
     entry->heap_index = NOT_IN_HEAP;
     entry->key_bytes = (uint16_t)key.length;
@@ -198,7 +200,8 @@ static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t dat
 
 static void free_block(Entry *entry)
 {
-    heap.entries--, heap.other_bytes -= entry->is_object ? entry->value_bytes : 0;
+    heap.entries--;
+    heap.other_bytes -= entry->is_object ? entry->value_bytes : 0;
     if (entry->is_object)
         Py_DECREF(object_of(entry));
     else if (entry->is_collection)

@@ -86,7 +86,8 @@ static void save_slots(Chunk *chunk)
     frozen->count = chunk->end;
     if ((frozen->slots = raw_malloc(size)) != NULL)
         memcpy(frozen->slots, chunk->slots, size);
-    frozen->chunk = NULL, chunk->frozen = frozen->older;
+    frozen->chunk = NULL;
+    chunk->frozen = frozen->older;
 }
 
 static inline void copy_on_write(Chunk *chunk)
@@ -156,7 +157,8 @@ static inline void queue_push(EvictionOrder *order, Queue *queue, Entry *entry, 
     entry->slot = chunk->end;
     chunk->slots[chunk->end++] = make_slot(entry, mark);
     chunk->live++;
-    queue->live++, queue->bytes += length_of(entry);
+    queue->live++;
+    queue->bytes += length_of(entry);
 }
 
 /* Merge the following chunk into ``chunk``. */
@@ -177,7 +179,9 @@ static void merge_next(EvictionOrder *order, Chunk *chunk)
             chunk->slots[end++] = slot;
         }
     }
-    chunk->first = 0, chunk->end = end, chunk->live = end;
+    chunk->first = 0;
+    chunk->end = end;
+    chunk->live = end;
     free_chunk(order, next);
 }
 
@@ -194,7 +198,8 @@ static void append_queue(Queue *queue, Queue *other)
     else
         queue->first = other->first;
     queue->last = other->last;
-    queue->live += other->live, queue->bytes += other->bytes;
+    queue->live += other->live;
+    queue->bytes += other->bytes;
     memset(other, 0, sizeof *other);
 }
 
@@ -212,7 +217,8 @@ static void queue_remove(EvictionOrder *order, Entry *entry)
     chunk->slots[entry->slot] = 0;
     chunk->end -= entry->slot + 1 == chunk->end;
     chunk->live--;
-    chunk->queue->live--, chunk->queue->bytes -= length_of(entry);
+    chunk->queue->live--;
+    chunk->queue->bytes -= length_of(entry);
     if (chunk->live == 0)
         free_chunk(order, chunk);
     else if (chunk->live < order->chunk_slots / 2) {
@@ -239,7 +245,8 @@ static inline void queue_replace(EvictionOrder *order, Entry *old, Entry *entry)
     Chunk *chunk = order->by_id[old->chunk];
     copy_on_write(chunk);
     chunk->queue->bytes += length_of(entry) - length_of(old);
-    entry->chunk = old->chunk, entry->slot = old->slot;
+    entry->chunk = old->chunk;
+    entry->slot = old->slot;
     uint64_t *slot = slot_of(order, old);
     *slot = make_slot(entry, mark_at(*slot));
 }

@@ -31,7 +31,8 @@ static inline const uint8_t *glob_range(const uint8_t *pos, const uint8_t *end, 
         return pos + 2;
     }
     if (end - pos > 2 && pos[1] == '-') {
-        *low = Py_MIN(pos[0], pos[2]), *high = Py_MAX(pos[0], pos[2]);
+        *low = Py_MIN(pos[0], pos[2]);
+        *high = Py_MAX(pos[0], pos[2]);
         return pos + 3;
     }
     *low = *high = *pos;
@@ -153,7 +154,8 @@ static int glob_match(Span pattern, Span text)
     if (part.length > left || (part.end == end && part.length < left) || !glob_part_matches(part, rest))
         return 0;
     for (Py_ssize_t found = 0; part.end < end;) {
-        rest += found + part.length, left -= found + part.length;
+        rest += found + part.length;
+        left -= found + part.length;
         part = glob_part(part.end + 1, end);
         if (part.length > left)
             return 0;

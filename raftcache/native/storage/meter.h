@@ -32,7 +32,8 @@ static inline uint64_t work_of(const Meter *meter)
 
 static inline void add_cost(Cost *cost, uint64_t steps, uint64_t bytes)
 {
-    cost->steps += steps, cost->bytes += bytes;
+    cost->steps += steps;
+    cost->bytes += bytes;
 }
 
 /* Return the work of a linear search through ``compared`` elements of a container of ``size`` bytes. */
@@ -123,7 +124,8 @@ static PyObject *meter_allow(Meter *self, PyObject *const *args, Py_ssize_t coun
     Cost allowed;
     if (!as_cost(args, count, &allowed))
         return NULL;
-    self->before = self->used, self->allowed = allowed;
+    self->before = self->used;
+    self->allowed = allowed;
     Py_RETURN_NONE;
 }
 

@@ -112,7 +112,10 @@ static int as_content(PyObject *object, Content *content)
         PyErr_SetString(PyExc_ValueError, "value must be smaller than 4 GiB");
         return 0;
     }
-    content->version = version, content->deadline = deadline, content->date = date, content->token = token;
+    content->version = version;
+    content->deadline = deadline;
+    content->date = date;
+    content->token = token;
     return 1;
 }
 

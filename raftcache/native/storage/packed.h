@@ -62,7 +62,8 @@ static uint8_t *pack_part(const Tree *tree, uint8_t *out)
             size_t index = rank;
             Leaf *next = (Leaf *)leaf_containing(tree, &index);
             copy_slice(leaf, rank, start, (Slice){next, 0, next->node.count});
-            rank += next->node.count, start += next->bytes;
+            rank += next->node.count;
+            start += next->bytes;
         }
     }
     size_t bytes = leaf_bytes_for(tree->count, tree->bytes);
@@ -81,7 +82,8 @@ static void pack_collection(PyObject *collection, uint8_t *packed)
         if (!fits_inline(tree)) {
             Tree shared = share_tree(tree);
             memcpy(out, &shared, sizeof shared);
-            out += sizeof shared, tree_parts |= 1u << i;
+            out += sizeof shared;
+            tree_parts |= 1u << i;
         } else if (tree->count > 0)
             inline_parts |= 1u << i;
     }
@@ -89,7 +91,8 @@ static void pack_collection(PyObject *collection, uint8_t *packed)
         if (inline_parts >> i & 1)
             out = pack_part(&part_of(collection, kind, i)->tree, out);
     packed[PACKED_TYPE] = (uint8_t)(kind - collection_types);
-    packed[PACKED_INLINE_PARTS] = (uint8_t)inline_parts, packed[PACKED_TREE_PARTS] = (uint8_t)tree_parts;
+    packed[PACKED_INLINE_PARTS] = (uint8_t)inline_parts;
+    packed[PACKED_TREE_PARTS] = (uint8_t)tree_parts;
 }
 
 static void release_packed(const uint8_t *packed)
@@ -122,7 +125,8 @@ static int unpack_parts_to(const uint8_t *packed, Tree *const *trees, PartsView 
             if (leaf == NULL)
                 return 0;
             memcpy(leaf->starts, next_inline + sizeof header, bytes);
-            leaf->node = (Node){1, header.count, 0}, leaf->bytes = header.bytes;
+            leaf->node = (Node){1, header.count, 0};
+            leaf->bytes = header.bytes;
             leaf->first_key_bytes = leaf->starts[1];
             *trees[i] = (Tree){&leaf->node, header.count, header.bytes, prefix_of(element_in(leaf, 0).key)};
             next_inline += sizeof header + bytes;
@@ -140,7 +144,8 @@ static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin)
         return NULL;
     for (size_t i = 0; i < kind->slots; i++) {
         Elements *part = part_of(collection, kind, i);
-        trees[i] = &part->tree, part->origin = Py_XNewRef(origin);
+        trees[i] = &part->tree;
+        part->origin = Py_XNewRef(origin);
     }
     if (unpack_parts_to(packed, trees, NULL))
         return collection;
@@ -157,8 +162,10 @@ static inline int has_packed(Entry *entry, const CollectionType *kind)
 /* Point ``parts`` at the parts of ``entry`` (empty if NULL), valid as long as ``entry`` and ``view`` are. */
 static void view_parts(Tree **parts, const CollectionType *kind, Entry *entry, PartsView *view)
 {
-    for (size_t i = 0; i < kind->slots; i++)
-        view->trees[i] = (Tree){0}, parts[i] = &view->trees[i];
+    for (size_t i = 0; i < kind->slots; i++) {
+        view->trees[i] = (Tree){0};
+        parts[i] = &view->trees[i];
+    }
     if (entry != NULL)
         unpack_parts_to(value_storage(entry), parts, view);
 }
@@ -180,8 +187,10 @@ static PyObject *inline_form(PyObject *module, PyObject *collection)
         const Tree *tree = &part_of(collection, kind, i)->tree;
         if (leaf_bytes_for(tree->count, tree->bytes) > INLINE_PART_BYTES)
             Py_RETURN_NONE;
-        if (tree->count > 0)
-            out = pack_part(tree, out), packed[PACKED_INLINE_PARTS] |= (uint8_t)(1u << i);
+        if (tree->count > 0) {
+            out = pack_part(tree, out);
+            packed[PACKED_INLINE_PARTS] |= (uint8_t)(1u << i);
+        }
     }
     return as_bytes((Span){packed, (size_t)(out - packed)});
 }

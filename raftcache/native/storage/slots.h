@@ -81,8 +81,10 @@ static inline size_t hashed_length(PyObject *table, const uint8_t *name, size_t 
 /* Like ``SlotMap.slot_of``. ``table`` is ``SlotMap.native``, or None to ignore ``colocate_prefixes``. */
 static uint16_t hash_slot(PyObject *table, const uint8_t *key, size_t length)
 {
-    if (database_of(key, length))
-        key += DATABASE_PREFIX, length -= DATABASE_PREFIX;
+    if (database_of(key, length)) {
+        key += DATABASE_PREFIX;
+        length -= DATABASE_PREFIX;
+    }
     const uint8_t *end = key + length, *open = memchr(key, '{', length);
     if (open != NULL) {
         const uint8_t *close = memchr(open + 1, '}', (size_t)(end - open - 1));

@@ -58,8 +58,9 @@ static PyObject *table_freeze(Table *table, PyObject *unused)
     Queue *pinned[] = {&all[UNCLASSIFIED_PINNED], &all[PINNED]};
     frozen->has_marks = table->policy == S3FIFO;
     frozen->small = table->policy == S3FIFO ? (Py_ssize_t)all[SMALL].live : 0;
-    frozen->older = (Py_ssize_t)all[OLDER].live, frozen->condemned = (Py_ssize_t)all[CONDEMNED].live;
-    frozen->unclassified_count[0] = (Py_ssize_t)all[UNCLASSIFIED].live,
+    frozen->older = (Py_ssize_t)all[OLDER].live;
+    frozen->condemned = (Py_ssize_t)all[CONDEMNED].live;
+    frozen->unclassified_count[0] = (Py_ssize_t)all[UNCLASSIFIED].live;
     frozen->unclassified_count[1] = (Py_ssize_t)all[UNCLASSIFIED_PINNED].live;
     frozen->length[1] = frozen->unclassified_count[1] + (Py_ssize_t)all[PINNED].live;
     frozen->length[0] = (Py_ssize_t)table->index.count - frozen->length[1];

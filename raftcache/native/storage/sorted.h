@@ -69,7 +69,8 @@ static inline SortedItem load_item(const SortedList *list, const uint8_t *stored
     /* Compilers read the bit field byte by byte. */
     uint32_t low;
     uint16_t high;
-    memcpy(&low, stored, sizeof low), memcpy(&high, stored + sizeof low, sizeof high);
+    memcpy(&low, stored, sizeof low);
+    memcpy(&high, stored + sizeof low, sizeof high);
     uint32_t rank = list->hashed ? ((const SortedItem *)stored)->rank : stored[offsetof(SortedItem, rank)];
     return (SortedItem){(uint64_t)high << 32 | low, rank};
 }
@@ -87,7 +88,8 @@ static inline Sizes sizes_of(const SortedList *list, const Entry *entry)
 
 static inline void add_sizes(Sizes *sum, Sizes sizes, int sign)
 {
-    sum->bytes += sign * sizes.bytes, sum->pinned_bytes += sign * sizes.pinned_bytes;
+    sum->bytes += sign * sizes.bytes;
+    sum->pinned_bytes += sign * sizes.pinned_bytes;
     sum->pinned += sign * sizes.pinned;
 }
 
@@ -174,7 +176,8 @@ static int splice_page(const SortedList *list, SortedPage *page, size_t offset, 
         return 0;
     memmove(items + (offset + added) * width, items + (offset + removed) * width, (count - offset - added) * width);
     memcpy(items + offset * width, new_items, added * width);
-    page->items = fit_array(items, larger, count, width), page->count = (uint32_t)count;
+    page->items = fit_array(items, larger, count, width);
+    page->count = (uint32_t)count;
     if (offset == 0)
         page->first = load_item(list, page->items);
     return 1;
@@ -190,7 +193,8 @@ static int insert_page(SortedList *list, size_t number, const void *items, size_
         return 0;
     }
     memmove(pages + number + 1, pages + number, (list->count++ - number) * sizeof page);
-    pages[number] = page, list->pages = pages;
+    pages[number] = page;
+    list->pages = pages;
     return 1;
 }
 
@@ -335,7 +339,8 @@ static void sorted_update(SortedIndex *index, Entry *entry, uint32_t value_bytes
     const SortedList *list = &index->lists[0];
     Sizes before = sizes_of(list, entry);
     int changes = entry->value_bytes != value_bytes || entry->pinned != pinned;
-    entry->value_bytes = value_bytes, entry->pinned = pinned != 0;
+    entry->value_bytes = value_bytes;
+    entry->pinned = pinned != 0;
     if (index->enabled && changes) {
         size_t offset;
         SortedPage *page = sorted_find(list, item_for(list, entry).rank, key_span(entry), &offset);
@@ -351,8 +356,10 @@ static int sorted_drop(SortedIndex *index, int64_t limit)
     for (SortedList *list = index->lists; list < index->lists + 2; list++) {
         for (int64_t left = limit; left > 0 && list->count > 0; remove_page(list, list->count - 1))
             left -= list->pages[list->count - 1].count;
-        if (list->count == 0)
-            raw_free(list->pages), list->pages = NULL;
+        if (list->count == 0) {
+            raw_free(list->pages);
+            list->pages = NULL;
+        }
     }
     return index->lists[0].count + index->lists[1].count > 0;
 }

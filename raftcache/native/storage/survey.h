@@ -26,7 +26,8 @@ static PyObject *table_survey(Table *table, PyObject *args)
     Sizes total = {0};
     for (const SortedPage *page = first; page <= last; page++) {
         size_t from = page == first ? start : 0, to = page == last ? Py_MAX(from, stop) : page->count;
-        add_sizes(&total, sizes_in(list, page, from, to), 1), count += to - from;
+        add_sizes(&total, sizes_in(list, page, from, to), 1);
+        count += to - from;
     }
     int64_t bytes = cost_of_sizes(table, total, count), mean = bytes / (int64_t)Py_MAX(count, 1);
     int64_t distance = 2 * bytes / Py_MAX(points, 1) + 1, position = 0;
@@ -35,7 +36,8 @@ static PyObject *table_survey(Table *table, PyObject *args)
         size_t from = page == first ? start : 0, to = page == last ? stop : page->count;
         int64_t length = cost_of_sizes(table, page->sizes, page->count) + mean * page->count;
         if (index > 0 && index + page->count < count && position + length < distance) {
-            index += page->count, position += length;
+            index += page->count;
+            position += length;
             continue;
         }
         for (; found != NULL && from < to; from++, index++) {

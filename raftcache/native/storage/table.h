@@ -574,9 +574,10 @@ static Entry *new_entry_block(Table *table, Span key, const Content *content)
     }
     if (object != NULL)
         memcpy(value_storage(entry), &object, sizeof object);
-    else if (packed)
-        pack_collection(content->object, value_storage(entry)), entry->value_bytes = (uint32_t)length;
-    else
+    else if (packed) {
+        pack_collection(content->object, value_storage(entry));
+        entry->value_bytes = (uint32_t)length;
+    } else
         memcpy(value_storage(entry), content->value.data, length);
     entry->is_collection = content->is_collection != 0;
     entry->version = content->version;
@@ -597,7 +598,8 @@ static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
     if (!move_to_end(table, entry, queue, 0))
         return 0;
     table->used += is_condemned(table, entry) ? cost_of(table, entry) : 0;
-    entry->policy_generation = table->policy_generation, entry->condemned = 0;
+    entry->policy_generation = table->policy_generation;
+    entry->condemned = 0;
     sorted_update(&table->sorted, entry, entry->value_bytes, pinned);
     return 1;
 }
@@ -675,7 +677,8 @@ static int store_content(Table *table, Span key, const Content *content, int pin
             return -1;
     } else if (old != NULL && old->pinned != pinned) {
         remove_entry(table, old);
-        old = NULL, created = STORED_RECREATED;
+        old = NULL;
+        created = STORED_RECREATED;
     }
     int64_t cost = cost_for(table, key, content->value.length);
     int64_t delta = cost - (old == NULL ? 0 : cost_of(table, old));

@@ -49,7 +49,8 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     table->sorted = (SortedIndex){.lists[1].hashed = 1, .enabled = indexed};
     table->evicted = Py_NewRef(Py_None);
     table->near_prefixes = PyTuple_New(0);
-    table->changed = Py_NewRef(Py_None), table->events = Py_NewRef(Py_None);
+    table->changed = Py_NewRef(Py_None);
+    table->events = Py_NewRef(Py_None);
     Seed seed = {0, 0};
     if ((knobs.random_hash_seed && !randomize_seed(&seed)) || !index_init(&table->index, seed)) {
         if (!PyErr_Occurred())
@@ -91,7 +92,8 @@ static Table *dead_tables;
 static void free_table(Table *table, int64_t limit)
 {
     if (free_entries(table, limit)) {
-        table->next_dead = dead_tables, dead_tables = table;
+        table->next_dead = dead_tables;
+        dead_tables = table;
         return;
     }
     raw_free(table->order.by_id);
@@ -119,8 +121,10 @@ static PyObject *free_dropped(PyObject *module, PyObject *argument)
     if (PyErr_Occurred())
         return NULL;
     Table *table = dead_tables;
-    if (table != NULL)
-        dead_tables = table->next_dead, free_table(table, limit);
+    if (table != NULL) {
+        dead_tables = table->next_dead;
+        free_table(table, limit);
+    }
     free_dead_for(limit);
     return PyBool_FromLong(dead_tables != NULL || dead_branches != NULL);
 }
@@ -494,7 +498,8 @@ static PyObject *table_change_policy(Table *table, PyObject *name)
     append_queue(&table->queues[UNCLASSIFIED], &table->queues[SMALL]);
     append_queue(&table->queues[UNCLASSIFIED], &table->queues[MAIN]);
     append_queue(&table->queues[UNCLASSIFIED_PINNED], &table->queues[PINNED]);
-    table->policy_generation = !table->policy_generation, table->policy = policy;
+    table->policy_generation = !table->policy_generation;
+    table->policy = policy;
     return Py_NewRef(Py_None);
 }
 
@@ -547,7 +552,8 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     Entry *entry = new_entry_block(table, key, &content);
     if (entry == NULL)
         return NULL;
-    entry->pinned = pinned != 0, entry->condemned = condemned != 0;
+    entry->pinned = pinned != 0;
+    entry->condemned = condemned != 0;
     if (!sorted_add(&table->sorted, entry)) {
         free_block(entry);
         return PyErr_NoMemory();

@@ -45,8 +45,11 @@ static int write_durably(int file, const char *data, size_t size, off_t offset)
         ssize_t count = pwrite(file, data, size, offset);
         if (count < 0 && errno != EINTR)
             return errno;
-        if (count > 0)
-            data += count, size -= (size_t)count, offset += count;
+        if (count > 0) {
+            data += count;
+            size -= (size_t)count;
+            offset += count;
+        }
     }
     while (sync_file(file) < 0)
         if (errno != EINTR)
@@ -76,7 +79,8 @@ static void *writer_thread_run(void *argument)
         pthread_mutex_unlock(&thread->lock);
         int error = write_durably(thread->file, thread->data, thread->size, thread->offset);
         pthread_mutex_lock(&thread->lock);
-        thread->error = error, thread->writing = 0;
+        thread->error = error;
+        thread->writing = 0;
         while (write(thread->pipe[1], "", 1) < 0 && errno == EINTR)
             ;
     }
@@ -126,7 +130,8 @@ static void writer_dealloc(BlockWriter *writer)
     int writing = 0;
     if (thread != NULL) {
         pthread_mutex_lock(&thread->lock);
-        writing = thread->writing, thread->closing = 1;
+        writing = thread->writing;
+        thread->closing = 1;
         pthread_cond_signal(&thread->changed);
         pthread_mutex_unlock(&thread->lock);
     }
@@ -155,8 +160,10 @@ static PyObject *writer_write(BlockWriter *writer, PyObject *args)
     writer->block = Py_NewRef(block);
     WriterThread *thread = writer->thread;
     pthread_mutex_lock(&thread->lock);
-    thread->file = file, thread->offset = (off_t)offset;
-    thread->data = PyBytes_AS_STRING(block), thread->size = (size_t)PyBytes_GET_SIZE(block);
+    thread->file = file;
+    thread->offset = (off_t)offset;
+    thread->data = PyBytes_AS_STRING(block);
+    thread->size = (size_t)PyBytes_GET_SIZE(block);
     thread->writing = 1;
     pthread_cond_signal(&thread->changed);
     pthread_mutex_unlock(&thread->lock);
