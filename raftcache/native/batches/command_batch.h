@@ -560,12 +560,21 @@ static int unpack_condition(Input *input, Record *record)
     return 1;
 }
 
+/* Count one field as read. Returns false if none is ``left``. */
+static inline int take_field(uint64_t *left)
+{
+    if (*left == 0)
+        return 0;
+    --*left;
+    return 1;
+}
+
 /* Decode the fields after the key, of which trailing ones are optional. Returns false to fall back to Python. */
 static int unpack_fields(Input *input, Record *record, uint64_t left, const uint8_t *begin)
 {
     Span value;
     uint64_t flags;
-#define NEXT(parsed) (left == 0 || (left--, (parsed)))
+#define NEXT(parsed) (!take_field(&left) || (parsed))
     switch (record->code) {
     case SET:
         if (left-- == 0 || !unpack_bin(input, &value))

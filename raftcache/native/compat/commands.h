@@ -225,10 +225,15 @@ static int call_hdel(Call *call)
 static int find_member(Call *call, Span member, Span *value)
 {
     size_t rank;
-    if (call->parts[LARGE_PART]->count == 0)
-        return *value = search_small(call, member, &rank), 1;
+    if (call->parts[LARGE_PART]->count == 0) {
+        *value = search_small(call, member, &rank);
+        return 1;
+    }
     Span key = hashed_key(call, member);
-    return key.data != NULL && (*value = search_tree(call->parts[LARGE_PART], key, &rank), 1);
+    if (key.data == NULL)
+        return 0;
+    *value = search_tree(call->parts[LARGE_PART], key, &rank);
+    return 1;
 }
 
 static int call_hget(Call *call)
@@ -694,7 +699,8 @@ static double unpack_score(Span key)
     uint64_t bits = prefix_of(key);
     double score;
     bits = bits & SIGN_BIT ? bits ^ SIGN_BIT : ~bits;
-    return memcpy(&score, &bits, sizeof score), score;
+    memcpy(&score, &bits, sizeof score);
+    return score;
 }
 
 /* Return whether ``score`` can be formatted without an exponent, which ``reply_score`` requires. */
@@ -738,7 +744,11 @@ static int is_short_zrange(const Call *call)
 static int parse_reverse_ranks(const Call *call, size_t *start, size_t *stop)
 {
     size_t first, end, count = call->parts[ORDER_PART]->count;
-    return parse_ranks(call, &first, &end) && (*start = count - end, *stop = count - first, 1);
+    if (!parse_ranks(call, &first, &end))
+        return 0;
+    *start = count - end;
+    *stop = count - first;
+    return 1;
 }
 
 static int is_short_reverse_range(const Call *call)

@@ -219,7 +219,8 @@ static int bridge_push_packed(lua_State *state, Input *input, int depth, int *bu
         for (int i = 1; i <= 8; i++)
             size = size << 8 | input->pos[i];
         input->pos += 9;
-        lua.pushnumber(state, (memcpy(&number, &size, sizeof number), number));
+        memcpy(&number, &size, sizeof number);
+        lua.pushnumber(state, number);
     } else if (unpack_header(input, &size, FIXSTR, 32, STRING_MARKERS)) {
         if (size > (uint64_t)(input->end - input->pos))
             return 0;
