@@ -184,7 +184,7 @@ static PyObject *set_overlay_types(PyObject *module, PyObject *args)
         || !find_offsets(pending, pending_fields, PENDING_FIELDS, pending_offsets))
         return NULL;
     if (!PyType_IsSubtype((PyTypeObject *)entry, &PyTuple_Type)
-        || PyTuple_GET_SIZE(operations) != Py_ARRAY_LENGTH(op_layouts))
+        || PyTuple_GET_SIZE(operations) != (Py_ssize_t)Py_ARRAY_LENGTH(op_layouts))
         return PyErr_Format(PyExc_TypeError, "expected a subclass of tuple and all operation types");
     for (size_t i = 0; i < Py_ARRAY_LENGTH(op_layouts); i++) {
         PyObject *type = PyTuple_GET_ITEM(operations, i);
