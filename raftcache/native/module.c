@@ -1,7 +1,5 @@
 /* Definition of the ``_core`` module: its function table and initialization. */
 
-#define _GNU_SOURCE 1 /* for memmem */
-
 #include "base/small_objects.h"
 #include "storage/glob.h"
 #include "storage/table_type.h"

@@ -2,8 +2,7 @@
 
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
+#include "common.h"
 
 static Py_ssize_t live_blocks;
 

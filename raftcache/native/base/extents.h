@@ -12,7 +12,6 @@
 #include "arenas.h"
 #include <pthread.h>
 #include <sched.h>
-#include <stddef.h>
 
 #if defined(__linux__) && !defined(__SANITIZE_ADDRESS__)
 #include <malloc.h>

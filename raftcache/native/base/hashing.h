@@ -2,8 +2,7 @@
 
 #pragma once
 
-#include <stdint.h>
-#include <string.h>
+#include "common.h"
 
 static inline uint64_t rotl64(uint64_t x, int bits)
 {

@@ -2,8 +2,7 @@
 
 #pragma once
 
-#include <stdint.h>
-#include <string.h>
+#include "common.h"
 
 typedef struct {
     const uint8_t *data;

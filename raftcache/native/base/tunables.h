@@ -5,10 +5,7 @@
 
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
-#include <stdint.h>
-#include <string.h>
+#include "common.h"
 
 #define CHUNK_SLOTS 500
 #define INLINE_BYTES 4096

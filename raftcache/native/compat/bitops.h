@@ -3,10 +3,7 @@
 
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
-#include <stdint.h>
-#include <string.h>
+#include "../base/common.h"
 
 static PyObject *combine(PyObject *module, PyObject *args)
 {

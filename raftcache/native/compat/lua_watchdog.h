@@ -16,10 +16,9 @@
 
 #pragma once
 
-#include <Python.h>
+#include "../base/common.h"
+
 #include <dlfcn.h>
-#include <stdint.h>
-#include <structmember.h>
 #include <time.h>
 
 #ifdef CLOCK_MONOTONIC_COARSE

@@ -2,9 +2,7 @@
 
 #pragma once
 
-#include <stddef.h>
-#include <stdint.h>
-#include <string.h>
+#include "../base/common.h"
 
 #define DATABASES 16
 /* Length of the key prefix for databases 1 to 15. */

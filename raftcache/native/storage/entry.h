@@ -4,9 +4,6 @@
 
 #include "../base/slabs.h"
 #include "../base/span.h"
-#include <stddef.h>
-#include <stdint.h>
-#include <string.h>
 
 #include "../base/tunables.h"
 

@@ -3,7 +3,6 @@
 #pragma once
 
 #include "table.h"
-#include <structmember.h>
 
 #define FAST(function) (PyCFunction)(void (*)(void)) function, METH_FASTCALL
 

@@ -2,11 +2,6 @@
 
 #pragma once
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
-#include <stdint.h>
-#include <string.h>
-
 #include "databases.h"
 #include "objects.h"
 

@@ -5,7 +5,9 @@
  * its state and frees it on exit. */
 
 #pragma once
-#include <Python.h>
+
+#include "../base/common.h"
+
 #include <errno.h>
 #include <fcntl.h>
 #include <pthread.h>
