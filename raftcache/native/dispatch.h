@@ -41,7 +41,7 @@ static int is_queue_command(const char *name)
 
 /* Parse the complete commands at the start of ``data``. Returns ``FALLBACK`` if Python must handle the data,
  * ``DEFERRED`` if input remains after the last parsed command, and otherwise ``PARSED``. */
-static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pipeline)
+static ParseOutcome parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pipeline)
 {
     const Client *client = pipeline->client;
     pipeline->begin = pipeline->end = (const uint8_t *)PyBytes_AS_STRING(data);
@@ -56,9 +56,9 @@ static int parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pi
     /* A group serves blocked clients only between the commands that it evaluates itself, not within an epoch. */
     int has_queue_command = 0, has_single_group = 0;
     while (input.pos < input.end) {
-        int outcome = client->protocol == HTTP ? parse_http(fastpath, &input, pipeline)
-            : client->protocol == MEMCACHED    ? parse_memcached(fastpath, &input, pipeline)
-                                               : parse_redis(fastpath, &input, pipeline);
+        ParseOutcome outcome = client->protocol == HTTP ? parse_http(fastpath, &input, pipeline)
+            : client->protocol == MEMCACHED             ? parse_memcached(fastpath, &input, pipeline)
+                                                        : parse_redis(fastpath, &input, pipeline);
         pipeline->awaits_value = outcome == DEFERRED && input.pos > pipeline->begin
             && input.pos - pipeline->begin < NOTICE_BYTES;
         if (outcome == FALLBACK && (pipeline->snapshot_read || pipeline->sequenced))

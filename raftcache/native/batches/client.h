@@ -273,10 +273,10 @@ typedef struct {
  * - FALLBACK: Python must handle the command.
  * - DEFERRED: the pipeline ends before the command, which is incomplete or does not fit.
  * - PARSED: the command was added to the pipeline. */
-enum { FALLBACK, DEFERRED, PARSED };
+typedef enum { FALLBACK, DEFERRED, PARSED } ParseOutcome;
 
 /* Return the outcome for an incomplete value. Only Python can make a large one wait (``large_writes.LARGE_BYTES``). */
-static inline int incomplete_value(Input *input, size_t length)
+static inline ParseOutcome incomplete_value(Input *input, size_t length)
 {
     input->missing = length - (size_t)(input->end - input->pos);
     return length < 256 * 1024 ? DEFERRED : FALLBACK;

@@ -21,7 +21,7 @@
 #include "results.h"
 
 /* Tags of the types in ``cache.ops``. ``OTHER`` is any operation that only Python can apply. */
-enum {
+typedef enum {
     GET,
     SET,
     DELETE,
@@ -36,11 +36,11 @@ enum {
     QUERY = 34,
     INSPECT = 37,
     OTHER = 255
-};
+} Opcode;
 /* Maximum length of an ``Atomic`` or ``SetMany`` that C applies. */
 #define MAX_PARTS 1024
 /* Preconditions. The values are those of ``ops.Match`` plus 1. */
-enum { ALWAYS, IF_EXISTS, IF_ABSENT, IF_VERSION, IF_NOT_VERSION };
+typedef enum { ALWAYS, IF_EXISTS, IF_ABSENT, IF_VERSION, IF_NOT_VERSION } Condition;
 #define MAX_TTL_MS ((int64_t)1 << 53)
 
 typedef struct {

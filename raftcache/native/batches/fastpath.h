@@ -12,7 +12,7 @@
  * Requests with their own timeout go into the ``TIMED`` batches, so that they do not divide those of other requests.
  * The reads in a ``STALE`` batch all have the same staleness bound.
  * Must match ``_BATCH_KINDS`` in ``server.net.fastpath``. */
-enum {
+typedef enum {
     READ_BATCH,
     STALE_BATCH,
     WRITE_BATCH,
@@ -22,7 +22,7 @@ enum {
     TIMED_STALE_BATCH,
     TIMED_WRITE_BATCH,
     BATCH_KINDS
-};
+} BatchKind;
 
 /* See ``cluster.request_context.DEADLINE_TOLERANCE_S``. */
 #define DEADLINE_TOLERANCE_MS 5
@@ -197,7 +197,7 @@ static inline int reserve_keys(Pipeline *pipeline, size_t size)
 }
 
 /* Return the outcome for a command that does not fit: it waits for the next pipeline, unless it is the first. */
-static int pipeline_full(const Pipeline *pipeline)
+static ParseOutcome pipeline_full(const Pipeline *pipeline)
 {
     return pipeline->end > pipeline->begin ? DEFERRED : FALLBACK;
 }
@@ -226,7 +226,7 @@ static inline int needs_route_check(const Pipeline *pipeline, const Operation *o
 
 /* Add an operation of the current command to the pipeline. Returns ``PARSED``, unless the
  * pipeline is full or Python must handle the key, for example to deny access or send a redirect. */
-static int add_operation(const FastPath *fastpath, Pipeline *pipeline, Operation *op)
+static ParseOutcome add_operation(const FastPath *fastpath, Pipeline *pipeline, Operation *op)
 {
     const Client *client = pipeline->client;
     Span key = op->key;
@@ -250,7 +250,7 @@ static int add_operation(const FastPath *fastpath, Pipeline *pipeline, Operation
 }
 
 /* Add a command whose operations have already been added, starting at index ``first``. */
-static int add_command(Pipeline *pipeline, uint8_t kind, const uint8_t *begin, uint32_t first)
+static ParseOutcome add_command(Pipeline *pipeline, uint8_t kind, const uint8_t *begin, uint32_t first)
 {
     const Operation *ops = pipeline->operations;
     if (pipeline->command_count == MAX_COMMANDS)
@@ -274,7 +274,7 @@ static int add_command(Pipeline *pipeline, uint8_t kind, const uint8_t *begin, u
 
 /* Nest all later operations in the ``Atomic`` or ``SetMany`` at index ``first``. Returns ``FALLBACK`` if there are
  * none, or if they only read and belong to different groups. Python then reads without locks. */
-static int add_parts(Pipeline *pipeline, uint32_t first)
+static ParseOutcome add_parts(Pipeline *pipeline, uint32_t first)
 {
     Operation *parent = &pipeline->operations[first];
     parent->parts = (uint16_t)(pipeline->operation_count - first - 1);
@@ -294,7 +294,7 @@ static int add_parts(Pipeline *pipeline, uint32_t first)
 /* -- reply helpers */
 
 /* Return the encoded error reply for a result ``status`` as a borrowed reference, or NULL if Python must render it. */
-static PyObject *error_text(const FastPath *fastpath, int status)
+static PyObject *error_text(const FastPath *fastpath, Status status)
 {
     PyObject *errors = fastpath->errors;
     PyObject *text = PyTuple_Check(errors) && status < PyTuple_GET_SIZE(errors) ? PyTuple_GET_ITEM(errors, status)

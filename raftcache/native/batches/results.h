@@ -8,7 +8,7 @@
 #include "../storage/packed.h"
 
 /* Values of ``ops.Status``. */
-enum {
+typedef enum {
     OK = 0,
     CREATED = 1,
     NOT_FOUND = 2,
@@ -27,23 +27,23 @@ enum {
     CROSS_GROUP = 19,
     OUT_OF_BOUNDS = 23,
     MAX_STATUS = 23,
-};
+} Status;
 
 /* Values of ``ops.Cause``. */
 enum { MISPREDICTED = 12 };
 
-static inline int is_success(int status)
+static inline int is_success(Status status)
 {
     return status == OK || status == CREATED;
 }
 
 /* A missing key is neither a success nor a failure. */
-static inline int is_failure(int status)
+static inline int is_failure(Status status)
 {
     return !is_success(status) && status != NOT_FOUND;
 }
 
-static inline int is_final(int status)
+static inline int is_final(Status status)
 {
     return status != LOCKED && status != CROSS_GROUP;
 }
@@ -105,13 +105,13 @@ static void results_dealloc(Results *results)
 }
 
 /* Return a result without a version, value or TTL. */
-static inline OpResult bare_result(int status)
+static inline OpResult bare_result(Status status)
 {
     return (OpResult){.status = (uint8_t)status, .ttl_ms = -1};
 }
 
 /* Append a ``bare_result``. Returns NULL if out of memory. */
-static inline OpResult *append_result(OpResultArray *array, int status)
+static inline OpResult *append_result(OpResultArray *array, Status status)
 {
     if (!ENSURE_CAPACITY(array->items, array->count, array->capacity))
         return NULL;
@@ -137,7 +137,7 @@ static void drop_parts(Results *results, uint32_t first)
     }
 }
 
-static OpResult *append_top_level(Results *results, int status)
+static OpResult *append_top_level(Results *results, Status status)
 {
     results->locked += !is_final(status);
     return append_result(&results->all, status);
@@ -196,7 +196,7 @@ static PyObject *as_py_result(const Results *results, OpResult *res)
 }
 
 /* Field indexes of the Python class ``ops.Result``, and the memory offset of each field in an instance. */
-enum {
+typedef enum {
     STATUS_FIELD,
     VERSION_FIELD,
     VALUE_FIELD,
@@ -206,7 +206,7 @@ enum {
     PARTS_FIELD,
     TOKEN_FIELD,
     RESULT_FIELDS
-};
+} ResultField;
 static Py_ssize_t result_offsets[RESULT_FIELDS];
 
 /* Look up the memory offsets of the fields of ``ops.Result``. Returns false on a Python error. */
@@ -216,13 +216,13 @@ static int find_result_offsets(void)
     return find_offsets(result_type, names, RESULT_FIELDS, result_offsets);
 }
 
-static inline PyObject *result_field(PyObject *result, int field)
+static inline PyObject *result_field(PyObject *result, ResultField field)
 {
     return field_at(result, result_offsets[field]);
 }
 
 /* Return the low 64 bits of a field of a Python ``Result``, or 0 if the field is not an integer. */
-static inline uint64_t integer_field(PyObject *result, int field)
+static inline uint64_t integer_field(PyObject *result, ResultField field)
 {
     PyObject *value = result_field(result, field);
     return PyLong_Check(value) ? PyLong_AsUnsignedLongLongMask(value) : 0;
@@ -247,7 +247,7 @@ static int copy_py_result(OpResultArray *array, PyObject *result)
         PyErr_SetString(PyExc_TypeError, "expected a Result");
         return 0;
     }
-    OpResult *res = append_result(array, (int)integer_field(result, STATUS_FIELD));
+    OpResult *res = append_result(array, (Status)integer_field(result, STATUS_FIELD));
     if (res == NULL) {
         PyErr_NoMemory();
         return 0;
@@ -423,7 +423,7 @@ static int unpack_result(Results *results, OpResultArray *array, Input *input)
             return 0;
     if (fields > 7 && !unpack_uint(input, &token))
         return 0;
-    OpResult *res = append_result(array, (int)status);
+    OpResult *res = append_result(array, (Status)status);
     if (res == NULL || (value.data != NULL && !attach_value(results, res, value, NULL)))
         return PyErr_NoMemory() != NULL;
     res->version = version;
@@ -434,7 +434,7 @@ static int unpack_result(Results *results, OpResultArray *array, Input *input)
     res->has_parts = parts > 0;
     res->parts_start = parts_start;
     res->part_count = (uint32_t)parts;
-    results->locked += !nested && !is_final((int)status);
+    results->locked += !nested && !is_final((Status)status);
     return 1;
 }
 

@@ -584,10 +584,10 @@ static int pack_score(Span arg, uint8_t packed[SCORE_BYTES])
 }
 
 /* The options of ``ZADD`` that C supports. A command with several options falls back to Python. */
-enum { ZADD_ALWAYS, ZADD_NX, ZADD_XX, ZADD_GT, ZADD_LT };
+typedef enum { ZADD_ALWAYS, ZADD_NX, ZADD_XX, ZADD_GT, ZADD_LT } ZaddOption;
 
-/* Return the ``ZADD_*`` value for the first argument of ``ZADD``. */
-static int zadd_option(const Call *call)
+/* Parse the first argument of ``ZADD``. */
+static ZaddOption zadd_option(const Call *call)
 {
     static const char *const names[] = {"nx", "xx", "gt", "lt"};
     for (int i = 0; i < 4 && call->count > 0 && call->args[0].length == 2; i++)
@@ -597,7 +597,7 @@ static int zadd_option(const Call *call)
 }
 
 /* Return whether a ``ZADD`` option prevents a change of score. ``old.data`` is NULL for a new member. */
-static int is_prevented(int option, Span old, Span new)
+static int is_prevented(ZaddOption option, Span old, Span new)
 {
     if (old.data == NULL)
         return option == ZADD_XX;
@@ -620,7 +620,7 @@ static int build_index(Call *call)
 }
 
 /* Like ``set_score``, for a sorted set without an index. ``rank`` is -1 if the member is absent. */
-static int set_unindexed_score(Call *call, Span member, Py_ssize_t rank, const uint8_t *packed, int option)
+static int set_unindexed_score(Call *call, Span member, Py_ssize_t rank, const uint8_t *packed, ZaddOption option)
 {
     Tree *order = call->parts[ORDER_PART];
     int existed = rank >= 0;
@@ -637,7 +637,7 @@ static int set_unindexed_score(Call *call, Span member, Py_ssize_t rank, const u
 }
 
 /* Set a member's score, or remove it if ``packed`` is NULL. Returns whether it was added or removed. */
-static int set_score(Call *call, Span member, const uint8_t *packed, int option)
+static int set_score(Call *call, Span member, const uint8_t *packed, ZaddOption option)
 {
     Tree *order = call->parts[ORDER_PART], *scores = call->parts[SCORES_PART];
     if (scores->count == 0) {
@@ -676,7 +676,7 @@ static int remove_scored(Call *call, const Span *member)
 
 static int call_zadd(Call *call)
 {
-    int option = zadd_option(call);
+    ZaddOption option = zadd_option(call);
     size_t added = 0;
     for (size_t i = option != ZADD_ALWAYS; i < call->count; i += 2) {
         uint8_t packed[SCORE_BYTES];
@@ -996,7 +996,7 @@ static int has_stream_entry(const Call *call)
 
 /* Return whether C can operate on the command's collection. C does not support a stream
  * whose counters are about to overflow. */
-static int is_supported_value(const Call *call, int type)
+static int is_supported_value(const Call *call, TypeNumber type)
 {
     if (type != STREAM_TYPE || call->parts[HEADER_PART]->count == 0)
         return 1;

@@ -8,10 +8,10 @@
 #include "resp.h"
 
 /* Parse the next command into a list of arguments. If out of memory, returns ``FALLBACK`` with a Python error set. */
-static int parse_args(const FastPath *fastpath, Input *input, PyObject **args)
+static ParseOutcome parse_args(const FastPath *fastpath, Input *input, PyObject **args)
 {
     size_t count;
-    int outcome = parse_length(input, '*', MAX_OPERATIONS, &count);
+    ParseOutcome outcome = parse_length(input, '*', MAX_OPERATIONS, &count);
     if (outcome != PARSED || count == 0 || (*args = PyList_New(0)) == NULL)
         return outcome == PARSED ? FALLBACK : outcome;
     for (; outcome == PARSED && count > 0; count--) {
@@ -23,7 +23,8 @@ static int parse_args(const FastPath *fastpath, Input *input, PyObject **args)
 }
 
 /* Add ``plan``, a tuple (renderer, operations, ``OpsPlan.confined``). ``kind`` comes from ``script_kind``. */
-static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *plan, Span command, uint8_t kind)
+static ParseOutcome add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *plan, Span command,
+                                uint8_t kind)
 {
     PyObject *ops = PyTuple_GET_ITEM(plan, 1);
     uint32_t first = pipeline->operation_count;
@@ -59,7 +60,7 @@ static int add_planned(const FastPath *fastpath, Pipeline *pipeline, PyObject *p
 }
 
 /* Return whether ``args`` is ``MULTI`` or ``EXEC``, as identified by its reply type. */
-static int has_reply(PyObject *args, uint8_t reply)
+static int has_reply(PyObject *args, ReplyFormat reply)
 {
     Span name;
     if (PyList_GET_SIZE(args) != 1 || !as_key(PyList_GET_ITEM(args, 0), &name) || name.length > MAX_NAME_BYTES)
@@ -91,11 +92,12 @@ static int has_plain_reply(const Client *client, const Command *command)
 
 /* Append the next command, or ``MULTI`` through ``EXEC``, to ``commands``. Returns ``FALLBACK`` for an incomplete
  * transaction, because the client may be waiting for the reply to ``MULTI``. */
-static int parse_commands(const FastPath *fastpath, Input *input, PyObject *commands)
+static ParseOutcome parse_commands(const FastPath *fastpath, Input *input, PyObject *commands)
 {
     for (;;) {
         PyObject *args = NULL;
-        int outcome = parse_args(fastpath, input, &args), first = PyList_GET_SIZE(commands) == 0;
+        ParseOutcome outcome = parse_args(fastpath, input, &args);
+        int first = PyList_GET_SIZE(commands) == 0;
         if (outcome == PARSED && PyList_Append(commands, args) < 0)
             outcome = FALLBACK;
         int complete = outcome == PARSED && (first ? !has_reply(args, REPLY_MULTI) : has_reply(args, REPLY_EXEC));
@@ -108,11 +110,11 @@ static int parse_commands(const FastPath *fastpath, Input *input, PyObject *comm
 }
 
 /* Parse the next command or transaction, and have Python plan it. */
-static int parse_planned(const FastPath *fastpath, Input *input, Pipeline *pipeline)
+static ParseOutcome parse_planned(const FastPath *fastpath, Input *input, Pipeline *pipeline)
 {
     const uint8_t *begin = input->pos;
     PyObject *commands = PyList_New(0), *plan = NULL;
-    int outcome = commands == NULL ? FALLBACK : parse_commands(fastpath, input, commands);
+    ParseOutcome outcome = commands == NULL ? FALLBACK : parse_commands(fastpath, input, commands);
     if (outcome == PARSED) {
         plan = PyObject_CallFunctionObjArgs(fastpath->plan, pipeline->client, commands, NULL);
         if (plan == NULL || plan == Py_None || (pipeline->plans == NULL && (pipeline->plans = PyList_New(0)) == NULL)

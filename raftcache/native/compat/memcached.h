@@ -77,9 +77,9 @@ static int parse_parameters(const FastPath *fastpath, Input *line, Operation *op
 }
 
 /* Parse the keys of a ``get``. A possible HTTP request line goes to Python, which detects cross-protocol attacks. */
-static int parse_get_keys(const FastPath *fastpath, Input *line, Pipeline *pipeline)
+static ParseOutcome parse_get_keys(const FastPath *fastpath, Input *line, Pipeline *pipeline)
 {
-    int outcome = PARSED;
+    ParseOutcome outcome = PARSED;
     for (size_t keys = 0; outcome == PARSED && (keys == 0 || line->pos < line->end); keys++) {
         Operation op = {.code = GET};
         if (keys == MAX_GET_KEYS || !parse_token(line, &op.key) || op.key.length > fastpath->max_key_bytes
@@ -104,7 +104,7 @@ static uint8_t find_verb(Span name, int complete)
 }
 
 /* Parse the rest of a write command after its name, and set ``noreply`` if that option is present. */
-static int parse_write(const FastPath *fastpath, Input *input, Input *line, Operation *op, uint8_t *noreply)
+static ParseOutcome parse_write(const FastPath *fastpath, Input *input, Input *line, Operation *op, uint8_t *noreply)
 {
     int64_t size = 0;
     if (!parse_token(line, &op->key) || op->key.length > fastpath->max_key_bytes
@@ -122,7 +122,7 @@ static int parse_write(const FastPath *fastpath, Input *input, Input *line, Oper
     return input->pos[-2] == '\r' && input->pos[-1] == '\n' ? PARSED : FALLBACK;
 }
 
-static int parse_memcached(const FastPath *fastpath, Input *input, Pipeline *pipeline)
+static ParseOutcome parse_memcached(const FastPath *fastpath, Input *input, Pipeline *pipeline)
 {
     const uint8_t *begin = input->pos, *end = memchr(begin, '\n', (size_t)(input->end - begin));
     uint32_t first = pipeline->operation_count;
@@ -139,8 +139,8 @@ static int parse_memcached(const FastPath *fastpath, Input *input, Pipeline *pip
         return DEFERRED;
     input->pos = end + 1;
     Operation op = {.code = VERBS[kind].code, .condition = VERBS[kind].condition};
-    int outcome = op.code == GET ? parse_get_keys(fastpath, &line, pipeline)
-                                 : parse_write(fastpath, input, &line, &op, &noreply);
+    ParseOutcome outcome = op.code == GET ? parse_get_keys(fastpath, &line, pipeline)
+                                          : parse_write(fastpath, input, &line, &op, &noreply);
     if (outcome == PARSED && op.code != GET)
         outcome = add_operation(fastpath, pipeline, &op);
     if (outcome == PARSED && (outcome = add_command(pipeline, kind, begin, first)) == PARSED)
@@ -150,7 +150,7 @@ static int parse_memcached(const FastPath *fastpath, Input *input, Pipeline *pip
 
 /* -- replies */
 
-static inline int has_native_reply(int status)
+static inline int has_native_reply(Status status)
 {
     return status < NATIVE_STATUSES;
 }
@@ -180,7 +180,7 @@ static int put_entries(const Client *client, const Command *command, const Resul
 }
 
 /* Return the reply line for a write. ``status`` is ``NOT_FOUND`` if ``incr`` or ``cas`` found no key. */
-static const char *status_line(uint8_t kind, int status)
+static const char *status_line(uint8_t kind, Status status)
 {
     static const char *const SUCCESS_LINES[] = {
         [SET] = "STORED\r\n", [DELETE] = "DELETED\r\n", [EXPIRE] = "TOUCHED\r\n"};
@@ -211,7 +211,8 @@ static int put_memcached_reply(const FastPath *fastpath, const Client *client, c
             status_counts[deref_result(&refs[i])->status]++;
         return put_entries(client, command, refs, out) ? 1 : -1;
     }
-    int status = res->status, is_cas = VERBS[command->kind].condition == IF_VERSION;
+    Status status = res->status;
+    int is_cas = VERBS[command->kind].condition == IF_VERSION;
     if (status == PRECONDITION_FAILED && (code == INCR || (is_cas && res->version == 0)))
         status = NOT_FOUND;
     status_counts[status]++;

@@ -101,7 +101,7 @@ static PyObject *run_command(Call *call, const CallSpec *spec, PyObject *args, P
     SLOT(OVERLAY_NEEDS_MEMORY, "_needs_memory") \
     SLOT(OVERLAY_ANY_NEEDS_MEMORY, "_any_needs_memory") \
     SLOT(OVERLAY_PINNED_BYTES, "_pinned_bytes")
-enum { OVERLAY_SLOTS(SLOT_ENUM) OVERLAY_SLOT_COUNT, OVERLAY_COUNTERS = OVERLAY_NATIVE };
+typedef enum { OVERLAY_SLOTS(SLOT_ENUM) OVERLAY_SLOT_COUNT, OVERLAY_COUNTERS = OVERLAY_NATIVE } OverlaySlot;
 
 /* The attributes that C reads from Python operation objects. Each operation type has a subset of them. */
 #define OP_FIELDS(SLOT) \
@@ -122,12 +122,19 @@ enum { OVERLAY_SLOTS(SLOT_ENUM) OVERLAY_SLOT_COUNT, OVERLAY_COUNTERS = OVERLAY_N
     SLOT(OP_INDEPENDENT, "independent") \
     SLOT(OP_WATCHED, "watched") \
     SLOT(OP_MAX_REPLY_BYTES, "max_reply_bytes")
-enum { OP_FIELDS(SLOT_ENUM) OP_FIELD_COUNT };
+typedef enum { OP_FIELDS(SLOT_ENUM) OP_FIELD_COUNT } OpField;
 
 /* Field indexes of the Python types ``_Pending`` and ``Entry``, and of the tuple ``Overlay._native``. */
-enum { PENDING_ENTRY, PENDING_COST, PENDING_SOURCE, PENDING_EDITS, PENDING_KEEPS_LEASE, PENDING_FIELDS };
+typedef enum {
+    PENDING_ENTRY,
+    PENDING_COST,
+    PENDING_SOURCE,
+    PENDING_EDITS,
+    PENDING_KEEPS_LEASE,
+    PENDING_FIELDS
+} PendingField;
 enum { ENTRY_VALUE, ENTRY_VERSION, ENTRY_DEADLINE, ENTRY_FLAGS, ENTRY_DATE, ENTRY_TOKEN, ENTRY_FIELDS };
-enum {
+typedef enum {
     NATIVE_TABLE,
     NATIVE_LEASES,
     NATIVE_LOCKS,
@@ -138,7 +145,7 @@ enum {
     NATIVE_STEPS,
     NATIVE_BYTES,
     NATIVE_ITEMS
-};
+} NativeItem;
 /* Indexes of ``KeyReader.native``, which takes the place of ``NATIVE_OWNS`` in a ``ClusterOverlay``. */
 enum { READER_SLOTS, READER_REPLICAS, READER_FOUND, READER_ITEMS };
 
@@ -154,7 +161,7 @@ enum { READER_SLOTS, READER_REPLICAS, READER_FOUND, READER_ITEMS };
     SLOT(NAME_LOCKS, "locks") \
     SLOT(NAME_CACHE, "cache") \
     SLOT(NAME_TABLE, "table")
-enum { ATTRIBUTES(SLOT_ENUM) ATTRIBUTE_COUNT };
+typedef enum { ATTRIBUTES(SLOT_ENUM) ATTRIBUTE_COUNT } Attribute;
 
 typedef struct {
     uint8_t code;
@@ -212,7 +219,7 @@ static inline const OpLayout *layout_of(PyObject *op)
 }
 
 /* Return the class of the operations with ``code``, which must be in ``op_layouts``. */
-static inline PyObject *operation_type(int code)
+static inline PyObject *operation_type(Opcode code)
 {
     const OpLayout *layout = op_layouts;
     while (layout->code != code)
@@ -221,32 +228,32 @@ static inline PyObject *operation_type(int code)
 }
 
 /* Return a borrowed reference to a field of an operation, or None if its type has no such field. */
-static inline PyObject *op_field(const OpLayout *layout, PyObject *op, int field)
+static inline PyObject *op_field(const OpLayout *layout, PyObject *op, OpField field)
 {
     return layout->offsets[field] ? field_at(op, layout->offsets[field]) : Py_None;
 }
 
 /* Read an integer field of an operation, which counts as 0 if absent. Returns false unless it is in [0, limit]. */
-static inline int op_number(const OpLayout *layout, PyObject *op, int field, int64_t limit, int64_t *number)
+static inline int op_number(const OpLayout *layout, PyObject *op, OpField field, int64_t limit, int64_t *number)
 {
     *number = 0;
     return !layout->offsets[field] || (as_natural(op_field(layout, op, field), number) && *number <= limit);
 }
 
-static inline PyObject *overlay_slot(PyObject *overlay, int slot)
+static inline PyObject *overlay_slot(PyObject *overlay, OverlaySlot slot)
 {
     return field_at(overlay, overlay_offsets[slot]);
 }
 
 /* Set a slot of ``overlay``, stealing the reference. Returns false if ``value`` is NULL. */
-static inline int set_overlay_slot(PyObject *overlay, int slot, PyObject *value)
+static inline int set_overlay_slot(PyObject *overlay, OverlaySlot slot, PyObject *value)
 {
     if (value != NULL)
         Py_XSETREF(*(PyObject **)((char *)overlay + overlay_offsets[slot]), value);
     return value != NULL;
 }
 
-static inline PyObject *pending_field(PyObject *pending, int field)
+static inline PyObject *pending_field(PyObject *pending, PendingField field)
 {
     return field_at(pending, pending_offsets[field]);
 }
@@ -322,7 +329,7 @@ typedef struct {
     size_t count;
 } Step;
 
-static inline PyObject *native_item(const Step *step, int item)
+static inline PyObject *native_item(const Step *step, NativeItem item)
 {
     return PyTuple_GET_ITEM(step->native, item);
 }
@@ -345,7 +352,7 @@ static PyObject *current_state(const Step *step, PyObject *key)
 }
 
 /* Return a borrowed reference to an attribute, which must not be a property. ``object`` may be NULL after an error. */
-static PyObject *stored_attribute(PyObject *object, int name)
+static PyObject *stored_attribute(PyObject *object, Attribute name)
 {
     PyObject *value = object == NULL ? NULL : PyObject_GetAttr(object, attribute_names[name]);
     Py_XDECREF(value);
@@ -734,7 +741,7 @@ static PyObject *step_atomic(Step *step, const OpLayout *layout, PyObject *op)
     for (Py_ssize_t i = 0; parts != NULL && i < PyTuple_GET_SIZE(ops); i++) {
         PyObject *part = step_single(step, PyTuple_GET_ITEM(ops, i));
         PyTuple_SET_ITEM(parts, i, part);
-        if (part == NULL || aborts_transaction((int)integer_field(part, STATUS_FIELD), independent)
+        if (part == NULL || aborts_transaction((Status)integer_field(part, STATUS_FIELD), independent)
             || is_large_reply(step->reply_bytes, limit ? (uint64_t)limit : SMALL_REPLY_BYTES))
             Py_CLEAR(parts);
     }

@@ -9,7 +9,7 @@
 #include "commands.h"
 
 /* Formats in which a command's results are rendered as a RESP reply. */
-enum {
+typedef enum {
     REPLY_BULK,
     REPLY_BULK_ARRAY,
     REPLY_LENGTH,
@@ -22,10 +22,10 @@ enum {
     REPLY_MULTI,
     REPLY_EXEC,
     REPLY_RAW
-};
+} ReplyFormat;
 
 /* Syntaxes of the arguments after the key. Python plans the commands with ``ARGS_SCRIPT``. */
-enum {
+typedef enum {
     ARGS_NONE,
     ARGS_NO_KEY,
     ARGS_KEYS,
@@ -39,7 +39,7 @@ enum {
     ARGS_PSETEX,
     ARGS_CALL,
     ARGS_SCRIPT
-};
+} ArgumentSyntax;
 
 /* Capacity of ``RESP_COMMANDS``. An index must fit into ``Command.kind``, where ``UINT8_MAX`` is reserved. */
 #define MAX_RESP_COMMANDS 250
@@ -142,7 +142,7 @@ static PyObject *declare_command(PyObject *module, PyObject *args)
 /* -- parsing (https://redis.io/docs/latest/develop/reference/protocol-spec/) */
 
 /* Parse a type marker such as ``$``, the length after it, and the CRLF. */
-static inline int parse_length(Input *input, char mark, size_t max_length, size_t *length)
+static inline ParseOutcome parse_length(Input *input, char mark, size_t max_length, size_t *length)
 {
     const uint8_t *pos = input->pos, *first = pos + 1;
     if (pos == input->end)
@@ -163,10 +163,10 @@ static inline int parse_length(Input *input, char mark, size_t max_length, size_
     return pos[1] == '\n' ? PARSED : FALLBACK;
 }
 
-static inline int parse_bulk(Input *input, size_t max_length, Span *span)
+static inline ParseOutcome parse_bulk(Input *input, size_t max_length, Span *span)
 {
     size_t length;
-    int outcome = parse_length(input, '$', max_length, &length);
+    ParseOutcome outcome = parse_length(input, '$', max_length, &length);
     if (outcome != PARSED)
         return outcome;
     if ((size_t)(input->end - input->pos) < length + 2)
@@ -221,7 +221,7 @@ static int parse_set_options(const Span *args, size_t count, Operation *op)
  * fall back to Python. */
 static inline int parse_arguments(size_t kind, const Span *args, size_t count, Operation *op)
 {
-    int form = RESP_COMMANDS[kind].arguments;
+    ArgumentSyntax form = RESP_COMMANDS[kind].arguments;
     switch (form) {
     case ARGS_NONE:
         return count == 0;
@@ -253,13 +253,13 @@ static inline int parse_arguments(size_t kind, const Span *args, size_t count, O
 }
 
 /* Parse the ``count`` bulk strings after the key of a basic operation into ``op``. */
-static int parse_basic_args(const FastPath *fastpath, Input *input, size_t kind, size_t count, Operation *op)
+static ParseOutcome parse_basic_args(const FastPath *fastpath, Input *input, size_t kind, size_t count, Operation *op)
 {
     Span args[4]; /* the longest form is ``value NX EX seconds`` */
     if (count > Py_ARRAY_LENGTH(args))
         return FALLBACK;
     for (size_t i = 0; i < count; i++) {
-        int outcome = parse_bulk(input, fastpath->max_value_bytes, &args[i]);
+        ParseOutcome outcome = parse_bulk(input, fastpath->max_value_bytes, &args[i]);
         if (outcome != PARSED)
             return outcome;
     }
@@ -267,8 +267,8 @@ static int parse_basic_args(const FastPath *fastpath, Input *input, size_t kind,
 }
 
 /* Parse the ``count`` arguments after the key of a collection command into a MessagePack array. */
-static int parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pipeline, size_t kind, size_t count,
-                           Operation *op)
+static ParseOutcome parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pipeline, size_t kind,
+                                    size_t count, Operation *op)
 {
     Buffer *out = &pipeline->keys;
     if (count > MAX_ARGS || !has_arity(kind, count) || !reserve_keys(pipeline, (size_t)(input->end - pipeline->begin)))
@@ -277,7 +277,7 @@ static int parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pip
     pack_array(out, count);
     for (size_t i = 0; i < count; i++) {
         Span arg;
-        int outcome = parse_bulk(input, fastpath->max_value_bytes, &arg);
+        ParseOutcome outcome = parse_bulk(input, fastpath->max_value_bytes, &arg);
         if (outcome != PARSED)
             return outcome;
         pack_bin(out, arg);
@@ -290,7 +290,8 @@ static int parse_call_args(const FastPath *fastpath, Input *input, Pipeline *pip
 }
 
 /* Handle ``MULTI`` or ``EXEC``. A transaction is accepted only if it has been received completely. */
-static int parse_multi_or_exec(const FastPath *fastpath, Pipeline *pipeline, uint8_t kind, const uint8_t *begin)
+static ParseOutcome parse_multi_or_exec(const FastPath *fastpath, Pipeline *pipeline, uint8_t kind,
+                                        const uint8_t *begin)
 {
     uint32_t first = pipeline->transaction;
     int is_multi = RESP_COMMANDS[kind].reply == REPLY_MULTI;
@@ -306,16 +307,16 @@ static int parse_multi_or_exec(const FastPath *fastpath, Pipeline *pipeline, uin
         return add_parts(pipeline, first - 1) == PARSED ? add_command(pipeline, kind, begin, first - 1) : FALLBACK;
     }
     pipeline->operations[pipeline->operation_count++] = (Operation){.code = ATOMIC};
-    int outcome = add_command(pipeline, kind, begin, pipeline->operation_count - 1);
+    ParseOutcome outcome = add_command(pipeline, kind, begin, pipeline->operation_count - 1);
     pipeline->transaction = pipeline->operation_count;
     return outcome;
 }
 
 /* Parse the key-value pairs of ``MSET``. */
-static int parse_pairs(const FastPath *fastpath, Input *input, Pipeline *pipeline, size_t argc)
+static ParseOutcome parse_pairs(const FastPath *fastpath, Input *input, Pipeline *pipeline, size_t argc)
 {
     uint32_t first = pipeline->operation_count;
-    int outcome = PARSED;
+    ParseOutcome outcome = PARSED;
     if (argc < 2 || argc % 2 || pipeline->transaction)
         return FALLBACK;
     if (first >= knobs.max_operations)
@@ -339,13 +340,13 @@ static int is_read_only(const Pipeline *pipeline)
     return pipeline->plans == NULL;
 }
 
-static int parse_redis(const FastPath *fastpath, Input *input, Pipeline *pipeline)
+static ParseOutcome parse_redis(const FastPath *fastpath, Input *input, Pipeline *pipeline)
 {
     const uint8_t *begin = input->pos;
     uint32_t first = pipeline->operation_count;
     size_t argc;
     Span name;
-    int outcome = parse_length(input, '*', 2 * MAX_OPERATIONS, &argc);
+    ParseOutcome outcome = parse_length(input, '*', 2 * MAX_OPERATIONS, &argc);
     if (outcome != PARSED || (outcome = argc < 1 ? FALLBACK : parse_bulk(input, MAX_NAME_BYTES, &name)) != PARSED)
         return outcome;
     size_t kind = *command_slot(name);
@@ -451,7 +452,7 @@ static int put_bulk(const Client *client, Output *out, const Results *results, c
 static int can_render(const FastPath *fastpath, const Command *command, const ResultRef *refs, int64_t *found,
                       size_t *size)
 {
-    int reply = RESP_COMMANDS[command->kind].reply;
+    ReplyFormat reply = RESP_COMMANDS[command->kind].reply;
     *found = 0;
     *size = 0;
     for (uint16_t i = 0; i < command->count; i++) {
@@ -472,7 +473,7 @@ static int put_reply(const Client *client, const Command *command, const ResultR
 {
     Buffer *text = &out->text;
     const OpResult *res = deref_result(refs);
-    int reply = RESP_COMMANDS[command->kind].reply;
+    ReplyFormat reply = RESP_COMMANDS[command->kind].reply;
     switch (reply) {
     case REPLY_BULK:
         return put_bulk(client, out, refs->results, res);

@@ -58,7 +58,7 @@ static int open_context(ApplyContext *ctx, PyObject *cache)
 }
 
 /* Append the result of a command. Returns false if out of memory. */
-static inline int add_status(const ApplyContext *ctx, int status)
+static inline int add_status(const ApplyContext *ctx, Status status)
 {
     return ctx->results == NULL || append_top_level(ctx->results, status) != NULL;
 }

@@ -425,7 +425,7 @@ static int parse_base64_key(Input *input, Buffer *keys, Span *key)
 }
 
 /* Add a read of each key in the body of a ``GET_MANY``. A space may follow the colon and each comma. */
-static int add_reads(const FastPath *fastpath, Span body, Pipeline *pipeline)
+static ParseOutcome add_reads(const FastPath *fastpath, Span body, Pipeline *pipeline)
 {
     Input input = {body.data, body.data + body.length};
     if (!consume_text(&input, KEYS_START, sizeof KEYS_START - 1)
@@ -436,7 +436,7 @@ static int add_reads(const FastPath *fastpath, Span body, Pipeline *pipeline)
         if (!parse_base64_key(&input, &pipeline->keys, &op.key) || op.key.length == 0
             || op.key.length > fastpath->max_key_bytes)
             return FALLBACK;
-        int outcome = add_operation(fastpath, pipeline, &op);
+        ParseOutcome outcome = add_operation(fastpath, pipeline, &op);
         if (outcome != PARSED)
             return outcome;
     } while (consume_text(&input, ", ", 2) || consume_byte(&input, ','));
@@ -448,7 +448,7 @@ static int add_reads(const FastPath *fastpath, Span body, Pipeline *pipeline)
 
 /* Parse one request. A request with an idempotency key forms a pipeline of its own, so that the router can retry it
  * after an unknown outcome without changing the order of the client's requests. */
-static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline)
+static ParseOutcome parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline)
 {
     const uint8_t *begin = input->pos;
     Operation op = {.code = GET};
@@ -478,7 +478,8 @@ static int parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline
     if (op.code == GET)
         op.condition = ALWAYS; /* evaluated when the response is rendered */
     uint32_t first = pipeline->operation_count;
-    int outcome = kind == GET_MANY ? add_reads(fastpath, op.value, pipeline) : add_operation(fastpath, pipeline, &op);
+    ParseOutcome outcome = kind == GET_MANY ? add_reads(fastpath, op.value, pipeline)
+                                            : add_operation(fastpath, pipeline, &op);
     if (outcome == PARSED && (outcome = add_command(pipeline, (uint8_t)kind, begin, first)) == PARSED) {
         Command *command = &pipeline->commands[pipeline->command_count - 1];
         command->condition = condition;

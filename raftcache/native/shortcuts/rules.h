@@ -40,7 +40,7 @@ static inline int64_t remaining_ttl(const Content *entry, int64_t now_ms)
 }
 
 /* Like ``apply.condition_holds``, for a key that has ``version`` if it ``exists``. */
-static inline int condition_holds(int condition, uint64_t expected, int exists, uint64_t version)
+static inline int condition_holds(Condition condition, uint64_t expected, int exists, uint64_t version)
 {
     if (!exists)
         return condition == ALWAYS || condition == IF_ABSENT || condition == IF_NOT_VERSION;
@@ -50,7 +50,7 @@ static inline int condition_holds(int condition, uint64_t expected, int exists, 
 }
 
 /* Set ``sum`` to ``by`` plus the counter ``text``, which is NULL if missing. Returns the status. */
-static inline int add_to_counter(const Span *text, int64_t by, int64_t *sum)
+static inline Status add_to_counter(const Span *text, int64_t by, int64_t *sum)
 {
     *sum = 0;
     if (text != NULL && !parse_int64(*text, sum))
@@ -81,7 +81,7 @@ static inline void read_entry(const Content *entry, int64_t now_ms, int64_t cloc
 }
 
 /* Like ``apply.failed``. */
-static inline Effect reject(Evaluated *out, int status)
+static inline Effect reject(Evaluated *out, Status status)
 {
     out->result = bare_result(status);
     return status == TOO_LARGE ? EFFECT_NONE : EFFECT_READ;
@@ -155,7 +155,7 @@ static inline Effect reject_out_of_bounds(const RuleContext *ctx, const Content 
 
 static inline Effect apply_incr(const RuleContext *ctx, const Operation *op, const Content *old, Evaluated *out)
 {
-    int status = add_to_counter(old == NULL ? NULL : &old->value, op->number, &out->result.number);
+    Status status = add_to_counter(old == NULL ? NULL : &old->value, op->number, &out->result.number);
     if (op->has_bound && status != NOT_AN_INTEGER && (status == OVERFLOWS || is_beyond_bound(op, out->result.number)))
         return reject_out_of_bounds(ctx, old, out);
     if (status != OK)
@@ -196,12 +196,12 @@ static inline Py_ALWAYS_INLINE Effect apply_rule(const RuleContext *ctx, const O
 }
 
 /* Like ``registry.needs_memory``. */
-static inline int needs_memory(int code)
+static inline int needs_memory(Opcode code)
 {
     return code == SET || code == INCR;
 }
 
-static inline int needs_string(int code)
+static inline int needs_string(Opcode code)
 {
     return code == GET || code == INCR;
 }

@@ -10,7 +10,7 @@
 #define MAX_DATE_MS (1LL << 52)
 /* Must match ``horizons.py``. */
 #define MIN_GAP_US 60000000
-enum { SPAN_FIRST, SPAN_HORIZON, SPAN_LAST, SPAN_FIELDS };
+typedef enum { SPAN_FIRST, SPAN_HORIZON, SPAN_LAST, SPAN_FIELDS } SpanField;
 
 /* The header of an idempotency session's record, which is followed by the encoded result. */
 typedef struct {
@@ -47,13 +47,13 @@ static int store_session(const SessionUse *use, Span record)
     return store_content(use->sessions->table, use->name, &content, 0, 1) >= 0;
 }
 
-static inline int64_t date_in(PyObject *span, int field)
+static inline int64_t date_in(PyObject *span, SpanField field)
 {
     return PyLong_AsLongLong(PyList_GET_ITEM(span, field));
 }
 
 /* Raise a field of a span to ``date``. Returns false on a Python error. */
-static int raise_date(PyObject *span, int field, int64_t date)
+static int raise_date(PyObject *span, SpanField field, int64_t date)
 {
     if (date <= date_in(span, field))
         return 1;

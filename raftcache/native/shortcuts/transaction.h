@@ -104,7 +104,7 @@ static Change *stage_change(Transaction *transaction, Span key, const Content *c
 }
 
 /* Make the value that an operation with ``code`` has staged outlive its source. Returns false if out of memory. */
-static int retain_value(Change *staged, int code)
+static int retain_value(Change *staged, Opcode code)
 {
     Content *content = &staged->content;
     if (code == INCR)
@@ -249,7 +249,7 @@ static inline int is_large_reply(uint64_t reply_bytes, uint64_t max_reply_bytes)
     return max_reply_bytes && reply_bytes > Py_MIN(max_reply_bytes, SMALL_REPLY_BYTES);
 }
 
-static inline int aborts_transaction(int status, int independent)
+static inline int aborts_transaction(Status status, int independent)
 {
     return independent ? status == TOO_LARGE : is_failure(status);
 }
@@ -302,7 +302,8 @@ static int touch_aborted(Table *table, const CommandBatch *batch, const Record *
 }
 
 /* Evaluate a ``SetMany`` (``MSET``) and return its status. Its keys must be distinct. */
-static int evaluate_set_many(Transaction *transaction, const CommandBatch *batch, const Record *op, uint64_t *version)
+static Status evaluate_set_many(Transaction *transaction, const CommandBatch *batch, const Record *op,
+                                uint64_t *version)
 {
     uint64_t before = transaction->version;
     for (uint32_t i = 0; i < op->part_count; i++) {
@@ -380,7 +381,7 @@ static int apply_multi_key(Table *table, const CommandBatch *batch, const Record
     uint32_t first = results->parts.count;
     uint64_t version = 0;
     int ok = 1,
-        status = op->code == SET_MANY ? evaluate_set_many(&transaction, batch, op, &version)
+        status = op->code == SET_MANY ? (int)evaluate_set_many(&transaction, batch, op, &version)
                                       : evaluate_atomic(&transaction, results, batch, op, &version);
     if (op->code == ATOMIC && status > OK && status != LIMIT_EXCEEDED)
         ok = touch_aborted(table, batch, op);

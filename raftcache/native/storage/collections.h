@@ -9,7 +9,7 @@
 #define MAX_SLOTS 8
 
 /* Values of ``Collection.number``. */
-enum { HASH_TYPE = 1, LIST_TYPE, SET_TYPE, ZSET_TYPE, STREAM_TYPE, TYPE_COUNT };
+typedef enum { HASH_TYPE = 1, LIST_TYPE, SET_TYPE, ZSET_TYPE, STREAM_TYPE, TYPE_COUNT } TypeNumber;
 
 /* The parts of a hash or set. */
 enum { SMALL_PART, LARGE_PART, NUMBERS_PART };

@@ -328,10 +328,10 @@ static PyObject *elements_delete(Elements *self, PyObject *const *args, Py_ssize
     return splice_and_return(self, start, stop, NULL, Py_NewRef(Py_None));
 }
 
-enum { OF_KEYS = 1, OF_VALUES = 2 };
+typedef enum { OF_KEYS = 1, OF_VALUES = 2, OF_PAIRS = OF_KEYS | OF_VALUES } Selection;
 
 /* Return the total size of the keys, the values or both in [start, stop). */
-static size_t bytes_between(const Tree *tree, size_t start, size_t stop, int which)
+static size_t bytes_between(const Tree *tree, size_t start, size_t stop, Selection which)
 {
     size_t bytes = 0;
     while (start < stop) {
@@ -350,11 +350,11 @@ static PyObject *elements_size_between(Elements *self, PyObject *const *args, Py
     size_t start, stop;
     if (!check_arg_count(2, count) || !as_range(self, args, count, &start, &stop))
         return NULL;
-    return PyLong_FromSize_t(bytes_between(&self->tree, start, stop, OF_KEYS | OF_VALUES));
+    return PyLong_FromSize_t(bytes_between(&self->tree, start, stop, OF_PAIRS));
 }
 
 /* Return a list of the keys, values or pairs in a range of ranks. */
-static PyObject *list_range(Elements *self, PyObject *const *args, Py_ssize_t count, int which)
+static PyObject *list_range(Elements *self, PyObject *const *args, Py_ssize_t count, Selection which)
 {
     size_t start, stop;
     if (!check_arg_range(0, 2, count) || !as_range(self, args, count, &start, &stop))
@@ -379,7 +379,7 @@ static PyObject *list_range(Elements *self, PyObject *const *args, Py_ssize_t co
 
 static PyObject *elements_items(Elements *self, PyObject *const *args, Py_ssize_t count)
 {
-    return list_range(self, args, count, OF_KEYS | OF_VALUES);
+    return list_range(self, args, count, OF_PAIRS);
 }
 
 static PyObject *elements_keys(Elements *self, PyObject *const *args, Py_ssize_t count)

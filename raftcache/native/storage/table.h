@@ -10,13 +10,13 @@
 #include "sorted.h"
 
 /* Eviction policies. */
-enum { LRU, S3FIFO, POLICY_COUNT };
+typedef enum { LRU, S3FIFO, POLICY_COUNT } Policy;
 
 /* Must match ``eviction.py``. */
 #define S3_MAX_COUNT 3
 /* Queue numbers. S3-FIFO uses SMALL and MAIN, and LRU only queue 0. UNCLASSIFIED_PINNED holds the unclassified entries
  * that the previous policy pinned. */
-enum { SMALL, MAIN, PINNED, OLDER, UNCLASSIFIED, UNCLASSIFIED_PINNED, CONDEMNED, ALL_QUEUES };
+typedef enum { SMALL, MAIN, PINNED, OLDER, UNCLASSIFIED, UNCLASSIFIED_PINNED, CONDEMNED, ALL_QUEUES } QueueNumber;
 /* Maximum number of slots that ``random_key`` probes, as in ``table.py``. */
 #define RANDOM_PROBES 4096
 
@@ -48,7 +48,7 @@ typedef struct Table {
     uint8_t policy_generation;
     /* Number of entries that are collections. */
     int64_t collections;
-    int policy;
+    Policy policy;
     /* S3-FIFO: hashes of recently evicted keys (``table.Ghosts``). */
     PyObject *ghosts;
     /* Tuple of bytes (``Table.near_prefixes``). */
@@ -110,7 +110,7 @@ static inline int64_t cost_for(const Table *table, Span key, size_t value_bytes)
 }
 
 /* Return the number of bytes that the entries in a queue count toward the memory budget. */
-static inline int64_t cost_of_queue(const Table *table, int number)
+static inline int64_t cost_of_queue(const Table *table, QueueNumber number)
 {
     const Queue *queue = &table->queues[number];
     return table->entry_bytes * (int64_t)queue->live + queue->bytes;
