@@ -138,37 +138,30 @@ static void record_change(const Table *table, const ApplyContext *ctx, Span key)
     *last_change(table, &ctx->changes, key) = table->version;
 }
 
-/* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */
-static int record_read(Table *table, Entry *entry)
-{
-    int tracked = track_entry(table, entry);
-    return tracked == 0 || (tracked > 0 && touch_entry(table, entry));
-}
-
 /* Store ``content`` in place of ``entry``, whose value it borrows and which may be freed first. */
-static int store_same_value(Table *table, Span key, Entry *entry, Content content, int pinned)
+static StoreOutcome store_same_value(Table *table, Span key, Entry *entry, Content content, int pinned)
 {
     uint8_t copy[INLINE_BYTES];
     if (!entry->is_object && !entry->is_collection)
         content.value.data = memcpy(copy, content.value.data, content.value.length);
     else if ((content.object = value_of(entry)) == NULL)
-        return -1;
-    int stored = store_content(table, key, &content, pinned, 0);
+        return STORE_FAILED;
+    StoreOutcome stored = store_content(table, key, &content, pinned, 0);
     Py_XDECREF(content.object);
     return stored;
 }
 
-/* Store the ``content`` that ``record`` writes over ``entry``. Returns the same as ``store_content``. */
-static int store_write(Table *table, const ApplyContext *ctx, const Record *record, Span key, Entry *entry,
-                       Content *content)
+/* Store the ``content`` that ``record`` writes over ``entry``. */
+static StoreOutcome store_write(Table *table, const ApplyContext *ctx, const Record *record, Span key, Entry *entry,
+                                Content *content)
 {
     int pinned = is_pinned(ctx, key, content->deadline, 0); /* a queue has a TTL here (``needs_collection_value``) */
     if (record->code == EXPIRE)
         return store_same_value(table, key, entry, *content, pinned);
     if (record->code == SET && record->op != NULL && !record->idempotent && content->value.length > knobs.inline_bytes
         && (content->object = PyObject_GetAttrString(record->op, "value")) == NULL)
-        return -1;
-    int stored = store_content(table, key, content, pinned, 0);
+        return STORE_FAILED;
+    StoreOutcome stored = store_content(table, key, content, pinned, 0);
     Py_XDECREF(content->object);
     return stored;
 }
@@ -194,8 +187,8 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
         if (needs_memory(op.code) && !has_capacity(table, &key, 1, cost_for(table, key, out.entry.value.length)))
             return add_status(ctx, OUT_OF_MEMORY);
         table->version++;
-        int stored = store_write(table, ctx, record, key, entry, &out.entry);
-        if (stored < 0)
+        StoreOutcome stored = store_write(table, ctx, record, key, entry, &out.entry);
+        if (stored == STORE_FAILED)
             return 0;
         if (unconditional && stored != STORED_NEW)
             out.result.status = OK;

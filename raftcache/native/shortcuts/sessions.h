@@ -44,7 +44,7 @@ typedef struct {
 static int store_session(const SessionUse *use, Span record)
 {
     Content content = {.value = record, .version = (uint64_t)use->until_ms};
-    return store_content(use->sessions->table, use->name, &content, 0, 1) >= 0;
+    return store_content(use->sessions->table, use->name, &content, 0, 1) != STORE_FAILED;
 }
 
 static inline int64_t date_in(PyObject *span, SpanField field)

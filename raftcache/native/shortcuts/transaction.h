@@ -231,7 +231,7 @@ static int apply_changes(Transaction *transaction)
         if (each->replaced || each->removed)
             continue;
         int pinned = is_pinned(transaction->ctx, changed->keys[i], each->content.deadline, each->queue);
-        if (store_content(table, changed->keys[i], &each->content, pinned, 1) < 0)
+        if (store_content(table, changed->keys[i], &each->content, pinned, 1) == STORE_FAILED)
             return 0;
     }
     return 1;

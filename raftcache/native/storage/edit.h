@@ -101,9 +101,9 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
             date_of(entry),
             entry->flags,
         };
-        int stored = store_content(table, key, &content, entry->pinned, 1);
+        StoreOutcome stored = store_content(table, key, &content, entry->pinned, 1);
         Py_DECREF(copy);
-        return stored < 0 ? NULL : Py_NewRef(Py_None);
+        return stored == STORE_FAILED ? NULL : Py_NewRef(Py_None);
     }
     if (delta != 0 && !extend_value(table, entry, size))
         return NULL;

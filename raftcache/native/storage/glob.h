@@ -145,27 +145,29 @@ static Py_ssize_t glob_find(GlobPart part, const uint8_t *text, Py_ssize_t size)
     return GLOB_NO_MATCH;
 }
 
-/* Return 1 if ``pattern`` matches all of ``text``, 0 if it does not, and -1 if memory is exhausted. */
-static int glob_match(Span pattern, Span text)
+typedef enum { PATTERN_DIFFERS, PATTERN_MATCHES, PATTERN_OUT_OF_MEMORY } GlobOutcome;
+
+/* Match ``pattern`` against all of ``text``. */
+static GlobOutcome glob_match(Span pattern, Span text)
 {
     const uint8_t *end = pattern.data + pattern.length, *rest = text.data;
     Py_ssize_t left = (Py_ssize_t)text.length;
     GlobPart part = glob_part(pattern.data, end);
     if (part.length > left || (part.end == end && part.length < left) || !glob_part_matches(part, rest))
-        return 0;
+        return PATTERN_DIFFERS;
     for (Py_ssize_t found = 0; part.end < end;) {
         rest += found + part.length;
         left -= found + part.length;
         part = glob_part(part.end + 1, end);
         if (part.length > left)
-            return 0;
+            return PATTERN_DIFFERS;
         if (part.end == end)
-            return glob_part_matches(part, rest + left - part.length);
+            return glob_part_matches(part, rest + left - part.length) ? PATTERN_MATCHES : PATTERN_DIFFERS;
         found = glob_find(part, rest, left);
         if (found < 0)
-            return found == GLOB_NO_MATCH ? 0 : -1;
+            return found == GLOB_NO_MATCH ? PATTERN_DIFFERS : PATTERN_OUT_OF_MEMORY;
     }
-    return 1;
+    return PATTERN_MATCHES;
 }
 
 static PyObject *glob_matches(PyObject *module, PyObject *const *args, Py_ssize_t count)
@@ -173,6 +175,6 @@ static PyObject *glob_matches(PyObject *module, PyObject *const *args, Py_ssize_
     Span pattern, text;
     if (!check_arg_count(2, count) || !as_key(args[0], &pattern) || !as_key(args[1], &text))
         return NULL;
-    int matched = glob_match(pattern, text);
-    return matched < 0 ? PyErr_NoMemory() : PyBool_FromLong(matched);
+    GlobOutcome outcome = glob_match(pattern, text);
+    return outcome == PATTERN_OUT_OF_MEMORY ? PyErr_NoMemory() : PyBool_FromLong(outcome == PATTERN_MATCHES);
 }

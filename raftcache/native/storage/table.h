@@ -604,12 +604,22 @@ static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
     return 1;
 }
 
-/* Like ``Table._classify_on_access``. Returns whether the policy now tracks the entry, or -1 on an error. */
-static int track_entry(Table *table, Entry *entry)
+/* Whether the eviction policy tracks an entry. ``TRACKING_FAILED`` means a Python error. */
+typedef enum { TRACKING_FAILED, UNTRACKED, TRACKED } Tracking;
+
+/* Like ``Table._classify_on_access``. */
+static Tracking track_entry(Table *table, Entry *entry)
 {
     if (awaits_queue(table, entry) && !is_unclassified(table, entry) && !reclassify(table, entry, 0, 1))
-        return -1;
-    return !entry->pinned && !is_unclassified(table, entry);
+        return TRACKING_FAILED;
+    return entry->pinned || is_unclassified(table, entry) ? UNTRACKED : TRACKED;
+}
+
+/* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */
+static int record_read(Table *table, Entry *entry)
+{
+    Tracking tracking = track_entry(table, entry);
+    return tracking == UNTRACKED || (tracking == TRACKED && touch_entry(table, entry));
 }
 
 /* Like ``evict_to_fit``, but never evict any of ``keys``. Returns false on a Python error or if out of memory. */
@@ -622,9 +632,9 @@ static int evict_to_fit_sparing(Table *table, int64_t needed, const Span *keys, 
     for (int marking = 1; marking >= 0; marking--) {
         for (size_t i = 0; ok && i < count; i++) {
             Entry *entry = find_entry(table, keys[i]);
-            int tracked = entry == NULL ? 0 : track_entry(table, entry);
-            ok = tracked >= 0;
-            if (tracked > 0) {
+            Tracking tracking = entry == NULL ? UNTRACKED : track_entry(table, entry);
+            ok = tracking != TRACKING_FAILED;
+            if (tracking == TRACKED) {
                 spared += marking && !entry->spared;
                 entry->spared = marking != 0;
             }
@@ -656,25 +666,34 @@ static void set_deadline(Table *table, Entry *entry, int64_t deadline)
         heap_add(deadlines, entry);
 }
 
-/* ``STORED_RECREATED``: the old entry was removed first, because the write changes whether it is pinned. */
-enum { STORED_REPLACED, STORED_NEW, STORED_RECREATED };
+typedef enum {
+    /* A Python error is set. */
+    STORE_FAILED,
+    STORED_REPLACED,
+    STORED_NEW,
+    /* The old entry was removed first, because the write changes whether it is pinned. */
+    STORED_RECREATED
+} StoreOutcome;
 
-/* Create or replace an entry, evicting other entries if necessary. Returns a ``STORED_*`` value,
- * or -1 on a Python error, in which case only evictions have taken place. */
-static int store_content(Table *table, Span key, const Content *content, int pinned, int space_reserved)
+/* Create or replace an entry. Other entries are evicted as necessary, unless the caller has ``space_reserved``.
+ *
+ * After ``STORE_FAILED``, the table is consistent, but the write may be partly done. Other entries may have been
+ * evicted, and the old entry may have been removed or moved to another queue. If only the final ``touch_entry`` failed,
+ * the key has its new value. */
+static StoreOutcome store_content(Table *table, Span key, const Content *content, int pinned, int space_reserved)
 {
     if (table->snapshots != NULL)
         free_retained(table, (int64_t)knobs.snapshot_free_step);
     uint64_t hash = index_hash(&table->index, key);
     Slot *slot = index_find(&table->index, hash, key);
     Entry *old = slot == NULL ? NULL : entry_in(*slot);
-    int created = STORED_NEW;
+    StoreOutcome created = STORED_NEW;
     if (old != NULL && has_expired(table, old)) {
         remove_expired(table, old);
         old = NULL;
     } else if (old != NULL && awaits_queue(table, old)) {
         if (!reclassify(table, old, pinned, 1))
-            return -1;
+            return STORE_FAILED;
     } else if (old != NULL && old->pinned != pinned) {
         remove_entry(table, old);
         old = NULL;
@@ -683,10 +702,10 @@ static int store_content(Table *table, Span key, const Content *content, int pin
     int64_t cost = cost_for(table, key, content->value.length);
     int64_t delta = cost - (old == NULL ? 0 : cost_of(table, old));
     if (!space_reserved && !evict_for_entry(table, old, delta))
-        return -1;
+        return STORE_FAILED;
     if (!heap_reserve(&table->deadlines) || !index_reserve(&table->index)) {
         PyErr_NoMemory();
-        return -1;
+        return STORE_FAILED;
     }
     report_changed(table, key);
     if (old != NULL && can_overwrite(table, old, content)) {
@@ -697,11 +716,11 @@ static int store_content(Table *table, Span key, const Content *content, int pin
         set_token(old, content->token);
         set_deadline(table, old, content->deadline);
         count_entry(table, old, 1);
-        return pinned || touch_entry(table, old) ? STORED_REPLACED : -1;
+        return pinned || touch_entry(table, old) ? STORED_REPLACED : STORE_FAILED;
     }
     Entry *entry = new_entry_block(table, key, content);
     if (entry == NULL)
-        return -1;
+        return STORE_FAILED;
     entry->pinned = pinned != 0;
     if (old == NULL) {
         Queue *queue = pinned ? &table->queues[PINNED] : queue_for_new(table, key);
@@ -712,7 +731,7 @@ static int store_content(Table *table, Span key, const Content *content, int pin
             free_block(entry);
             if (queue != NULL)
                 PyErr_NoMemory();
-            return -1;
+            return STORE_FAILED;
         }
         queue_push(&table->order, queue, entry, 0);
         index_add(&table->index, entry, hash);
@@ -731,7 +750,7 @@ static int store_content(Table *table, Span key, const Content *content, int pin
     if (entry->deadline != 0)
         heap_add(&table->deadlines, entry);
     if (old != NULL)
-        return pinned || touch_entry(table, entry) ? STORED_REPLACED : -1;
+        return pinned || touch_entry(table, entry) ? STORED_REPLACED : STORE_FAILED;
     table->creations++;
     return created;
 }

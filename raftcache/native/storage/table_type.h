@@ -232,8 +232,8 @@ static PyObject *table_store(Table *table, PyObject *const *args, Py_ssize_t cou
     Content content;
     if (!check_arg_count(4, count) || !as_storable_key(args[0], &key) || !as_content(args[1], &content))
         return NULL;
-    int created = store_content(table, key, &content, args[2] == Py_True, args[3] == Py_True);
-    return created < 0 ? NULL : PyBool_FromLong(created);
+    StoreOutcome stored = store_content(table, key, &content, args[2] == Py_True, args[3] == Py_True);
+    return stored == STORE_FAILED ? NULL : PyBool_FromLong(stored != STORED_REPLACED);
 }
 
 static PyObject *table_remove(Table *table, PyObject *object)
@@ -388,8 +388,7 @@ static PyObject *table_touch(Table *table, PyObject *keys)
         if (!as_key(PySequence_Fast_GET_ITEM(sequence, i), &key))
             break;
         Entry *entry = find_live(table, key);
-        int tracked = entry == NULL ? 0 : track_entry(table, entry);
-        if (tracked && (tracked < 0 || !touch_entry(table, entry)))
+        if (entry != NULL && !record_read(table, entry))
             break;
     }
     Py_DECREF(sequence);
