@@ -253,75 +253,115 @@ static int stamp_unparsed(Client *client)
     return !PyErr_Occurred();
 }
 
-/* Deduct the wait for a request's body from its timeout. Returns 1, 0 if no time remains, or -1 on a Python error. */
-static int deduct_wait(Client *client, Pipeline *pipeline)
+/* Deduct the wait for a request's body from its timeout. Falls back to Python if no time remains. */
+static Outcome deduct_wait(Client *client, Pipeline *pipeline)
 {
     double since = client->unparsed_since;
     if (!stamp_unparsed(client))
-        return -1;
+        return OUTCOME_ERROR;
     if (client->timeout_started) {
         pipeline->timeout_ms -= (int64_t)((client->unparsed_since - since) * 1000);
         client->unparsed_since = since;
     }
     client->timeout_started = pipeline->command_count == 0 || pipeline->timeout_ms <= 0;
-    return pipeline->timeout_ms > 0;
+    return pipeline->timeout_ms > 0 ? OUTCOME_DONE : OUTCOME_FALLBACK;
 }
 
-/* Enqueue as many commands as fit into one pipeline, and buffer the rest. Returns 1 on success, 0 if Python must handle
- * the data, or -1 on a Python error. */
-static int process_input(Client *client, PyObject *data)
+/* Prepare an empty pipeline. An initializer would also clear its large arrays, for every request. */
+static inline void init_pipeline(Pipeline *pipeline, const FastPath *fastpath, const Client *client)
+{
+    pipeline->client = client;
+    pipeline->command_count = 0;
+    pipeline->operation_count = 0;
+    pipeline->reads = 0;
+    pipeline->missing = 0;
+    pipeline->transaction = 0;
+    pipeline->snapshot_read = false;
+    pipeline->confined = false;
+    pipeline->sequenced = false;
+    pipeline->awaits_value = false;
+    pipeline->session.key.length = 0;
+    pipeline->timeout_ms = 0;
+    pipeline->staleness_s = client->read_only ? fastpath->readonly_staleness_s : LINEARIZABLE;
+    pipeline->plans = NULL;
+    pipeline->keys = (Buffer){0};
+}
+
+/* Decide whether C serves a parsed pipeline, which ``unparsed_bytes`` of input follow. */
+static Outcome admit_pipeline(Client *client, Pipeline *pipeline, Py_ssize_t unparsed_bytes)
+{
+    bool is_empty = pipeline->end == pipeline->begin;
+    if (is_empty && unparsed_bytes >= NOTICE_BYTES) {
+        /* Python reassembles the chunks of a long command or a very large value. */
+        if (!pipeline->awaits_value || (size_t)unparsed_bytes > 2 * knobs.max_pipeline_bytes)
+            return OUTCOME_FALLBACK;
+    }
+    if (!is_empty && pipeline->operation_count == 0)
+        return OUTCOME_FALLBACK; /* without operations, nothing would trigger the replies */
+    if (pipeline->timeout_ms != 0 && (is_empty || client->timeout_started))
+        return deduct_wait(client, pipeline);
+    return OUTCOME_DONE;
+}
+
+/* Make ``pipeline``, which was parsed from the start of ``data``, the client's pipeline in flight, and enqueue its
+ * operations. Returns false on a Python error. */
+static bool start_pipeline(FastPath *fastpath, Client *client, Pipeline *pipeline, PyObject *data)
+{
+    Py_ssize_t parsed_bytes = pipeline->end - pipeline->begin;
+    bool input_remains = parsed_bytes < PyBytes_GET_SIZE(data);
+    if (!reserve_pipeline(client, pipeline->command_count, pipeline->operation_count)) {
+        PyErr_NoMemory();
+        return false;
+    }
+    memcpy(client->commands, pipeline->commands, pipeline->command_count * sizeof(Command));
+    client->pipeline_data = input_remains ? as_bytes((Span){pipeline->begin, (size_t)parsed_bytes}) : Py_NewRef(data);
+    client->received_commands = true;
+    client->last_command = client->commands[client->command_count - 1].kind;
+    client->snapshot_read = pipeline->snapshot_read;
+    client->plans = pipeline->plans;
+    pipeline->plans = NULL;
+    fastpath->received_bytes += (uint64_t)parsed_bytes;
+
+    if (client->pipeline_data == NULL)
+        return false;
+    if (input_remains && !stamp_unparsed(client))
+        return false;
+    if (!schedule_flush(fastpath))
+        return false;
+    if (pipeline->snapshot_read && !convert_to_read_unchanged(fastpath, pipeline))
+        return false;
+    return enqueue_pipeline(fastpath, client, pipeline);
+}
+
+/* Enqueue as many commands as fit into one pipeline, and buffer the rest of ``data``. After ``OUTCOME_FALLBACK``, the
+ * caller must pass all of it to Python. */
+static Outcome process_input(Client *client, PyObject *data)
 {
     FastPath *fastpath = (FastPath *)client->fastpath;
-    Pipeline pipeline;
-    pipeline.client = client;
-    pipeline.command_count = pipeline.operation_count = pipeline.transaction = 0;
-    pipeline.keys = (Buffer){0};
-    pipeline.plans = NULL;
-    pipeline.snapshot_read = pipeline.confined = 0;
-    pipeline.session.key.length = 0;
-    pipeline.reads = 0;
-    pipeline.missing = 0;
-    pipeline.sequenced = pipeline.awaits_value = 0;
-    pipeline.timeout_ms = 0;
-    pipeline.staleness_s = client->read_only ? fastpath->readonly_staleness_s : LINEARIZABLE;
     PyObject *scope = Py_XNewRef(client->session_scope); /* ``pipeline.session`` may point into it */
-    int ok = parse_pipeline(fastpath, data, &pipeline) != FALLBACK;
-    Py_ssize_t parsed_bytes = pipeline.end - pipeline.begin, rest = PyBytes_GET_SIZE(data) - parsed_bytes;
-    if (ok && parsed_bytes == 0 && rest >= NOTICE_BYTES
-        && !(pipeline.awaits_value && (size_t)rest <= 2 * knobs.max_pipeline_bytes))
-        ok = 0; /* a long command or a very large value, whose chunks Python reassembles */
-    if (ok && parsed_bytes > 0 && pipeline.operation_count == 0)
-        ok = 0; /* without operations, nothing would trigger the replies */
-    if (ok && pipeline.timeout_ms && (parsed_bytes == 0 || client->timeout_started))
-        ok = deduct_wait(client, &pipeline);
-    client->unparsed_target = ok > 0 && pipeline.missing ? rest + (Py_ssize_t)pipeline.missing : 0;
-    if (ok > 0 && rest > 0)
-        client->unparsed = parsed_bytes ? PyBytes_FromStringAndSize((const char *)pipeline.end, rest) : Py_NewRef(data);
-    if (ok > 0 && parsed_bytes > 0) {
-        int reserved = reserve_pipeline(client, pipeline.command_count, pipeline.operation_count);
-        if (reserved) {
-            memcpy(client->commands, pipeline.commands, pipeline.command_count * sizeof(Command));
-            client->pipeline_data = rest ? PyBytes_FromStringAndSize((const char *)pipeline.begin, parsed_bytes)
-                                         : Py_NewRef(data);
-            client->received_commands = 1;
-            client->last_command = client->commands[client->command_count - 1].kind;
-            client->plans = pipeline.plans;
-            pipeline.plans = NULL;
-            client->snapshot_read = (uint8_t)pipeline.snapshot_read;
-            fastpath->received_bytes += (uint64_t)parsed_bytes;
-        } else
-            PyErr_NoMemory();
-        ok = reserved && client->pipeline_data != NULL && (rest == 0 || stamp_unparsed(client))
-                && schedule_flush(fastpath)
-                && (!pipeline.snapshot_read || convert_to_read_unchanged(fastpath, &pipeline))
-                && enqueue_pipeline(fastpath, client, &pipeline)
-            ? 1
-            : -1;
+    Pipeline pipeline;
+    init_pipeline(&pipeline, fastpath, client);
+
+    ParseOutcome parsed = parse_pipeline(fastpath, data, &pipeline);
+    Py_ssize_t parsed_bytes = pipeline.end - pipeline.begin;
+    Py_ssize_t unparsed_bytes = PyBytes_GET_SIZE(data) - parsed_bytes;
+    Outcome outcome = parsed == FALLBACK ? OUTCOME_FALLBACK : admit_pipeline(client, &pipeline, unparsed_bytes);
+
+    client->unparsed_target = 0;
+    if (outcome == OUTCOME_DONE) {
+        if (pipeline.missing > 0)
+            client->unparsed_target = unparsed_bytes + (Py_ssize_t)pipeline.missing;
+        if (unparsed_bytes > 0)
+            client->unparsed = parsed_bytes > 0 ? as_bytes((Span){pipeline.end, (size_t)unparsed_bytes})
+                                                : Py_NewRef(data);
+        if (parsed_bytes > 0)
+            outcome = done_or_error(start_pipeline(fastpath, client, &pipeline, data));
     }
+
     free_buffer(&pipeline.keys);
     Py_XDECREF(pipeline.plans);
     Py_XDECREF(scope);
-    return ok > 0 && !account_unparsed(client) ? -1 : ok;
+    return outcome == OUTCOME_DONE ? done_or_error(account_unparsed(client)) : outcome;
 }
 
 /* Make Python count the timeout of the next input from ``unparsed_since``. Returns false on a Python error. */
@@ -417,8 +457,12 @@ static PyObject *process_unparsed(Client *client)
         return account_unparsed(client) && schedule_resume(fastpath, client) ? Py_NewRef(Py_None) : NULL;
     PyObject *input = client->unparsed;
     client->unparsed = NULL;
-    int outcome = process_input(client, input);
-    PyObject *result = outcome == 0 ? pass_to_python(client, input) : outcome < 0 ? NULL : Py_NewRef(Py_None);
+    Outcome outcome = process_input(client, input);
+    PyObject *result = NULL;
+    if (outcome == OUTCOME_DONE)
+        result = Py_NewRef(Py_None);
+    else if (outcome == OUTCOME_FALLBACK)
+        result = pass_to_python(client, input);
     Py_DECREF(input);
     return result;
 }
@@ -592,17 +636,39 @@ static int account_pipeline_end(Client *client)
     return result != NULL && account_unparsed(client);
 }
 
-/* Append a preformatted error reply. Returns its status, 0 if there is none, or -1 if out of memory. */
-static int put_error(const FastPath *fastpath, const Command *command, const ResultRef *refs, Output *out)
+/* Append a preformatted RESP error, if there is one for the command's results, and count its status. */
+static Outcome put_error(const FastPath *fastpath, const Command *command, const ResultRef *refs, Output *out,
+                         uint32_t *counters)
 {
-    const OpResult *first = deref_result(refs);
-    PyObject *text = error_text(fastpath, first->status);
+    Status status = deref_result(refs)->status;
+    PyObject *text = error_text(fastpath, status);
     if (text == NULL || RESP_COMMANDS[command->kind].reply == REPLY_EXEC)
-        return 0;
+        return OUTCOME_FALLBACK;
     for (uint16_t i = 1; i < command->count; i++)
-        if (deref_result(&refs[i])->status != first->status)
-            return 0;
-    return put_bytes(&out->text, PyBytes_AS_STRING(text), (size_t)PyBytes_GET_SIZE(text)) ? first->status : -1;
+        if (deref_result(&refs[i])->status != status)
+            return OUTCOME_FALLBACK;
+    if (!put_bytes(&out->text, PyBytes_AS_STRING(text), (size_t)PyBytes_GET_SIZE(text)))
+        return OUTCOME_ERROR;
+    counters[resp_command_count + status]++;
+    return OUTCOME_DONE;
+}
+
+/* Append the reply to a command in the client's protocol, and update ``counters``. For HTTP and memcached,
+ * ``render_reply`` counts the replies that Python renders. */
+static Outcome put_native_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out,
+                                uint32_t *counters)
+{
+    const ResultRef *refs = &client->result_refs[command->first];
+    if (client->protocol == HTTP)
+        return put_http_reply(fastpath, command, refs, out, counters);
+    if (client->protocol == MEMCACHED) {
+        Outcome outcome = put_memcached_reply(fastpath, client, command, refs, out, counters);
+        counters[command->kind] += outcome != OUTCOME_FALLBACK;
+        return outcome;
+    }
+    counters[command->kind]++;
+    Outcome outcome = put_redis_reply(fastpath, client, command, out);
+    return outcome == OUTCOME_FALLBACK ? put_error(fastpath, command, refs, out, counters) : outcome;
 }
 
 /* Send the replies to a complete pipeline. ``counters`` has one item per command kind, then items per status, except
@@ -615,23 +681,15 @@ static int send_replies(FastPath *fastpath, Client *client, int may_retry, int l
     uint16_t completed = client->snapshot_read ? count_unchanged_commands(client) : client->command_count;
     for (uint16_t i = 0; ok && i < completed; i++) {
         Command *command = &client->commands[i];
-        const ResultRef *refs = &client->result_refs[command->first];
         if (command->plan != NULL && !has_plain_reply(client, command)) {
             ok = put_planned_reply(fastpath, client, command, &output);
             continue;
         }
-        int rendered = client->protocol == HTTP ? put_http_reply(fastpath, command, refs, &output, counters)
-            : client->protocol == MEMCACHED ? put_memcached_reply(fastpath, client, command, refs, &output, counters)
-                                            : put_redis_reply(fastpath, client, command, &output);
-        int status = rendered || client->protocol != REDIS ? 0 : put_error(fastpath, command, refs, &output);
-        if (status > 0)
-            counters[resp_command_count + status]++;
-        if (rendered == 0 && status == 0)
+        Outcome outcome = put_native_reply(fastpath, client, command, &output, counters);
+        if (outcome == OUTCOME_FALLBACK)
             ok = put_python_reply(fastpath, client, i, &output);
         else
-            ok = rendered >= 0 && status >= 0;
-        /* For HTTP and memcached, ``render_reply`` counts the replies that Python renders. */
-        counters[command->kind] += client->protocol == REDIS || (client->protocol == MEMCACHED && rendered != 0);
+            ok = outcome == OUTCOME_DONE;
     }
     if (completed < client->command_count)
         ok = ok && retry_reads(fastpath, client, completed, may_retry);

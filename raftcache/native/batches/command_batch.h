@@ -18,6 +18,7 @@
 
 #pragma once
 
+#include "../base/outcome.h"
 #include "results.h"
 
 /* Tags of the types in ``cache.ops``. ``OTHER`` is any operation that only Python can apply. */
@@ -97,9 +98,8 @@ typedef struct {
     /* Consume the encoded arguments and set their ``count``. Returns the value for ``Record.call``, or -1 to fall back
      * to Python. */
     int (*recognize)(Span name, Input *args, size_t *count);
-    /* Append the result for ``entry``, which may be NULL. Returns 1 on success, 0 on a Python error or if out of
-     * memory, and -1 to fall back to Python. */
-    int (*serve)(const CommandBatch *batch, const Record *record, Entry *entry, Results *results);
+    /* Append the result for ``entry``, which may be NULL. */
+    Outcome (*serve)(const CommandBatch *batch, const Record *record, Entry *entry, Results *results);
 } QueryShortcut;
 
 static QueryShortcut query_shortcut;

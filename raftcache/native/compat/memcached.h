@@ -191,9 +191,9 @@ static const char *status_line(uint8_t kind, Status status)
     return VERBS[kind].condition == IF_VERSION ? "EXISTS\r\n" : "NOT_STORED\r\n";
 }
 
-/* Append a reply and update ``counters``. Returns 1, 0 if Python must render the reply, or -1 if out of memory. */
-static int put_memcached_reply(const FastPath *fastpath, const Client *client, const Command *command,
-                               const ResultRef *refs, Output *out, uint32_t *counters)
+/* Append a reply, and update ``counters``. Does neither if Python must render the reply. */
+static Outcome put_memcached_reply(const FastPath *fastpath, const Client *client, const Command *command,
+                                   const ResultRef *refs, Output *out, uint32_t *counters)
 {
     const OpResult *res = deref_result(refs);
     uint32_t *status_counts = counters + MEMCACHED_COMMANDS + NATIVE_STATUSES * command->kind;
@@ -203,13 +203,13 @@ static int put_memcached_reply(const FastPath *fastpath, const Client *client, c
         const OpResult *each = deref_result(&refs[i]);
         size_t length = each->has_value ? result_value(refs[i].results, each).length : 0;
         if (!has_native_reply(each->status) || (size && size + length > fastpath->max_response_bytes))
-            return 0;
+            return OUTCOME_FALLBACK;
         size += length;
     }
     if (code == GET) {
         for (uint16_t i = 0; i < command->count; i++)
             status_counts[deref_result(&refs[i])->status]++;
-        return put_entries(client, command, refs, out) ? 1 : -1;
+        return done_or_error(put_entries(client, command, refs, out));
     }
     Status status = res->status;
     int is_cas = VERBS[command->kind].condition == IF_VERSION;
@@ -217,8 +217,8 @@ static int put_memcached_reply(const FastPath *fastpath, const Client *client, c
         status = NOT_FOUND;
     status_counts[status]++;
     if (command->noreply)
-        return 1;
+        return OUTCOME_DONE;
     if (code != INCR || status == NOT_FOUND)
-        return put_text(&out->text, status_line(command->kind, status)) ? 1 : -1;
-    return put_signed_decimal(&out->text, res->number) && put_text(&out->text, "\r\n") ? 1 : -1;
+        return done_or_error(put_text(&out->text, status_line(command->kind, status)));
+    return done_or_error(put_signed_decimal(&out->text, res->number) && put_text(&out->text, "\r\n"));
 }

@@ -28,12 +28,12 @@ static int recognize_query(Span name, Input *args, size_t *count)
     return (int)(spec - CALLS);
 }
 
-static int serve_query(const CommandBatch *batch, const Record *record, Entry *entry, Results *results)
+static Outcome serve_query(const CommandBatch *batch, const Record *record, Entry *entry, Results *results)
 {
     const CallSpec *spec = &CALLS[record->call];
     const CollectionType *kind = &collection_types[spec->type];
     if (kind->type == NULL || (entry != NULL && !has_packed(entry, kind)))
-        return -1;
+        return OUTCOME_FALLBACK;
     Call call;
     PartsView view;
     Span args = span_in(batch, record->value_offset, record->value_bytes);
@@ -41,11 +41,11 @@ static int serve_query(const CommandBatch *batch, const Record *record, Entry *e
     view_parts(call.parts, kind, entry, &view);
     call.resp2 = record->resp2;
     if (!begin_call(&call, spec))
-        return -1;
+        return OUTCOME_FALLBACK;
     OpResult *res = spec->execute(&call) ? append_top_level(results, OK) : NULL;
     int ok = res != NULL && attach_value(results, res, span_of(&call.reply), NULL);
     if (ok && entry != NULL)
         res->version = entry->version;
     end_call(&call);
-    return ok;
+    return done_or_error(ok);
 }

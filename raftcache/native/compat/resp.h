@@ -503,7 +503,7 @@ static int put_reply(const Client *client, const Command *command, const ResultR
 }
 
 /* Append the reply to an ``EXEC``, whose queued commands directly precede ``command`` in the client's array. */
-static int put_exec_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
+static Outcome put_exec_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
 {
     const ResultRef *exec_ref = &client->result_refs[command->first];
     const OpResult *res = deref_result(exec_ref);
@@ -511,50 +511,50 @@ static int put_exec_reply(const FastPath *fastpath, const Client *client, const 
     int64_t found;
     size_t size, total_size = 0, queued = 0;
     if (res->status != OK || res->part_count > MAX_OPERATIONS)
-        return 0;
+        return OUTCOME_FALLBACK;
     for (uint32_t i = 0; i < res->part_count; i++)
         parts[i] = (ResultRef){exec_ref->results, res->parts_start + i, 1};
     while (command[-1 - (ptrdiff_t)queued].queued)
         queued++;
     for (const Command *each = command - queued; each < command; each++, total_size += size)
         if (!can_render(fastpath, each, &parts[each->first - command->first - 1], &found, &size))
-            return 0;
+            return OUTCOME_FALLBACK;
     if (total_size > fastpath->max_response_bytes)
-        return 0;
+        return OUTCOME_FALLBACK;
     int ok = put_text(&out->text, "*") && put_decimal(&out->text, queued) && put_text(&out->text, "\r\n");
     for (const Command *each = command - queued; ok && each < command; each++) {
         const ResultRef *refs = &parts[each->first - command->first - 1];
         can_render(fastpath, each, refs, &found, &size);
         ok = put_reply(client, each, refs, found, size, out);
     }
-    return ok ? 1 : -1;
+    return done_or_error(ok);
 }
 
 /* Like ``put_redis_reply``, for a multi-key ``DEL`` that ran as one transaction. */
-static int put_deleted_count(const ResultRef *ref, Output *out)
+static Outcome put_deleted_count(const ResultRef *ref, Output *out)
 {
     const OpResult *res = deref_result(ref);
     int64_t deleted = 0;
     if (res->status != OK || res->part_count == 0)
-        return 0;
+        return OUTCOME_FALLBACK;
     for (uint32_t i = 0; i < res->part_count; i++)
         deleted += ref->results->parts.items[res->parts_start + i].status == OK;
-    return put_integer_reply(&out->text, deleted) ? 1 : -1;
+    return done_or_error(put_integer_reply(&out->text, deleted));
 }
 
-/* Append the reply to a command. Returns 1 on success, 0 if Python must render the reply, or -1 if out of memory. */
-static int put_redis_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
+/* Append the reply to a command, or nothing if Python must render it. */
+static Outcome put_redis_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
 {
     const ResultRef *refs = &client->result_refs[command->first];
     int64_t found;
     size_t size;
     if (RESP_COMMANDS[command->kind].reply == REPLY_MULTI || command->queued)
-        return put_text(&out->text, command->queued ? "+QUEUED\r\n" : "+OK\r\n") ? 1 : -1;
+        return done_or_error(put_text(&out->text, command->queued ? "+QUEUED\r\n" : "+OK\r\n"));
     if (RESP_COMMANDS[command->kind].reply == REPLY_EXEC)
         return put_exec_reply(fastpath, client, command, out);
     if (command->nested && RESP_COMMANDS[command->kind].code == DELETE)
         return put_deleted_count(refs, out);
     if (!can_render(fastpath, command, refs, &found, &size))
-        return 0;
-    return put_reply(client, command, refs, found, size, out) ? 1 : -1;
+        return OUTCOME_FALLBACK;
+    return done_or_error(put_reply(client, command, refs, found, size, out));
 }

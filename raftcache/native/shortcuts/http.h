@@ -619,9 +619,9 @@ static int put_counter(Buffer *out, const OpResult *res)
         && put_bytes(out, body, (size_t)length);
 }
 
-/* Append a response and update ``counters``. Returns 1, 0 if Python must render it, or -1 if out of memory. */
-static int put_http_reply(const FastPath *fastpath, const Command *command, const ResultRef *ref, Output *out,
-                          uint32_t *counters)
+/* Append a response, and update ``counters``. Does neither if Python must render the response. */
+static Outcome put_http_reply(const FastPath *fastpath, const Command *command, const ResultRef *ref, Output *out,
+                              uint32_t *counters)
 {
     static const char *const STATUS_LINES[] = {
         [HTTP_200] = "HTTP/1.1 200 OK\r\nDate: ",
@@ -637,7 +637,7 @@ static int put_http_reply(const FastPath *fastpath, const Command *command, cons
     int cause = status == HTTP_404 ? NOT_FOUND : status == HTTP_409 ? OUT_OF_BOUNDS : PRECONDITION_FAILED;
     PyObject *problem = is_problem(status) ? error_text(fastpath, cause) : NULL;
     if (status < 0 || (is_problem(status) && problem == NULL))
-        return 0;
+        return OUTCOME_FALLBACK;
     counters[command->kind * HTTP_STATUSES + status]++;
     Buffer *text = &out->text;
     int ok = put_text(text, STATUS_LINES[status])
@@ -656,5 +656,5 @@ static int put_http_reply(const FastPath *fastpath, const Command *command, cons
         ok = ok && put_versions(text, res) && put_length(text, 0);
     else
         ok = ok && (command->kind == INCR ? put_counter(text, res) : put_text(text, "\r\n\r\n"));
-    return ok ? 1 : -1;
+    return done_or_error(ok);
 }

@@ -17,6 +17,29 @@ static int as_sessions(PyObject *native, void *out)
                             &sessions->ttl_ms, &sessions->max_count, &sessions->max_bytes, &sessions->ahead_us);
 }
 
+/* Return whether C can apply an operation now, given the keys that are locked and the work done so far. */
+static inline bool can_apply(const ApplyContext *ctx, const CommandBatch *batch, const Record *record, PyObject *locks,
+                             uint64_t max_work)
+{
+    if (record->code == OTHER || record->code == READ_UNCHANGED || record->code == QUERY || record->bytes == 0)
+        return false;
+    bool is_light = !is_multi_key(record->code) && !record->idempotent;
+    if (!is_light && work_of(ctx->meter) >= max_work)
+        return false;
+    if (PyDict_GET_SIZE(locks) > 0 && may_be_locked(locks, batch, record))
+        return false;
+    return !needs_python(ctx, batch, record);
+}
+
+static inline Outcome apply_record(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
+{
+    if (record->idempotent)
+        return apply_idempotent(ctx->table, batch, record, ctx);
+    if (is_basic(record->code))
+        return done_or_error(apply_command(ctx->table, batch, record, ctx));
+    return apply_multi_key(ctx->table, batch, record, ctx);
+}
+
 /* Apply the commands in [start, stop), and return the index of the first one that is unsupported, needs one of
  * ``locks``, or is not ``LIGHT`` and comes after ``max_work``. */
 static PyObject *apply_commands(PyObject *module, PyObject *args)
@@ -34,23 +57,21 @@ static PyObject *apply_commands(PyObject *module, PyObject *args)
     if (!open_context(&ctx, cache))
         return NULL;
     ctx.results = results == Py_None ? NULL : (Results *)results;
+
     Table *table = ctx.table;
-    int ok = 1;
-    for (; ok && index < stop; index++) {
+    Outcome outcome = OUTCOME_DONE;
+    for (; index < stop; index++) {
         const Record *record = &batch->records[index];
-        if (record->code == OTHER || record->code == READ_UNCHANGED || record->code == QUERY || record->bytes == 0
-            || ((is_multi_key(record->code) || record->idempotent) && work_of(ctx.meter) >= max_work)
-            || (PyDict_GET_SIZE(locks) && may_be_locked(locks, batch, record)) || needs_python(&ctx, batch, record))
+        if (!can_apply(&ctx, batch, record, locks, max_work))
             break;
-        int outcome = record->idempotent ? apply_idempotent(table, batch, record, &ctx)
-            : is_basic(record->code)     ? apply_command(table, batch, record, &ctx)
-                                         : apply_multi_key(table, batch, record, &ctx);
-        if (outcome < 0)
+        outcome = apply_record(&ctx, batch, record);
+        if (outcome == OUTCOME_DONE && !fits_budget(table, table->used))
+            outcome = done_or_error(evict(table, table->budget, EVICTIONS_PER_OPERATION, 0));
+        if (outcome != OUTCOME_DONE)
             break;
-        ok = outcome && (fits_budget(table, table->used) || evict(table, table->budget, EVICTIONS_PER_OPERATION, 0));
     }
     close_context(&ctx);
-    if (!ok)
+    if (outcome == OUTCOME_ERROR)
         return PyErr_Occurred() ? NULL : PyErr_NoMemory();
     return PyLong_FromSsize_t(index);
 }
@@ -147,12 +168,12 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
         if (record->code == QUERY) {
             if ((entry != NULL && is_due(entry->deadline, now_ms)) || exceeds_copy_limit(results))
                 break;
-            int served = query_shortcut.serve(batch, record, entry, results);
-            if (served < 0)
+            Outcome served = query_shortcut.serve(batch, record, entry, results);
+            if (served == OUTCOME_FALLBACK)
                 break;
             table->hits += entry != NULL;
             table->misses += entry == NULL;
-            ok = served && (entry == NULL || record_access(entry, generation, limit, accessed));
+            ok = served == OUTCOME_DONE && (entry == NULL || record_access(entry, generation, limit, accessed));
             continue;
         }
         if (entry != NULL && entry->is_collection)

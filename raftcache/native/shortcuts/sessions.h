@@ -113,17 +113,17 @@ static int drop_dated(const Sessions *sessions)
     return 1;
 }
 
-/* Append the stored result of a retry, and extend the session. Returns the same as ``apply_idempotent``. */
-static int replay(const ApplyContext *ctx, const SessionUse *use, Span record)
+/* Append the stored result of a retry, and extend the session. */
+static Outcome replay(const ApplyContext *ctx, const SessionUse *use, Span record)
 {
     uint8_t copy[SMALL_RECORD_BYTES]; /* storing the record overwrites or frees the original */
     if (record.length > sizeof copy || record.length == sizeof(RecordHead))
-        return -1;
+        return OUTCOME_FALLBACK;
     memcpy(copy, record.data, record.length);
     Input result = {copy + sizeof(RecordHead), copy + record.length};
     if (ctx->results != NULL && !unpack_result(ctx->results, &ctx->results->all, &result))
-        return PyErr_Occurred() ? 0 : -1;
-    return store_session(use, (Span){copy, record.length});
+        return error_or_fallback();
+    return done_or_error(store_session(use, (Span){copy, record.length}));
 }
 
 /* Apply a new write, then do ``Sessions.remember``. Returns false on a Python error or if out of memory. */
@@ -147,39 +147,41 @@ static int apply_and_remember(Table *table, const CommandBatch *batch, const Rec
     return use->span == NULL || (raise_date(use->span, SPAN_LAST, head->seq) && drop_dated(use->sessions));
 }
 
-/* Returns 1 on success, 0 on a Python error or if out of memory, and -1 to fall back to Python. */
-static int apply_idempotent(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx)
+/* Apply an ``Idempotent`` write, or append its stored result if it is a retry. */
+static Outcome apply_idempotent(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx)
 {
     Span encoded = span_in(batch, record->offset, record->bytes), name = {NULL, 0};
     RecordHead head = {0}, last = {.seq = -1};
     if (!unpack_session(&(Input){encoded.data, encoded.data + encoded.length}, &name, &head.seq))
-        return -1;
+        return OUTCOME_FALLBACK;
     const Sessions *sessions = &ctx->plain;
     if (name.length >= CLIENT_PREFIX_BYTES && name.data[0] == 0) {
         if (memcmp(name.data, CLIENT_PREFIX, CLIENT_PREFIX_BYTES) != 0)
-            return -1;
+            return OUTCOME_FALLBACK;
         sessions = &ctx->dated;
     }
     SessionUse use = {sessions, name, table->time_ms + sessions->ttl_ms, NULL};
     Entry *entry = find_entry(sessions->table, name);
     if (entry != NULL) {
         if (entry->value_bytes < sizeof last)
-            return -1;
+            return OUTCOME_FALLBACK;
         memcpy(&last, bytes_of(entry).data, sizeof last);
         if ((int64_t)entry->version > use.until_ms)
             use.until_ms = (int64_t)entry->version;
     }
     if (head.seq < last.seq)
-        return add_status(ctx, DATE_SUPERSEDED);
+        return done_or_error(add_status(ctx, DATE_SUPERSEDED));
     if (head.seq > last.seq && !admits(&use, head.seq, last.seq, table->time_ms + ctx->clock_origin_ms))
-        return PyErr_Occurred() ? 0 : -1;
+        return error_or_fallback();
     Buffer scratch = {0};
-    int outcome = fingerprint(batch, record, &scratch, &head.fingerprint);
-    if (outcome && head.seq > last.seq)
-        outcome = apply_and_remember(table, batch, record, ctx, &use, &head, &scratch);
-    else if (outcome && memcmp(&head, &last, sizeof head) != 0)
-        outcome = add_status(ctx, SESSION_MISMATCH);
-    else if (outcome)
+    Outcome outcome;
+    if (!fingerprint(batch, record, &scratch, &head.fingerprint))
+        outcome = OUTCOME_ERROR;
+    else if (head.seq > last.seq)
+        outcome = done_or_error(apply_and_remember(table, batch, record, ctx, &use, &head, &scratch));
+    else if (memcmp(&head, &last, sizeof head) != 0)
+        outcome = done_or_error(add_status(ctx, SESSION_MISMATCH));
+    else
         outcome = replay(ctx, &use, bytes_of(entry));
     free_buffer(&scratch);
     return outcome;

@@ -365,23 +365,23 @@ static void count_reads(Table *table, const Results *results, uint32_t first, co
         }
 }
 
-/* Returns 1 on success, 0 on a Python error or if out of memory, and -1 to fall back to Python. */
-static int apply_multi_key(Table *table, const CommandBatch *batch, const Record *op, const ApplyContext *ctx)
+/* Apply an ``Atomic`` or ``SetMany``. */
+static Outcome apply_multi_key(Table *table, const CommandBatch *batch, const Record *op, const ApplyContext *ctx)
 {
     if (op->part_count == 0)
-        return -1;
+        return OUTCOME_FALLBACK;
     Transaction transaction = {.table = table, .ctx = ctx, .version = table->version};
     if (!allocate_transaction(&transaction, op->part_count))
-        return 0;
+        return OUTCOME_ERROR;
     if (op->code == SET_MANY && has_duplicate_keys(batch, op, table, &transaction.read)) {
         raw_free(transaction.changes);
-        return -1;
+        return OUTCOME_FALLBACK;
     }
     Results discarded = {0}, *results = ctx->results != NULL ? ctx->results : &discarded;
     uint32_t first = results->parts.count;
     uint64_t version = 0;
-    int ok = 1,
-        status = op->code == SET_MANY ? (int)evaluate_set_many(&transaction, batch, op, &version)
+    int ok = 1;
+    int status = op->code == SET_MANY ? (int)evaluate_set_many(&transaction, batch, op, &version)
                                       : evaluate_atomic(&transaction, results, batch, op, &version);
     if (op->code == ATOMIC && status > OK && status != LIMIT_EXCEEDED)
         ok = touch_aborted(table, batch, op);
@@ -410,5 +410,5 @@ static int apply_multi_key(Table *table, const CommandBatch *batch, const Record
         Py_XDECREF(transaction.changes[i].value_ref);
     raw_free(discarded.parts.items);
     raw_free(transaction.changes);
-    return status == LIMIT_EXCEEDED ? -1 : ok && status >= 0;
+    return status == LIMIT_EXCEEDED ? OUTCOME_FALLBACK : done_or_error(ok && status >= 0);
 }
