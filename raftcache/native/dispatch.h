@@ -128,7 +128,8 @@ static int schedule_flush(FastPath *fastpath)
     PyObject *handle = callback == NULL ? NULL : PyObject_CallOneArg(fastpath->at_end_of_tick, callback);
     Py_XDECREF(callback);
     Py_XDECREF(handle);
-    return fastpath->scheduled = handle != NULL;
+    fastpath->scheduled = handle != NULL;
+    return fastpath->scheduled;
 }
 
 static int submit_batch(FastPath *fastpath, uint32_t batch_index)

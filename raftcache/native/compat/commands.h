@@ -48,6 +48,13 @@ static const Span NO_BYTES = {(const uint8_t *)"", 0};
 
 /* -- helpers for all types */
 
+/* Leave the command to Python. Returns true, because that is not an error. */
+static inline bool decline(Call *call)
+{
+    call->declined = true;
+    return true;
+}
+
 static inline uint64_t read_big_endian(const uint8_t *bytes)
 {
     return prefix_of((Span){bytes, 8});
@@ -78,7 +85,8 @@ static int splice_part(Tree *part, size_t start, size_t stop, const Element *new
     return (start == stop && new == NULL) || splice_elements(owner, start, stop, new);
 }
 
-/* Store ``new`` at ``rank``, given the current value (NULL ``data`` if absent). Returns whether the key is new. */
+/* Store ``new`` at ``rank``, given the current value (NULL ``data`` if absent). Returns 1 for a new key,
+ * 0 for an existing one, or ``FAILED``. */
 static int put_at(Call *call, Tree *part, size_t rank, Span old, Element new)
 {
     add_cost(&call->cost, 1, element_bytes(&new));
@@ -87,7 +95,7 @@ static int put_at(Call *call, Tree *part, size_t rank, Span old, Element new)
     return splice_part(part, rank, rank + (old.data != NULL), &new) ? old.data == NULL : FAILED;
 }
 
-/* Like ``Elements.assign``. Returns whether the key is new. */
+/* Like ``Elements.assign``. Returns the number of keys added, or ``FAILED``. */
 static int put_key(Call *call, Tree *part, Span key, Span value)
 {
     size_t rank;
@@ -97,7 +105,7 @@ static int put_key(Call *call, Tree *part, Span key, Span value)
     return put_at(call, part, rank, old, (Element){key, value});
 }
 
-/* Like ``Elements.discard``. Returns whether the key existed. */
+/* Like ``Elements.discard``. Returns the number of keys removed, or ``FAILED``. */
 static int remove_key(Call *call, Tree *part, Span key)
 {
     size_t rank;
@@ -173,7 +181,7 @@ static Span search_small(Call *call, Span member, size_t *rank)
     return found < 0 ? (Span){NULL, 0} : element_at(small, *rank).value;
 }
 
-/* Like ``MemberMap.put``. Returns whether the member is new. */
+/* Like ``MemberMap.put``. Returns the number of members added, or ``FAILED``. */
 static int put_member(Call *call, Span member, Span value, size_t max_small)
 {
     Tree *small = call->parts[SMALL_PART], *large = call->parts[LARGE_PART];
@@ -194,7 +202,7 @@ static int put_member(Call *call, Span member, Span value, size_t max_small)
     return put_key(call, large, hashed_key(call, member), value);
 }
 
-/* Remove a hash field or set member. Returns whether it existed. */
+/* Remove a hash field or set member. Returns the number removed, or ``FAILED``. */
 static int remove_member(Call *call, const Span *member)
 {
     Tree *small = call->parts[SMALL_PART], *large = call->parts[LARGE_PART];
@@ -274,7 +282,7 @@ static int call_hincrby(Call *call)
     if (!find_member(call, call->args[0], &old))
         return 0;
     if (!parse_int64(call->args[1], &by) || add_to_counter(old.data == NULL ? NULL : &old, by, &total) != OK)
-        return call->declined = 1;
+        return decline(call);
     Span new = counter_text(total, text);
     return put_member(call, call->args[0], new, MAX_SMALL_FIELDS) != FAILED && put_text(&call->reply, ":")
         && put_bytes(&call->reply, new.data, new.length) && put_text(&call->reply, "\r\n");
@@ -313,7 +321,7 @@ static int number_key(Span member, uint8_t key[8])
     return parse_int64(member, &number) && write_big_endian((char *)key, (uint64_t)number ^ SIGN_BIT, 8) != NULL;
 }
 
-/* Add a member to a set, like ``Set.put``. */
+/* Add a member to a set, like ``Set.put``. Returns the number added, or ``FAILED``. */
 static int add_to_set(Call *call, const Span *member)
 {
     Tree *numbers = call->parts[NUMBERS_PART];
@@ -344,7 +352,7 @@ static int add_to_set(Call *call, const Span *member)
     return put_member(call, *member, NO_BYTES, MAX_SMALL_MEMBERS);
 }
 
-/* Remove a member from a set, like ``Set.discard``. */
+/* Remove a member from a set, like ``Set.discard``. Returns the number removed, or ``FAILED``. */
 static int remove_from_set(Call *call, const Span *member)
 {
     uint8_t key[8];
@@ -467,7 +475,7 @@ static int call_lset(Call *call)
     Tree *items = call->parts[0];
     int64_t index, count = (int64_t)items->count;
     if (!parse_int64(call->args[0], &index) || index < -count || index >= count)
-        return call->declined = 1;
+        return decline(call);
     size_t rank = (size_t)((index + count) % count);
     Element new = {call->args[1], NO_BYTES};
     add_cost(&call->cost, 1, element_bytes(&new));
@@ -480,7 +488,7 @@ static int call_ltrim(Call *call)
     Tree *items = call->parts[0];
     size_t start, stop;
     if (!parse_ranks(call, &start, &stop))
-        return call->declined = 1;
+        return decline(call);
     add_cost(&call->cost, 2, 0);
     return splice_part(items, stop, items->count, NULL) && splice_part(items, 0, start, NULL)
         && put_text(&call->reply, "+OK\r\n");
@@ -496,7 +504,7 @@ static int call_lrem(Call *call)
     Tree *items = call->parts[0];
     int64_t limit;
     if (!parse_int64(call->args[0], &limit) || limit == INT64_MIN)
-        return call->declined = 1;
+        return decline(call);
     size_t start = 0, stop = items->count, removed = 0;
     add_cost(&call->cost, 1 + items->count / 32, 0);
     for (; limit == 0 || removed < (size_t)llabs(limit); removed++) {
@@ -636,7 +644,8 @@ static int set_unindexed_score(Call *call, Span member, Py_ssize_t rank, const u
     return packed == NULL || !existed;
 }
 
-/* Set a member's score, or remove it if ``packed`` is NULL. Returns whether it was added or removed. */
+/* Set a member's score, or remove it if ``packed`` is NULL. Returns the number of members added or removed, or
+ * ``FAILED``. */
 static int set_score(Call *call, Span member, const uint8_t *packed, ZaddOption option)
 {
     Tree *order = call->parts[ORDER_PART], *scores = call->parts[SCORES_PART];

@@ -104,7 +104,7 @@ static uint8_t find_verb(Span name, int complete)
 }
 
 /* Parse the rest of a write command after its name, and set ``noreply`` if that option is present. */
-static ParseOutcome parse_write(const FastPath *fastpath, Input *input, Input *line, Operation *op, uint8_t *noreply)
+static ParseOutcome parse_write(const FastPath *fastpath, Input *input, Input *line, Operation *op, bool *noreply)
 {
     int64_t size = 0;
     if (!parse_token(line, &op->key) || op->key.length > fastpath->max_key_bytes
@@ -132,7 +132,8 @@ static ParseOutcome parse_memcached(const FastPath *fastpath, Input *input, Pipe
     Span name;
     if (!parse_token(&line, &name))
         return FALLBACK;
-    uint8_t kind = find_verb(name, begin + name.length < input->end), noreply = 0;
+    uint8_t kind = find_verb(name, begin + name.length < input->end);
+    bool noreply = false;
     if (kind == MEMCACHED_COMMANDS || is_denied(pipeline->client, kind))
         return FALLBACK;
     if (end == NULL)

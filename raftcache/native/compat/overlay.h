@@ -559,14 +559,14 @@ static PyObject *step_list_command(Step *step, const char *name, PyObject *args,
     return reply;
 }
 
-/* Return 1 if the item ``index`` of the tuple ``args`` is ``LEFT``, 0 if it is ``RIGHT``, and -1 otherwise. */
-static int list_end(PyObject *args, Py_ssize_t index)
+/* Parse the item ``index`` of the tuple ``args``, which is ``LEFT`` or ``RIGHT``. Returns false if it is neither. */
+static bool parse_list_end(PyObject *args, Py_ssize_t index, bool *is_left)
 {
     Span arg;
-    return !as_key(PyTuple_GET_ITEM(args, index), &arg) ? -1
-        : is_word(arg, "left")                          ? 1
-        : is_word(arg, "right")                         ? 0
-                                                        : -1;
+    if (!as_key(PyTuple_GET_ITEM(args, index), &arg))
+        return false;
+    *is_left = is_word(arg, "left");
+    return *is_left || is_word(arg, "right");
 }
 
 /* Evaluate ``RPOPLPUSH`` or ``LMOVE`` from an existing list to another key of database 0. */
@@ -574,15 +574,20 @@ static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyO
 {
     const char *command = command_name(op_field(layout, op, OP_NAME));
     PyObject *args = op_field(layout, op, OP_ARGS);
-    Py_ssize_t count = strcmp(command, "rpoplpush") == 0 ? 2 : strcmp(command, "lmove") == 0 ? 4 : -1;
-    if (!PyTuple_Check(args) || PyTuple_GET_SIZE(args) != count || source.value == NULL
+    bool is_lmove = strcmp(command, "lmove") == 0;
+    if (!is_lmove && strcmp(command, "rpoplpush") != 0)
+        return NULL;
+    if (!PyTuple_Check(args) || PyTuple_GET_SIZE(args) != (is_lmove ? 4 : 2) || source.value == NULL
         || database_of(name.data, name.length))
         return NULL;
     PyObject *first = PyTuple_GET_ITEM(args, 0), *other = PyTuple_GET_ITEM(args, 1), *entry;
-    int from_left = count == 2 ? 0 : list_end(args, 2), to_left = count == 2 ? 1 : list_end(args, 3);
+    bool from_left = false;
+    bool to_left = true;
+    if (is_lmove && (!parse_list_end(args, 2, &from_left) || !parse_list_end(args, 3, &to_left)))
+        return NULL;
     Span other_name;
-    if (from_left < 0 || to_left < 0 || !PyBytes_CheckExact(other) || !as_key(other, &other_name)
-        || PyObject_RichCompareBool(first, key, Py_EQ) != 1 || PyObject_RichCompareBool(other, key, Py_NE) != 1
+    if (!PyBytes_CheckExact(other) || !as_key(other, &other_name) || PyObject_RichCompareBool(first, key, Py_EQ) != 1
+        || PyObject_RichCompareBool(other, key, Py_NE) != 1
         || may_have_refresh_lease(step->table, native_item(step, NATIVE_LEASES), other_name))
         return NULL;
     PyObject *none = PyTuple_New(0), *pushed = NULL, *element = NULL, *result = NULL;

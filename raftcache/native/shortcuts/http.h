@@ -17,7 +17,17 @@ static const char *const METHODS[] = {
     [GET] = "GET", [SET] = "PUT", [DELETE] = "DELETE", [INCR] = "POST", [GET_MANY] = "POST"};
 enum { METHOD_COUNT = sizeof METHODS / sizeof *METHODS };
 /* The HTTP status codes of the responses that C renders, in the order of ``fastpath._STATUSES``. */
-enum { HTTP_200, HTTP_201, HTTP_204, HTTP_304, HTTP_404, HTTP_409, HTTP_412, HTTP_STATUSES };
+typedef enum {
+    HTTP_UNSUPPORTED = -1, /* Python must render the response */
+    HTTP_200,
+    HTTP_201,
+    HTTP_204,
+    HTTP_304,
+    HTTP_404,
+    HTTP_409,
+    HTTP_412,
+    HTTP_STATUSES
+} HttpStatus;
 /* Number of HTTP request counters: one per combination of command kind and response status. */
 #define HTTP_COUNTERS (METHOD_COUNT * HTTP_STATUSES)
 
@@ -207,7 +217,7 @@ static int parse_idempotency_key(const FastPath *fastpath, const Client *client,
 
 /* Parse the header fields. ``length`` is -1 without a Content-Length. Returns false to fall back to Python. */
 static int parse_fields(const FastPath *fastpath, const Client *client, Input *input, Operation *op, SessionId *session,
-                        int64_t *length, int *is_json)
+                        int64_t *length, bool *is_json)
 {
     int hosts = 0, seen[sizeof SINGLETON_FIELDS / sizeof *SINGLETON_FIELDS] = {0};
     Span authorization = {NULL, 0};
@@ -254,8 +264,9 @@ static int parse_fields(const FastPath *fastpath, const Client *client, Input *i
             if (op->code == GET || !parse_idempotency_key(fastpath, client, value, session))
                 return 0;
         } else if (equals_ignore_case(name, "idempotency-time")) {
-            if (session->is_dated++ || !parse_decimal(value, &session->seq))
+            if (session->is_dated || !parse_decimal(value, &session->seq))
                 return 0;
+            session->is_dated = 1;
         }
     }
     return hosts && (!session->is_dated || session->key.length > 0) && has_same_credentials(client, authorization);
@@ -336,11 +347,13 @@ static int parse_query(Input *input, int kind, Operation *op, int64_t *timeout_m
                 return 0;
             by = NULL;
         } else if (op->code == INCR && consume_text(input, "min=", 4)) {
-            if (has_min++ || !parse_int64(parse_query_value(input), &min))
+            if (has_min || !parse_int64(parse_query_value(input), &min))
                 return 0;
+            has_min = 1;
         } else if (op->code == INCR && consume_text(input, "max=", 4)) {
-            if (has_max++ || !parse_int64(parse_query_value(input), &max))
+            if (has_max || !parse_int64(parse_query_value(input), &max))
                 return 0;
+            has_max = 1;
         } else if (*timeout_ms == 0 && consume_text(input, "timeout=", 8)) {
             if (!parse_duration(parse_query_value(input), timeout_ms))
                 return 0;
@@ -350,8 +363,9 @@ static int parse_query(Input *input, int kind, Operation *op, int64_t *timeout_m
             has_keep_ttl = 1;
         } else if (kind == GET && consume_text(input, "consistency=", 12)) {
             stale = consume_text(input, "stale", 5);
-            if (has_consistency++ || !(stale || consume_text(input, "linearizable", 12)))
+            if (has_consistency || !(stale || consume_text(input, "linearizable", 12)))
                 return 0;
+            has_consistency = 1;
         } else if (staleness_ms == 0 && consume_text(input, "max_staleness=", 14)) {
             if (!parse_duration(parse_query_value(input), &staleness_ms))
                 return 0;
@@ -457,7 +471,8 @@ static ParseOutcome parse_http(const FastPath *fastpath, Input *input, Pipeline 
     double staleness_s;
     if (pipeline->session.key.length > 0)
         return DEFERRED;
-    int kind = parse_request_line(fastpath, input, &pipeline->keys, &op, &timeout_ms, &staleness_s), is_json = 0;
+    int kind = parse_request_line(fastpath, input, &pipeline->keys, &op, &timeout_ms, &staleness_s);
+    bool is_json = false;
     size_t max_length = kind == SET ? fastpath->max_value_bytes : kind == GET_MANY ? fastpath->max_batch_bytes : 0;
     if (kind < 0 || !parse_fields(fastpath, pipeline->client, input, &op, &session, &length, &is_json)
         || is_denied(pipeline->client, (size_t)kind) || (length < 0 ? max_length > 0 : (size_t)length > max_length)
@@ -491,8 +506,8 @@ static ParseOutcome parse_http(const FastPath *fastpath, Input *input, Pipeline 
 
 /* -- responses */
 
-/* Return the ``HTTP_*`` status of the response for a result, or -1 if Python must render the response. */
-static int http_status(const Command *command, const OpResult *res)
+/* Return the status of the response to a request for one key. */
+static HttpStatus http_status(const Command *command, const OpResult *res)
 {
     if (res->status == NOT_FOUND)
         return HTTP_404;
@@ -500,7 +515,7 @@ static int http_status(const Command *command, const OpResult *res)
     if (res->status == PRECONDITION_FAILED)
         return command->kind == DELETE && res->version == 0 ? HTTP_404 : HTTP_412;
     if (!is_success(res->status))
-        return res->status == OUT_OF_BOUNDS ? HTTP_409 : -1;
+        return res->status == OUT_OF_BOUNDS ? HTTP_409 : HTTP_UNSUPPORTED;
     if (command->kind == GET && command->condition != ALWAYS
         && !condition_holds(command->condition, command->version, 1, res->version))
         return command->condition == IF_VERSION ? HTTP_412 : HTTP_304;
@@ -508,20 +523,20 @@ static int http_status(const Command *command, const OpResult *res)
 }
 
 /* Like ``http_status``, for a ``GET_MANY`` (see ``multi_get.failure_of``). */
-static int get_many_status(const Command *command, const ResultRef *refs)
+static HttpStatus get_many_status(const Command *command, const ResultRef *refs)
 {
-    int status = -1;
+    HttpStatus status = HTTP_UNSUPPORTED;
     for (uint16_t i = 0; i < command->count; i++) {
         const OpResult *res = deref_result(&refs[i]);
         if (res->status == OK || res->status == NOT_FOUND)
             status = HTTP_200;
         else if (res->status != RESPONSE_TOO_LARGE)
-            return -1;
+            return HTTP_UNSUPPORTED;
     }
     return status;
 }
 
-static inline int is_problem(int status)
+static inline int is_problem(HttpStatus status)
 {
     return status >= HTTP_404;
 }
@@ -556,7 +571,7 @@ static int format_ttl(char *text, const OpResult *res)
 }
 
 /* Append the rest of an error response: the problem ``document``, with the members that depend on ``res``. */
-static int put_problem(Buffer *out, PyObject *document, int status, const OpResult *res)
+static int put_problem(Buffer *out, PyObject *document, HttpStatus status, const OpResult *res)
 {
     char end[80];
     int used = 0;
@@ -633,10 +648,10 @@ static Outcome put_http_reply(const FastPath *fastpath, const Command *command, 
         [HTTP_412] = "HTTP/1.1 412 Precondition Failed\r\nDate: ",
     };
     const OpResult *res = deref_result(ref);
-    int status = command->kind == GET_MANY ? get_many_status(command, ref) : http_status(command, res);
+    HttpStatus status = command->kind == GET_MANY ? get_many_status(command, ref) : http_status(command, res);
     int cause = status == HTTP_404 ? NOT_FOUND : status == HTTP_409 ? OUT_OF_BOUNDS : PRECONDITION_FAILED;
     PyObject *problem = is_problem(status) ? error_text(fastpath, cause) : NULL;
-    if (status < 0 || (is_problem(status) && problem == NULL))
+    if (status == HTTP_UNSUPPORTED || (is_problem(status) && problem == NULL))
         return OUTCOME_FALLBACK;
     counters[command->kind * HTTP_STATUSES + status]++;
     Buffer *text = &out->text;
