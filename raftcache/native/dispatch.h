@@ -34,7 +34,7 @@ static inline Py_ssize_t pipeline_reads(const FastPath *fastpath)
 }
 
 /* Return whether the lowercase ``name`` names a list, sorted set or stream command. */
-static int is_queue_command(const char *name)
+static bool is_queue_command(const char *name)
 {
     return name[0] == 'l' || name[0] == 'r' || name[0] == 'z' || name[0] == 'x';
 }
@@ -52,9 +52,10 @@ static ParseOutcome parse_pipeline(const FastPath *fastpath, PyObject *data, Pip
         return FALLBACK;
     uint32_t commands = 0, operations = 0, same_group = 0;
     /* Whether Python planned a command, or a command has several operations. The sequencer could separate those. */
-    int unsequenceable = 0;
+    bool unsequenceable = false;
     /* A group serves blocked clients only between the commands that it evaluates itself, not within an epoch. */
-    int has_queue_command = 0, has_single_group = 0;
+    bool has_queue_command = false;
+    bool has_single_group = false;
     while (input.pos < input.end) {
         ParseOutcome outcome = client->protocol == HTTP ? parse_http(fastpath, &input, pipeline)
             : client->protocol == MEMCACHED             ? parse_memcached(fastpath, &input, pipeline)
@@ -120,10 +121,10 @@ static ParseOutcome parse_pipeline(const FastPath *fastpath, PyObject *data, Pip
 }
 
 /* Schedule ``fastpath_end_tick``. Returns false on a Python error. */
-static int schedule_flush(FastPath *fastpath)
+static bool schedule_flush(FastPath *fastpath)
 {
     if (fastpath->scheduled)
-        return 1;
+        return true;
     PyObject *callback = PyObject_GetAttrString((PyObject *)fastpath, "end_tick");
     PyObject *handle = callback == NULL ? NULL : PyObject_CallOneArg(fastpath->at_end_of_tick, callback);
     Py_XDECREF(callback);
@@ -132,7 +133,7 @@ static int schedule_flush(FastPath *fastpath)
     return fastpath->scheduled;
 }
 
-static int submit_batch(FastPath *fastpath, uint32_t batch_index)
+static bool submit_batch(FastPath *fastpath, uint32_t batch_index)
 {
     CommandBatch *batch = fastpath->open_batches[batch_index].batch;
     Callers *callers = fastpath->open_batches[batch_index].callers;
@@ -146,8 +147,8 @@ static int submit_batch(FastPath *fastpath, uint32_t batch_index)
 
 /* Add an operation and its caller to an open batch, creating it if necessary. If out of memory, returns false and
  * leaves the batch unchanged, because it may hold the operations of other clients. */
-static int enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *client, const Pipeline *pipeline,
-                             const Operation *op)
+static bool enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *client, const Pipeline *pipeline,
+                              const Operation *op)
 {
     CommandBatch **batch = &fastpath->open_batches[batch_index].batch;
     Callers **callers = &fastpath->open_batches[batch_index].callers;
@@ -158,7 +159,7 @@ static int enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *c
         size_t used = (*batch)->data.used;
         if (count == 0)
             (*callers)->timeout_ms = pipeline->timeout_ms;
-        int added = op->object != NULL         ? batch_add_object(*batch, op->object, op->value.length)
+        bool added = op->object != NULL        ? batch_add_object(*batch, op->object, op->value.length)
             : pipeline->session.key.length > 0 ? batch_add_idempotent(*batch, &pipeline->session, op)
                                                : batch_add_operation(*batch, op);
         if (added)
@@ -170,20 +171,20 @@ static int enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *c
         Py_CLEAR(*batch);
         Py_CLEAR(*callers);
     }
-    return 0;
+    return false;
 }
 
 /* Return whether the open batch at ``batch_index`` must be submitted before an operation can use that index. All of a
  * client's operations on a group go into one batch, so that its reads see its writes. ``seen`` means that it has some. */
-static int needs_new_batch(const FastPath *fastpath, uint32_t batch_index, int seen, int64_t timeout_ms,
-                           double staleness_s)
+static bool needs_new_batch(const FastPath *fastpath, uint32_t batch_index, int seen, int64_t timeout_ms,
+                            double staleness_s)
 {
     CommandBatch *batch = fastpath->open_batches[batch_index].batch;
     const Callers *callers = fastpath->open_batches[batch_index].callers;
     if (batch == NULL)
-        return 0;
+        return false;
     if (callers->staleness_s != staleness_s)
-        return 1;
+        return true;
     return !seen
         && (batch_bytes(batch) > knobs.max_batch_bytes || batch->count > knobs.max_operations
             || batch->changes > knobs.max_operations
@@ -191,7 +192,7 @@ static int needs_new_batch(const FastPath *fastpath, uint32_t batch_index, int s
 }
 
 /* Add the operations of a pipeline to the batches of their groups. Returns false on a Python error. */
-static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *pipeline)
+static bool enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *pipeline)
 {
     uint8_t writes[MAX_GROUPS] = {0}, evaluated[MAX_GROUPS] = {0}, seen[MAX_GROUPS] = {0};
     const Operation *op = pipeline->operations, *end = op + pipeline->operation_count;
@@ -216,13 +217,13 @@ static int enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *
         /* An immediate reply may let another client open a batch. */
         while (needs_new_batch(fastpath, batch_index, seen[group], pipeline->timeout_ms, staleness_s))
             if (!submit_batch(fastpath, batch_index))
-                return 0;
+                return false;
         seen[group] = 1;
         if (!enqueue_operation(fastpath, batch_index, client, pipeline, op))
             return PyErr_NoMemory() != NULL;
         fastpath->open_batches[batch_index].callers->staleness_s = staleness_s;
     }
-    return 1;
+    return true;
 }
 
 /* Return the size of the unparsed input and of the pipeline in flight. */
@@ -233,11 +234,11 @@ static inline Py_ssize_t fastpath_bytes(const Client *client)
 }
 
 /* Count the input toward the client's memory. Returns false on a Python error. */
-static int account_unparsed(Client *client)
+static bool account_unparsed(Client *client)
 {
-    int is_large = Py_MAX(fastpath_bytes(client), client->unparsed_target) >= NOTICE_BYTES;
+    bool is_large = Py_MAX(fastpath_bytes(client), client->unparsed_target) >= NOTICE_BYTES;
     if (!is_large && !client->unparsed_accounted)
-        return 1;
+        return true;
     /* Python may pause reading behind a pipeline, and must then be told of its end. */
     client->unparsed_accounted = is_large || client->pipeline_data != NULL;
     PyObject *result = PyObject_CallMethod((PyObject *)client, "account_unparsed", NULL);
@@ -246,7 +247,7 @@ static int account_unparsed(Client *client)
 }
 
 /* Record the arrival time of the unparsed input. Returns false on a Python error. */
-static int stamp_unparsed(Client *client)
+static bool stamp_unparsed(Client *client)
 {
     PyObject *now = PyObject_CallNoArgs(((FastPath *)client->fastpath)->now);
     client->unparsed_since = now == NULL ? -1 : PyFloat_AsDouble(now);
@@ -366,9 +367,9 @@ static Outcome process_input(Client *client, PyObject *data)
 }
 
 /* Make Python count the timeout of the next input from ``unparsed_since``. Returns false on a Python error. */
-static int record_arrival(Client *client)
+static bool record_arrival(Client *client)
 {
-    client->timeout_started = 0;
+    client->timeout_started = false;
     PyObject *result = PyObject_CallMethod((PyObject *)client, "record_arrival", "d", client->unparsed_since);
     Py_XDECREF(result);
     return result != NULL;
@@ -400,40 +401,40 @@ static PyObject *client_release_input(Client *client, PyObject *unused)
 }
 
 /* Let the next ``fastpath_end_tick`` process the client's unparsed input. Returns false on a Python error. */
-static int schedule_resume(FastPath *fastpath, Client *client)
+static bool schedule_resume(FastPath *fastpath, Client *client)
 {
     if (fastpath->resumed == NULL && (fastpath->resumed = PyList_New(0)) == NULL)
-        return 0;
+        return false;
     return PyList_Append(fastpath->resumed, (PyObject *)client) == 0 && schedule_flush(fastpath);
 }
 
 /* Return whether only the reads in flight would shorten a pipeline. Waiting for them costs less CPU time. */
-static inline int is_crowded(const FastPath *fastpath)
+static inline bool is_crowded(const FastPath *fastpath)
 {
     return pipeline_reads(fastpath) < MAX_OPERATIONS
         && fastpath->read_capacity >= (PIPELINE_DIVISOR + 1) * MAX_OPERATIONS;
 }
 
 /* Returns false on a Python error. */
-static int wait_for_reads(FastPath *fastpath, Client *client)
+static bool wait_for_reads(FastPath *fastpath, Client *client)
 {
     if (fastpath->waiting == NULL) {
         PyObject *result = PyObject_CallNoArgs(fastpath->on_waiting);
         Py_XDECREF(result);
         if (result == NULL || (fastpath->waiting = PyList_New(0)) == NULL)
-            return 0;
+            return false;
     }
     return PyList_Append(fastpath->waiting, (PyObject *)client) == 0;
 }
 
 /* Resume the waiting clients in the next ``fastpath_end_tick``, ahead of the others. Returns false on a Python error. */
-static int resume_waiting(FastPath *fastpath)
+static bool resume_waiting(FastPath *fastpath)
 {
     PyObject *waiting = fastpath->waiting;
     if (waiting == NULL)
-        return 1;
+        return true;
     if (fastpath->resumed != NULL && PyList_SetSlice(waiting, PY_SSIZE_T_MAX, PY_SSIZE_T_MAX, fastpath->resumed) < 0)
-        return 0;
+        return false;
     fastpath->waiting = NULL;
     Py_XSETREF(fastpath->resumed, waiting);
     return schedule_flush(fastpath);
@@ -443,7 +444,7 @@ static int resume_waiting(FastPath *fastpath)
 static PyObject *fastpath_end_wait(FastPath *fastpath, PyObject *unused)
 {
     fastpath->reads_stuck = is_crowded(fastpath) && !fastpath->reads_progressed;
-    fastpath->reads_progressed = 0;
+    fastpath->reads_progressed = false;
     return resume_waiting(fastpath) ? Py_NewRef(Py_None) : NULL;
 }
 
@@ -451,7 +452,7 @@ static PyObject *fastpath_end_wait(FastPath *fastpath, PyObject *unused)
 static PyObject *process_unparsed(Client *client)
 {
     FastPath *fastpath = (FastPath *)client->fastpath;
-    int is_long = (size_t)PyBytes_GET_SIZE(client->unparsed) > knobs.small_pipeline_bytes;
+    bool is_long = (size_t)PyBytes_GET_SIZE(client->unparsed) > knobs.small_pipeline_bytes;
     if (is_long && is_crowded(fastpath) && !fastpath->reads_stuck)
         return account_unparsed(client) && wait_for_reads(fastpath, client) ? Py_NewRef(Py_None) : NULL;
     if (is_long && fastpath->tick_operations > knobs.max_tick_operations)
@@ -470,15 +471,15 @@ static PyObject *process_unparsed(Client *client)
 
 /* Disable the client's fast path if the ACL lease has expired. This runs after every socket read, because the
  * process may have been suspended before it. Returns false on a Python error. */
-static int check_lease(const FastPath *fastpath, Client *client)
+static bool check_lease(const FastPath *fastpath, Client *client)
 {
     PyObject *now = PyObject_CallNoArgs(fastpath->boottime);
     if (now == NULL)
-        return 0;
-    int valid = PyFloat_Check(now) && PyFloat_AS_DOUBLE(now) < fastpath->lease_until;
+        return false;
+    bool valid = PyFloat_Check(now) && PyFloat_AS_DOUBLE(now) < fastpath->lease_until;
     Py_DECREF(now);
     if (valid)
-        return 1;
+        return true;
     PyObject *result = PyObject_CallMethod((PyObject *)client, "check_lease", NULL);
     Py_XDECREF(result);
     return result != NULL;
@@ -549,7 +550,7 @@ static void abort_client(PyObject *client)
 /* Resume the scheduled clients, and submit the batches of this tick. */
 static PyObject *fastpath_end_tick(FastPath *fastpath, PyObject *unused)
 {
-    fastpath->scheduled = 0;
+    fastpath->scheduled = false;
     fastpath->tick_operations = 0;
     PyObject *resumed = fastpath->resumed;
     fastpath->resumed = NULL;
@@ -573,14 +574,14 @@ static PyObject *fastpath_end_tick(FastPath *fastpath, PyObject *unused)
 /* -- from results to replies */
 
 /* Append a reply that Python renders. Returns false on a Python error or if out of memory. */
-static int put_python_reply(const FastPath *fastpath, Client *client, uint32_t number, Output *out)
+static bool put_python_reply(const FastPath *fastpath, Client *client, uint32_t number, Output *out)
 {
     const Command *command = &client->commands[number];
     PyObject *text = command_text(client, number), *results = results_of(client, command);
     PyObject *reply = text == NULL || results == NULL
         ? NULL
         : PyObject_CallFunctionObjArgs(fastpath->render_reply, client, text, results, NULL);
-    int ok = reply != NULL && put_rendered(out, reply);
+    bool ok = reply != NULL && put_rendered(out, reply);
     Py_XDECREF(text);
     Py_XDECREF(results);
     Py_XDECREF(reply);
@@ -588,11 +589,11 @@ static int put_python_reply(const FastPath *fastpath, Client *client, uint32_t n
 }
 
 /* Write ``output`` to the client. Returns false on a Python error. */
-static int write_output(FastPath *fastpath, const Client *client, Output *output)
+static bool write_output(FastPath *fastpath, const Client *client, Output *output)
 {
     PyObject *data, *write = client->write;
     if (write == NULL || write == Py_None)
-        return 1; /* the client has disconnected */
+        return true; /* the client has disconnected */
     if (output->chunks != NULL) {
         data = flush_text(output) ? Py_NewRef(output->chunks) : NULL;
         write = client->writelines; /* updates the byte counter itself */
@@ -608,7 +609,7 @@ static int write_output(FastPath *fastpath, const Client *client, Output *output
 
 /* Resume the input that arrived during the last pipeline. If that ran until its timeout (``late``), the buffered
  * commands may have timed out too, so Python handles them. Returns false on a Python error. */
-static int continue_client(FastPath *fastpath, Client *client, int late)
+static bool continue_client(FastPath *fastpath, Client *client, bool late)
 {
     PyObject *result = NULL;
     if (client->unparsed != NULL && client->fastpath_eligible && !late)
@@ -617,21 +618,21 @@ static int continue_client(FastPath *fastpath, Client *client, int late)
         result = late && !record_arrival(client) ? NULL : pass_to_python(client, NULL);
         Py_XDECREF(result);
         if (result == NULL)
-            return 0;
+            return false;
     }
     if (!client->python_has_input)
-        return 1;
-    client->python_has_input = 0;
+        return true;
+    client->python_has_input = false;
     result = PyObject_CallMethod((PyObject *)client, "resume_processing", NULL);
     Py_XDECREF(result);
     return result != NULL;
 }
 
 /* Stop counting a finished pipeline toward the client's memory. Returns false on a Python error. */
-static int account_pipeline_end(Client *client)
+static bool account_pipeline_end(Client *client)
 {
     if (!client->unparsed_accounted)
-        return 1;
+        return true;
     PyObject *result = PyObject_CallMethod((PyObject *)client, "on_pipeline_end", NULL);
     Py_XDECREF(result);
     return result != NULL && account_unparsed(client);
@@ -674,10 +675,10 @@ static Outcome put_native_reply(const FastPath *fastpath, const Client *client, 
 
 /* Send the replies to a complete pipeline. ``counters`` has one item per command kind, then items per status, except
  * for HTTP (see ``HTTP_COUNTERS``). Returns false on a Python error or if out of memory. */
-static int send_replies(FastPath *fastpath, Client *client, int may_retry, int late, uint32_t *counters)
+static bool send_replies(FastPath *fastpath, Client *client, bool may_retry, bool late, uint32_t *counters)
 {
     Output output = {0};
-    int ok = 1;
+    bool ok = true;
     fastpath->pending_reads -= client->pending_reads;
     uint16_t completed = client->snapshot_read ? count_unchanged_commands(client) : client->command_count;
     for (uint16_t i = 0; ok && i < completed; i++) {
@@ -728,8 +729,8 @@ static PyObject *fastpath_finish(FastPath *fastpath, PyObject *args)
     }
     Py_DECREF(results);
     if (!is_crowded(fastpath)) {
-        fastpath->reads_progressed = 1;
-        fastpath->reads_stuck = 0;
+        fastpath->reads_progressed = true;
+        fastpath->reads_stuck = false;
         if (!resume_waiting(fastpath))
             return NULL;
     }

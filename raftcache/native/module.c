@@ -119,7 +119,7 @@ PyMODINIT_FUNC PyInit__core(void)
         {"ReplyEncoder", &ReplyEncoderType},
     };
     PyObject *module = PyModule_Create(&definition), *redis = PyList_New(0), *memcached = PyList_New(0);
-    int ok = module != NULL && redis != NULL && memcached != NULL && PyType_Ready(internal_types[0]) == 0
+    bool ok = module != NULL && redis != NULL && memcached != NULL && PyType_Ready(internal_types[0]) == 0
         && PyType_Ready(internal_types[1]) == 0;
     for (size_t i = 0; ok && i < sizeof types / sizeof *types; i++)
         ok = PyType_Ready(types[i].type) == 0

@@ -12,7 +12,7 @@
 /* Bitmap of the addresses at which arenas are mapped. Only the few pages of it that are written become resident. */
 typedef uint8_t ArenaSet[(size_t)1 << (ADDRESS_BITS - ARENA_SHIFT - 3)];
 
-static inline int in_arena(const ArenaSet arenas, const void *address)
+static inline bool in_arena(const ArenaSet arenas, const void *address)
 {
     uintptr_t arena = (uintptr_t)address >> ARENA_SHIFT;
     return arena >> 3 < sizeof(ArenaSet) && arenas[arena >> 3] >> (arena & 7) & 1;

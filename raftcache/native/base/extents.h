@@ -52,7 +52,8 @@ typedef struct {
 
 static ArenaSet extent_arenas;
 static struct {
-    char installed, locked;
+    bool installed;
+    char locked;
     size_t page_bytes;
     /* The free extents that have pages to release, oldest first, and the size of these pages. */
     Ring dirty;
@@ -123,17 +124,17 @@ static inline size_t releasable_in(const Extent *extent)
     return end > start ? end - start : 0;
 }
 
-static inline void set_extent(Extent *extent, size_t bytes, int is_free)
+static inline void set_extent(Extent *extent, size_t bytes, bool is_free)
 {
     extent->bytes = (uint32_t)bytes;
-    extent->is_free = is_free != 0;
+    extent->is_free = is_free;
     extent_at(extent, bytes)->previous_bytes = (uint32_t)bytes;
 }
 
 /* The page in which ``dirty_bytes`` ends counts as resident, as does that of the extent's own fields. */
 static inline void add_free_extent(Extent *extent, size_t bytes, size_t dirty_bytes)
 {
-    set_extent(extent, bytes, 1);
+    set_extent(extent, bytes, true);
     dirty_bytes = Py_MAX(dirty_bytes, sizeof(Extent));
     dirty_bytes += -((uintptr_t)extent + dirty_bytes) & (extents.page_bytes - 1);
     extent->dirty_bytes = Py_MIN(dirty_bytes, bytes);
@@ -184,7 +185,7 @@ static inline void split_extent(Extent *extent, size_t bytes, size_t available, 
 {
     if (available - bytes < sizeof(Extent))
         bytes = available;
-    set_extent(extent, bytes, 0);
+    set_extent(extent, bytes, false);
     if (bytes < available)
         add_free_extent(extent_at(extent, bytes), available - bytes, Py_MAX(dirty_bytes, bytes) - bytes);
 }
@@ -286,7 +287,7 @@ static void *extent_calloc(void *context, size_t count, size_t bytes)
 
 static void extent_free(void *context, void *block)
 {
-    int is_extent = in_arena(extent_arenas, block);
+    bool is_extent = in_arena(extent_arenas, block);
     if (!is_extent && malloc_usable_size(block) < HUGE_BYTES) {
         free(block);
         return;
@@ -306,7 +307,7 @@ static void extent_free(void *context, void *block)
 }
 
 /* Returns false if the extent would have to move. */
-static int resize_extent(Extent *extent, size_t bytes)
+static bool resize_extent(Extent *extent, size_t bytes)
 {
     lock_extents();
     Extent *next = extent_at(extent, extent->bytes);
@@ -319,7 +320,7 @@ static int resize_extent(Extent *extent, size_t bytes)
 
 static void *extent_realloc(void *context, void *block, size_t bytes)
 {
-    int is_extent = in_arena(extent_arenas, block);
+    bool is_extent = in_arena(extent_arenas, block);
     if (is_extent && bytes < HUGE_BYTES && resize_extent(extent_of(block), extent_bytes_for(bytes)))
         return block;
     size_t kept = Py_MIN(bytes, is_extent ? extent_of(block)->bytes - EXTENT_HEADER_BYTES : malloc_usable_size(block));
@@ -337,7 +338,7 @@ static void *extent_realloc(void *context, void *block, size_t bytes)
 
 static void install_extents(void)
 {
-    extents.installed = 1;
+    extents.installed = true;
     extents.page_bytes = (size_t)sysconf(_SC_PAGESIZE);
     extents.spare_bytes = SIZE_MAX;
     extents.dirty = (Ring){&extents.dirty, &extents.dirty};

@@ -38,22 +38,22 @@ static inline void free_buffer(Buffer *buffer)
     memset(buffer, 0, sizeof *buffer);
 }
 
-static inline int put_bytes(Buffer *buffer, const void *bytes, size_t length)
+static inline bool put_bytes(Buffer *buffer, const void *bytes, size_t length)
 {
     char *end = buffer_reserve(buffer, length);
     if (end == NULL)
-        return 0;
+        return false;
     memcpy(end, bytes, length);
     buffer->used += length;
-    return 1;
+    return true;
 }
 
-static inline int put_text(Buffer *buffer, const char *text)
+static inline bool put_text(Buffer *buffer, const char *text)
 {
     return put_bytes(buffer, text, strlen(text));
 }
 
-static inline int put_decimal(Buffer *buffer, uint64_t number)
+static inline bool put_decimal(Buffer *buffer, uint64_t number)
 {
     char digits[20];
     int count = 0;
@@ -63,30 +63,30 @@ static inline int put_decimal(Buffer *buffer, uint64_t number)
     return put_bytes(buffer, digits + sizeof digits - count, (size_t)count);
 }
 
-static inline int put_signed_decimal(Buffer *buffer, int64_t number)
+static inline bool put_signed_decimal(Buffer *buffer, int64_t number)
 {
     return put_text(buffer, number < 0 ? "-" : "")
         && put_decimal(buffer, number < 0 ? 0 - (uint64_t)number : (uint64_t)number);
 }
 
 /* Parse a signed 64-bit integer in canonical decimal form, like ``integers.parse_integer``. */
-static int parse_int64(Span text, int64_t *number)
+static bool parse_int64(Span text, int64_t *number)
 {
     const uint8_t *pos = text.data, *end = pos + text.length;
-    int negative = pos < end && *pos == '-';
+    bool negative = pos < end && *pos == '-';
     pos += negative;
     if (pos == end || end - pos > 19 || (*pos == '0' && text.length > 1))
-        return 0;
+        return false;
     uint64_t magnitude = 0;
     for (; pos < end; pos++) {
         if (*pos < '0' || *pos > '9')
-            return 0;
+            return false;
         magnitude = magnitude * 10 + (uint64_t)(*pos - '0');
     }
     if (magnitude > (uint64_t)INT64_MAX + (uint64_t)negative)
-        return 0;
+        return false;
     *number = negative ? (int64_t)(0 - magnitude) : (int64_t)magnitude;
-    return 1;
+    return true;
 }
 
 static inline char *write_big_endian(char *out, uint64_t number, int bytes)
@@ -100,11 +100,12 @@ static inline char *write_big_endian(char *out, uint64_t number, int bytes)
  *
  * A number below ``fix_limit`` is merged into the single byte ``fix_base``. ``markers`` lists the type bytes of the 1-,
  * 2-, 4- and 8-byte forms, with 0 for a form that does not exist. */
-static int pack_header(Buffer *buffer, uint64_t number, unsigned fix_base, uint64_t fix_limit, const uint8_t markers[4])
+static bool pack_header(Buffer *buffer, uint64_t number, unsigned fix_base, uint64_t fix_limit,
+                        const uint8_t markers[4])
 {
     char *end = buffer_reserve(buffer, 9);
     if (end == NULL)
-        return 0;
+        return false;
     if (number < fix_limit)
         *end++ = (char)(fix_base | number);
     else
@@ -115,23 +116,23 @@ static int pack_header(Buffer *buffer, uint64_t number, unsigned fix_base, uint6
                 break;
             }
     buffer->used = (size_t)(end - buffer->bytes);
-    return 1;
+    return true;
 }
 
 static const uint8_t UINT_MARKERS[] = {0xcc, 0xcd, 0xce, 0xcf}, ARRAY_MARKERS[] = {0, 0xdc, 0xdd, 0},
                      BIN_MARKERS[] = {0xc4, 0xc5, 0xc6, 0};
 
-static inline int pack_uint(Buffer *buffer, uint64_t number)
+static inline bool pack_uint(Buffer *buffer, uint64_t number)
 {
     return pack_header(buffer, number, 0, 128, UINT_MARKERS);
 }
 
-static inline int pack_array(Buffer *buffer, uint64_t length)
+static inline bool pack_array(Buffer *buffer, uint64_t length)
 {
     return pack_header(buffer, length, 0x90, 16, ARRAY_MARKERS);
 }
 
-static inline int pack_bin(Buffer *buffer, Span span)
+static inline bool pack_bin(Buffer *buffer, Span span)
 {
     return pack_header(buffer, span.length, 0, 0, BIN_MARKERS) && put_bytes(buffer, span.data, span.length);
 }
@@ -143,16 +144,16 @@ typedef struct {
 } Input;
 
 /* The inverse of ``pack_header``. Returns false if the input is truncated or has another type. */
-static int unpack_header(Input *input, uint64_t *number, unsigned fix_base, uint64_t fix_limit,
-                         const uint8_t markers[4])
+static bool unpack_header(Input *input, uint64_t *number, unsigned fix_base, uint64_t fix_limit,
+                          const uint8_t markers[4])
 {
     if (input->pos >= input->end)
-        return 0;
+        return false;
     uint8_t first = *input->pos;
     if (first >= fix_base && first - fix_base < fix_limit) {
         *number = first - fix_base;
         input->pos++;
-        return 1;
+        return true;
     }
     for (int form = 0; form < 4; form++)
         if (markers[form] != 0 && first == markers[form] && input->end - input->pos > 1 << form) {
@@ -160,35 +161,35 @@ static int unpack_header(Input *input, uint64_t *number, unsigned fix_base, uint
             input->pos++;
             for (int i = 0; i < 1 << form; i++)
                 *number = *number << 8 | *input->pos++;
-            return 1;
+            return true;
         }
-    return 0;
+    return false;
 }
 
-static inline int unpack_uint(Input *input, uint64_t *number)
+static inline bool unpack_uint(Input *input, uint64_t *number)
 {
     return unpack_header(input, number, 0, 128, UINT_MARKERS);
 }
 
-static inline int unpack_array(Input *input, uint64_t *length)
+static inline bool unpack_array(Input *input, uint64_t *length)
 {
     return unpack_header(input, length, 0x90, 16, ARRAY_MARKERS);
 }
 
-static inline int unpack_bin(Input *input, Span *span)
+static inline bool unpack_bin(Input *input, Span *span)
 {
     uint64_t length;
     if (!unpack_header(input, &length, 0, 0, BIN_MARKERS) || (uint64_t)(input->end - input->pos) < length)
-        return 0;
+        return false;
     *span = (Span){input->pos, (size_t)length};
     input->pos += length;
-    return 1;
+    return true;
 }
 
 #define FIXSTR 0xa0
 
 /* Encode a string of at most 31 bytes. */
-static inline int pack_short_str(Buffer *out, const char *text)
+static inline bool pack_short_str(Buffer *out, const char *text)
 {
     size_t length = strlen(text);
     uint8_t header = (uint8_t)(FIXSTR | length);
@@ -196,35 +197,35 @@ static inline int pack_short_str(Buffer *out, const char *text)
 }
 
 /* Decode a string of at most 31 bytes. */
-static inline int unpack_short_str(Input *input, Span *span)
+static inline bool unpack_short_str(Input *input, Span *span)
 {
     if (input->pos == input->end || (*input->pos & 0xe0) != FIXSTR || input->end - input->pos <= (*input->pos & 0x1f))
-        return 0;
+        return false;
     *span = (Span){input->pos + 1, *input->pos & 0x1fu};
     input->pos += 1 + span->length;
-    return 1;
+    return true;
 }
 
 #define NIL 0xc0
 #define FALSE_ 0xc2
 
-static inline int consume_byte(Input *input, uint8_t byte)
+static inline bool consume_byte(Input *input, uint8_t byte)
 {
     if (input->pos >= input->end || *input->pos != byte)
-        return 0;
+        return false;
     input->pos++;
-    return 1;
+    return true;
 }
 
 /* Append a signed integer in its shortest form. */
-static int pack_int(Buffer *buffer, int64_t number)
+static bool pack_int(Buffer *buffer, int64_t number)
 {
     static const uint8_t INT_MARKERS[] = {0xd0, 0xd1, 0xd2, 0xd3};
     if (number >= 0)
         return pack_uint(buffer, (uint64_t)number);
     char *end = buffer_reserve(buffer, 9);
     if (end == NULL)
-        return 0;
+        return false;
     int form = 0;
     while (form < 3 && number < -((int64_t)1 << ((8 << form) - 1)))
         form++;
@@ -235,45 +236,45 @@ static int pack_int(Buffer *buffer, int64_t number)
         end = write_big_endian(end, (uint64_t)number, 1 << form);
     }
     buffer->used = (size_t)(end - buffer->bytes);
-    return 1;
+    return true;
 }
 
-static int unpack_int(Input *input, int64_t *number)
+static bool unpack_int(Input *input, int64_t *number)
 {
     uint64_t raw;
     if (input->pos >= input->end)
-        return 0;
+        return false;
     uint8_t first = *input->pos;
     if (first >= 0xe0) {
         *number = (int8_t)first;
         input->pos++;
-        return 1;
+        return true;
     }
     if (first >= 0xd0 && first <= 0xd3) {
         int bytes = 1 << (first - 0xd0);
         if (input->end - input->pos <= bytes)
-            return 0;
+            return false;
         raw = input->pos[1] & 0x80 ? UINT64_MAX : 0;
         for (int i = 1; i <= bytes; i++)
             raw = raw << 8 | input->pos[i];
         *number = (int64_t)raw;
         input->pos += bytes + 1;
-        return 1;
+        return true;
     }
     if (!unpack_uint(input, &raw) || raw > INT64_MAX)
-        return 0;
+        return false;
     *number = (int64_t)raw;
-    return 1;
+    return true;
 }
 
 /* Skip one value of any type that an operation can contain. Returns false if the value is invalid or truncated. */
-static int skip_value(Input *input, int depth)
+static bool skip_value(Input *input, int depth)
 {
     static const uint8_t STR_MARKERS[] = {0xd9, 0xda, 0xdb, 0};
     uint64_t length;
     Span span;
     if (input->pos >= input->end || depth > 32)
-        return 0;
+        return false;
     uint8_t first = *input->pos;
     size_t size = 0;
     if (first < 0x80 || first >= 0xe0 || first == NIL || first == FALSE_ || first == FALSE_ + 1)
@@ -283,21 +284,21 @@ static int skip_value(Input *input, int depth)
     else if (first == 0xca || first == 0xcb)
         size = first == 0xca ? 5 : 9;
     if (size) {
-        int complete = (size_t)(input->end - input->pos) >= size;
+        bool complete = (size_t)(input->end - input->pos) >= size;
         input->pos += complete ? size : 0;
         return complete;
     }
     if (unpack_header(input, &length, 0xa0, 32, STR_MARKERS)) {
-        int complete = (uint64_t)(input->end - input->pos) >= length;
+        bool complete = (uint64_t)(input->end - input->pos) >= length;
         input->pos += complete ? length : 0;
         return complete;
     }
     if (unpack_bin(input, &span))
-        return 1;
+        return true;
     if (!unpack_array(input, &length))
-        return 0;
+        return false;
     while (length-- > 0)
         if (!skip_value(input, depth + 1))
-            return 0;
-    return 1;
+            return false;
+    return true;
 }

@@ -33,7 +33,7 @@ typedef struct Slab {
     uint16_t used, blocks, block_bytes;
     uint8_t size_class;
     /* Whether the blocks should be moved elsewhere. Nothing is allocated from such a slab. */
-    uint8_t draining;
+    bool draining;
 } Slab;
 
 typedef struct {
@@ -101,7 +101,7 @@ static inline void unlink_slab(Slab *slab)
 }
 
 /* Map a new arena, and add its slabs to the list of unused slabs. Returns false if out of memory. */
-static int add_arena(void)
+static bool add_arena(void)
 {
     Slab *slabs = (Slab *)map_arena(slab_arenas);
     for (size_t i = ARENA_BYTES / SLAB_BYTES - 1; slabs != NULL && i > 0; i--)
@@ -209,7 +209,7 @@ static inline void small_free(void *block)
 
 /* -- defragmentation */
 
-static inline int should_move(const void *block)
+static inline bool should_move(const void *block)
 {
     const Slab *slab = slab_of(block);
     return (slab != NULL && slab->draining) || !knobs.move_only_sparse;
@@ -234,7 +234,7 @@ static void drain_sparsest(SizeClass *kind)
             if (slab->used * (size_t)OCCUPANCY_STEPS <= slab->blocks * step) {
                 unlink_slab(slab);
                 push_slab(&heap.draining, slab);
-                slab->draining = 1;
+                slab->draining = true;
                 count--;
             }
         }
@@ -246,7 +246,7 @@ static PyObject *drain_slabs(PyObject *module, PyObject *enabled)
     for (Slab *slab; (slab = heap.draining) != NULL;) {
         unlink_slab(slab);
         push_slab(&heap.classes[slab->size_class].partial, slab);
-        slab->draining = 0;
+        slab->draining = false;
     }
     for (size_t i = 0; enabled == Py_True && i < heap.class_count; i++)
         drain_sparsest(&heap.classes[i]);

@@ -18,7 +18,7 @@ static SizeClass object_classes[MAX_SMALL_OBJECT_BYTES / OBJECT_ALIGNMENT];
 static PyMemAllocatorEx pymalloc;
 
 /* An empty block is not small, which leaves that special case to pymalloc. */
-static inline int is_small_object(size_t bytes)
+static inline bool is_small_object(size_t bytes)
 {
     return bytes - 1 < MAX_SMALL_OBJECT_BYTES;
 }

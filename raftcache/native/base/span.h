@@ -14,12 +14,12 @@ static inline Span text_span(const char *text)
     return (Span){(const uint8_t *)text, strlen(text)};
 }
 
-static inline int same_spans(Span one, Span other)
+static inline bool same_spans(Span one, Span other)
 {
     return one.length == other.length && memcmp(one.data, other.data, one.length) == 0;
 }
 
-static inline int is_char(Span arg, uint8_t character)
+static inline bool is_char(Span arg, uint8_t character)
 {
     return arg.length == 1 && arg.data[0] == character;
 }

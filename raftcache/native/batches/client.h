@@ -26,16 +26,16 @@ static void free_output(Output *output)
 }
 
 /* Move the contents of ``output->text`` to ``output->chunks``. Returns false on a Python error. */
-static int flush_text(Output *output)
+static bool flush_text(Output *output)
 {
     if (output->chunks == NULL && (output->chunks = PyList_New(0)) == NULL)
-        return 0;
+        return false;
     PyObject *text = PyBytes_FromStringAndSize(output->text.bytes, (Py_ssize_t)output->text.used);
     output->text.used = 0;
     return append(output->chunks, text);
 }
 
-static int put_value(Output *out, const Results *results, const OpResult *res)
+static bool put_value(Output *out, const Results *results, const OpResult *res)
 {
     Span value = result_value(results, res);
     if (value.length > knobs.inline_bytes && res->object != NULL)
@@ -46,9 +46,10 @@ static int put_value(Output *out, const Results *results, const OpResult *res)
 typedef struct {
     /* ``kind`` is the index in the protocol's command table. ``queued`` marks a command inside ``MULTI``, and
      * ``noreply`` suppresses the reply. */
-    uint8_t kind, queued, noreply;
+    uint8_t kind;
+    bool queued, noreply;
     /* Whether the command's operations are nested in one ``Atomic`` or ``SetMany``. */
-    uint8_t nested;
+    bool nested;
     /* HTTP: the request's precondition. ``version`` is its entity tag. */
     uint8_t condition;
     /* Range of the command's operations in the pipeline. */
@@ -73,7 +74,7 @@ typedef struct {
     /* Callables that write one chunk or a list of chunks to the client. */
     PyObject *write, *writelines;
     /* Whether the fast path may parse commands. False while Python has work in flight for this client. */
-    char fastpath_eligible;
+    bool fastpath_eligible;
     /* Tuples of the key prefixes that the user may read, and both read and write. NULL or None means unrestricted.
      * Python checks all other keys. */
     PyObject *readable, *writable;
@@ -90,11 +91,12 @@ typedef struct {
      * ``read_only``: the client has sent ``READONLY``.
      * ``python_has_input``: Python received input meanwhile and must be resumed after the replies.
      * ``received_commands``: commands have arrived since Python last cleared this flag. */
-    char resp3, cluster_aware, read_only, python_has_input, received_commands, disconnected;
+    bool resp3, cluster_aware, read_only, python_has_input, received_commands, disconnected;
     /* ``database`` is the one chosen by ``SELECT``. ``last_command`` is an index in the command table. */
     uint8_t protocol, database, last_command;
     /* See ``Pipeline.snapshot_read``. ``attempts`` counts consecutive snapshot reads that conflicted with a write. */
-    uint8_t snapshot_read, attempts;
+    bool snapshot_read;
+    uint8_t attempts;
     /* Raw bytes of the pipeline in flight and the list of its plans, or NULL. */
     PyObject *pipeline_data, *plans;
     Command *commands;
@@ -112,14 +114,14 @@ typedef struct {
     /* The memoryview into which the socket is read. */
     PyObject *receive_buffer;
     /* Whether ``unparsed`` or ``pipeline_data`` currently counts toward the client's memory. */
-    char unparsed_accounted;
+    bool unparsed_accounted;
     /* HTTP: whether ``unparsed`` is an incomplete request whose own timeout began at ``unparsed_since``. */
-    char timeout_started;
+    bool timeout_started;
     double unparsed_since;
 } Client;
 
 /* Return whether the client's user is denied the command at index ``kind`` of the protocol's command table. */
-static inline int is_denied(const Client *client, size_t kind)
+static inline bool is_denied(const Client *client, size_t kind)
 {
     PyObject *flags = client->denied;
     return flags != NULL && flags != Py_None
@@ -132,26 +134,26 @@ static inline OpResult *deref_result(const ResultRef *ref)
 }
 
 /* Allocate the arrays for a pipeline. Returns false if out of memory. */
-static int reserve_pipeline(Client *client, uint32_t commands, uint32_t operations)
+static bool reserve_pipeline(Client *client, uint32_t commands, uint32_t operations)
 {
     if (client->command_capacity < commands) {
         Command *resized = raw_realloc(client->commands, commands * sizeof *resized);
         if (resized == NULL)
-            return 0;
+            return false;
         client->commands = resized;
         client->command_capacity = (uint16_t)commands;
     }
     if (client->operation_capacity < operations) {
         ResultRef *resized = raw_realloc(client->result_refs, operations * sizeof *resized);
         if (resized == NULL)
-            return 0;
+            return false;
         client->result_refs = resized;
         client->operation_capacity = (uint16_t)operations;
     }
     memset(client->result_refs, 0, operations * sizeof *client->result_refs);
     client->command_count = (uint16_t)commands;
     client->operation_count = (uint16_t)operations;
-    return 1;
+    return true;
 }
 
 /* Release the state of a pipeline that has completed or been abandoned. */
@@ -246,14 +248,14 @@ typedef struct {
     /* 1-based index of the open ``Atomic`` that receives operations, or 0 outside a transaction. */
     uint32_t transaction;
     /* Whether the pipeline is read-only and includes a cross-group read (``compat/snapshot_read.h``). */
-    int snapshot_read;
+    bool snapshot_read;
     /* Whether all operations must belong to one group (``OpsPlan.confined``). */
-    int confined;
+    bool confined;
     /* Whether the pipeline includes a cross-group write. All of it then goes to the sequencer, which keeps its order. */
-    int sequenced;
+    bool sequenced;
     /* Whether the input ends inside a value that starts within the first ``NOTICE_BYTES``. It is cheap to parse such
      * input again when more has arrived. */
-    int awaits_value;
+    bool awaits_value;
     /* If its key is not empty, the pipeline consists of one write with this idempotency session. */
     SessionId session;
     /* HTTP: the timeout that all requests of the pipeline specify, or 0 for the default. */
@@ -282,30 +284,30 @@ static inline ParseOutcome incomplete_value(Input *input, size_t length)
     return length < 256 * 1024 ? DEFERRED : FALLBACK;
 }
 
-static inline int is_digit(uint8_t byte)
+static inline bool is_digit(uint8_t byte)
 {
     return byte >= '0' && byte <= '9';
 }
 
 /* Parse all of ``text`` as an unsigned number of at most 18 digits without leading zeros. Returns false if invalid. */
-static int parse_decimal(Span text, int64_t *number)
+static bool parse_decimal(Span text, int64_t *number)
 {
     *number = 0;
     if (text.length == 0 || text.length > 18 || (text.data[0] == '0' && text.length > 1))
-        return 0;
+        return false;
     for (size_t i = 0; i < text.length; i++) {
         if (!is_digit(text.data[i]))
-            return 0;
+            return false;
         *number = *number * 10 + text.data[i] - '0';
     }
-    return 1;
+    return true;
 }
 
 /* Parse a positive TTL in units of ``unit_ms``. Returns false if it is invalid or too long. */
-static int parse_ttl(Span text, int64_t unit_ms, int64_t *ttl_ms)
+static bool parse_ttl(Span text, int64_t unit_ms, int64_t *ttl_ms)
 {
     if (!parse_decimal(text, ttl_ms) || *ttl_ms == 0 || *ttl_ms > MAX_TTL_MS / unit_ms)
-        return 0;
+        return false;
     *ttl_ms *= unit_ms;
-    return 1;
+    return true;
 }

@@ -46,7 +46,8 @@ typedef enum { ALWAYS, IF_EXISTS, IF_ABSENT, IF_VERSION, IF_NOT_VERSION } Condit
 
 typedef struct {
     /* If ``idempotent`` is set, the record is an ``Idempotent``, and the fields describe the write that it wraps. */
-    uint8_t code, condition, idempotent;
+    uint8_t code, condition;
+    bool idempotent;
     /* Location of the record and its fields. ``bytes`` is 0 while the record exists only as ``op``. */
     uint32_t offset, bytes, key_offset, key_bytes, value_offset, value_bytes, flags;
     /* Range in ``CommandBatch.parts`` of the operations of an ``Atomic`` or the pairs of a ``SetMany``. */
@@ -54,15 +55,16 @@ typedef struct {
     /* Offset of the watched keys of an ``Atomic``, or 0 if there are none. */
     uint32_t watched_offset;
     uint64_t max_reply_bytes;
-    uint8_t independent;
+    bool independent;
     /* Whether this ``GET`` within an ``Atomic`` is an ``Inspect``. */
-    uint8_t is_inspect;
+    bool is_inspect;
     /* The negation of ``Get.is_access``. */
-    uint8_t no_touch;
+    bool no_touch;
     /* For a ``Query``: its number from ``QueryShortcut``, and the reply format. The value holds the arguments. */
-    uint8_t call, resp2;
+    uint8_t call;
+    bool resp2;
     /* Whether an ``Incr`` has a ``bound``. */
-    uint8_t has_bound;
+    bool has_bound;
     /* TTL in milliseconds, or the increment. */
     int64_t number;
     /* For an ``Incr``: the TTL in milliseconds if it creates the key, or 0, and ``Incr.bound``. */
@@ -105,22 +107,22 @@ typedef struct {
 static QueryShortcut query_shortcut;
 
 /* Return whether ``code`` is one of the single-key operations that C applies. */
-static inline int is_basic(uint64_t code)
+static inline bool is_basic(uint64_t code)
 {
     return code == GET || code == SET || code == DELETE || code == INCR || code == EXPIRE;
 }
 
-static inline int is_multi_key(uint64_t code)
+static inline bool is_multi_key(uint64_t code)
 {
     return code == ATOMIC || code == SET_MANY;
 }
 
-static inline int reads_keys(uint64_t code)
+static inline bool reads_keys(uint64_t code)
 {
     return code == GET || code == READ_UNCHANGED || code == QUERY;
 }
 
-static inline int is_call(uint64_t code)
+static inline bool is_call(uint64_t code)
 {
     return code == EXECUTE || code == QUERY;
 }
@@ -182,11 +184,12 @@ typedef struct {
     uint32_t flags;
     /* For an ``Atomic`` or ``SetMany``: the number of following operations that it contains. */
     uint16_t parts;
-    uint8_t code, condition, group, resp2, is_inspect, no_touch, has_bound;
+    uint8_t code, condition, group;
+    bool resp2, is_inspect, no_touch, has_bound;
     /* Whether the operation is or contains a Redis command or script (``registry.needs_evaluation``). */
-    uint8_t evaluated;
+    bool evaluated;
     /* Whether the operations that it contains belong to several groups. */
-    uint8_t cross_group;
+    bool cross_group;
     /* The name of the command, for a call. */
     const char *name;
     /* An operation that Python created, or NULL. If set, ``value`` is the raw command. */
@@ -203,7 +206,7 @@ typedef struct {
     Span scope, key;
     int64_t seq;
     /* Whether ``CLIENT_PREFIX`` precedes the name. */
-    int is_dated;
+    bool is_dated;
 } SessionId;
 
 /* Return the single-key operation that ``record`` describes. */
@@ -223,17 +226,17 @@ static inline Operation operation_of(const CommandBatch *batch, const Record *re
                        .no_touch = record->no_touch};
 }
 
-static inline int tests_existence(uint64_t condition)
+static inline bool tests_existence(uint64_t condition)
 {
     return condition == IF_EXISTS || condition == IF_ABSENT;
 }
 
-static inline int compares_version(uint64_t condition)
+static inline bool compares_version(uint64_t condition)
 {
     return condition == IF_VERSION || condition == IF_NOT_VERSION;
 }
 
-static int pack_condition(Buffer *out, const Operation *op)
+static bool pack_condition(Buffer *out, const Operation *op)
 {
     uint64_t versions = (uint64_t)compares_version(op->condition);
     if (op->condition == ALWAYS)
@@ -244,7 +247,7 @@ static int pack_condition(Buffer *out, const Operation *op)
 
 /* Encode a single-key operation in its shortest form, and store the key and value offsets in ``record`` unless it is
  * NULL. Returns false if out of memory. */
-static int pack_single(Buffer *out, const Operation *op, Record *record)
+static bool pack_single(Buffer *out, const Operation *op, Record *record)
 {
     uint64_t fields = 2;
     if (op->code == SET)
@@ -256,7 +259,7 @@ static int pack_single(Buffer *out, const Operation *op, Record *record)
     else if (op->code == DELETE && op->condition)
         fields = 3;
     if (!pack_array(out, fields) || !pack_uint(out, op->is_inspect ? INSPECT : op->code) || !pack_bin(out, op->key))
-        return 0;
+        return false;
     if (record != NULL) {
         record->key_offset = (uint32_t)(out->used - op->key.length);
         record->key_bytes = (uint32_t)op->key.length;
@@ -269,7 +272,7 @@ static int pack_single(Buffer *out, const Operation *op, Record *record)
         return (fields < 3 || pack_int(out, op->number)) && (fields < 4 || pack_condition(out, op))
             && (fields < 5 || pack_int(out, op->initial_ttl_ms)) && (fields < 6 || pack_int(out, op->bound));
     if (!pack_bin(out, op->value))
-        return 0;
+        return false;
     if (record != NULL) {
         record->value_offset = (uint32_t)(out->used - op->value.length);
         record->value_bytes = (uint32_t)op->value.length;
@@ -279,22 +282,22 @@ static int pack_single(Buffer *out, const Operation *op, Record *record)
 }
 
 /* Encode a collection command. Returns false if out of memory. */
-static int pack_call(Buffer *out, const Operation *op)
+static bool pack_call(Buffer *out, const Operation *op)
 {
     return pack_array(out, 4u + op->resp2) && pack_uint(out, op->code) && pack_short_str(out, op->name)
         && pack_bin(out, op->key) && put_bytes(out, op->value.data, op->value.length)
         && (!op->resp2 || put_bytes(out, "\xc3", 1));
 }
 
-static int unpack_call(Input *input, Record *record, const uint8_t *begin);
+static bool unpack_call(Input *input, Record *record, const uint8_t *begin);
 
 /* Append the record of an operation, including its nested operations. Returns false if out of memory. */
-static int batch_add_operation(CommandBatch *batch, const Operation *op)
+static bool batch_add_operation(CommandBatch *batch, const Operation *op)
 {
     Buffer *out = &batch->data;
     Record *record = add_record(batch);
     if (record == NULL)
-        return 0;
+        return false;
     *record = (Record){.code = op->code,
                        .condition = op->condition,
                        .flags = op->flags,
@@ -305,7 +308,7 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
                        .no_touch = op->no_touch,
                        .version = op->version,
                        .offset = (uint32_t)out->used};
-    int ok;
+    bool ok;
     if (is_basic(op->code))
         ok = pack_single(out, op, record);
     else if (is_call(op->code))
@@ -325,7 +328,7 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
         ok = ok && (op->code != ATOMIC || (put_bytes(out, "\xc3\x90", 2) && pack_uint(out, (uint64_t)op->number)));
     }
     if (!ok)
-        return 0;
+        return false;
     record->bytes = (uint32_t)(out->used - record->offset);
     batch->writes += !reads_keys(op->code);
     const uint8_t *begin = (const uint8_t *)out->bytes;
@@ -334,11 +337,11 @@ static int batch_add_operation(CommandBatch *batch, const Operation *op)
         batch->heavy++;
     } else
         batch->changes += is_call(op->code) ? changes_of_call((size_t)op->number) : op->parts ? op->parts : 1;
-    return 1;
+    return true;
 }
 
 /* Append the record of an ``Idempotent`` that wraps the single-key write ``op``. Returns false if out of memory. */
-static int batch_add_idempotent(CommandBatch *batch, const SessionId *session, const Operation *op)
+static bool batch_add_idempotent(CommandBatch *batch, const SessionId *session, const Operation *op)
 {
     Buffer *out = &batch->data;
     uint32_t offset = (uint32_t)out->used;
@@ -348,12 +351,12 @@ static int batch_add_idempotent(CommandBatch *batch, const SessionId *session, c
         || !put_bytes(out, CLIENT_PREFIX, prefix_bytes) || !put_bytes(out, session->scope.data, session->scope.length)
         || !put_bytes(out, session->key.data, session->key.length) || !pack_int(out, session->seq)
         || !batch_add_operation(batch, op))
-        return 0;
+        return false;
     Record *record = &batch->records[batch->count - 1];
-    record->idempotent = 1;
+    record->idempotent = true;
     record->offset = offset;
     record->bytes = (uint32_t)out->used - offset;
-    return 1;
+    return true;
 }
 
 /* Return the encoded size of the operations in bytes. */
@@ -363,19 +366,19 @@ static size_t batch_bytes(const CommandBatch *batch)
 }
 
 /* Append a Python operation of about ``bytes`` bytes. Returns false on a Python error or if out of memory. */
-static int batch_add_object(CommandBatch *batch, PyObject *op, size_t bytes)
+static bool batch_add_object(CommandBatch *batch, PyObject *op, size_t bytes)
 {
     PyObject *type = (PyObject *)Py_TYPE(op);
     Record *record = add_record(batch);
     int light = record == NULL ? -1 : PySet_Contains(light_types, type);
     if (light < 0)
-        return 0;
+        return false;
     record->code = type == get_type ? GET : OTHER;
     record->op = Py_NewRef(op);
     if (type == get_type) {
         PyObject *is_access = PyObject_GetAttrString(op, "is_access");
         if (is_access == NULL)
-            return 0;
+            return false;
         record->no_touch = is_access == Py_False;
         Py_DECREF(is_access);
     }
@@ -384,7 +387,7 @@ static int batch_add_object(CommandBatch *batch, PyObject *op, size_t bytes)
     batch->changes += (uint32_t)light;
     batch->unencoded++;
     batch->unencoded_bytes += bytes;
-    return 1;
+    return true;
 }
 
 static PyObject *batch_extend(CommandBatch *batch, PyObject *iterable)
@@ -392,7 +395,7 @@ static PyObject *batch_extend(CommandBatch *batch, PyObject *iterable)
     PyObject *ops = PySequence_Fast(iterable, "operations must be a sequence");
     if (ops == NULL)
         return NULL;
-    int ok = 1;
+    bool ok = true;
     for (Py_ssize_t i = 0; ok && i < PySequence_Fast_GET_SIZE(ops); i++)
         ok = batch_add_object(batch, PySequence_Fast_GET_ITEM(ops, i), 0);
     Py_DECREF(ops);
@@ -420,16 +423,16 @@ static inline PyObject *view_of(const void *data, size_t length)
 
 /* Append the encoded operations of the batch to the list ``chunks``. The items may point into the batch, so they are
  * valid only until it changes. Returns false on a Python error. */
-static int gather_records(PyObject *chunks, const CommandBatch *batch)
+static bool gather_records(PyObject *chunks, const CommandBatch *batch)
 {
     if (batch->count == 0)
-        return 1;
+        return true;
     if (batch->unencoded == 0) {
         const Record *last = &batch->records[batch->count - 1];
         uint32_t first = batch->records[0].offset;
         return append(chunks, view_of(batch_data(batch) + first, last->offset + last->bytes - first));
     }
-    int ok = 1;
+    bool ok = true;
     for (uint32_t i = 0; ok && i < batch->count; i++) {
         const Record *record = &batch->records[i];
         ok = append(chunks,
@@ -447,7 +450,7 @@ static inline Span span_of_chunk(PyObject *chunk)
 }
 
 /* Like ``finish_bytes``, but insert ``chunks`` at ``offset`` and free them. Each value is copied only once. */
-static PyObject *join_records(Buffer *buffer, size_t offset, PyObject *chunks, int ok)
+static PyObject *join_records(Buffer *buffer, size_t offset, PyObject *chunks, bool ok)
 {
     size_t size = buffer->used;
     for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(chunks); i++)
@@ -471,7 +474,7 @@ static PyObject *batch_encode(CommandBatch *batch, PyObject *unused)
 {
     Buffer header = {0};
     PyObject *chunks = PyList_New(0);
-    int ok = chunks != NULL && pack_array(&header, batch->count) && gather_records(chunks, batch);
+    bool ok = chunks != NULL && pack_array(&header, batch->count) && gather_records(chunks, batch);
     return join_records(&header, header.used, chunks, ok);
 }
 
@@ -481,9 +484,9 @@ static inline const CommandBatch *batch_at(PyObject *batches, Py_ssize_t index)
 }
 
 /* Check that ``batches`` is a list of ``CommandBatch``. Otherwise, set TypeError and return false. */
-static int check_batches(PyObject *batches)
+static bool check_batches(PyObject *batches)
 {
-    int ok = PyList_Check(batches);
+    bool ok = PyList_Check(batches);
     for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(batches); i++)
         ok = Py_TYPE(batch_at(batches, i)) == &CommandBatchType;
     if (!ok)
@@ -507,7 +510,7 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
         commands += batch_at(batches, i)->count;
     Buffer entry = {0};
     PyObject *chunks = PyList_New(0);
-    int ok = chunks != NULL && pack_array(&entry, 6) && pack_uint(&entry, now_ms)
+    bool ok = chunks != NULL && pack_array(&entry, 6) && pack_uint(&entry, now_ms)
         && pack_array(&entry, (uint64_t)PyTuple_GET_SIZE(touched));
     for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(touched); i++) {
         Span key;
@@ -524,53 +527,53 @@ static PyObject *encode_entry(PyObject *module, PyObject *args)
 
 /* -- reading records */
 
-static int unpack_ttl(Input *input, int64_t *out)
+static bool unpack_ttl(Input *input, int64_t *out)
 {
     uint64_t ttl_ms;
     if (!unpack_uint(input, &ttl_ms) || ttl_ms > (uint64_t)MAX_TTL_MS)
-        return 0;
+        return false;
     *out = (int64_t)ttl_ms;
-    return 1;
+    return true;
 }
 
-static int unpack_is_access(Input *input, Record *record)
+static bool unpack_is_access(Input *input, Record *record)
 {
-    record->no_touch = (uint8_t)consume_byte(input, FALSE_);
+    record->no_touch = consume_byte(input, FALSE_);
     return record->no_touch || consume_byte(input, FALSE_ + 1);
 }
 
-static int unpack_bound(Input *input, Record *record)
+static bool unpack_bound(Input *input, Record *record)
 {
     record->has_bound = !consume_byte(input, NIL);
     return !record->has_bound || unpack_int(input, &record->bound);
 }
 
 /* Decode a precondition: None, ``EXISTS``, ``ABSENT``, or ``VERSION_IN`` or ``VERSION_NOT_IN`` with one version. */
-static int unpack_condition(Input *input, Record *record)
+static bool unpack_condition(Input *input, Record *record)
 {
     uint64_t fields, match, versions;
     if (consume_byte(input, NIL))
-        return 1;
+        return true;
     if (!unpack_array(input, &fields) || fields != 3 || !unpack_uint(input, &match)
         || !(tests_existence(match + 1) || compares_version(match + 1)) || !unpack_array(input, &versions)
         || versions != (uint64_t)compares_version(match + 1) || (versions && !unpack_uint(input, &record->version))
         || !consume_byte(input, 0xc4) || !consume_byte(input, 0))
-        return 0;
+        return false;
     record->condition = (uint8_t)(match + 1);
-    return 1;
+    return true;
 }
 
 /* Count one field as read. Returns false if none is ``left``. */
-static inline int take_field(uint64_t *left)
+static inline bool take_field(uint64_t *left)
 {
     if (*left == 0)
-        return 0;
+        return false;
     --*left;
-    return 1;
+    return true;
 }
 
 /* Decode the fields after the key, of which trailing ones are optional. Returns false to fall back to Python. */
-static int unpack_fields(Input *input, Record *record, uint64_t left, const uint8_t *begin)
+static bool unpack_fields(Input *input, Record *record, uint64_t left, const uint8_t *begin)
 {
     Span value;
     uint64_t flags;
@@ -578,15 +581,15 @@ static int unpack_fields(Input *input, Record *record, uint64_t left, const uint
     switch (record->code) {
     case SET:
         if (left-- == 0 || !unpack_bin(input, &value))
-            return 0;
+            return false;
         record->value_offset = (uint32_t)(value.data - begin);
         record->value_bytes = (uint32_t)value.length;
         if (!NEXT(unpack_ttl(input, &record->number)))
-            return 0;
+            return false;
         if (left > 0) {
             left--;
             if (!unpack_uint(input, &flags) || flags > UINT32_MAX)
-                return 0;
+                return false;
             record->flags = (uint32_t)flags;
         }
         return NEXT(unpack_condition(input, record)) && NEXT(consume_byte(input, FALSE_))
@@ -618,13 +621,13 @@ static PyObject *op_of(const CommandBatch *batch, Record *record, PyObject *deco
 }
 
 /* Decode a single-key operation. Returns false for any other operation. */
-static int unpack_single(Input *input, Record *record, const uint8_t *begin)
+static bool unpack_single(Input *input, Record *record, const uint8_t *begin)
 {
     uint64_t fields, code;
     Span key;
     if (!unpack_array(input, &fields) || fields < 2 || !unpack_uint(input, &code) || !is_basic(code)
         || !unpack_bin(input, &key))
-        return 0;
+        return false;
     record->code = (uint8_t)code;
     record->key_offset = (uint32_t)(key.data - begin);
     record->key_bytes = (uint32_t)key.length;
@@ -632,7 +635,7 @@ static int unpack_single(Input *input, Record *record, const uint8_t *begin)
 }
 
 /* Decode an ``Idempotent`` up to the operation that it wraps. Returns false unless it is a valid one. */
-static int unpack_session(Input *input, Span *name, int64_t *seq)
+static bool unpack_session(Input *input, Span *name, int64_t *seq)
 {
     uint64_t fields;
     return unpack_array(input, &fields) && fields == 4 && consume_byte(input, IDEMPOTENT) && unpack_bin(input, name)
@@ -640,57 +643,57 @@ static int unpack_session(Input *input, Span *name, int64_t *seq)
 }
 
 /* Decode an ``Idempotent`` that wraps a single-key write, or return false and change nothing. */
-static int unpack_idempotent(Input *input, Record *record, const uint8_t *begin)
+static bool unpack_idempotent(Input *input, Record *record, const uint8_t *begin)
 {
     Input rest = *input;
     Span name;
     int64_t seq;
     if (!unpack_session(&rest, &name, &seq))
-        return 0;
+        return false;
     Record write = *record;
     if (!unpack_single(&rest, &write, begin) || write.code == GET)
-        return 0;
-    write.idempotent = 1;
+        return false;
+    write.idempotent = true;
     *record = write;
     *input = rest;
-    return 1;
+    return true;
 }
 
 /* Decode an ``Inspect``, or return false and consume nothing. */
-static int unpack_inspect(Input *input, Record *record, const uint8_t *begin)
+static bool unpack_inspect(Input *input, Record *record, const uint8_t *begin)
 {
     Input rest = *input;
     uint64_t fields;
     Span key;
     if (!unpack_array(&rest, &fields) || fields != 2 || !consume_byte(&rest, INSPECT) || !unpack_bin(&rest, &key))
-        return 0;
+        return false;
     record->code = GET;
-    record->is_inspect = 1;
+    record->is_inspect = true;
     record->key_offset = (uint32_t)(key.data - begin);
     record->key_bytes = (uint32_t)key.length;
     *input = rest;
-    return 1;
+    return true;
 }
 
 /* Decode a single-key ``ReadUnchanged``, or return false and consume nothing. */
-static int unpack_read_unchanged(Input *input, Record *record, const uint8_t *begin)
+static bool unpack_read_unchanged(Input *input, Record *record, const uint8_t *begin)
 {
     Input rest = *input;
     uint64_t fields, keys, version;
     Span key;
     if (!unpack_array(&rest, &fields) || fields != 3 || !consume_byte(&rest, READ_UNCHANGED)
         || !unpack_array(&rest, &keys) || keys != 1 || !unpack_bin(&rest, &key) || !unpack_uint(&rest, &version))
-        return 0;
+        return false;
     record->code = READ_UNCHANGED;
     record->version = version;
     record->key_offset = (uint32_t)(key.data - begin);
     record->key_bytes = (uint32_t)key.length;
     *input = rest;
-    return 1;
+    return true;
 }
 
 /* Decode a supported ``Query``, with its argument count in ``number``, or return false and consume nothing. */
-static int unpack_call(Input *input, Record *record, const uint8_t *begin)
+static bool unpack_call(Input *input, Record *record, const uint8_t *begin)
 {
     Input rest = *input;
     uint64_t fields, code;
@@ -698,66 +701,66 @@ static int unpack_call(Input *input, Record *record, const uint8_t *begin)
     size_t count;
     if (!unpack_array(&rest, &fields) || fields < 4 || fields > 7 || !unpack_uint(&rest, &code) || code != QUERY
         || !unpack_short_str(&rest, &name) || !unpack_bin(&rest, &key))
-        return 0;
+        return false;
     Span encoded_args = {rest.pos, 0};
     int call = query_shortcut.recognize(name, &rest, &count);
     if (call < 0)
-        return 0;
+        return false;
     encoded_args.length = (size_t)(rest.pos - encoded_args.data);
-    int resp2 = fields > 4 && !consume_byte(&rest, FALSE_);
+    bool resp2 = fields > 4 && !consume_byte(&rest, FALSE_);
     if ((resp2 && !consume_byte(&rest, FALSE_ + 1)) || (fields > 5 && !consume_byte(&rest, 0))
         || (fields > 6 && !consume_byte(&rest, 0)))
-        return 0;
+        return false;
     record->code = (uint8_t)code;
     record->call = (uint8_t)call;
-    record->resp2 = (uint8_t)resp2;
+    record->resp2 = resp2;
     record->key_offset = (uint32_t)(key.data - begin);
     record->key_bytes = (uint32_t)key.length;
     record->value_offset = (uint32_t)(encoded_args.data - begin);
     record->value_bytes = (uint32_t)encoded_args.length;
     record->number = (int64_t)count;
     *input = rest;
-    return 1;
+    return true;
 }
 
 /* Validate the encoding of ``Atomic.watched``, and store its offset in ``record``. */
-static int unpack_watched(Input *input, Record *record, const uint8_t *begin)
+static bool unpack_watched(Input *input, Record *record, const uint8_t *begin)
 {
     uint64_t count, fields;
     int64_t mark;
     Span key;
     const uint8_t *start = input->pos;
     if (!unpack_array(input, &count))
-        return 0;
+        return false;
     record->watched_offset = count ? (uint32_t)(start - begin) : 0;
     while (count-- > 0)
         if (!unpack_array(input, &fields) || fields != 2 || !unpack_bin(input, &key) || !unpack_int(input, &mark))
-            return 0;
-    return 1;
+            return false;
+    return true;
 }
 
 /* Decode an ``Atomic`` or ``SetMany``. Returns false unless C supports every operation in it. */
-static int unpack_multi_key(CommandBatch *batch, Input *input, Record *record, const uint8_t *begin)
+static bool unpack_multi_key(CommandBatch *batch, Input *input, Record *record, const uint8_t *begin)
 {
     uint64_t fields, code, count, pair;
     Span key, value;
     record->parts_start = batch->part_count;
     if (!unpack_array(input, &fields) || fields < 2 || !unpack_uint(input, &code) || !is_multi_key(code)
         || !unpack_array(input, &count) || count > MAX_PARTS)
-        return 0;
+        return false;
     record->code = (uint8_t)code;
     record->part_count = (uint32_t)count;
     for (; count > 0; count--) {
         Record *part = add_to_records(&batch->parts, &batch->part_count, &batch->part_capacity);
         if (part == NULL)
-            return 0;
+            return false;
         if (code == ATOMIC) {
             if (!unpack_inspect(input, part, begin) && !unpack_single(input, part, begin))
-                return 0;
+                return false;
             continue;
         }
         if (!unpack_array(input, &pair) || pair != 2 || !unpack_bin(input, &key) || !unpack_bin(input, &value))
-            return 0;
+            return false;
         part->code = SET;
         part->key_offset = (uint32_t)(key.data - begin);
         part->key_bytes = (uint32_t)key.length;
@@ -768,8 +771,8 @@ static int unpack_multi_key(CommandBatch *batch, Input *input, Record *record, c
         return fields == 2 || (fields == 3 && consume_byte(input, FALSE_));
     if (fields > 2 && !consume_byte(input, FALSE_)) {
         if (!consume_byte(input, FALSE_ + 1))
-            return 0;
-        record->independent = 1;
+            return false;
+        record->independent = true;
     }
     return fields <= 5 && (fields < 4 || unpack_watched(input, record, begin))
         && (fields < 5 || unpack_uint(input, &record->max_reply_bytes));
@@ -777,7 +780,7 @@ static int unpack_multi_key(CommandBatch *batch, Input *input, Record *record, c
 
 /* Append the record of the next operation. If C does not support it, its Python object is ``op`` or else comes from
  * ``decode``. Returns false if the operation is invalid or on a Python error. */
-static int unpack_record(CommandBatch *batch, Input *input, PyObject *op, PyObject *decode)
+static bool unpack_record(CommandBatch *batch, Input *input, PyObject *op, PyObject *decode)
 {
     const uint8_t *begin = batch_data(batch), *start = input->pos;
     uint64_t fields, code = OTHER;
@@ -796,7 +799,7 @@ static int unpack_record(CommandBatch *batch, Input *input, PyObject *op, PyObje
             *record = empty;
             batch->part_count = parts;
             if (!skip_value(input, 0))
-                return 0;
+                return false;
             Input head = {start, input->pos};
             if (!unpack_array(&head, &fields) || !unpack_uint(&head, &code))
                 code = OTHER;
@@ -823,7 +826,7 @@ static PyObject *decode_commands(PyObject *module, PyObject *bytes)
     }
     Input input = {batch->source.buf, (const uint8_t *)batch->source.buf + batch->source.len};
     uint64_t count = 0;
-    int ok = batch->source.len < UINT32_MAX && unpack_array(&input, &count);
+    bool ok = batch->source.len < UINT32_MAX && unpack_array(&input, &count);
     while (ok && count-- > 0)
         ok = unpack_record(batch, &input, NULL, decode_request);
     if (ok && input.pos == input.end)

@@ -81,7 +81,7 @@ typedef struct {
     /* Clients whose long pipelines wait until reads in flight have completed, or NULL. */
     PyObject *waiting;
     /* Whether reads have completed since ``end_wait``, and whether long pipelines have stopped waiting for them. */
-    char reads_progressed, reads_stuck;
+    bool reads_progressed, reads_stuck;
     /* Result of ``known_versions``, cached for this tick, or NULL. */
     PyObject *versions;
     /* Number of operations accepted in this tick. */
@@ -89,10 +89,10 @@ typedef struct {
     /* ``ClientMemoryBudget.read_capacity``, and the sum of ``Client.pending_reads``. */
     Py_ssize_t read_capacity, pending_reads;
     /* ``ClientMemoryBudget.crowded``. */
-    char crowded;
+    bool crowded;
     uint32_t groups;
     /* HTTP: whether requests with a sampled trace go to Python, which creates their spans. */
-    char traces;
+    bool traces;
     /* Expiration time of the ACL lease on ``boottime``, as of the last ``Client.check_lease``. */
     double lease_until;
     size_t max_key_bytes, max_value_bytes, max_response_bytes, max_idempotency_key_bytes, max_batch_bytes;
@@ -104,7 +104,7 @@ typedef struct {
         CommandBatch *batch;
         Callers *callers;
     } *open_batches;
-    int scheduled;
+    bool scheduled;
     uint64_t received_bytes, sent_bytes;
 } FastPath;
 
@@ -132,13 +132,13 @@ static Py_ssize_t callers_length(Callers *callers)
 }
 
 /* Record the caller of the batch's next operation. Returns false if out of memory. */
-static int add_caller(Callers *callers, Client *client, uint32_t operation)
+static bool add_caller(Callers *callers, Client *client, uint32_t operation)
 {
     if (!ENSURE_CAPACITY(callers->callers, callers->count, callers->capacity))
-        return 0;
+        return false;
     callers->callers[callers->count++] = (Caller){(Client *)Py_NewRef(client), operation};
     callers->routed += (uint32_t)client->cluster_aware;
-    return 1;
+    return true;
 }
 
 static PyObject *callers_max_staleness(Callers *callers, void *unused)
@@ -190,7 +190,7 @@ static PyObject *callers_select(Callers *callers, PyObject *iterable)
 /* -- parsing helpers */
 
 /* Allocate ``pipeline->keys`` for the worst case, so that pointers stay valid. Returns false if out of memory. */
-static inline int reserve_keys(Pipeline *pipeline, size_t size)
+static inline bool reserve_keys(Pipeline *pipeline, size_t size)
 {
     return pipeline->keys.bytes != NULL
         || buffer_reserve(&pipeline->keys, size + MAX_OPERATIONS * DATABASE_PREFIX) != NULL;
@@ -203,22 +203,22 @@ static ParseOutcome pipeline_full(const Pipeline *pipeline)
 }
 
 /* Return whether the user's key prefixes allow the operation. False means that Python must check, not denied. */
-static int is_key_allowed(const Client *client, const Operation *op)
+static bool is_key_allowed(const Client *client, const Operation *op)
 {
     PyObject *prefixes = reads_keys(op->code) ? client->readable : client->writable;
     if (prefixes == NULL || !PyTuple_Check(prefixes) || database_of(op->key.data, op->key.length))
-        return 0;
+        return false;
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(prefixes); i++) {
         PyObject *prefix = PyTuple_GET_ITEM(prefixes, i);
         if (PyBytes_Check(prefix) && (size_t)PyBytes_GET_SIZE(prefix) <= op->key.length
             && memcmp(PyBytes_AS_STRING(prefix), op->key.data, (size_t)PyBytes_GET_SIZE(prefix)) == 0)
-            return 1;
+            return true;
     }
-    return 0;
+    return false;
 }
 
 /* Return whether ``op`` may need a redirect, like ``Session.admit``. Python checks a transaction's reads itself. */
-static inline int needs_route_check(const Pipeline *pipeline, const Operation *op)
+static inline bool needs_route_check(const Pipeline *pipeline, const Operation *op)
 {
     const Client *client = pipeline->client;
     return client->cluster_aware && !(client->read_only && reads_keys(op->code) && !pipeline->transaction);
@@ -282,7 +282,7 @@ static ParseOutcome add_parts(Pipeline *pipeline, uint32_t first)
         return FALLBACK;
     parent->key = parent[1].key;
     parent->group = parent[1].group;
-    int writes = 0;
+    bool writes = false;
     for (uint16_t i = 1; i <= parent->parts; i++) {
         parent->cross_group |= parent[i].group != parent->group;
         parent->evaluated |= parent[i].evaluated;

@@ -5,7 +5,7 @@
 #include "command_batch.h"
 
 /* Return whether ``locks`` contains ``name``, whose reference is stolen. Also returns true on an error. */
-static int has_lock(PyObject *locks, PyObject *name)
+static bool has_lock(PyObject *locks, PyObject *name)
 {
     int found = name == NULL ? -1 : PyDict_Contains(locks, name);
     Py_XDECREF(name);
@@ -14,13 +14,13 @@ static int has_lock(PyObject *locks, PyObject *name)
     return found != 0;
 }
 
-static inline int is_key_locked(PyObject *locks, const CommandBatch *batch, const Record *record)
+static inline bool is_key_locked(PyObject *locks, const CommandBatch *batch, const Record *record)
 {
     return has_lock(locks, as_bytes(span_in(batch, record->key_offset, record->key_bytes)));
 }
 
 /* Return whether an operation needs one of ``locks``, or only Python can determine its keys. */
-static int may_be_locked(PyObject *locks, const CommandBatch *batch, const Record *record)
+static bool may_be_locked(PyObject *locks, const CommandBatch *batch, const Record *record)
 {
     if (record->bytes == 0)
         return PySet_Contains(light_types, (PyObject *)Py_TYPE(record->op)) != 1
@@ -28,7 +28,7 @@ static int may_be_locked(PyObject *locks, const CommandBatch *batch, const Recor
     if (is_multi_key(record->code)) {
         for (uint32_t i = 0; i < record->part_count; i++)
             if (is_key_locked(locks, batch, &batch->parts[record->parts_start + i]))
-                return 1;
+                return true;
         return record->part_count == 0 || record->watched_offset;
     }
     if (record->idempotent) {
@@ -37,7 +37,7 @@ static int may_be_locked(PyObject *locks, const CommandBatch *batch, const Recor
         int64_t seq;
         if (!unpack_session(&(Input){start, start + record->bytes}, &name, &seq)
             || has_lock(locks, PyUnicode_DecodeLatin1((const char *)name.data, (Py_ssize_t)name.length, NULL)))
-            return 1;
+            return true;
     }
     return (!is_basic(record->code) && record->code != READ_UNCHANGED && !is_call(record->code))
         || is_key_locked(locks, batch, record);

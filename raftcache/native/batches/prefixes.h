@@ -5,7 +5,7 @@
 #include "command_batch.h"
 
 /* Return whether ``text`` starts with one of ``prefixes``, a tuple of bytes, or contains one if ``anywhere`` is set. */
-static int matches_prefix(Span text, PyObject *prefixes, int anywhere)
+static bool matches_prefix(Span text, PyObject *prefixes, bool anywhere)
 {
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(prefixes); i++) {
         const char *prefix = PyBytes_AS_STRING(PyTuple_GET_ITEM(prefixes, i));
@@ -13,24 +13,24 @@ static int matches_prefix(Span text, PyObject *prefixes, int anywhere)
         if (length <= text.length
             && (anywhere ? memmem(text.data, text.length, prefix, length) != NULL
                          : memcmp(text.data, prefix, length) == 0))
-            return 1;
+            return true;
     }
-    return 0;
+    return false;
 }
 
 /* Return whether an operation may write a key with one of ``prefixes``, or only Python can determine its keys. */
-static int may_write_prefix(PyObject *prefixes, const CommandBatch *batch, const Record *record)
+static bool may_write_prefix(PyObject *prefixes, const CommandBatch *batch, const Record *record)
 {
     if (reads_keys(record->code))
-        return 0;
+        return false;
     if (record->bytes == 0)
-        return 1;
+        return true;
     if (is_basic(record->code))
-        return matches_prefix(span_in(batch, record->key_offset, record->key_bytes), prefixes, 0);
+        return matches_prefix(span_in(batch, record->key_offset, record->key_bytes), prefixes, false);
     /* The encoding of these operations contains each key unchanged. */
     if (is_multi_key(record->code))
-        return matches_prefix(span_in(batch, record->offset, record->bytes), prefixes, 1);
-    return 1;
+        return matches_prefix(span_in(batch, record->offset, record->bytes), prefixes, true);
+    return true;
 }
 
 static PyObject *find_prefixed_writes(PyObject *module, PyObject *args)

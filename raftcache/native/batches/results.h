@@ -32,18 +32,18 @@ typedef enum {
 /* Values of ``ops.Cause``. */
 enum { MISPREDICTED = 12 };
 
-static inline int is_success(Status status)
+static inline bool is_success(Status status)
 {
     return status == OK || status == CREATED;
 }
 
 /* A missing key is neither a success nor a failure. */
-static inline int is_failure(Status status)
+static inline bool is_failure(Status status)
 {
     return !is_success(status) && status != NOT_FOUND;
 }
 
-static inline int is_final(Status status)
+static inline bool is_final(Status status)
 {
     return status != LOCKED && status != CROSS_GROUP;
 }
@@ -61,7 +61,8 @@ typedef struct {
     /* Range of the nested results in ``Results.parts``. */
     uint32_t parts_start, part_count;
     /* ``from_python`` means that only ``py_result`` has all fields. */
-    uint8_t status, has_value, has_parts, from_python;
+    uint8_t status;
+    bool has_value, has_parts, from_python;
 } OpResult;
 
 typedef struct {
@@ -144,10 +145,10 @@ static OpResult *append_top_level(Results *results, Status status)
 }
 
 /* Attach a value to a result. ``object`` is the value's bytes object, or NULL. Returns false if out of memory. */
-static int attach_value(Results *results, OpResult *res, Span value, PyObject *object)
+static bool attach_value(Results *results, OpResult *res, Span value, PyObject *object)
 {
     results->size += value.length;
-    res->has_value = 1;
+    res->has_value = true;
     if (value.length > knobs.inline_bytes)
         return (res->object = object != NULL ? Py_NewRef(object) : as_bytes(value)) != NULL;
     res->value_offset = (uint32_t)results->values.used;
@@ -210,7 +211,7 @@ typedef enum {
 static Py_ssize_t result_offsets[RESULT_FIELDS];
 
 /* Look up the memory offsets of the fields of ``ops.Result``. Returns false on a Python error. */
-static int find_result_offsets(void)
+static bool find_result_offsets(void)
 {
     static const char *const names[] = {"status", "version", "value", "ttl_ms", "flags", "number", "parts", "token"};
     return find_offsets(result_type, names, RESULT_FIELDS, result_offsets);
@@ -241,19 +242,19 @@ static size_t total_value_bytes(PyObject *result)
 }
 
 /* Append a Python ``Result`` to ``array``. Returns false on a Python error. */
-static int copy_py_result(OpResultArray *array, PyObject *result)
+static bool copy_py_result(OpResultArray *array, PyObject *result)
 {
     if ((PyObject *)Py_TYPE(result) != result_type) {
         PyErr_SetString(PyExc_TypeError, "expected a Result");
-        return 0;
+        return false;
     }
     OpResult *res = append_result(array, (Status)integer_field(result, STATUS_FIELD));
     if (res == NULL) {
         PyErr_NoMemory();
-        return 0;
+        return false;
     }
     res->py_result = Py_NewRef(result);
-    res->from_python = 1;
+    res->from_python = true;
     res->version = integer_field(result, VERSION_FIELD);
     res->token = integer_field(result, TOKEN_FIELD);
     res->ttl_ms = (int64_t)integer_field(result, TTL_FIELD);
@@ -262,16 +263,16 @@ static int copy_py_result(OpResultArray *array, PyObject *result)
     PyObject *value = result_field(result, VALUE_FIELD);
     if (PyBytes_Check(value)) {
         res->object = Py_NewRef(value);
-        res->has_value = 1;
+        res->has_value = true;
     } /* share the value, regardless of its length */
-    return 1;
+    return true;
 }
 
 /* Append a Python ``Result`` and its parts. Returns false on a Python error. */
-static int append_py_result(Results *results, PyObject *result)
+static bool append_py_result(Results *results, PyObject *result)
 {
     if (!copy_py_result(&results->all, result))
-        return 0;
+        return false;
     OpResult *res = &results->all.items[results->all.count - 1];
     results->locked += !is_final(res->status);
     results->size += total_value_bytes(result);
@@ -279,8 +280,8 @@ static int append_py_result(Results *results, PyObject *result)
     res->parts_start = results->parts.count;
     for (; PyTuple_Check(parts) && res->part_count < PyTuple_GET_SIZE(parts); res->part_count++)
         if (!copy_py_result(&results->parts, PyTuple_GET_ITEM(parts, res->part_count)))
-            return 0;
-    return 1;
+            return false;
+    return true;
 }
 
 static PyObject *results_append(Results *results, PyObject *result)
@@ -348,34 +349,34 @@ static PyObject *results_subscript(Results *results, PyObject *index)
 /* -- encoding for other nodes */
 
 /* Encode a Python operation or result. Returns false on a Python error or if out of memory. */
-static int pack_py_object(Buffer *out, PyObject *object)
+static bool pack_py_object(Buffer *out, PyObject *object)
 {
     PyObject *bytes = PyObject_CallOneArg(encode, object);
-    int ok = bytes != NULL && put_bytes(out, PyBytes_AS_STRING(bytes), (size_t)PyBytes_GET_SIZE(bytes));
+    bool ok = bytes != NULL && put_bytes(out, PyBytes_AS_STRING(bytes), (size_t)PyBytes_GET_SIZE(bytes));
     Py_XDECREF(bytes);
     return ok;
 }
 
 /* Free a buffer and return its bytes. If filling it was not ``ok``, returns NULL with a Python error set. */
-static PyObject *finish_bytes(Buffer *buffer, int ok)
+static PyObject *finish_bytes(Buffer *buffer, bool ok)
 {
     PyObject *bytes = ok ? PyBytes_FromStringAndSize(buffer->bytes, (Py_ssize_t)buffer->used) : NULL;
     free_buffer(buffer);
     return bytes != NULL || PyErr_Occurred() ? bytes : PyErr_NoMemory();
 }
 
-static int pack_result(Buffer *out, const Results *results, const OpResult *res);
+static bool pack_result(Buffer *out, const Results *results, const OpResult *res);
 
-static int pack_parts(Buffer *out, const Results *results, const OpResult *res)
+static bool pack_parts(Buffer *out, const Results *results, const OpResult *res)
 {
-    int ok = pack_array(out, res->part_count);
+    bool ok = pack_array(out, res->part_count);
     for (uint32_t i = 0; ok && i < res->part_count; i++)
         ok = pack_result(out, results, &results->parts.items[res->parts_start + i]);
     return ok;
 }
 
 /* Encode a result as a MessagePack array of its fields, omitting trailing defaults. */
-static int pack_result(Buffer *out, const Results *results, const OpResult *res)
+static bool pack_result(Buffer *out, const Results *results, const OpResult *res)
 {
     uint64_t fields = res->token ? 8
         : res->has_parts         ? 7
@@ -394,7 +395,7 @@ static int pack_result(Buffer *out, const Results *results, const OpResult *res)
 static PyObject *results_encode(Results *results, PyObject *unused)
 {
     Buffer all = {0};
-    int ok = pack_array(&all, results->all.count);
+    bool ok = pack_array(&all, results->all.count);
     for (uint32_t i = 0; ok && i < results->all.count; i++) {
         const OpResult *res = &results->all.items[i];
         ok = res->from_python ? pack_py_object(&all, res->py_result) : pack_result(&all, results, res);
@@ -403,12 +404,12 @@ static PyObject *results_encode(Results *results, PyObject *unused)
 }
 
 /* Decode a result and append it to ``array``. Returns false if it is invalid or requires Python. */
-static int unpack_result(Results *results, OpResultArray *array, Input *input)
+static bool unpack_result(Results *results, OpResultArray *array, Input *input)
 {
     uint64_t fields, status, version = 0, flags = 0, parts = 0, token = 0;
     int64_t ttl_ms = -1, number = 0;
     Span value = {NULL, 0};
-    int nested = array == &results->parts;
+    bool nested = array == &results->parts;
     if (!unpack_array(input, &fields) || fields < 1 || fields > 8 || !unpack_uint(input, &status) || status > MAX_STATUS
         || (fields > 1 && !unpack_uint(input, &version))
         || (fields > 2 && !consume_byte(input, NIL) && !unpack_bin(input, &value))
@@ -416,13 +417,13 @@ static int unpack_result(Results *results, OpResultArray *array, Input *input)
         || (fields > 4 && (!unpack_uint(input, &flags) || flags > UINT32_MAX))
         || (fields > 5 && !unpack_int(input, &number))
         || (fields > 6 && (!unpack_array(input, &parts) || (nested && parts))))
-        return 0;
+        return false;
     uint32_t parts_start = results->parts.count;
     for (uint64_t i = 0; i < parts; i++)
         if (!unpack_result(results, &results->parts, input))
-            return 0;
+            return false;
     if (fields > 7 && !unpack_uint(input, &token))
-        return 0;
+        return false;
     OpResult *res = append_result(array, (Status)status);
     if (res == NULL || (value.data != NULL && !attach_value(results, res, value, NULL)))
         return PyErr_NoMemory() != NULL;
@@ -435,7 +436,7 @@ static int unpack_result(Results *results, OpResultArray *array, Input *input)
     res->parts_start = parts_start;
     res->part_count = (uint32_t)parts;
     results->locked += !nested && !is_final((Status)status);
-    return 1;
+    return true;
 }
 
 /* Decode the results sent by another node. Raises ValueError if the bytes are invalid. */
@@ -447,7 +448,7 @@ static PyObject *decode_results(PyObject *module, PyObject *source)
     Input input = {begin, begin + PyBytes_GET_SIZE(source)};
     uint64_t count;
     Results *results = new_results();
-    int ok = results != NULL && PyBytes_GET_SIZE(source) < UINT32_MAX && unpack_array(&input, &count);
+    bool ok = results != NULL && PyBytes_GET_SIZE(source) < UINT32_MAX && unpack_array(&input, &count);
     for (; ok && count > 0; count--) {
         const uint8_t *start = input.pos;
         size_t size = results->size;

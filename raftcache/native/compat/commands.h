@@ -34,9 +34,9 @@ typedef struct {
     /* The B+ trees of the key's collection, in the order of its type's ``__slots__``. */
     Tree *parts[MAX_SLOTS];
     uint64_t now_ms;
-    int resp2;
+    bool resp2;
     /* Whether the command must run in Python after all, for example to report an error. */
-    int declined;
+    bool declined;
     Buffer reply, scratch;
     Cost cost;
 } Call;
@@ -79,7 +79,7 @@ static Span hashed_key(Call *call, Span member)
 }
 
 /* Replace [start, stop) with ``new``, which may be NULL, and record the splice. Returns false on a Python error. */
-static int splice_part(Tree *part, size_t start, size_t stop, const Element *new)
+static bool splice_part(Tree *part, size_t start, size_t stop, const Element *new)
 {
     Elements *owner = (Elements *)((char *)part - offsetof(Elements, tree));
     return (start == stop && new == NULL) || splice_elements(owner, start, stop, new);
@@ -118,12 +118,12 @@ static int remove_key(Call *call, Tree *part, Span key)
 }
 
 /* Append a RESP integer or aggregate header to the reply. ``marker`` is the RESP type prefix, such as ``*``. */
-static int reply_header(Call *call, const char *marker, size_t number)
+static bool reply_header(Call *call, const char *marker, size_t number)
 {
     return put_text(&call->reply, marker) && put_decimal(&call->reply, number) && put_text(&call->reply, "\r\n");
 }
 
-static int reply_count(Call *call, size_t count)
+static bool reply_count(Call *call, size_t count)
 {
     return reply_header(call, ":", count);
 }
@@ -134,7 +134,7 @@ static inline Span without_prefix(Span span, size_t length)
 }
 
 /* Reply with a bulk string, or with null if ``data`` is NULL. */
-static int reply_bulk(Call *call, Span bulk)
+static bool reply_bulk(Call *call, Span bulk)
 {
     Buffer *out = &call->reply;
     if (bulk.data == NULL)
@@ -144,13 +144,13 @@ static int reply_bulk(Call *call, Span bulk)
 }
 
 /* Call ``each`` on ``step`` arguments at a time, and reply with the sum of the counts. */
-static int reply_sum(Call *call, size_t step, int (*each)(Call *, const Span *))
+static bool reply_sum(Call *call, size_t step, int (*each)(Call *, const Span *))
 {
     size_t sum = 0;
     for (size_t i = 0; i < call->count; i += step) {
         int number = each(call, &call->args[i]);
         if (number == FAILED)
-            return 0;
+            return false;
         sum += (size_t)number;
     }
     return reply_count(call, sum);
@@ -166,7 +166,7 @@ static int reply_sum(Call *call, size_t step, int (*each)(Call *, const Span *))
 /* Like ``Elements.find``. Returns the rank or -1. */
 static Py_ssize_t find_key(Call *call, const Tree *part, Span member, size_t skip)
 {
-    Py_ssize_t found = find_in_tree(part, member, 0, part->count, 0, skip);
+    Py_ssize_t found = find_in_tree(part, member, 0, part->count, false, skip);
     Cost cost = cost_of_find(found < 0 ? part->count : (size_t)found + 1, member.length, part->bytes);
     add_cost(&call->cost, cost.steps, cost.bytes);
     return found;
@@ -219,68 +219,68 @@ static int put_hash_field(Call *call, const Span *pair)
     return put_member(call, pair[0], pair[1], MAX_SMALL_FIELDS);
 }
 
-static int call_hset(Call *call)
+static bool call_hset(Call *call)
 {
     return reply_sum(call, 2, put_hash_field);
 }
 
-static int call_hdel(Call *call)
+static bool call_hdel(Call *call)
 {
     return reply_sum(call, 1, remove_member);
 }
 
 /* Set ``value`` to the value of a hash field or set member. Its ``data`` is NULL if the member is absent. */
-static int find_member(Call *call, Span member, Span *value)
+static bool find_member(Call *call, Span member, Span *value)
 {
     size_t rank;
     if (call->parts[LARGE_PART]->count == 0) {
         *value = search_small(call, member, &rank);
-        return 1;
+        return true;
     }
     Span key = hashed_key(call, member);
     if (key.data == NULL)
-        return 0;
+        return false;
     *value = search_tree(call->parts[LARGE_PART], key, &rank);
-    return 1;
+    return true;
 }
 
-static int call_hget(Call *call)
+static bool call_hget(Call *call)
 {
     Span value;
     return find_member(call, call->args[0], &value) && reply_bulk(call, value);
 }
 
-static int call_hmget(Call *call)
+static bool call_hmget(Call *call)
 {
     Span value;
-    int ok = reply_header(call, "*", call->count);
+    bool ok = reply_header(call, "*", call->count);
     for (size_t i = 0; ok && i < call->count; i++)
         ok = find_member(call, call->args[i], &value) && reply_bulk(call, value);
     return ok;
 }
 
 /* Return whether the reply to ``HMGET`` is small enough for C, even if the command repeats a field. */
-static int is_short_hmget(const Call *call)
+static bool is_short_hmget(const Call *call)
 {
     size_t bytes = call->parts[SMALL_PART]->bytes + call->parts[LARGE_PART]->bytes;
     return call->count <= MAX_HMGET_FIELDS && bytes <= MAX_RANGE_BYTES;
 }
 
-static int call_hmset(Call *call)
+static bool call_hmset(Call *call)
 {
     if (!call_hset(call))
-        return 0;
+        return false;
     call->reply.used = 0;
     return put_text(&call->reply, "+OK\r\n");
 }
 
-static int call_hincrby(Call *call)
+static bool call_hincrby(Call *call)
 {
     Span old;
     int64_t by, total;
     char text[COUNTER_BYTES];
     if (!find_member(call, call->args[0], &old))
-        return 0;
+        return false;
     if (!parse_int64(call->args[1], &by) || add_to_counter(old.data == NULL ? NULL : &old, by, &total) != OK)
         return decline(call);
     Span new = counter_text(total, text);
@@ -288,23 +288,23 @@ static int call_hincrby(Call *call)
         && put_bytes(&call->reply, new.data, new.length) && put_text(&call->reply, "\r\n");
 }
 
-static int call_hexists(Call *call)
+static bool call_hexists(Call *call)
 {
     Span value;
     return find_member(call, call->args[0], &value) && reply_count(call, value.data != NULL);
 }
 
-static int is_short_hash(const Call *call)
+static bool is_short_hash(const Call *call)
 {
     const Tree *small = call->parts[SMALL_PART], *large = call->parts[LARGE_PART];
     return small->count + large->count <= MAX_RANGE_ELEMENTS && small->bytes + large->bytes <= MAX_RANGE_BYTES;
 }
 
-static int call_hgetall(Call *call)
+static bool call_hgetall(Call *call)
 {
-    int is_large = call->parts[LARGE_PART]->count > 0;
+    bool is_large = call->parts[LARGE_PART]->count > 0;
     const Tree *fields = call->parts[is_large ? LARGE_PART : SMALL_PART];
-    int ok = call->resp2 ? reply_header(call, "*", 2 * fields->count) : reply_header(call, "%", fields->count);
+    bool ok = call->resp2 ? reply_header(call, "*", 2 * fields->count) : reply_header(call, "%", fields->count);
     for (size_t rank = 0; ok && rank < fields->count; rank++) {
         Element field = element_at(fields, rank);
         ok = reply_bulk(call, without_prefix(field.key, is_large ? HASH_BYTES : 0)) && reply_bulk(call, field.value);
@@ -315,7 +315,7 @@ static int call_hgetall(Call *call)
 #define SIGN_BIT ((uint64_t)1 << 63)
 
 /* Encode a member as a key of ``Set.numbers``. Returns false if it is not an integer. */
-static int number_key(Span member, uint8_t key[8])
+static bool number_key(Span member, uint8_t key[8])
 {
     int64_t number;
     return parse_int64(member, &number) && write_big_endian((char *)key, (uint64_t)number ^ SIGN_BIT, 8) != NULL;
@@ -361,17 +361,17 @@ static int remove_from_set(Call *call, const Span *member)
     return number_key(*member, key) ? remove_key(call, call->parts[NUMBERS_PART], (Span){key, 8}) : 0;
 }
 
-static int call_sadd(Call *call)
+static bool call_sadd(Call *call)
 {
     return reply_sum(call, 1, add_to_set);
 }
 
-static int call_srem(Call *call)
+static bool call_srem(Call *call)
 {
     return reply_sum(call, 1, remove_from_set);
 }
 
-static int call_sismember(Call *call)
+static bool call_sismember(Call *call)
 {
     const Tree *numbers = call->parts[NUMBERS_PART];
     uint8_t key[8];
@@ -382,7 +382,7 @@ static int call_sismember(Call *call)
                        number_key(call->args[0], key) && search_tree(numbers, (Span){key, 8}, &rank).data != NULL);
 }
 
-static int call_scard(Call *call)
+static bool call_scard(Call *call)
 {
     Tree *const *parts = call->parts;
     return reply_count(call, parts[SMALL_PART]->count + parts[LARGE_PART]->count + parts[NUMBERS_PART]->count);
@@ -391,86 +391,86 @@ static int call_scard(Call *call)
 /* -- lists */
 
 /* Reply with the number of elements of a list or sorted set. */
-static int call_length(Call *call)
+static bool call_length(Call *call)
 {
     return reply_count(call, call->parts[0]->count);
 }
 
 /* Convert the arguments ``start stop`` to a half-open range of ranks. Returns false if they are not integers. */
-static int parse_ranks(const Call *call, size_t *start, size_t *stop)
+static bool parse_ranks(const Call *call, size_t *start, size_t *stop)
 {
     int64_t first, last, count = (int64_t)call->parts[0]->count;
     if (!parse_int64(call->args[0], &first) || !parse_int64(call->args[1], &last))
-        return 0;
+        return false;
     first = first < -count ? 0 : first < 0 ? first + count : first;
     last = last >= count ? count - 1 : last < 0 ? last + count : last;
     *start = first > last ? 0 : (size_t)first;
     *stop = first > last ? 0 : (size_t)last + 1;
-    return 1;
+    return true;
 }
 
 /* Return whether the elements in [start, stop) are few and small enough for C. */
-static int is_short_span(const Call *call, size_t start, size_t stop)
+static bool is_short_span(const Call *call, size_t start, size_t stop)
 {
     size_t bytes = 0;
     if (stop - start > MAX_RANGE_ELEMENTS)
-        return 0;
+        return false;
     for (size_t rank = start; call->parts[0]->bytes > MAX_RANGE_BYTES && rank < stop; rank++)
         bytes += element_at(call->parts[0], rank).key.length;
     return bytes <= MAX_RANGE_BYTES;
 }
 
-static int is_short_range(const Call *call)
+static bool is_short_range(const Call *call)
 {
     size_t start, stop;
     return parse_ranks(call, &start, &stop) && is_short_span(call, start, stop);
 }
 
 /* Reply with the keys in [start, stop), without their first ``skip`` bytes. */
-static int reply_span(Call *call, size_t start, size_t stop, size_t skip)
+static bool reply_span(Call *call, size_t start, size_t stop, size_t skip)
 {
-    int ok = reply_header(call, "*", stop - start);
+    bool ok = reply_header(call, "*", stop - start);
     for (; ok && start < stop; start++)
         ok = reply_bulk(call, without_prefix(element_at(call->parts[0], start).key, skip));
     return ok;
 }
 
 /* Like ``reply_span``, for the arguments ``start stop``. The caller must have checked ``is_short_range``. */
-static int reply_range(Call *call, size_t skip)
+static bool reply_range(Call *call, size_t skip)
 {
     size_t start, stop;
     return parse_ranks(call, &start, &stop) && reply_span(call, start, stop, skip);
 }
 
-static int call_lrange(Call *call)
+static bool call_lrange(Call *call)
 {
     return reply_range(call, 0);
 }
 
 /* Set ``element`` to the list element that ``LINDEX`` selects. Returns false if the index is not an integer. */
-static int find_indexed(const Call *call, Span *element)
+static bool find_indexed(const Call *call, Span *element)
 {
     int64_t index, count = (int64_t)call->parts[0]->count;
     if (!parse_int64(call->args[0], &index))
-        return 0;
+        return false;
     *element = index < -count || index >= count ? (Span){NULL, 0}
                                                 : element_at(call->parts[0], (size_t)((index + count) % count)).key;
-    return 1;
+    return true;
 }
 
-static int is_short_element(const Call *call)
+static bool is_short_element(const Call *call)
 {
     Span element;
     return find_indexed(call, &element) && element.length <= MAX_RANGE_BYTES;
 }
 
-static int call_lindex(Call *call)
+static bool call_lindex(Call *call)
 {
     Span element;
     return find_indexed(call, &element) && reply_bulk(call, element);
 }
 
-static int call_lset(Call *call)
+static bool call_lset(Call *call)
 {
     Tree *items = call->parts[0];
     int64_t index, count = (int64_t)items->count;
@@ -483,7 +483,7 @@ static int call_lset(Call *call)
         && put_text(&call->reply, "+OK\r\n");
 }
 
-static int call_ltrim(Call *call)
+static bool call_ltrim(Call *call)
 {
     Tree *items = call->parts[0];
     size_t start, stop;
@@ -494,12 +494,12 @@ static int call_ltrim(Call *call)
         && put_text(&call->reply, "+OK\r\n");
 }
 
-static int is_short_list(const Call *call)
+static bool is_short_list(const Call *call)
 {
     return call->parts[0]->count <= MAX_SEARCHED_ELEMENTS && call->args[1].length <= SMALL_BYTES;
 }
 
-static int call_lrem(Call *call)
+static bool call_lrem(Call *call)
 {
     Tree *items = call->parts[0];
     int64_t limit;
@@ -513,26 +513,26 @@ static int call_lrem(Call *call)
             break;
         add_cost(&call->cost, ELEMENT_STEPS + 2, call->args[1].length);
         if (!splice_part(items, (size_t)rank, (size_t)rank + 1, NULL))
-            return 0;
+            return false;
         start = limit < 0 ? 0 : (size_t)rank;
         stop = limit < 0 ? (size_t)rank : items->count;
     }
     return reply_count(call, removed);
 }
 
-static int push_args(Call *call, int left)
+static bool push_args(Call *call, bool left)
 {
     Tree *items = call->parts[0];
     for (size_t i = 0; i < call->count; i++) {
         size_t rank = left ? 0 : items->count;
         add_cost(&call->cost, 1, call->args[i].length);
         if (!splice_part(items, rank, rank, &(Element){call->args[i], NO_BYTES}))
-            return 0;
+            return false;
     }
     return reply_count(call, items->count);
 }
 
-static int pop_one(Call *call, int left)
+static bool pop_one(Call *call, bool left)
 {
     Tree *items = call->parts[0];
     if (items->count == 0)
@@ -543,24 +543,24 @@ static int pop_one(Call *call, int left)
     return reply_bulk(call, element) && splice_part(items, rank, rank + 1, NULL);
 }
 
-static int call_lpush(Call *call)
+static bool call_lpush(Call *call)
 {
-    return push_args(call, 1);
+    return push_args(call, true);
 }
 
-static int call_rpush(Call *call)
+static bool call_rpush(Call *call)
 {
-    return push_args(call, 0);
+    return push_args(call, false);
 }
 
-static int call_lpop(Call *call)
+static bool call_lpop(Call *call)
 {
-    return pop_one(call, 1);
+    return pop_one(call, true);
 }
 
-static int call_rpop(Call *call)
+static bool call_rpop(Call *call)
 {
-    return pop_one(call, 0);
+    return pop_one(call, false);
 }
 
 /* -- sorted sets (``SortedSet``) */
@@ -570,7 +570,7 @@ enum { ORDER_PART, SCORES_PART };
 #define MAX_SCORE_DIGITS 31
 
 /* Return whether a score is a short decimal without an exponent, which can neither overflow nor underflow. */
-static int is_plain_score(Span arg)
+static bool is_plain_score(Span arg)
 {
     size_t digits = 0, points = 0, signs = arg.length > 0 && arg.data[0] == '-';
     for (size_t i = signs; i < arg.length && i < MAX_SCORE_DIGITS; i++) {
@@ -581,7 +581,7 @@ static int is_plain_score(Span arg)
 }
 
 /* Encode a score that satisfies ``is_plain_score``, like ``pack_score`` in Python. */
-static int pack_score(Span arg, uint8_t packed[SCORE_BYTES])
+static bool pack_score(Span arg, uint8_t packed[SCORE_BYTES])
 {
     char text[MAX_SCORE_DIGITS + 1] = {0};
     uint64_t bits;
@@ -605,7 +605,7 @@ static ZaddOption zadd_option(const Call *call)
 }
 
 /* Return whether a ``ZADD`` option prevents a change of score. ``old.data`` is NULL for a new member. */
-static int is_prevented(ZaddOption option, Span old, Span new)
+static bool is_prevented(ZaddOption option, Span old, Span new)
 {
     if (old.data == NULL)
         return option == ZADD_XX;
@@ -614,7 +614,7 @@ static int is_prevented(ZaddOption option, Span old, Span new)
 }
 
 /* Like ``SortedSet._build_index``. The index must be empty. */
-static int build_index(Call *call)
+static bool build_index(Call *call)
 {
     const Tree *order = call->parts[ORDER_PART];
     add_cost(&call->cost, order->count, order->bytes);
@@ -622,16 +622,16 @@ static int build_index(Call *call)
         Span key = element_at(order, rank).key, score = {key.data, Py_MIN(key.length, SCORE_BYTES)};
         if (put_key(call, call->parts[SCORES_PART], hashed_key(call, without_prefix(key, SCORE_BYTES)), score)
             == FAILED)
-            return 0;
+            return false;
     }
-    return 1;
+    return true;
 }
 
 /* Like ``set_score``, for a sorted set without an index. ``rank`` is -1 if the member is absent. */
 static int set_unindexed_score(Call *call, Span member, Py_ssize_t rank, const uint8_t *packed, ZaddOption option)
 {
     Tree *order = call->parts[ORDER_PART];
-    int existed = rank >= 0;
+    bool existed = rank >= 0;
     Span old = {existed ? element_at(order, (size_t)rank).key.data : NULL, SCORE_BYTES}, new = {packed, SCORE_BYTES};
     if (existed && packed != NULL)
         add_cost(&call->cost, 1, SCORE_BYTES + member.length);
@@ -663,7 +663,7 @@ static int set_score(Call *call, Span member, const uint8_t *packed, ZaddOption 
     if (new.key.data == NULL)
         return FAILED;
     Span old = search_tree(scores, new.key, &rank);
-    int existed = old.data != NULL;
+    bool existed = old.data != NULL;
     add_cost(&call->cost, 1, new.key.length + old.length);
     if (packed == NULL ? !existed : (existed && same_spans(old, new.value)) || is_prevented(option, old, new.value))
         return 0;
@@ -683,7 +683,7 @@ static int remove_scored(Call *call, const Span *member)
     return set_score(call, *member, NULL, ZADD_ALWAYS);
 }
 
-static int call_zadd(Call *call)
+static bool call_zadd(Call *call)
 {
     ZaddOption option = zadd_option(call);
     size_t added = 0;
@@ -691,13 +691,13 @@ static int call_zadd(Call *call)
         uint8_t packed[SCORE_BYTES];
         int is_new = pack_score(call->args[i], packed) ? set_score(call, call->args[i + 1], packed, option) : FAILED;
         if (is_new == FAILED)
-            return 0;
+            return false;
         added += (size_t)is_new;
     }
     return reply_count(call, added);
 }
 
-static int call_zrem(Call *call)
+static bool call_zrem(Call *call)
 {
     return reply_sum(call, 1, remove_scored);
 }
@@ -713,18 +713,18 @@ static double unpack_score(Span key)
 }
 
 /* Return whether ``score`` can be formatted without an exponent, which ``reply_score`` requires. */
-static int is_ordinary_score(double score)
+static bool is_ordinary_score(double score)
 {
     double magnitude = score < 0 ? -score : score;
     return magnitude == 0 || (magnitude >= 1e-3 && magnitude < 1e15);
 }
 
 /* Append a score that satisfies ``is_ordinary_score``, like ``format_double`` in Python. */
-static int reply_score(Call *call, double score)
+static bool reply_score(Call *call, double score)
 {
     Buffer *text = &call->scratch;
     text->used = 0;
-    int ok;
+    bool ok;
     if (score == (double)(int64_t)score)
         ok = put_signed_decimal(text, (int64_t)score);
     else {
@@ -740,116 +740,116 @@ static int reply_score(Call *call, double score)
         && put_text(&call->reply, "\r\n");
 }
 
-static int is_short_zrange(const Call *call)
+static bool is_short_zrange(const Call *call)
 {
     size_t rank, stop;
-    int ok = is_short_range(call) && parse_ranks(call, &rank, &stop);
+    bool ok = is_short_range(call) && parse_ranks(call, &rank, &stop);
     for (; ok && call->count > 2 && rank < stop; rank++)
         ok = is_ordinary_score(unpack_score(element_at(call->parts[ORDER_PART], rank).key));
     return ok;
 }
 
 /* Like ``parse_ranks``, for arguments that count from the highest score. */
-static int parse_reverse_ranks(const Call *call, size_t *start, size_t *stop)
+static bool parse_reverse_ranks(const Call *call, size_t *start, size_t *stop)
 {
     size_t first, end, count = call->parts[ORDER_PART]->count;
     if (!parse_ranks(call, &first, &end))
-        return 0;
+        return false;
     *start = count - end;
     *stop = count - first;
-    return 1;
+    return true;
 }
 
-static int is_short_reverse_range(const Call *call)
+static bool is_short_reverse_range(const Call *call)
 {
     size_t start, stop;
     return parse_reverse_ranks(call, &start, &stop) && is_short_span(call, start, stop);
 }
 
-static int call_zrevrange(Call *call)
+static bool call_zrevrange(Call *call)
 {
     size_t start, stop;
-    int ok = parse_reverse_ranks(call, &start, &stop) && reply_header(call, "*", stop - start);
+    bool ok = parse_reverse_ranks(call, &start, &stop) && reply_header(call, "*", stop - start);
     for (; ok && start < stop; stop--)
         ok = reply_bulk(call, without_prefix(element_at(call->parts[ORDER_PART], stop - 1).key, SCORE_BYTES));
     return ok;
 }
 
 /* Return whether ``arg`` equals the lowercase ``word``, ignoring case. */
-static inline int is_word(Span arg, const char *word)
+static inline bool is_word(Span arg, const char *word)
 {
     return arg.length == strlen(word) && PyOS_strnicmp((const char *)arg.data, word, (Py_ssize_t)arg.length) == 0;
 }
 
 /* Convert a score bound to one end of a half-open range of ranks. Returns false if its syntax is unsupported. */
-static int parse_score_bound(const Call *call, Span arg, int is_maximum, size_t *rank)
+static bool parse_score_bound(const Call *call, Span arg, bool is_maximum, size_t *rank)
 {
-    int exclusive = arg.length > 0 && arg.data[0] == '(';
+    bool exclusive = arg.length > 0 && arg.data[0] == '(';
     uint8_t packed[SCORE_BYTES];
     arg = without_prefix(arg, (size_t)exclusive);
     if (!(is_plain_score(arg) || is_word(arg, "-inf") || is_word(arg, "+inf")) || !pack_score(arg, packed))
-        return 0;
+        return false;
     write_big_endian((char *)packed, read_big_endian(packed) + (exclusive != is_maximum), SCORE_BYTES);
     search_tree(call->parts[ORDER_PART], (Span){packed, SCORE_BYTES}, rank);
-    return 1;
+    return true;
 }
 
 /* Convert ``min max [LIMIT offset count]`` to a half-open range of ranks. Returns false if unsupported. */
-static int parse_scores(const Call *call, size_t *start, size_t *stop)
+static bool parse_scores(const Call *call, size_t *start, size_t *stop)
 {
     int64_t offset = 0, count = -1;
-    if (!parse_score_bound(call, call->args[0], 0, start) || !parse_score_bound(call, call->args[1], 1, stop)
+    if (!parse_score_bound(call, call->args[0], false, start) || !parse_score_bound(call, call->args[1], true, stop)
         || (call->count > 2 && !(parse_int64(call->args[3], &offset) && parse_int64(call->args[4], &count))))
-        return 0;
+        return false;
     *start = offset < 0 || *start + (size_t)offset > *stop ? *stop : *start + (size_t)offset;
     if (count >= 0 && (size_t)count < *stop - *start)
         *stop = *start + (size_t)count;
-    return 1;
+    return true;
 }
 
-static int is_short_score_range(const Call *call)
+static bool is_short_score_range(const Call *call)
 {
     size_t start, stop;
     return parse_scores(call, &start, &stop) && is_short_span(call, start, stop);
 }
 
-static int call_zrangebyscore(Call *call)
+static bool call_zrangebyscore(Call *call)
 {
     size_t start, stop;
     return parse_scores(call, &start, &stop) && reply_span(call, start, stop, SCORE_BYTES);
 }
 
 /* Remove the members of a sorted set with ranks in [start, stop), and reply with their number. */
-static int remove_span(Call *call, size_t start, size_t stop)
+static bool remove_span(Call *call, size_t start, size_t stop)
 {
     Tree *order = call->parts[ORDER_PART];
     for (size_t rank = start; rank < stop && call->parts[SCORES_PART]->count > 0; rank++) {
         Span member = without_prefix(element_at(order, rank).key, SCORE_BYTES);
         if (remove_key(call, call->parts[SCORES_PART], hashed_key(call, member)) == FAILED)
-            return 0;
+            return false;
     }
     return splice_part(order, start, stop, NULL) && reply_count(call, stop - start);
 }
 
-static int call_zremrangebyrank(Call *call)
+static bool call_zremrangebyrank(Call *call)
 {
     size_t start, stop;
     return parse_ranks(call, &start, &stop) && remove_span(call, start, stop);
 }
 
-static int call_zremrangebyscore(Call *call)
+static bool call_zremrangebyscore(Call *call)
 {
     size_t start, stop;
     return parse_scores(call, &start, &stop) && remove_span(call, start, stop);
 }
 
 /* Execute ``ZRANGE key start stop [WITHSCORES]``. */
-static int call_zrange(Call *call)
+static bool call_zrange(Call *call)
 {
     if (call->count == 2)
         return reply_range(call, SCORE_BYTES);
     size_t rank, stop;
-    int ok = parse_ranks(call, &rank, &stop) && reply_header(call, "*", (stop - rank) * (call->resp2 ? 2 : 1));
+    bool ok = parse_ranks(call, &rank, &stop) && reply_header(call, "*", (stop - rank) * (call->resp2 ? 2 : 1));
     for (; ok && rank < stop; rank++) {
         Span key = element_at(call->parts[ORDER_PART], rank).key;
         ok = (call->resp2 || reply_header(call, "*", 2)) && reply_bulk(call, without_prefix(key, SCORE_BYTES))
@@ -872,14 +872,14 @@ typedef struct {
     size_t count;
     /* Value of ``MAXLEN``, or -1 if it is absent. */
     int64_t maxlen;
-    int approximate;
+    bool approximate;
 } XaddOptions;
 
 /* Parse the ``XADD`` option ``MAXLEN [~] number`` if the arguments start with it. */
 static XaddOptions parse_maxlen(const Call *call)
 {
     const Span *args = call->args;
-    XaddOptions options = {0, -1, 0};
+    XaddOptions options = {0, -1, false};
     if (call->count < 2 || !is_word(args[0], "maxlen"))
         return options;
     options.approximate = call->count > 2 && is_char(args[1], '~');
@@ -898,11 +898,11 @@ static XaddOptions parse_xadd_options(const Call *call)
 }
 
 /* Trim a stream to ``MAXLEN``, like ``xtrim`` in Python. */
-static int trim_stream(Call *call, XaddOptions options)
+static bool trim_stream(Call *call, XaddOptions options)
 {
     Tree *entries = call->parts[ENTRIES_PART];
     if (options.maxlen < 0 || entries->count <= (uint64_t)options.maxlen)
-        return 1;
+        return true;
     size_t count = entries->count - (size_t)options.maxlen;
     if (options.approximate && (count = count < DEFAULT_LIMIT ? count : DEFAULT_LIMIT) < entries->count) {
         size_t node = NODE_BYTES * entries->count / entries->bytes;
@@ -911,14 +911,14 @@ static int trim_stream(Call *call, XaddOptions options)
     return splice_part(entries, 0, count, NULL);
 }
 
-static int call_xtrim(Call *call)
+static bool call_xtrim(Call *call)
 {
     size_t before = call->parts[ENTRIES_PART]->count;
     add_cost(&call->cost, 1, 0);
     return trim_stream(call, parse_maxlen(call)) && reply_count(call, before - call->parts[ENTRIES_PART]->count);
 }
 
-static int call_xadd(Call *call)
+static bool call_xadd(Call *call)
 {
     Tree *entries = call->parts[ENTRIES_PART];
     XaddOptions options = parse_xadd_options(call);
@@ -933,7 +933,7 @@ static int call_xadd(Call *call)
     write_big_endian(write_big_endian((char *)header, ms, 8), sequence, 8);
     write_big_endian((char *)header + ENTRIES_ADDED_OFFSET, read_big_endian(header + ENTRIES_ADDED_OFFSET) + 1, 8);
     Buffer *buffer = &call->scratch;
-    int ok = pack_array(buffer, call->count - options.count);
+    bool ok = pack_array(buffer, call->count - options.count);
     for (size_t i = options.count; ok && i < call->count; i++)
         ok = pack_bin(buffer, call->args[i]);
     /* Count the same work as Python, which reads the header twice and inserts the entry. */
@@ -948,56 +948,56 @@ static int call_xadd(Call *call)
 
 /* -- natively supported argument forms */
 
-static int has_no_args(const Call *call)
+static bool has_no_args(const Call *call)
 {
     return call->count == 0;
 }
 
-static int has_one_arg(const Call *call)
+static bool has_one_arg(const Call *call)
 {
     return call->count == 1;
 }
 
-static int has_two_args(const Call *call)
+static bool has_two_args(const Call *call)
 {
     return call->count == 2;
 }
 
-static int has_ranks(const Call *call)
+static bool has_ranks(const Call *call)
 {
     return call->count == 2 || (call->count == 3 && is_word(call->args[2], "withscores"));
 }
 
-static int has_scores(const Call *call)
+static bool has_scores(const Call *call)
 {
     return call->count == 2 || (call->count == 5 && is_word(call->args[2], "limit"));
 }
 
-static int has_maxlen(const Call *call)
+static bool has_maxlen(const Call *call)
 {
     return call->count > 0 && parse_maxlen(call).count == call->count;
 }
 
-static int has_args(const Call *call)
+static bool has_args(const Call *call)
 {
     return call->count > 0;
 }
 
-static int has_pairs(const Call *call)
+static bool has_pairs(const Call *call)
 {
     return call->count > 0 && call->count % 2 == 0;
 }
 
-static int has_scored_members(const Call *call)
+static bool has_scored_members(const Call *call)
 {
     size_t first = zadd_option(call) != ZADD_ALWAYS;
-    int supported = call->count > first && (call->count - first) % 2 == 0;
+    bool supported = call->count > first && (call->count - first) % 2 == 0;
     for (size_t i = first; supported && i < call->count; i += 2)
         supported = is_plain_score(call->args[i]);
     return supported;
 }
 
-static int has_stream_entry(const Call *call)
+static bool has_stream_entry(const Call *call)
 {
     size_t option_count = parse_xadd_options(call).count;
     return option_count > 0 && call->count > option_count && (call->count - option_count) % 2 == 0;
@@ -1005,10 +1005,10 @@ static int has_stream_entry(const Call *call)
 
 /* Return whether C can operate on the command's collection. C does not support a stream
  * whose counters are about to overflow. */
-static int is_supported_value(const Call *call, TypeNumber type)
+static bool is_supported_value(const Call *call, TypeNumber type)
 {
     if (type != STREAM_TYPE || call->parts[HEADER_PART]->count == 0)
-        return 1;
+        return true;
     Span header = element_at(call->parts[HEADER_PART], 0).value;
     return header.length == HEADER_BYTES && read_big_endian(header.data + 8) < UINT64_MAX
         && read_big_endian(header.data + ENTRIES_ADDED_OFFSET) < INT64_MAX;
@@ -1020,10 +1020,10 @@ typedef struct {
     const char *name;
     uint8_t type, effect;
     /* Returns whether the arguments have a natively supported form. */
-    int (*is_supported)(const Call *);
-    int (*execute)(Call *);
+    bool (*is_supported)(const Call *);
+    bool (*execute)(Call *);
     /* Returns whether the reply is short enough for C. NULL if that does not depend on the collection. */
-    int (*is_short)(const Call *);
+    bool (*is_short)(const Call *);
 } CallSpec;
 
 static const CallSpec CALLS[] = {
@@ -1074,11 +1074,11 @@ static const CallSpec *find_call(Span name)
 }
 
 /* Prepare a ``call`` whose arguments and parts are set. Returns false if the collection requires Python. */
-static int begin_call(Call *call, const CallSpec *spec)
+static bool begin_call(Call *call, const CallSpec *spec)
 {
     call->cost = (Cost){call->count / ARGUMENTS_PER_STEP, 0};
     call->reply = call->scratch = (Buffer){0};
-    call->declined = 0;
+    call->declined = false;
     return is_supported_value(call, spec->type) && (spec->is_short == NULL || spec->is_short(call));
 }
 

@@ -34,7 +34,7 @@ static ParseOutcome add_planned(const FastPath *fastpath, Pipeline *pipeline, Py
         PyObject *object = PyTuple_GET_ITEM(ops, i), *name = PyObject_GetAttrString(object, "key");
         Operation op = {.code = (PyObject *)Py_TYPE(object) == get_type ? GET : OTHER, .object = object};
         op.value = i == 0 ? command : (Span){command.data, 0};
-        int ok = name != NULL && as_key(name, &op.key);
+        bool ok = name != NULL && as_key(name, &op.key);
         Py_XDECREF(name); /* the operation holds a reference */
         PyObject *evaluated = !ok ? NULL
             : kind != UINT8_MAX   ? Py_NewRef(Py_True)
@@ -60,11 +60,11 @@ static ParseOutcome add_planned(const FastPath *fastpath, Pipeline *pipeline, Py
 }
 
 /* Return whether ``args`` is ``MULTI`` or ``EXEC``, as identified by its reply type. */
-static int has_reply(PyObject *args, ReplyFormat reply)
+static bool has_reply(PyObject *args, ReplyFormat reply)
 {
     Span name;
     if (PyList_GET_SIZE(args) != 1 || !as_key(PyList_GET_ITEM(args, 0), &name) || name.length > MAX_NAME_BYTES)
-        return 0;
+        return false;
     uint8_t slot = *command_slot(name);
     return slot && RESP_COMMANDS[slot - 1].reply == reply;
 }
@@ -78,14 +78,14 @@ static uint8_t script_kind(PyObject *args)
 }
 
 /* Return whether ``command`` is a successful script call without side effects, whose reply C can send. */
-static int has_plain_reply(const Client *client, const Command *command)
+static bool has_plain_reply(const Client *client, const Command *command)
 {
     if (command->kind == UINT8_MAX)
-        return 0;
+        return false;
     const ResultRef *ref = &client->result_refs[command->first];
     const OpResult *res = deref_result(ref);
     if (res->status != OK || res->number == MISPREDICTED || res->part_count || !res->has_value)
-        return 0;
+        return false;
     Span reply = result_value(ref->results, res);
     return reply.length > 0 && reply.data[0] != '-';
 }
@@ -97,10 +97,10 @@ static ParseOutcome parse_commands(const FastPath *fastpath, Input *input, PyObj
     for (;;) {
         PyObject *args = NULL;
         ParseOutcome outcome = parse_args(fastpath, input, &args);
-        int first = PyList_GET_SIZE(commands) == 0;
+        bool first = PyList_GET_SIZE(commands) == 0;
         if (outcome == PARSED && PyList_Append(commands, args) < 0)
             outcome = FALLBACK;
-        int complete = outcome == PARSED && (first ? !has_reply(args, REPLY_MULTI) : has_reply(args, REPLY_EXEC));
+        bool complete = outcome == PARSED && (first ? !has_reply(args, REPLY_MULTI) : has_reply(args, REPLY_EXEC));
         Py_XDECREF(args);
         if (complete || (first && outcome != PARSED))
             return outcome;
@@ -133,11 +133,11 @@ static ParseOutcome parse_planned(const FastPath *fastpath, Input *input, Pipeli
 
 /* Append a reply from Python: bytes, or a tuple whose chunks at odd indexes are large values that are not copied.
  * Returns false on a Python error or if out of memory. */
-static int put_rendered(Output *out, PyObject *reply)
+static bool put_rendered(Output *out, PyObject *reply)
 {
     if (PyBytes_Check(reply))
         return put_bytes(&out->text, PyBytes_AS_STRING(reply), (size_t)PyBytes_GET_SIZE(reply));
-    int ok = PyTuple_Check(reply);
+    bool ok = PyTuple_Check(reply);
     for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(reply); i++) {
         PyObject *chunk = PyTuple_GET_ITEM(reply, i);
         ok = i % 2 ? flush_text(out) && PyList_Append(out->chunks, chunk) == 0
@@ -147,12 +147,12 @@ static int put_rendered(Output *out, PyObject *reply)
 }
 
 /* Append the reply that Python renders for a planned command. Returns false on a Python error or if out of memory. */
-static int put_planned_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
+static bool put_planned_reply(const FastPath *fastpath, const Client *client, const Command *command, Output *out)
 {
     PyObject *results = results_of(client, command);
     PyObject *reply = results == NULL ? NULL
                                       : PyObject_CallFunctionObjArgs(fastpath->render, command->plan, results, NULL);
-    int ok = reply != NULL && put_rendered(out, reply);
+    bool ok = reply != NULL && put_rendered(out, reply);
     Py_XDECREF(results);
     Py_XDECREF(reply);
     return ok;

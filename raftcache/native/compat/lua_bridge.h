@@ -33,7 +33,7 @@ typedef struct {
     /* The reply that is being converted to Lua values. */
     PyObject *reply;
     /* Whether the client uses RESP3, and whether the script has selected it with ``redis.setresp``. */
-    char client_resp3, script_resp3;
+    bool client_resp3, script_resp3;
 } LuaBridge;
 
 /* Return the closure's third upvalue. The first two are the Python fallbacks for ``watchdog_dispatch``. */
@@ -77,7 +77,7 @@ static int bridge_do_nothing(lua_State *state)
 /* Raise a Lua error that aborts the script, so that it is run again in a worker process. */
 static int bridge_isolate(lua_State *state, LuaWatchdog *watchdog)
 {
-    watchdog->exceeded = 1;
+    watchdog->exceeded = true;
     return lua.error(state);
 }
 
@@ -157,7 +157,7 @@ static void bridge_run_command(LuaBridge *bridge, const Span *args, int count)
     PyGILState_Release(gil);
 }
 
-static int bridge_command(lua_State *state, int raises)
+static int bridge_command(lua_State *state, bool raises)
 {
     LuaBridge *bridge = bridge_of(state);
     Span args[WATCHDOG_DIRECT_ARGUMENTS];
@@ -189,25 +189,25 @@ static int bridge_command(lua_State *state, int raises)
 
 static int bridge_call(lua_State *state)
 {
-    return bridge_command(state, 1);
+    return bridge_command(state, true);
 }
 
 static int bridge_pcall(lua_State *state)
 {
-    return bridge_command(state, 0);
+    return bridge_command(state, false);
 }
 
 /* -- ``cmsgpack.unpack`` */
 
 /* Push the next MessagePack value, and subtract the number of values from ``budget``. Returns false if it is
  * invalid, unsupported or too large. Values may then remain on the stack. */
-static int bridge_push_packed(lua_State *state, Input *input, int depth, int *budget)
+static bool bridge_push_packed(lua_State *state, Input *input, int depth, int *budget)
 {
     static const uint8_t STRING_MARKERS[] = {0xd9, 0xda, 0, 0}, MAP_MARKERS[] = {0, 0xde, 0, 0};
     uint64_t size;
     int64_t integer;
     if (input->pos == input->end || --*budget < 0 || depth > BRIDGE_MAX_DEPTH || !lua.checkstack(state, 4))
-        return 0;
+        return false;
     uint8_t first = *input->pos;
     if (consume_byte(input, NIL))
         lua.settop(state, lua.gettop(state) + 1);
@@ -223,28 +223,28 @@ static int bridge_push_packed(lua_State *state, Input *input, int depth, int *bu
         lua.pushnumber(state, number);
     } else if (unpack_header(input, &size, FIXSTR, 32, STRING_MARKERS)) {
         if (size > (uint64_t)(input->end - input->pos))
-            return 0;
+            return false;
         bridge_push_string(state, input->pos, (size_t)size);
         input->pos += size;
     } else if (unpack_array(input, &size)) {
         lua.createtable(state, 0, 0);
         for (uint64_t index = 1; index <= size; index++) {
             if (!bridge_push_packed(state, input, depth + 1, budget))
-                return 0;
+                return false;
             lua.rawseti(state, -2, (int)index);
         }
     } else if (unpack_header(input, &size, 0x80, 16, MAP_MARKERS)) {
         for (lua.createtable(state, 0, 0); size > 0; size--) {
             if (!bridge_push_packed(state, input, depth + 1, budget) || lua.type(state, -1) != LUA_TSTRING
                 || !bridge_push_packed(state, input, depth + 1, budget))
-                return 0;
+                return false;
             lua.rawset(state, -3);
         }
     } else if (unpack_int(input, &integer))
         lua.pushnumber(state, (double)integer);
     else
-        return 0;
-    return 1;
+        return false;
+    return true;
 }
 
 static int bridge_unpack(lua_State *state)
@@ -254,7 +254,7 @@ static int bridge_unpack(lua_State *state)
         return watchdog_dispatch(state);
     Span data = bridge_string(state, 1);
     Input input = {data.data, data.data + data.length};
-    int done = data.length <= BRIDGE_MAX_BYTES && bridge_push_packed(state, &input, 0, &budget);
+    bool done = data.length <= BRIDGE_MAX_BYTES && bridge_push_packed(state, &input, 0, &budget);
     bridge_of(state)->watchdog->steps += BRIDGE_VALUE_STEPS * (BRIDGE_MAX_VALUES - budget);
     if (done && input.pos == input.end)
         return 1;
@@ -265,26 +265,27 @@ static int bridge_unpack(lua_State *state)
 /* -- the reply of a script */
 
 typedef struct {
-    int budget, resp3;
+    int budget;
+    bool resp3;
     size_t used;
     char bytes[BRIDGE_MAX_BYTES];
 } BridgeReply;
 
 /* Append ``marker``, ``text`` and CRLF. Returns false if the reply is too long. */
-static int bridge_put_line(BridgeReply *out, const char *marker, const void *text, size_t length)
+static bool bridge_put_line(BridgeReply *out, const char *marker, const void *text, size_t length)
 {
     size_t prefix = strlen(marker);
     if (length > BRIDGE_MAX_BYTES || out->used + prefix + length + 2 > BRIDGE_MAX_BYTES)
-        return 0;
+        return false;
     char *end = out->bytes + out->used;
     memcpy(end, marker, prefix);
     memcpy(end + prefix, text, length);
     memcpy(end + prefix + length, "\r\n", 2);
     out->used += prefix + length + 2;
-    return 1;
+    return true;
 }
 
-static int bridge_put_number(BridgeReply *out, const char *marker, int64_t number)
+static bool bridge_put_number(BridgeReply *out, const char *marker, int64_t number)
 {
     char digits[24];
     Span text = bridge_format(number, digits);
@@ -292,17 +293,17 @@ static int bridge_put_number(BridgeReply *out, const char *marker, int64_t numbe
 }
 
 /* Return whether the table on top of the stack, which has no metatable, has the field ``name``. */
-static int bridge_has_field(lua_State *state, const char *name)
+static bool bridge_has_field(lua_State *state, const char *name)
 {
     lua.getfield(state, -1, name);
-    int found = lua.type(state, -1) != BRIDGE_NIL;
+    bool found = lua.type(state, -1) != BRIDGE_NIL;
     lua.settop(state, -2);
     return found;
 }
 
 /* Append the value on top of the Lua stack to the script's RESP reply. Returns false if the value is unsupported or too
  * large. Values may then remain on the stack. ``flatten`` in ``sandbox.lua`` defines the conversion. */
-static int bridge_put_value(lua_State *state, BridgeReply *out, int depth)
+static bool bridge_put_value(lua_State *state, BridgeReply *out, int depth)
 {
     static const char *const TYPED[] = {"err", "ok", "double", "big_number", "verbatim_string", "map", "set"};
     int type = lua.type(state, -1), length = 0;
@@ -317,26 +318,26 @@ static int bridge_put_value(lua_State *state, BridgeReply *out, int depth)
     if (type == BRIDGE_BOOLEAN)
         return bridge_put_line(out, lua.toboolean(state, -1) ? ":1" : out->resp3 ? "_" : "$-1", "", 0);
     if (type != BRIDGE_TABLE || depth == BRIDGE_MAX_DEPTH || lua.getmetatable(state, -1))
-        return 0;
+        return false;
     for (size_t i = 0; i < Py_ARRAY_LENGTH(TYPED); i++)
         if (--out->budget < 0 || bridge_has_field(state, TYPED[i]))
-            return 0;
-    for (int found = 1; found; length += found) {
+            return false;
+    for (bool found = true; found; length += found) {
         if (--out->budget < 0)
-            return 0;
+            return false;
         lua.rawgeti(state, -1, length + 1);
         found = lua.type(state, -1) != BRIDGE_NIL;
         lua.settop(state, -2);
     }
     if (!bridge_put_number(out, "*", length))
-        return 0;
+        return false;
     for (int index = 1; index <= length; index++) {
         lua.rawgeti(state, -1, index);
         if (!bridge_put_value(state, out, depth + 1))
-            return 0;
+            return false;
         lua.settop(state, -2);
     }
-    return 1;
+    return true;
 }
 
 /* The Lua function ``encode_reply(value)``, which returns the RESP reply, or nothing if Python must encode it. */
@@ -407,7 +408,7 @@ static PyObject *bridge_begin(LuaBridge *bridge, PyObject *const *args, Py_ssize
     Py_XSETREF(bridge->call_node, Py_NewRef(args[0]));
     Py_XSETREF(bridge->on_error, Py_NewRef(args[1]));
     bridge->client_resp3 = args[2] == Py_True;
-    bridge->script_resp3 = 0;
+    bridge->script_resp3 = false;
     Py_RETURN_NONE;
 }
 

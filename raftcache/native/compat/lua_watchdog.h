@@ -124,7 +124,7 @@ typedef struct {
     Py_ssize_t large_blocks;
     /* Whether a large block may be a string or the hash part of a table, which makes the stride 1. A large array does
      * not, because an instruction passes over it in about 1 ms. */
-    char has_slow_block;
+    bool has_slow_block;
     const LuaGlobals *globals;
     const LuaString *newest; /* the block that the previous call allocated, if it may be a string */
     int chain_count, longest_chain; /* the latter since the latest full collection */
@@ -132,7 +132,7 @@ typedef struct {
     int stride;
     int64_t hook_tick, allocator_tick; /* latest readings of the clock */
     int64_t busy_since; /* CPU time when the allocator found the hook overdue, or 0 */
-    char timed, armed, exceeded;
+    bool timed, armed, exceeded;
 } LuaWatchdog;
 
 static int64_t watchdog_read(clockid_t clock)
@@ -160,13 +160,13 @@ static void watchdog_set_stride(LuaWatchdog *watchdog, int stride)
 
 /* Return whether the arguments of the function being called are too large. lupa copies every
  * argument of a Python function, even if all of them are the same long string. */
-static int watchdog_arguments_too_large(const LuaWatchdog *watchdog, lua_State *state)
+static bool watchdog_arguments_too_large(const LuaWatchdog *watchdog, lua_State *state)
 {
     int count = lua.gettop(state);
     if (count <= WATCHDOG_MAX_ARGUMENT_BYTES / WATCHDOG_LARGE_BYTES && !watchdog->has_slow_block)
-        return 0;
+        return false;
     if (count > WATCHDOG_MAX_ARGUMENTS)
-        return 1;
+        return true;
     size_t bytes = 0;
     for (int i = 1; i <= count; i++)
         if (lua.type(state, i) == LUA_TSTRING)
@@ -177,7 +177,7 @@ static int watchdog_arguments_too_large(const LuaWatchdog *watchdog, lua_State *
 /* Return whether calls are nested so deeply that Lua could soon report a stack overflow, at 200 C calls or 16,384
  * calls. The garbage collector calls lupa's finalizers whenever Python creates a Lua value. If such a call overflowed,
  * Lua's longjmp would cross Python's frames, and the process would deadlock or crash. */
-static int watchdog_calls_too_deep(const lua_State *state)
+static bool watchdog_calls_too_deep(const lua_State *state)
 {
     return state->c_calls > WATCHDOG_MAX_C_CALLS || state->call - state->calls > WATCHDOG_MAX_CALLS * LUA_CALL_BYTES;
 }
@@ -211,11 +211,11 @@ static void watchdog_hook(lua_State *state, lua_Debug *event)
 }
 
 /* Return whether too much CPU time has passed since the hook last ran, as in a slow library function. */
-static int watchdog_busy_too_long(LuaWatchdog *watchdog)
+static bool watchdog_busy_too_long(LuaWatchdog *watchdog)
 {
     int64_t tick = watchdog_tick(watchdog);
     if (tick == watchdog->allocator_tick || PyGILState_Check())
-        return 0;
+        return false;
     watchdog->allocator_tick = tick;
     int64_t now = watchdog_read(CLOCK_THREAD_CPUTIME_ID);
     if (!watchdog->busy_since) {
@@ -226,7 +226,7 @@ static int watchdog_busy_too_long(LuaWatchdog *watchdog)
 }
 
 /* Return whether an allocation of this size could be the hash part of a Lua table with too many keys. */
-static int watchdog_is_large_hash(size_t size)
+static bool watchdog_is_large_hash(size_t size)
 {
     size_t nodes = size / LUA_NODE_BYTES;
     return nodes > WATCHDOG_MAX_NODES && size % LUA_NODE_BYTES == 0 && (nodes & (nodes - 1)) == 0;
@@ -259,7 +259,7 @@ static void watchdog_weigh_chains(LuaWatchdog *watchdog)
 }
 
 /* Return whether the garbage of earlier scripts could make the next one exceed a limit. */
-static int watchdog_needs_collection(const LuaWatchdog *watchdog)
+static bool watchdog_needs_collection(const LuaWatchdog *watchdog)
 {
     return watchdog->used > watchdog->collected + WATCHDOG_MAX_GARBAGE_BYTES
         || watchdog->longest_chain > WATCHDOG_MAX_CHAIN / 2;
@@ -275,14 +275,14 @@ static void *watchdog_allocate(void *data, void *block, size_t old_size, size_t 
         && (size > WATCHDOG_MAX_BLOCK_BYTES || watchdog->used + growth > watchdog->limit
             || watchdog->longest_chain > WATCHDOG_MAX_CHAIN || (block == NULL && watchdog_is_large_hash(size))
             || watchdog_busy_too_long(watchdog))) {
-        watchdog->exceeded = 1;
+        watchdog->exceeded = true;
         watchdog_set_stride(watchdog, 1);
         /* Lua reports a failed allocation with longjmp, which must not cross Python's frames. lupa
          * holds the GIL exactly while its own code runs. The hook stops the script in that case. */
         if (!PyGILState_Check())
             return NULL;
     }
-    int closing = block != NULL && block == (void *)watchdog->state;
+    bool closing = block != NULL && block == (void *)watchdog->state;
     void *result = watchdog->allocate(watchdog->allocator_data, block, old_size, size);
     if (closing) { /* lua_close frees the main thread last, and lupa calls it with the GIL */
         watchdog->state = NULL;
@@ -331,7 +331,7 @@ static int watchdog_new_dispatch(lua_State *state)
     return 1;
 }
 
-static int watchdog_find_functions(const char *path)
+static bool watchdog_find_functions(const char *path)
 {
     void *library = sizeof(void *) == 8 ? dlopen(path, RTLD_NOW | RTLD_NOLOAD) : NULL;
 #define FIND(result, name, ...) &&(*(void **)&lua.name = dlsym(library, "lua_" #name))
@@ -374,7 +374,7 @@ static PyObject *watchdog_new(PyTypeObject *type, PyObject *args, PyObject *keyw
     LuaWatchdog *watchdog = (LuaWatchdog *)type->tp_alloc(type, 0);
     if (watchdog == NULL)
         return NULL;
-    watchdog->timed = (char)timed;
+    watchdog->timed = timed;
     watchdog->globals = thread->globals;
     watchdog->allocate = lua.getallocf(thread, &watchdog->allocator_data);
     lua.setallocf(thread, watchdog_allocate, Py_NewRef(watchdog));
@@ -392,8 +392,8 @@ static PyObject *watchdog_arm(LuaWatchdog *watchdog, PyObject *max_bytes)
     watchdog->steps = watchdog->busy_since = 0;
     watchdog->next_poll = WATCHDOG_POLL_STEPS;
     watchdog->hook_tick = watchdog->allocator_tick = watchdog_tick(watchdog);
-    watchdog->armed = 1;
-    watchdog->exceeded = 0;
+    watchdog->armed = true;
+    watchdog->exceeded = false;
     watchdog_set_stride(watchdog, watchdog->large_blocks ? 1 : WATCHDOG_STRIDE);
     Py_RETURN_NONE;
 }

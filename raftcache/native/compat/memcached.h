@@ -40,7 +40,7 @@ enum { GETS_INDEX = 1, MEMCACHED_COMMANDS = sizeof VERBS / sizeof *VERBS };
 /* -- parsing (https://github.com/memcached/memcached/blob/master/doc/protocol.txt) */
 
 /* Parse the next token of a line. Returns false at the end of the line or at a second consecutive space. */
-static int parse_token(Input *line, Span *token)
+static bool parse_token(Input *line, Span *token)
 {
     const uint8_t *begin = line->pos, *space = memchr(begin, ' ', (size_t)(line->end - begin));
     const uint8_t *end = space == NULL ? line->end : space;
@@ -50,30 +50,30 @@ static int parse_token(Input *line, Span *token)
 }
 
 /* Parse the next token as a number no greater than ``limit``. */
-static int parse_bounded(Input *line, int64_t limit, int64_t *number)
+static bool parse_bounded(Input *line, int64_t limit, int64_t *number)
 {
     Span token;
     return parse_token(line, &token) && parse_decimal(token, number) && *number <= limit;
 }
 
 /* Parse the parameters after the key. For a storage command, ``size`` is set to the length of the value. */
-static int parse_parameters(const FastPath *fastpath, Input *line, Operation *op, int64_t *size)
+static bool parse_parameters(const FastPath *fastpath, Input *line, Operation *op, int64_t *size)
 {
     int64_t flags = 0, version = 0;
     if (op->code == INCR)
         return parse_bounded(line, INT64_MAX, &op->number);
     if (op->code == SET && !parse_bounded(line, STALE - 1, &flags))
-        return 0;
+        return false;
     if (op->code != DELETE && !parse_bounded(line, MONTH_S, &op->number))
-        return 0;
+        return false;
     op->number *= 1000;
     if (op->code == SET && !parse_bounded(line, (int64_t)fastpath->max_value_bytes, size))
-        return 0;
+        return false;
     if (op->condition == IF_VERSION && !parse_bounded(line, INT64_MAX, &version))
-        return 0;
+        return false;
     op->flags = (uint32_t)flags;
     op->version = (uint64_t)version;
-    return 1;
+    return true;
 }
 
 /* Parse the keys of a ``get``. A possible HTTP request line goes to Python, which detects cross-protocol attacks. */
@@ -91,7 +91,7 @@ static ParseOutcome parse_get_keys(const FastPath *fastpath, Input *line, Pipeli
 }
 
 /* Return the index of ``name`` in ``VERBS``, or their number if unknown. Unless ``complete``, a prefix matches. */
-static uint8_t find_verb(Span name, int complete)
+static uint8_t find_verb(Span name, bool complete)
 {
     uint8_t kind = 0;
     for (; kind < MEMCACHED_COMMANDS; kind++) {
@@ -151,13 +151,13 @@ static ParseOutcome parse_memcached(const FastPath *fastpath, Input *input, Pipe
 
 /* -- replies */
 
-static inline int has_native_reply(Status status)
+static inline bool has_native_reply(Status status)
 {
     return status < NATIVE_STATUSES;
 }
 
 /* Append the entries that a ``get`` found, followed by ``END``. */
-static int put_entries(const Client *client, const Command *command, const ResultRef *refs, Output *out)
+static bool put_entries(const Client *client, const Command *command, const ResultRef *refs, Output *out)
 {
     const uint8_t *begin = (const uint8_t *)PyBytes_AS_STRING(client->pipeline_data) + command->offset;
     const uint8_t *end = (const uint8_t *)PyBytes_AS_STRING(client->pipeline_data)
@@ -165,7 +165,7 @@ static int put_entries(const Client *client, const Command *command, const Resul
     Input line = {begin, (const uint8_t *)memchr(begin, '\n', (size_t)(end - begin)) - 1};
     Buffer *text = &out->text;
     Span key;
-    int ok = parse_token(&line, &key);
+    bool ok = parse_token(&line, &key);
     for (uint16_t i = 0; ok && i < command->count; i++) {
         const OpResult *res = deref_result(&refs[i]);
         parse_token(&line, &key);
@@ -213,7 +213,7 @@ static Outcome put_memcached_reply(const FastPath *fastpath, const Client *clien
         return done_or_error(put_entries(client, command, refs, out));
     }
     Status status = res->status;
-    int is_cas = VERBS[command->kind].condition == IF_VERSION;
+    bool is_cas = VERBS[command->kind].condition == IF_VERSION;
     if (status == PRECONDITION_FAILED && (code == INCR || (is_cas && res->version == 0)))
         status = NOT_FOUND;
     status_counts[status]++;

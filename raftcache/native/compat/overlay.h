@@ -22,23 +22,23 @@
 /* -- collection commands */
 
 /* Point ``call->parts`` at those of ``collection``. Returns false unless it is a ``kind`` with C parts. */
-static int bind_parts(Call *call, const CollectionType *kind, PyObject *collection)
+static bool bind_parts(Call *call, const CollectionType *kind, PyObject *collection)
 {
     if (Py_TYPE(collection) != kind->type)
-        return 0;
+        return false;
     for (size_t i = 0; i < kind->slots; i++) {
         PyObject *part = *slot_in(collection, kind, i);
         if (part == NULL || !Py_IS_TYPE(part, &ElementsType))
-            return 0;
+            return false;
         call->parts[i] = &((Elements *)part)->tree;
     }
-    return 1;
+    return true;
 }
 
 /* Return the text of a command's ``name``, or an empty string if it is not a valid name. */
 static const char *command_name(PyObject *name)
 {
-    int valid = PyUnicode_Check(name) && PyUnicode_IS_COMPACT_ASCII(name)
+    bool valid = PyUnicode_Check(name) && PyUnicode_IS_COMPACT_ASCII(name)
         && strlen(PyUnicode_DATA(name)) == (size_t)PyUnicode_GET_LENGTH(name);
     return valid ? PyUnicode_DATA(name) : "";
 }
@@ -234,7 +234,7 @@ static inline PyObject *op_field(const OpLayout *layout, PyObject *op, OpField f
 }
 
 /* Read an integer field of an operation, which counts as 0 if absent. Returns false unless it is in [0, limit]. */
-static inline int op_number(const OpLayout *layout, PyObject *op, OpField field, int64_t limit, int64_t *number)
+static inline bool op_number(const OpLayout *layout, PyObject *op, OpField field, int64_t limit, int64_t *number)
 {
     *number = 0;
     return !layout->offsets[field] || (as_natural(op_field(layout, op, field), number) && *number <= limit);
@@ -246,7 +246,7 @@ static inline PyObject *overlay_slot(PyObject *overlay, OverlaySlot slot)
 }
 
 /* Set a slot of ``overlay``, stealing the reference. Returns false if ``value`` is NULL. */
-static inline int set_overlay_slot(PyObject *overlay, OverlaySlot slot, PyObject *value)
+static inline bool set_overlay_slot(PyObject *overlay, OverlaySlot slot, PyObject *value)
 {
     if (value != NULL)
         Py_XSETREF(*(PyObject **)((char *)overlay + overlay_offsets[slot]), value);
@@ -265,7 +265,7 @@ typedef struct {
 } Fields;
 
 /* Read an ``Entry`` or None. Returns false if it is neither. */
-static int read_fields(PyObject *entry, Fields *fields)
+static bool read_fields(PyObject *entry, Fields *fields)
 {
     *fields = (Fields){0};
     if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != ENTRY_FIELDS)
@@ -302,7 +302,7 @@ static PyObject *new_python_entry(const Fields *fields)
 /* Call ``type``, stealing the arguments. Returns NULL on a Python error, which includes a NULL argument. */
 static PyObject *construct(PyObject *type, PyObject **args, size_t count)
 {
-    int complete = 1;
+    bool complete = true;
     for (size_t i = 0; i < count; i++)
         complete &= args[i] != NULL;
     PyObject *object = complete ? PyObject_Vectorcall(type, args, count, NULL) : NULL;
@@ -319,7 +319,7 @@ typedef struct {
     int64_t time_ms, clock_origin_ms;
     /* The overlay's integer slots as they will be after the step. */
     int64_t counters[OVERLAY_COUNTERS];
-    int needs_memory;
+    bool needs_memory;
     Cost cost;
     /* Total size of the values in the results. */
     size_t reply_bytes;
@@ -360,34 +360,34 @@ static PyObject *stored_attribute(PyObject *object, Attribute name)
 }
 
 /* Set ``stored`` to the committed entry of ``key``, if any, like ``Overlay._fetch``. */
-static int find_in_group(const Step *step, PyObject *key, Span name, Entry **stored)
+static bool find_in_group(const Step *step, PyObject *key, Span name, Entry **stored)
 {
     PyObject *owned = PyObject_CallOneArg(native_item(step, NATIVE_OWNS), key);
-    int usable = owned == Py_True && PySequence_Contains(native_item(step, NATIVE_LOCKS), key) == 0;
+    bool usable = owned == Py_True && PySequence_Contains(native_item(step, NATIVE_LOCKS), key) == 0;
     Py_XDECREF(owned);
     *stored = usable ? find_live(step->table, name) : NULL;
     return usable;
 }
 
 /* The same for ``ClusterOverlay._fetch``, if the key is known to be missing or ``KeyReader.table_of`` applies. */
-static int find_in_cluster(PyObject *reader, PyObject *key, Span name, Entry **stored)
+static bool find_in_cluster(PyObject *reader, PyObject *key, Span name, Entry **stored)
 {
     if (PyTuple_GET_SIZE(reader) != READER_ITEMS || !is_slot_map(PyTuple_GET_ITEM(reader, READER_SLOTS)))
-        return 0;
+        return false;
     PyObject *found = PyDict_GetItem(PyTuple_GET_ITEM(reader, READER_FOUND), key);
     if (found != NULL)
         return PyTuple_GetItem(found, 1) == Py_None;
     uint8_t group = group_in(PyTuple_GET_ITEM(reader, READER_SLOTS), name.data, name.length);
     PyObject *replica = PyList_GetItem(PyTuple_GET_ITEM(reader, READER_REPLICAS), group);
     if (replica == Py_None || stored_attribute(replica, NAME_APPLYING) != Py_False)
-        return 0;
+        return false;
     PyObject *machine = stored_attribute(replica, NAME_MACHINE);
     PyObject *locks = stored_attribute(stored_attribute(machine, NAME_PARTICIPANT), NAME_LOCKS);
     if (locks == NULL || PySequence_Contains(locks, key) != 0)
-        return 0;
+        return false;
     PyObject *table = stored_attribute(stored_attribute(machine, NAME_CACHE), NAME_TABLE);
     if (table == NULL || !Py_IS_TYPE(table, &TableType))
-        return 0;
+        return false;
     *stored = find_live((Table *)table, name);
     return *stored == NULL || !(*stored)->deadline;
 }
@@ -397,8 +397,8 @@ static PyObject *fetch_entry(Step *step, PyObject *key, Span name)
 {
     PyObject *overlay = step->overlay, *owns = native_item(step, NATIVE_OWNS), *value = NULL;
     Entry *stored = NULL;
-    int usable = PyTuple_Check(owns) ? find_in_cluster(owns, key, name, &stored)
-                                     : find_in_group(step, key, name, &stored);
+    bool usable = PyTuple_Check(owns) ? find_in_cluster(owns, key, name, &stored)
+                                      : find_in_group(step, key, name, &stored);
     int64_t base, key_bytes;
     if (!usable || !as_natural(native_item(step, NATIVE_BASE), &base)
         || !as_natural(overlay_slot(overlay, OVERLAY_KEY_BYTES), &key_bytes)
@@ -472,7 +472,7 @@ static inline PyObject *command_result(Step *step, int64_t version, PyObject *re
 }
 
 /* Buffer ``new`` as the entry of ``key``, with the next version. */
-static int stage_entry(Step *step, PyObject *key, Fields *new, PyObject *source, int keeps_lease)
+static bool stage_entry(Step *step, PyObject *key, Fields *new, PyObject *source, bool keeps_lease)
 {
     int64_t *counters = step->counters, cost = 0, old_cost = 0, own_cost = 0;
     PyObject *before = current_state(step, key);
@@ -480,22 +480,22 @@ static int stage_entry(Step *step, PyObject *key, Fields *new, PyObject *source,
     if (new->value != NULL) {
         const CollectionType *kind = PyBytes_Check(new->value) ? NULL : kind_of(new->value);
         if (kind == NULL && !PyBytes_Check(new->value))
-            return 0;
+            return false;
         Span name = {NULL, (size_t)PyBytes_GET_SIZE(key)};
         size_t size = kind == NULL ? (size_t)PyBytes_GET_SIZE(new->value) : size_of_collection(new->value, kind);
         if (size > MAX_VALUE_BYTES || !entry_fits(step->table, name, size))
-            return 0;
+            return false;
         cost = cost_for(step->table, name, size);
         counters[OVERLAY_WRITTEN] += kind == NULL && source == Py_None ? cost : 0;
     }
     if (before != NULL) {
         if (!as_natural(pending_field(before, PENDING_COST), &old_cost)
             || !read_fields(pending_field(before, PENDING_ENTRY), &old))
-            return 0;
+            return false;
         own_cost = old.version > counters[OVERLAY_OPERATION_BASE] ? old_cost : 0;
     }
     if (!transaction_fits(step->table, counters[OVERLAY_COST], counters[OVERLAY_COST] + cost - own_cost))
-        return 0;
+        return false;
     counters[OVERLAY_COST] += cost - own_cost;
     counters[OVERLAY_TOTAL_COST] += cost - old_cost;
     new->version = ++counters[OVERLAY_VERSION];
@@ -522,14 +522,14 @@ static PyObject *step_command(Step *step, const OpLayout *layout, const CallSpec
         return NULL;
     add_cost(&step->cost, call.cost.steps, call.cost.bytes);
     const CollectionType *kind = kind_of(value);
-    int ok = 1;
+    bool ok = true;
     if (spec->effect == READS)
         step->counters[old != NULL ? OVERLAY_HITS : OVERLAY_MISSES]++;
     else if (has_changed(value, kind)) {
         entry.value = has_members(value, kind) ? value : NULL;
         entry.token = 0;
         if (entry.value != NULL || old != NULL) {
-            ok = stage_entry(step, key, &entry, Py_None, 0);
+            ok = stage_entry(step, key, &entry, Py_None, false);
             step->needs_memory |= PySet_Contains(denyoom_commands, name) == 1;
         }
         entry.version = entry.value == NULL ? 0 : entry.version;
@@ -546,14 +546,14 @@ static PyObject *step_list_command(Step *step, const char *name, PyObject *args,
 {
     Call call;
     call.now_ms = 0;
-    call.resp2 = 0;
+    call.resp2 = false;
     PyObject *reply = NULL, *value = run_command(&call, find_call(text_span(name)), args, entry->value, &reply);
     if (value == NULL)
         return NULL;
     add_cost(&step->cost, call.cost.steps + KEY_STEPS, call.cost.bytes);
     entry->value = has_members(value, kind_of(value)) ? value : NULL;
     entry->token = 0;
-    if (!stage_entry(step, key, entry, Py_None, 0))
+    if (!stage_entry(step, key, entry, Py_None, false))
         Py_CLEAR(reply);
     Py_DECREF(value);
     return reply;
@@ -601,7 +601,7 @@ static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyO
             pushed = step_list_command(step, to_left ? "lpush" : "rpush", element, other, &target);
         Py_DECREF(entry);
     }
-    step->needs_memory = 1;
+    step->needs_memory = true;
     if (pushed != NULL)
         result = command_result(step, source.value == NULL ? 0 : source.version, reply);
     Py_XDECREF(none);
@@ -612,21 +612,21 @@ static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyO
 }
 
 /* Read the fields of a basic write into ``op``. Only a ``Set`` may have a condition, on the key's existence. */
-static int unpack_write(const OpLayout *layout, PyObject *object, Operation *op)
+static bool unpack_write(const OpLayout *layout, PyObject *object, Operation *op)
 {
     PyObject *condition = op_field(layout, object, OP_CONDITION), *value = op_field(layout, object, OP_VALUE);
     int64_t flags, at_ms, match;
     if (!op_number(layout, object, OP_TTL, MAX_TTL_MS, op->code == INCR ? &op->initial_ttl_ms : &op->number)
         || !op_number(layout, object, OP_FLAGS, UINT32_MAX, &flags) || !op_number(layout, object, OP_AT, 0, &at_ms)
         || op_field(layout, object, OP_KEEP_TTL) == Py_True || op_field(layout, object, OP_GET) == Py_True)
-        return 0;
+        return false;
     op->flags = (uint32_t)flags;
     if (condition != Py_None) {
         PyObject *member = op->code == SET ? PyObject_GetAttr(condition, attribute_names[NAME_MATCH]) : NULL;
-        int supported = member != NULL && as_natural(member, &match) && tests_existence((uint64_t)match + 1);
+        bool supported = member != NULL && as_natural(member, &match) && tests_existence((uint64_t)match + 1);
         Py_XDECREF(member);
         if (!supported)
-            return 0;
+            return false;
         op->condition = (uint8_t)(match + 1);
     }
     if (op->code == INCR) {
@@ -658,25 +658,25 @@ static const Content *view_fields(const Fields *fields, Content *content)
 }
 
 /* Like ``stage_entry``, if the value is unchanged. The log then refers to a long string instead of repeating it. */
-static int stage_same_value(Step *step, PyObject *key, Fields *new)
+static bool stage_same_value(Step *step, PyObject *key, Fields *new)
 {
     PyObject *before = current_state(step, key), *source = Py_None;
     if (before != NULL && pending_field(before, PENDING_EDITS) != Py_None)
-        return 0;
+        return false;
     if (PyBytes_Check(new->value) && PyBytes_GET_SIZE(new->value) >= MIN_SHARED_BYTES)
         source = before == NULL ? key : pending_field(before, PENDING_SOURCE);
     return stage_entry(step, key, new, source, before == NULL || pending_field(before, PENDING_KEEPS_LEASE) == Py_True);
 }
 
 /* Buffer the ``entry`` that the operation ``object`` writes. */
-static int stage_write(Step *step, const OpLayout *layout, PyObject *object, PyObject *key, const Content *entry)
+static bool stage_write(Step *step, const OpLayout *layout, PyObject *object, PyObject *key, const Content *entry)
 {
     Fields fields = {entry->object, 0, entry->deadline, entry->flags, entry->date, (int64_t)entry->token};
     step->needs_memory |= needs_memory(layout->code);
     if (layout->code == EXPIRE)
         return stage_same_value(step, key, &fields);
     fields.value = layout->code == SET ? Py_NewRef(op_field(layout, object, OP_VALUE)) : as_bytes(entry->value);
-    int ok = fields.value != NULL && stage_entry(step, key, &fields, Py_None, 0);
+    bool ok = fields.value != NULL && stage_entry(step, key, &fields, Py_None, false);
     Py_XDECREF(fields.value);
     return ok;
 }
@@ -685,8 +685,8 @@ static int stage_write(Step *step, const OpLayout *layout, PyObject *object, PyO
 static PyObject *step_basic(Step *step, const OpLayout *layout, PyObject *object, PyObject *key, Span name,
                             const Fields *fields)
 {
-    int is_inspect = layout->code == INSPECT;
-    Operation op = {.key = name, .code = is_inspect ? GET : layout->code, .is_inspect = (uint8_t)is_inspect};
+    bool is_inspect = layout->code == INSPECT;
+    Operation op = {.key = name, .code = is_inspect ? GET : layout->code, .is_inspect = is_inspect};
     Content view;
     const Content *old = view_fields(fields, &view);
     if ((op.code != GET && !unpack_write(layout, object, &op))
@@ -696,13 +696,13 @@ static PyObject *step_basic(Step *step, const OpLayout *layout, PyObject *object
                        (uint64_t)step->counters[OVERLAY_VERSION] + 1};
     Evaluated out;
     Effect effect = apply_rule(&ctx, &op, old, &out);
-    int ok = !is_failure(out.result.status) || out.result.status == PRECONDITION_FAILED;
+    bool ok = !is_failure(out.result.status) || out.result.status == PRECONDITION_FAILED;
     if (op.code == GET)
         step->counters[old != NULL ? OVERLAY_HITS : OVERLAY_MISSES]++;
     else if (effect == EFFECT_STORE)
         ok = stage_write(step, layout, object, key, &out.entry);
     else if (effect == EFFECT_REMOVE)
-        ok = stage_entry(step, key, &(Fields){0}, Py_None, 0);
+        ok = stage_entry(step, key, &(Fields){0}, Py_None, false);
     else if (effect == EFFECT_MISS) {
         step->keys[step->count] = key;
         step->states[step->count++] = NULL;
@@ -737,7 +737,7 @@ static PyObject *step_single(Step *step, PyObject *op)
 static PyObject *step_atomic(Step *step, const OpLayout *layout, PyObject *op)
 {
     PyObject *ops = op_field(layout, op, OP_OPS), *watched = op_field(layout, op, OP_WATCHED);
-    int independent = op_field(layout, op, OP_INDEPENDENT) == Py_True;
+    bool independent = op_field(layout, op, OP_INDEPENDENT) == Py_True;
     int64_t limit;
     if (!PyTuple_Check(ops) || PyTuple_GET_SIZE(ops) > MAX_STEP_OPERATIONS || !PyTuple_Check(watched)
         || PyTuple_GET_SIZE(watched) > 0 || !op_number(layout, op, OP_MAX_REPLY_BYTES, INT64_MAX, &limit))
@@ -763,7 +763,7 @@ static PyObject *step_atomic(Step *step, const OpLayout *layout, PyObject *op)
 }
 
 /* Return whether the changes fit even if all of them are pinned, like ``Overlay._is_memory_ample``. */
-static int is_memory_ample(const Step *step)
+static bool is_memory_ample(const Step *step)
 {
     const Table *table = step->table;
     int64_t unclassified = cost_of_queue(table, UNCLASSIFIED) + cost_of_queue(table, UNCLASSIFIED_PINNED);
@@ -773,13 +773,13 @@ static int is_memory_ample(const Step *step)
 }
 
 /* Charge the work of ``step``, which may suspend it. Returns false if the limit would be exceeded. */
-static int charge_step(const Step *step, int running)
+static bool charge_step(const Step *step, bool running)
 {
     if (step->cost.steps == 0 && step->cost.bytes == 0)
-        return 1;
+        return true;
     Meter *meter = (Meter *)PyObject_GetAttr(overlay_slot(step->overlay, OVERLAY_CACHE), attribute_names[NAME_METER]);
     int64_t steps = 0, bytes = 0;
-    int ok = meter != NULL && Py_IS_TYPE(meter, &MeterType) && as_natural(native_item(step, NATIVE_STEPS), &steps)
+    bool ok = meter != NULL && Py_IS_TYPE(meter, &MeterType) && as_natural(native_item(step, NATIVE_STEPS), &steps)
         && as_natural(native_item(step, NATIVE_BYTES), &bytes);
     if (ok && !running) {
         meter->before = meter->used;
@@ -798,7 +798,7 @@ static int charge_step(const Step *step, int running)
 }
 
 /* Like ``Overlay._put``. ``undo`` is the undo log of the latest savepoint, or NULL. */
-static int put_state(PyObject *overlay, PyObject *undo, PyObject *key, PyObject *state)
+static bool put_state(PyObject *overlay, PyObject *undo, PyObject *key, PyObject *state)
 {
     PyObject *pending = overlay_slot(overlay, OVERLAY_PENDING), *changed = overlay_slot(overlay, OVERLAY_CHANGED);
     PyObject *before = PyDict_GetItem(pending, key);
@@ -809,11 +809,11 @@ static int put_state(PyObject *overlay, PyObject *undo, PyObject *key, PyObject 
 }
 
 /* Apply ``step`` to the overlay, whose counters were ``before``. Returns false only on a Python error. */
-static int commit_step(const Step *step, const int64_t *before)
+static bool commit_step(const Step *step, const int64_t *before)
 {
     PyObject *overlay = step->overlay, *savepoint = overlay_slot(overlay, OVERLAY_SAVEPOINT);
     PyObject *undo = savepoint == Py_None || step->count == 0 ? NULL : stored_attribute(savepoint, NAME_UNDO);
-    int ok = !PyErr_Occurred();
+    bool ok = !PyErr_Occurred();
     for (size_t i = 0; ok && i < step->count; i++)
         ok = step->states[i] != NULL
             ? put_state(overlay, undo, step->keys[i], step->states[i])
@@ -832,10 +832,10 @@ static PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py
         return PyErr_Format(PyExc_TypeError, "expected an Overlay");
     PyObject *overlay = args[0], *op = args[1], *native = overlay_slot(overlay, OVERLAY_NATIVE);
     const OpLayout *layout = layout_of(op);
-    int running = overlay_slot(overlay, OVERLAY_RUNNING) == Py_True;
+    bool running = overlay_slot(overlay, OVERLAY_RUNNING) == Py_True;
     int64_t before[OVERLAY_COUNTERS];
     Step step;
-    int supported = layout != NULL && !(running && layout->code == ATOMIC) && PyTuple_Check(native)
+    bool supported = layout != NULL && !(running && layout->code == ATOMIC) && PyTuple_Check(native)
         && PyTuple_GET_SIZE(native) == NATIVE_ITEMS && Py_IS_TYPE(PyTuple_GET_ITEM(native, NATIVE_TABLE), &TableType)
         && PyDict_Check(PyTuple_GET_ITEM(native, NATIVE_LEASES))
         && as_natural(PyTuple_GET_ITEM(native, NATIVE_TIME), &step.time_ms)
@@ -849,7 +849,7 @@ static PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py
     step.table = (Table *)native_item(&step, NATIVE_TABLE);
     step.cost = (Cost){0};
     step.reply_bytes = step.count = 0;
-    step.needs_memory = 0;
+    step.needs_memory = false;
     memcpy(step.counters, before, sizeof before);
     if (!running) {
         step.counters[OVERLAY_OPERATION_BASE] = before[OVERLAY_VERSION];
@@ -861,7 +861,7 @@ static PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py
         step.counters[OVERLAY_OPERATION_BASE] = before[OVERLAY_OPERATION_BASE];
         step.counters[OVERLAY_COST] = before[OVERLAY_COST];
     }
-    int changes = step.counters[OVERLAY_VERSION] > before[OVERLAY_VERSION];
+    bool changes = step.counters[OVERLAY_VERSION] > before[OVERLAY_VERSION];
     if (result != NULL
         && !((running || !changes || is_memory_ample(&step)) && charge_step(&step, running)
              && commit_step(&step, before)))

@@ -7,15 +7,15 @@
 #include "commands.h"
 
 /* Decode a MessagePack array of arguments. Returns false if it is invalid or exceeds ``MAX_ARGS``. */
-static int unpack_args(Input *input, Call *call)
+static bool unpack_args(Input *input, Call *call)
 {
     uint64_t count;
     if (!unpack_array(input, &count) || count > MAX_ARGS)
-        return 0;
+        return false;
     for (call->count = 0; call->count < count; call->count++)
         if (!unpack_bin(input, &call->args[call->count]))
-            return 0;
-    return 1;
+            return false;
+    return true;
 }
 
 static int recognize_query(Span name, Input *args, size_t *count)
@@ -43,7 +43,7 @@ static Outcome serve_query(const CommandBatch *batch, const Record *record, Entr
     if (!begin_call(&call, spec))
         return OUTCOME_FALLBACK;
     OpResult *res = spec->execute(&call) ? append_top_level(results, OK) : NULL;
-    int ok = res != NULL && attach_value(results, res, span_of(&call.reply), NULL);
+    bool ok = res != NULL && attach_value(results, res, span_of(&call.reply), NULL);
     if (ok && entry != NULL)
         res->version = entry->version;
     end_call(&call);

@@ -16,7 +16,7 @@ typedef struct {
     PyObject *next;
     /* Encodes the items that C does not (``replies._open``). */
     PyObject *open;
-    int resp3;
+    bool resp3;
     size_t max_elements, max_bytes;
 } ReplyEncoder;
 
@@ -51,14 +51,14 @@ static void reply_encoder_dealloc(ReplyEncoder *self)
     Py_TYPE(self)->tp_free((PyObject *)self);
 }
 
-static int put_bulk_string(Buffer *out, const char *data, size_t length)
+static bool put_bulk_string(Buffer *out, const char *data, size_t length)
 {
     return put_text(out, "$") && put_decimal(out, length) && put_text(out, "\r\n") && put_bytes(out, data, length)
         && put_text(out, "\r\n");
 }
 
 /* Append a RESP double whose value is an integer, which is true of most sorted set scores. */
-static int put_integral_double(Buffer *out, long long number, int resp3)
+static bool put_integral_double(Buffer *out, long long number, bool resp3)
 {
     if (resp3)
         return put_text(out, ",") && put_signed_decimal(out, number) && put_text(out, "\r\n");
@@ -66,16 +66,16 @@ static int put_integral_double(Buffer *out, long long number, int resp3)
     return put_bulk_string(out, text, (size_t)snprintf(text, sizeof text, "%lld", number));
 }
 
-static int push_items(ReplyEncoder *self, PyObject *items)
+static bool push_items(ReplyEncoder *self, PyObject *items)
 {
     PyObject *iterator = PyObject_GetIter(items);
-    int ok = iterator != NULL && PyList_Append(self->stack, iterator) == 0;
+    bool ok = iterator != NULL && PyList_Append(self->stack, iterator) == 0;
     Py_XDECREF(iterator);
     return ok;
 }
 
 /* Append a scalar, or the header of an aggregate. Returns false on a Python error or if out of memory. */
-static int put_item(ReplyEncoder *self, Buffer *out, PyObject *item)
+static bool put_item(ReplyEncoder *self, Buffer *out, PyObject *item)
 {
     if (PyBytes_CheckExact(item))
         return put_bulk_string(out, PyBytes_AS_STRING(item), (size_t)PyBytes_GET_SIZE(item));
@@ -96,7 +96,7 @@ static int put_item(ReplyEncoder *self, Buffer *out, PyObject *item)
     }
     PyObject *args[] = {item, self->resp3 ? Py_True : Py_False}, *text, *items;
     PyObject *opened = PyObject_Vectorcall(self->open, args, 2, NULL);
-    int ok = opened != NULL && PyArg_ParseTuple(opened, "SO", &text, &items)
+    bool ok = opened != NULL && PyArg_ParseTuple(opened, "SO", &text, &items)
         && put_bytes(out, PyBytes_AS_STRING(text), (size_t)PyBytes_GET_SIZE(text))
         && (items == Py_None || push_items(self, items));
     Py_XDECREF(opened);

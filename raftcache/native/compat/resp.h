@@ -52,33 +52,33 @@ static struct {
     /* Increment of ``INCR`` and ``DECR``, or the arity of a command on a collection. */
     int8_t number;
     /* Whether the command leaves the eviction order unchanged, like Redis's ``LOOKUP_NOTOUCH``. */
-    uint8_t no_touch;
+    bool no_touch;
 } RESP_COMMANDS[MAX_RESP_COMMANDS] = {
     // clang-format off
-    {"get", GET, REPLY_BULK, ARGS_NONE, 0, 0},
-    {"set", SET, REPLY_OK, ARGS_SET, 0, 0},
-    {"incr", INCR, REPLY_NUMBER, ARGS_NONE, 1, 0},
-    {"del", DELETE, REPLY_COUNT, ARGS_KEYS, 0, 0},
-    {"mget", GET, REPLY_BULK_ARRAY, ARGS_KEYS, 0, 0},
-    {"multi", ATOMIC, REPLY_MULTI, ARGS_NO_KEY, 0, 0},
-    {"exec", ATOMIC, REPLY_EXEC, ARGS_NO_KEY, 0, 0},
-    {"expire", EXPIRE, REPLY_COUNT, ARGS_EXPIRE, 0, 0},
-    {"ttl", GET, REPLY_TTL_S, ARGS_NONE, 0, 1},
-    {"exists", GET, REPLY_COUNT, ARGS_KEYS, 0, 1},
-    {"setex", SET, REPLY_OK, ARGS_SETEX, 0, 0},
-    {"incrby", INCR, REPLY_NUMBER, ARGS_INCRBY, 0, 0},
-    {"decr", INCR, REPLY_NUMBER, ARGS_NONE, -1, 0},
-    {"decrby", INCR, REPLY_NUMBER, ARGS_DECRBY, 0, 0},
-    {"unlink", DELETE, REPLY_COUNT, ARGS_KEYS, 0, 0},
-    {"pexpire", EXPIRE, REPLY_COUNT, ARGS_PEXPIRE, 0, 0},
-    {"psetex", SET, REPLY_OK, ARGS_PSETEX, 0, 0},
-    {"setnx", SET, REPLY_CREATED, ARGS_SET, 0, 0},
-    {"pttl", GET, REPLY_TTL_MS, ARGS_NONE, 0, 1},
-    {"strlen", GET, REPLY_LENGTH, ARGS_NONE, 0, 0},
-    {"touch", GET, REPLY_COUNT, ARGS_KEYS, 0, 0},
-    {"mset", SET_MANY, REPLY_OK, ARGS_PAIRS, 0, 0},
-    {"evalsha", OTHER, REPLY_RAW, ARGS_SCRIPT, 0, 0},
-    {"eval", OTHER, REPLY_RAW, ARGS_SCRIPT, 0, 0},
+    {"get", GET, REPLY_BULK, ARGS_NONE, 0, false},
+    {"set", SET, REPLY_OK, ARGS_SET, 0, false},
+    {"incr", INCR, REPLY_NUMBER, ARGS_NONE, 1, false},
+    {"del", DELETE, REPLY_COUNT, ARGS_KEYS, 0, false},
+    {"mget", GET, REPLY_BULK_ARRAY, ARGS_KEYS, 0, false},
+    {"multi", ATOMIC, REPLY_MULTI, ARGS_NO_KEY, 0, false},
+    {"exec", ATOMIC, REPLY_EXEC, ARGS_NO_KEY, 0, false},
+    {"expire", EXPIRE, REPLY_COUNT, ARGS_EXPIRE, 0, false},
+    {"ttl", GET, REPLY_TTL_S, ARGS_NONE, 0, true},
+    {"exists", GET, REPLY_COUNT, ARGS_KEYS, 0, true},
+    {"setex", SET, REPLY_OK, ARGS_SETEX, 0, false},
+    {"incrby", INCR, REPLY_NUMBER, ARGS_INCRBY, 0, false},
+    {"decr", INCR, REPLY_NUMBER, ARGS_NONE, -1, false},
+    {"decrby", INCR, REPLY_NUMBER, ARGS_DECRBY, 0, false},
+    {"unlink", DELETE, REPLY_COUNT, ARGS_KEYS, 0, false},
+    {"pexpire", EXPIRE, REPLY_COUNT, ARGS_PEXPIRE, 0, false},
+    {"psetex", SET, REPLY_OK, ARGS_PSETEX, 0, false},
+    {"setnx", SET, REPLY_CREATED, ARGS_SET, 0, false},
+    {"pttl", GET, REPLY_TTL_MS, ARGS_NONE, 0, true},
+    {"strlen", GET, REPLY_LENGTH, ARGS_NONE, 0, false},
+    {"touch", GET, REPLY_COUNT, ARGS_KEYS, 0, false},
+    {"mset", SET_MANY, REPLY_OK, ARGS_PAIRS, 0, false},
+    {"evalsha", OTHER, REPLY_RAW, ARGS_SCRIPT, 0, false},
+    {"eval", OTHER, REPLY_RAW, ARGS_SCRIPT, 0, false},
     // clang-format on
 };
 static size_t resp_command_count;
@@ -126,7 +126,7 @@ static PyObject *declare_command(PyObject *module, PyObject *args)
     if (*command_slot((Span){(const uint8_t *)name, length}))
         Py_RETURN_NONE;
     PyObject *names = PyObject_GetAttrString(module, "REDIS_COMMANDS");
-    int ok = names != NULL && PyList_Append(names, PyTuple_GET_ITEM(args, 0)) == 0;
+    bool ok = names != NULL && PyList_Append(names, PyTuple_GET_ITEM(args, 0)) == 0;
     Py_XDECREF(names);
     if (!ok)
         return NULL;
@@ -178,7 +178,7 @@ static inline ParseOutcome parse_bulk(Input *input, size_t max_length, Span *spa
     return PARSED;
 }
 
-static inline int is_option(Span arg, const char *uppercase)
+static inline bool is_option(Span arg, const char *uppercase)
 {
     return arg.length == 2 && (arg.data[0] & 0xdf) == uppercase[0] && (arg.data[1] & 0xdf) == uppercase[1];
 }
@@ -193,33 +193,34 @@ static inline Operation operation_for(size_t kind)
 }
 
 /* Return whether the collection command ``kind`` takes ``count`` arguments after the key. */
-static inline int has_arity(size_t kind, size_t count)
+static inline bool has_arity(size_t kind, size_t count)
 {
     int arity = RESP_COMMANDS[kind].number;
     return arity > 0 ? count + 2 == (size_t)arity : count + 2 >= (size_t)-arity;
 }
 
 /* Parse the TTL and condition options of ``SET``. Returns false to fall back to Python. */
-static int parse_set_options(const Span *args, size_t count, Operation *op)
+static bool parse_set_options(const Span *args, size_t count, Operation *op)
 {
     for (size_t i = 0; i < count; i++) {
-        int nx = is_option(args[i], "NX"), seconds = is_option(args[i], "EX");
+        bool nx = is_option(args[i], "NX");
+        bool seconds = is_option(args[i], "EX");
         if (nx || is_option(args[i], "XX")) {
             if (op->condition)
-                return 0;
+                return false;
             op->condition = nx ? IF_ABSENT : IF_EXISTS;
         } else if (seconds || is_option(args[i], "PX")) {
             if (op->number || ++i == count || !parse_ttl(args[i], seconds ? 1000 : 1, &op->number))
-                return 0;
+                return false;
         } else
-            return 0;
+            return false;
     }
-    return 1;
+    return true;
 }
 
 /* Parse the arguments after the key into ``op``, or only check their number for a collection command. Returns false to
  * fall back to Python. */
-static inline int parse_arguments(size_t kind, const Span *args, size_t count, Operation *op)
+static inline bool parse_arguments(size_t kind, const Span *args, size_t count, Operation *op)
 {
     ArgumentSyntax form = RESP_COMMANDS[kind].arguments;
     switch (form) {
@@ -227,13 +228,13 @@ static inline int parse_arguments(size_t kind, const Span *args, size_t count, O
         return count == 0;
     case ARGS_SET:
         if (count == 0 || (op->condition && count > 1))
-            return 0;
+            return false;
         op->value = args[0];
         return parse_set_options(args + 1, count - 1, op);
     case ARGS_SETEX:
     case ARGS_PSETEX:
         if (count != 2)
-            return 0;
+            return false;
         op->value = args[1];
         return parse_ttl(args[0], form == ARGS_SETEX ? 1000 : 1, &op->number);
     case ARGS_EXPIRE:
@@ -242,13 +243,13 @@ static inline int parse_arguments(size_t kind, const Span *args, size_t count, O
     case ARGS_INCRBY:
     case ARGS_DECRBY:
         if (count != 1 || !parse_decimal(args[0], &op->number))
-            return 0;
+            return false;
         op->number = form == ARGS_DECRBY ? -op->number : op->number;
-        return 1;
+        return true;
     case ARGS_CALL:
         return has_arity(kind, count);
     default:
-        return 0;
+        return false;
     }
 }
 
@@ -285,7 +286,7 @@ static ParseOutcome parse_call_args(const FastPath *fastpath, Input *input, Pipe
     op->value = (Span){(const uint8_t *)out->bytes + start, out->used - start};
     op->number = (int64_t)count;
     op->resp2 = !pipeline->client->resp3;
-    op->evaluated = 1;
+    op->evaluated = true;
     return PARSED;
 }
 
@@ -294,7 +295,7 @@ static ParseOutcome parse_multi_or_exec(const FastPath *fastpath, Pipeline *pipe
                                         const uint8_t *begin)
 {
     uint32_t first = pipeline->transaction;
-    int is_multi = RESP_COMMANDS[kind].reply == REPLY_MULTI;
+    bool is_multi = RESP_COMMANDS[kind].reply == REPLY_MULTI;
     if (is_multi != (first == 0))
         return FALLBACK;
     if (is_multi && pipeline->operation_count >= knobs.max_operations)
@@ -332,11 +333,11 @@ static ParseOutcome parse_pairs(const FastPath *fastpath, Input *input, Pipeline
 }
 
 /* Return whether the pipeline contains only ``Get`` operations, all of which were parsed in C. */
-static int is_read_only(const Pipeline *pipeline)
+static bool is_read_only(const Pipeline *pipeline)
 {
     for (uint32_t i = 0; i < pipeline->operation_count; i++)
         if (pipeline->operations[i].code != GET)
-            return 0;
+            return false;
     return pipeline->plans == NULL;
 }
 
@@ -358,7 +359,8 @@ static ParseOutcome parse_redis(const FastPath *fastpath, Input *input, Pipeline
         return DEFERRED;
     if (argc == 1)
         return parse_multi_or_exec(fastpath, pipeline, (uint8_t)kind, begin);
-    int multi_key = RESP_COMMANDS[kind].arguments == ARGS_KEYS, cross_group = 0;
+    bool multi_key = RESP_COMMANDS[kind].arguments == ARGS_KEYS;
+    bool cross_group = false;
     size_t keys = multi_key ? argc - 1 : 1;
     if (RESP_COMMANDS[kind].arguments == ARGS_PAIRS) {
         keys = 0;
@@ -366,7 +368,7 @@ static ParseOutcome parse_redis(const FastPath *fastpath, Input *input, Pipeline
             return outcome;
     }
     /* Several deletions are atomic only as a transaction. */
-    int nests = keys > 1 && RESP_COMMANDS[kind].code == DELETE && !pipeline->transaction;
+    bool nests = keys > 1 && RESP_COMMANDS[kind].code == DELETE && !pipeline->transaction;
     if (nests && first >= knobs.max_operations)
         return pipeline_full(pipeline);
     if (nests)
@@ -434,12 +436,12 @@ static PyObject *callers_summary(Callers *callers, PyObject *unused)
 
 /* -- replies */
 
-static int put_integer_reply(Buffer *text, int64_t number)
+static bool put_integer_reply(Buffer *text, int64_t number)
 {
     return put_text(text, ":") && put_signed_decimal(text, number) && put_text(text, "\r\n");
 }
 
-static int put_bulk(const Client *client, Output *out, const Results *results, const OpResult *res)
+static bool put_bulk(const Client *client, Output *out, const Results *results, const OpResult *res)
 {
     if (res->status != OK)
         return put_text(&out->text, client->resp3 ? "_\r\n" : "$-1\r\n");
@@ -449,27 +451,27 @@ static int put_bulk(const Client *client, Output *out, const Results *results, c
 
 /* Return whether C can render the reply to a command: no result is an error, and the values are within the size limit.
  * Sets ``found`` to the number of existing keys and ``size`` to the total size of their values. */
-static int can_render(const FastPath *fastpath, const Command *command, const ResultRef *refs, int64_t *found,
-                      size_t *size)
+static bool can_render(const FastPath *fastpath, const Command *command, const ResultRef *refs, int64_t *found,
+                       size_t *size)
 {
     ReplyFormat reply = RESP_COMMANDS[command->kind].reply;
     *found = 0;
     *size = 0;
     for (uint16_t i = 0; i < command->count; i++) {
         const OpResult *each = deref_result(&refs[i]);
-        int is_collection = each->status == WRONG_TYPE && RESP_COMMANDS[command->kind].code == GET
+        bool is_collection = each->status == WRONG_TYPE && RESP_COMMANDS[command->kind].code == GET
             && (reply == REPLY_COUNT || reply == REPLY_TTL_S || reply == REPLY_TTL_MS);
         if (is_failure(each->status) && !is_collection
             && (each->status != PRECONDITION_FAILED || (reply != REPLY_OK && reply != REPLY_CREATED)))
-            return 0;
+            return false;
         *found += is_success(each->status) || is_collection;
         *size += each->has_value ? result_value(refs[i].results, each).length : 0;
     }
     return reply != REPLY_BULK_ARRAY || *size <= fastpath->max_response_bytes;
 }
 
-static int put_reply(const Client *client, const Command *command, const ResultRef *refs, int64_t found, size_t size,
-                     Output *out)
+static bool put_reply(const Client *client, const Command *command, const ResultRef *refs, int64_t found, size_t size,
+                      Output *out)
 {
     Buffer *text = &out->text;
     const OpResult *res = deref_result(refs);
@@ -480,7 +482,7 @@ static int put_reply(const Client *client, const Command *command, const ResultR
     case REPLY_RAW:
         return put_value(out, refs->results, res);
     case REPLY_BULK_ARRAY: {
-        int ok = put_text(text, "*") && put_decimal(text, command->count) && put_text(text, "\r\n");
+        bool ok = put_text(text, "*") && put_decimal(text, command->count) && put_text(text, "\r\n");
         for (uint16_t i = 0; ok && i < command->count; i++)
             ok = put_bulk(client, out, refs[i].results, deref_result(&refs[i]));
         return ok;
@@ -521,7 +523,7 @@ static Outcome put_exec_reply(const FastPath *fastpath, const Client *client, co
             return OUTCOME_FALLBACK;
     if (total_size > fastpath->max_response_bytes)
         return OUTCOME_FALLBACK;
-    int ok = put_text(&out->text, "*") && put_decimal(&out->text, queued) && put_text(&out->text, "\r\n");
+    bool ok = put_text(&out->text, "*") && put_decimal(&out->text, queued) && put_text(&out->text, "\r\n");
     for (const Command *each = command - queued; ok && each < command; each++) {
         const ResultRef *refs = &parts[each->first - command->first - 1];
         can_render(fastpath, each, refs, &found, &size);

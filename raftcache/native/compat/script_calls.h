@@ -52,7 +52,7 @@ static PyObject *evaluate_called(PyObject *overlay, Operation op, PyObject *comm
 }
 
 /* Return the RESP reply to a script's command, or ``results`` itself if Python must render it. */
-static PyObject *render_called(size_t kind, Results *results, int resp3)
+static PyObject *render_called(size_t kind, Results *results, bool resp3)
 {
     static const FastPath limits = {.max_response_bytes = SIZE_MAX};
     const Command command = {.kind = (uint8_t)kind, .count = (uint16_t)results->all.count};
@@ -62,12 +62,12 @@ static PyObject *render_called(size_t kind, Results *results, int resp3)
     size_t size;
     for (uint32_t i = 0; i < command.count; i++)
         refs[i] = (ResultRef){results, i, 0};
-    int renders = can_render(&limits, &command, refs, &found, &size);
+    bool renders = can_render(&limits, &command, refs, &found, &size);
     if (renders && RESP_COMMANDS[kind].reply == REPLY_RAW && deref_result(refs)->object != NULL)
         return Py_NewRef(deref_result(refs)->object);
     if (!renders || size > knobs.inline_bytes)
         return Py_NewRef(results);
-    int ok = put_reply(&(Client){.resp3 = (char)resp3}, &command, refs, found, size, &out);
+    bool ok = put_reply(&(Client){.resp3 = resp3}, &command, refs, found, size, &out);
     return finish_bytes(&out.text, ok);
 }
 
@@ -94,9 +94,9 @@ static PyObject *call_command(PyObject *module, PyObject *const *argv, Py_ssize_
         Py_RETURN_NONE;
     Operation op = operation_for(kind);
     op.resp2 = argv[2] != Py_True;
-    int multi_key = RESP_COMMANDS[kind].arguments == ARGS_KEYS;
+    bool multi_key = RESP_COMMANDS[kind].arguments == ARGS_KEYS;
     size_t keys = multi_key ? count - 1 : 1;
-    int ok = (is_basic(op.code) || is_call(op.code)) && keys <= knobs.max_called_keys
+    bool ok = (is_basic(op.code) || is_call(op.code)) && keys <= knobs.max_called_keys
         && (argv[4] == Py_False || reads_keys(op.code));
     for (size_t i = 1; ok && i <= keys; i++)
         ok = args[i].length <= max_key_bytes && (database || !database_of(args[i].data, args[i].length));

@@ -19,15 +19,15 @@
 
 /* Convert each ``Get`` to a ``ReadUnchanged``. The versions are looked up once per tick, which is safe because an
  * outdated one can only cause a retry. Returns false on a Python error. */
-static int convert_to_read_unchanged(FastPath *fastpath, Pipeline *pipeline)
+static bool convert_to_read_unchanged(FastPath *fastpath, Pipeline *pipeline)
 {
     if (fastpath->versions == NULL && (fastpath->versions = PyObject_CallNoArgs(fastpath->known_versions)) == NULL)
-        return 0;
+        return false;
     for (uint32_t i = 0; i < pipeline->operation_count; i++) {
         Operation *op = &pipeline->operations[i];
         PyObject *version = PyList_GetItem(fastpath->versions, op->group);
         if (version == NULL)
-            return 0;
+            return false;
         op->code = READ_UNCHANGED;
         op->version = PyLong_AsUnsignedLongLong(version);
     }
@@ -55,12 +55,12 @@ static uint16_t count_unchanged_commands(Client *client)
 
 /* Retry the commands from ``first`` on, ahead of later input. A retry in C restarts the timeout, so ``may_retry`` is
  * set only after a quick attempt. Otherwise, Python retries. Returns false on a Python error. */
-static int retry_reads(FastPath *fastpath, Client *client, uint16_t first, int may_retry)
+static bool retry_reads(FastPath *fastpath, Client *client, uint16_t first, bool may_retry)
 {
     Py_ssize_t offset = client->commands[first].offset, size = PyBytes_GET_SIZE(client->pipeline_data) - offset;
     PyObject *text = PyBytes_FromStringAndSize(PyBytes_AS_STRING(client->pipeline_data) + offset, size);
     if (text == NULL)
-        return 0;
+        return false;
     /* If the fast path is disabled for the client, Python holds the later input and must do the retry. */
     if (may_retry && client->fastpath_eligible && ++client->attempts < MAX_FASTPATH_ATTEMPTS) {
         fastpath->received_bytes -= (uint64_t)size; /* they will be counted again */
@@ -69,7 +69,7 @@ static int retry_reads(FastPath *fastpath, Client *client, uint16_t first, int m
         return (client->unparsed = text) != NULL;
     }
     client->attempts = 0;
-    client->python_has_input = 1;
+    client->python_has_input = true;
     PyObject *result = PyObject_CallFunction(fastpath->fall_back, "ON", client, text);
     Py_XDECREF(result);
     return result != NULL;

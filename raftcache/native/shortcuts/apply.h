@@ -40,25 +40,25 @@ static void close_context(ApplyContext *ctx)
 }
 
 /* Borrow the items of ``cache``, a ``Cache.native``, until ``close_context``. Returns false on a Python error. */
-static int open_context(ApplyContext *ctx, PyObject *cache)
+static bool open_context(ApplyContext *ctx, PyObject *cache)
 {
     if (!PyArg_ParseTuple(cache, "O!Lw*iO!O!O!O!", &TableType, &ctx->table, &ctx->clock_origin_ms, &ctx->changes,
                           &ctx->scope, &PyTuple_Type, &ctx->prefixes, &PyTuple_Type, &ctx->names, &PyDict_Type,
                           &ctx->refresh_leases, &MeterType, &ctx->meter))
-        return 0;
+        return false;
     size_t buckets = (size_t)ctx->changes.len / sizeof(uint64_t);
     if (buckets == 0 || (buckets & (buckets - 1)))
         PyErr_SetString(PyExc_ValueError, "the size of changes must be a power of two");
     else if (PyTuple_GET_SIZE(ctx->prefixes) != 256 || PyTuple_GET_SIZE(ctx->names) != 256)
         PyErr_SetString(PyExc_ValueError, "protected keys must be indexed by their first byte");
     else
-        return 1;
+        return true;
     close_context(ctx);
-    return 0;
+    return false;
 }
 
 /* Append the result of a command. Returns false if out of memory. */
-static inline int add_status(const ApplyContext *ctx, Status status)
+static inline bool add_status(const ApplyContext *ctx, Status status)
 {
     return ctx->results == NULL || append_top_level(ctx->results, status) != NULL;
 }
@@ -74,7 +74,7 @@ static inline OpResult *add_result(Results *results, OpResultArray *array, const
 }
 
 /* Return whether ``name`` starts with (or, if ``exact``, equals) a string in a ``protection.ByFirstByte``. */
-static inline int matches_any(PyObject *index, Span name, int exact)
+static inline bool matches_any(PyObject *index, Span name, bool exact)
 {
     PyObject *strings = PyTuple_GET_ITEM(index, name.length ? name.data[0] : 0);
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(strings); i++) {
@@ -85,36 +85,36 @@ static inline int matches_any(PyObject *index, Span name, int exact)
             continue;
         /* The last byte rejects most strings without a function call. */
         if (length == 0 || (data[length - 1] == name.data[length - 1] && memcmp(name.data, data, length) == 0))
-            return 1;
+            return true;
     }
-    return 0;
+    return false;
 }
 
 /* Like ``Cache.is_pinned``. ``is_queue`` is the ``CollectionType.queue`` of the value. */
-static int is_pinned(const ApplyContext *ctx, Span key, int64_t deadline, int is_queue)
+static bool is_pinned(const ApplyContext *ctx, Span key, int64_t deadline, bool is_queue)
 {
     if (ctx->scope == SCOPE_CACHE && is_queue && deadline == 0)
-        return 1;
+        return true;
     if (ctx->scope == SCOPE_NOTHING || (ctx->scope == SCOPE_VOLATILE && deadline == 0))
-        return 1;
+        return true;
     if (database_of(key.data, key.length)) {
         key.data += DATABASE_PREFIX;
         key.length -= DATABASE_PREFIX;
     }
-    return matches_any(ctx->prefixes, key, 0) || matches_any(ctx->names, key, 1);
+    return matches_any(ctx->prefixes, key, false) || matches_any(ctx->names, key, true);
 }
 
 /* Return whether ``cost`` more bytes fit once everything evictable is evicted. */
-static inline int fits_beside_pinned(const Table *table, int64_t cost)
+static inline bool fits_beside_pinned(const Table *table, int64_t cost)
 {
     return fits_budget(table, cost_of_queue(table, PINNED) + cost);
 }
 
 /* Like ``Cache.has_capacity``, for new entries of ``cost`` bytes in total that replace the distinct ``keys``. */
-static inline int has_capacity(Table *table, const Span *keys, size_t count, int64_t cost)
+static inline bool has_capacity(Table *table, const Span *keys, size_t count, int64_t cost)
 {
     if (fits_beside_pinned(table, cost))
-        return 1;
+        return true;
     int64_t old_cost = 0, old_pinned = 0;
     for (size_t i = 0; i < count; i++) {
         const Entry *old = find_entry(table, keys[i]);
@@ -139,14 +139,14 @@ static void record_change(const Table *table, const ApplyContext *ctx, Span key)
 }
 
 /* Store ``content`` in place of ``entry``, whose value it borrows and which may be freed first. */
-static StoreOutcome store_same_value(Table *table, Span key, Entry *entry, Content content, int pinned)
+static StoreOutcome store_same_value(Table *table, Span key, Entry *entry, Content content, bool pinned)
 {
     uint8_t copy[INLINE_BYTES];
     if (!entry->is_object && !entry->is_collection)
         content.value.data = memcpy(copy, content.value.data, content.value.length);
     else if ((content.object = value_of(entry)) == NULL)
         return STORE_FAILED;
-    StoreOutcome stored = store_content(table, key, &content, pinned, 0);
+    StoreOutcome stored = store_content(table, key, &content, pinned, false);
     Py_XDECREF(content.object);
     return stored;
 }
@@ -155,24 +155,25 @@ static StoreOutcome store_same_value(Table *table, Span key, Entry *entry, Conte
 static StoreOutcome store_write(Table *table, const ApplyContext *ctx, const Record *record, Span key, Entry *entry,
                                 Content *content)
 {
-    int pinned = is_pinned(ctx, key, content->deadline, 0); /* a queue has a TTL here (``needs_collection_value``) */
+    bool pinned = is_pinned(ctx, key, content->deadline,
+                            false); /* a queue has a TTL here (``needs_collection_value``) */
     if (record->code == EXPIRE)
         return store_same_value(table, key, entry, *content, pinned);
     if (record->code == SET && record->op != NULL && !record->idempotent && content->value.length > knobs.inline_bytes
         && (content->object = PyObject_GetAttrString(record->op, "value")) == NULL)
         return STORE_FAILED;
-    StoreOutcome stored = store_content(table, key, content, pinned, 0);
+    StoreOutcome stored = store_content(table, key, content, pinned, false);
     Py_XDECREF(content->object);
     return stored;
 }
 
 /* Apply a basic operation. Returns false on a Python error or if out of memory. */
-static int apply_command(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx)
+static bool apply_command(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx)
 {
     Operation op = operation_of(batch, record);
     Span key = op.key;
     /* An unconditional SET needs no lookup here, because ``store_content`` finds the old entry. */
-    int unconditional = record->code == SET && !record->condition;
+    bool unconditional = record->code == SET && !record->condition;
     Entry *entry = unconditional ? NULL : find_live(table, key);
     Content view;
     const Content *old = view_content(entry, &view);
@@ -189,7 +190,7 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
         table->version++;
         StoreOutcome stored = store_write(table, ctx, record, key, entry, &out.entry);
         if (stored == STORE_FAILED)
-            return 0;
+            return false;
         if (unconditional && stored != STORED_NEW)
             out.result.status = OK;
     } else if (effect == EFFECT_REMOVE) {
@@ -197,7 +198,7 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
         remove_entry(table, entry);
         record_change(table, ctx, key);
     } else if (effect == EFFECT_READ && entry != NULL && !op.no_touch && !record_read(table, entry))
-        return 0;
+        return false;
     return ctx->results == NULL || add_result(ctx->results, &ctx->results->all, &out.result, old) != NULL;
 }
 
@@ -205,26 +206,26 @@ static int apply_command(Table *table, const CommandBatch *batch, const Record *
  *
  * C can overwrite or delete a collection. C can also set a collection's TTL, provided that the
  * command is outside a transaction (``standalone``). */
-static int needs_collection_value(Table *table, const CommandBatch *batch, const Record *record, int standalone)
+static bool needs_collection_value(Table *table, const CommandBatch *batch, const Record *record, bool standalone)
 {
     if (is_multi_key(record->code)) {
         for (uint32_t i = 0; i < record->part_count; i++)
-            if (needs_collection_value(table, batch, &batch->parts[record->parts_start + i], 0))
-                return 1;
-        return 0;
+            if (needs_collection_value(table, batch, &batch->parts[record->parts_start + i], false))
+                return true;
+        return false;
     }
     if (!needs_string(record->code) && record->code != EXPIRE)
-        return 0;
+        return false;
     Entry *entry = find_live(table, span_in(batch, record->key_offset, record->key_bytes));
     return entry != NULL && entry->is_collection
         && !(standalone && record->code == EXPIRE && record->number && is_packed(entry));
 }
 
 /* Return whether ``key`` has a refresh lease in ``leases`` (``RefreshLeases.table``). Also returns true on an error. */
-static int may_have_refresh_lease(const Table *table, PyObject *leases, Span key)
+static bool may_have_refresh_lease(const Table *table, PyObject *leases, Span key)
 {
     if (PyDict_GET_SIZE(leases) == 0)
-        return 0;
+        return false;
     PyObject *hash = PyLong_FromUnsignedLongLong(hash_key(table, key));
     int found = hash == NULL ? -1 : PyDict_Contains(leases, hash);
     Py_XDECREF(hash);
@@ -234,13 +235,13 @@ static int may_have_refresh_lease(const Table *table, PyObject *leases, Span key
 }
 
 /* Return whether a command writes a key that may have a refresh lease, which only Python can end. */
-static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
+static bool may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
 {
     if (is_multi_key(record->code)) {
         for (uint32_t i = 0; i < record->part_count; i++)
             if (may_end_refresh_lease(ctx, batch, &batch->parts[record->parts_start + i]))
-                return 1;
-        return 0;
+                return true;
+        return false;
     }
     return !reads_keys(record->code) && record->code != EXPIRE
         && may_have_refresh_lease(ctx->table, ctx->refresh_leases,
@@ -248,8 +249,8 @@ static int may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *ba
 }
 
 /* Return whether the state of a command's keys requires Python. */
-static inline int needs_python(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
+static inline bool needs_python(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
 {
     return (PyDict_GET_SIZE(ctx->refresh_leases) && may_end_refresh_lease(ctx, batch, record))
-        || (ctx->table->collections && needs_collection_value(ctx->table, batch, record, 1));
+        || (ctx->table->collections && needs_collection_value(ctx->table, batch, record, true));
 }

@@ -41,7 +41,7 @@ static PyObject *set_change_type(PyObject *module, PyObject *type)
 }
 
 /* Convert a Python integer. Returns false unless it is in [0, INT64_MAX]. */
-static inline int as_natural(PyObject *object, int64_t *number)
+static inline bool as_natural(PyObject *object, int64_t *number)
 {
     int overflow = 0;
     *number = PyLong_Check(object) ? PyLong_AsLongLongAndOverflow(object, &overflow) : -1;
@@ -49,7 +49,7 @@ static inline int as_natural(PyObject *object, int64_t *number)
 }
 
 /* Return whether ``key`` has the version ``expected``, where 0 means that it is missing. */
-static int has_version(Table *table, PyObject *key, int64_t expected)
+static bool has_version(Table *table, PyObject *key, int64_t expected)
 {
     Span name;
     return PyBytes_Check(key) && as_key(key, &name) && live_version(table, name) == (uint64_t)expected;
@@ -146,7 +146,7 @@ static PyObject *build_entries(PyObject *module, PyObject *args)
     }
     PyObject *entries = PyTuple_New(count), *keys = PySet_New(NULL);
     size_t splice_bytes = 0;
-    int ok = entries != NULL && keys != NULL;
+    bool ok = entries != NULL && keys != NULL;
     for (Py_ssize_t i = 0; ok && i < count; i++) {
         PyObject *change = PyTuple_GET_ITEM(changes, i);
         PyObject *entry = (PyObject *)Py_TYPE(change) == change_type ? build_entry(table, change, steps, &splice_bytes)

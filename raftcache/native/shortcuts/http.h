@@ -59,28 +59,28 @@ static const char RESPONSE_FIELD_PREFIX[] = "raftcache-";
 /* Common header fields that must not be repeated (RFC 9110, section 5.3). */
 static const char *const SINGLETON_FIELDS[] = {"user-agent", "content-type", "authorization"};
 
-static inline int is_letter_or_digit(uint8_t byte)
+static inline bool is_letter_or_digit(uint8_t byte)
 {
     return is_digit(byte) || ((byte | 32) >= 'a' && (byte | 32) <= 'z');
 }
 
-static inline int is_one_of(uint8_t byte, const char *text)
+static inline bool is_one_of(uint8_t byte, const char *text)
 {
     return byte != 0 && strchr(text, byte) != NULL;
 }
 
-static inline int equals_ignore_case(Span span, const char *lower)
+static inline bool equals_ignore_case(Span span, const char *lower)
 {
     size_t i = 0;
     for (; i < span.length && lower[i] != 0; i++) {
         uint8_t byte = span.data[i];
         if ((byte >= 'A' && byte <= 'Z' ? byte | 32 : byte) != (uint8_t)lower[i])
-            return 0;
+            return false;
     }
     return i == span.length && lower[i] == 0;
 }
 
-static inline int is_quoted(Span text)
+static inline bool is_quoted(Span text)
 {
     return text.length >= 2 && text.data[0] == '"' && text.data[text.length - 1] == '"';
 }
@@ -99,19 +99,19 @@ static inline int hex_digit(uint8_t byte)
 }
 
 /* Parse and percent-decode the key in a request target. ``keys`` must have space for the whole input. */
-static int parse_target_key(Input *input, Buffer *keys, Span *key)
+static bool parse_target_key(Input *input, Buffer *keys, Span *key)
 {
     const uint8_t *begin = input->pos, *pos = begin;
-    int escaped = 0;
+    bool escaped = false;
     for (; pos < input->end && *pos != ' ' && *pos != '?'; pos++) {
         escaped = escaped || *pos == '%';
         if (!is_letter_or_digit(*pos) && !is_one_of(*pos, "_.~:@!$&'()*+,;=/-%"))
-            return 0;
+            return false;
     }
     input->pos = pos;
     *key = (Span){begin, (size_t)(pos - begin)};
     if (!escaped)
-        return 1;
+        return true;
     uint8_t *out = (uint8_t *)keys->bytes + keys->used;
     key->data = out;
     for (const uint8_t *src = begin; src < pos; src++) {
@@ -121,47 +121,47 @@ static int parse_target_key(Input *input, Buffer *keys, Span *key)
         }
         int high = pos - src > 2 ? hex_digit(src[1]) : -1, low = high < 0 ? -1 : hex_digit(src[2]);
         if (low < 0)
-            return 0;
+            return false;
         *out++ = (uint8_t)(high << 4 | low);
         src += 2;
     }
     key->length = (size_t)(out - key->data);
     keys->used += key->length;
-    return 1;
+    return true;
 }
 
-static inline int consume_text(Input *input, const char *text, size_t length)
+static inline bool consume_text(Input *input, const char *text, size_t length)
 {
     if ((size_t)(input->end - input->pos) < length || memcmp(input->pos, text, length) != 0)
-        return 0;
+        return false;
     input->pos += length;
-    return 1;
+    return true;
 }
 
 /* Parse one header field. Returns false if it is malformed or missing. */
-static int parse_field(Input *input, Span *name, Span *value)
+static bool parse_field(Input *input, Span *name, Span *value)
 {
     const uint8_t *pos = input->pos;
     while (pos < input->end && (is_letter_or_digit(*pos) || is_one_of(*pos, "!#$%&'*+-.^_`|~")))
         pos++;
     *name = (Span){input->pos, (size_t)(pos - input->pos)};
     if (name->length == 0 || pos == input->end || *pos++ != ':')
-        return 0;
+        return false;
     while (pos < input->end && (*pos == ' ' || *pos == '\t'))
         pos++;
     value->data = pos;
     while (pos < input->end && ((*pos >= ' ' && *pos < 127) || *pos == '\t'))
         pos++;
     if (input->end - pos < 2 || pos[0] != '\r' || pos[1] != '\n')
-        return 0;
+        return false;
     input->pos = pos + 2;
     while (pos > value->data && (pos[-1] == ' ' || pos[-1] == '\t'))
         pos--;
     value->length = (size_t)(pos - value->data);
-    return 1;
+    return true;
 }
 
-static int set_contains(PyObject *set, Span text)
+static bool set_contains(PyObject *set, Span text)
 {
     PyObject *name = as_bytes(text);
     int found = name == NULL ? -1 : PySet_Contains(set, name);
@@ -172,11 +172,11 @@ static int set_contains(PyObject *set, Span text)
 }
 
 /* Return whether ``authorization`` is the value that Python last authenticated on this connection. */
-static int has_same_credentials(const Client *client, Span authorization)
+static bool has_same_credentials(const Client *client, Span authorization)
 {
     PyObject *expected = client->authorization;
     if (expected == NULL || !PyBytes_Check(expected) || (size_t)PyBytes_GET_SIZE(expected) != authorization.length)
-        return 0;
+        return false;
     uint8_t differs = 0; /* compare in constant time: behind a proxy, this may be another user's password */
     for (size_t i = 0; i < authorization.length; i++)
         differs |= (uint8_t)PyBytes_AS_STRING(expected)[i] ^ authorization.data[i];
@@ -185,39 +185,39 @@ static int has_same_credentials(const Client *client, Span authorization)
 
 /* Parse the value of ``If-Match``, or of ``If-None-Match`` if ``negated`` is set, into the condition of ``op``. Returns
  * false unless it is the first condition, and is ``*`` or one strong entity tag that can be a version. */
-static int parse_condition(Span value, int negated, Operation *op)
+static bool parse_condition(Span value, bool negated, Operation *op)
 {
     int64_t version;
     if (op->condition != ALWAYS)
-        return 0;
+        return false;
     if (is_char(value, '*')) {
         op->condition = negated ? IF_ABSENT : IF_EXISTS;
-        return 1;
+        return true;
     }
     if (!is_quoted(value) || !parse_decimal(unquoted(value), &version) || version == 0)
-        return 0;
+        return false;
     op->condition = negated ? IF_NOT_VERSION : IF_VERSION;
     op->version = (uint64_t)version;
-    return 1;
+    return true;
 }
 
 /* Parse the value of ``Idempotency-Key``, like ``request.session_of``. Returns false if it is invalid or repeated. */
-static int parse_idempotency_key(const FastPath *fastpath, const Client *client, Span value, SessionId *session)
+static bool parse_idempotency_key(const FastPath *fastpath, const Client *client, Span value, SessionId *session)
 {
     Span key = is_quoted(value) ? unquoted(value) : value;
     PyObject *scope = client->session_scope;
     if (session->key.length > 0 || key.length == 0 || key.length > fastpath->max_idempotency_key_bytes
         || memchr(key.data, ' ', key.length) != NULL || memchr(key.data, '\t', key.length) != NULL || scope == NULL
         || !PyBytes_Check(scope))
-        return 0;
+        return false;
     session->key = key;
     session->scope = (Span){(const uint8_t *)PyBytes_AS_STRING(scope), (size_t)PyBytes_GET_SIZE(scope)};
-    return 1;
+    return true;
 }
 
 /* Parse the header fields. ``length`` is -1 without a Content-Length. Returns false to fall back to Python. */
-static int parse_fields(const FastPath *fastpath, const Client *client, Input *input, Operation *op, SessionId *session,
-                        int64_t *length, bool *is_json)
+static bool parse_fields(const FastPath *fastpath, const Client *client, Input *input, Operation *op,
+                         SessionId *session, int64_t *length, bool *is_json)
 {
     int hosts = 0, seen[sizeof SINGLETON_FIELDS / sizeof *SINGLETON_FIELDS] = {0};
     Span authorization = {NULL, 0};
@@ -225,48 +225,48 @@ static int parse_fields(const FastPath *fastpath, const Client *client, Input *i
     for (int fields = 0; !consume_text(input, "\r\n", 2); fields++) {
         Span name, value;
         if (fields == MAX_HEADER_FIELDS || !parse_field(input, &name, &value))
-            return 0;
+            return false;
         for (size_t i = 0; i < sizeof FALLBACK_FIELDS / sizeof *FALLBACK_FIELDS; i++)
             if (equals_ignore_case(name, FALLBACK_FIELDS[i]))
-                return 0;
+                return false;
         Span start = {name.data, sizeof RESPONSE_FIELD_PREFIX - 1};
         if (name.length >= start.length && equals_ignore_case(start, RESPONSE_FIELD_PREFIX))
-            return 0;
+            return false;
         for (size_t i = 0; i < sizeof SINGLETON_FIELDS / sizeof *SINGLETON_FIELDS; i++)
             if (equals_ignore_case(name, SINGLETON_FIELDS[i]) && seen[i]++)
-                return 0;
+                return false;
         if (equals_ignore_case(name, "host")) {
             if (hosts++ || !set_contains(fastpath->hosts, value))
-                return 0;
+                return false;
         } else if (equals_ignore_case(name, "content-length")) {
             if (*length >= 0 || !parse_decimal(value, length))
-                return 0;
+                return false;
         } else if (equals_ignore_case(name, "content-type")) {
             *is_json = equals_ignore_case(value, "application/json");
         } else if (fastpath->traces && equals_ignore_case(name, "traceparent")) {
             if (value.length != 55 || hex_digit(value.data[54]) & 1) /* sampled, or a later version */
-                return 0;
+                return false;
         } else if (equals_ignore_case(name, "connection") || equals_ignore_case(name, "proxy-connection")) {
             if (!equals_ignore_case(value, "keep-alive") && !equals_ignore_case(value, "upgrade, http2-settings"))
-                return 0;
+                return false;
         } else if (equals_ignore_case(name, "upgrade")) {
             if (!equals_ignore_case(value, "h2c")) /* a server may ignore it (RFC 9110, section 7.8) */
-                return 0;
+                return false;
         } else if (equals_ignore_case(name, "authorization")) {
             authorization = value;
         } else if (equals_ignore_case(name, "if-match")) {
-            if (!parse_condition(value, 0, op))
-                return 0;
+            if (!parse_condition(value, false, op))
+                return false;
         } else if (equals_ignore_case(name, "if-none-match")) {
-            if (!parse_condition(value, 1, op))
-                return 0;
+            if (!parse_condition(value, true, op))
+                return false;
         } else if (equals_ignore_case(name, "idempotency-key")) {
             if (op->code == GET || !parse_idempotency_key(fastpath, client, value, session))
-                return 0;
+                return false;
         } else if (equals_ignore_case(name, "idempotency-time")) {
             if (session->is_dated || !parse_decimal(value, &session->seq))
-                return 0;
-            session->is_dated = 1;
+                return false;
+            session->is_dated = true;
         }
     }
     return hosts && (!session->is_dated || session->key.length > 0) && has_same_credentials(client, authorization);
@@ -298,10 +298,10 @@ static int64_t parse_fraction(Input *input)
 }
 
 /* Parse a positive duration (see ``units.parse_duration_ms``). Returns false if it is invalid or unusual. */
-static int parse_duration(Span text, int64_t *total_ms)
+static bool parse_duration(Span text, int64_t *total_ms)
 {
     if (parse_ttl(text, 1000, total_ms))
-        return 1;
+        return true;
     Input input = {text.data, text.data + text.length};
     *total_ms = 0;
     for (int terms = 0; terms < MAX_DURATION_TERMS && input.pos < input.end; terms++) {
@@ -312,9 +312,9 @@ static int parse_duration(Span text, int64_t *total_ms)
         int64_t unit_ms = parse_unit(&input);
         int64_t count;
         if (unit_ms == 0 || !parse_decimal(digits, &count) || count > (MAX_TTL_MS - *total_ms) / unit_ms)
-            return 0;
+            return false;
         if (thousandths * unit_ms % 1000 != 0)
-            return 0;
+            return false;
         *total_ms += count * unit_ms + thousandths * unit_ms / 1000;
     }
     return input.pos == input.end && *total_ms > 0 && *total_ms <= MAX_TTL_MS;
@@ -331,46 +331,51 @@ static Span parse_query_value(Input *input)
 
 /* Parse the query. Returns false unless it has only ``timeout``, ``ttl``, ``by``, ``min``, ``max``,
  * ``consistency``, ``max_staleness`` and the defaults of ``flags`` and ``keep_ttl``, where they are supported. */
-static int parse_query(Input *input, int kind, Operation *op, int64_t *timeout_ms, double *staleness_s)
+static bool parse_query(Input *input, int kind, Operation *op, int64_t *timeout_ms, double *staleness_s)
 {
     int64_t *ttl_ms = op->code == SET ? &op->number : op->code == INCR ? &op->initial_ttl_ms : NULL;
     int64_t *by = op->code == INCR ? &op->number : NULL;
     int64_t min = INT64_MIN, max = INT64_MAX, staleness_ms = 0;
-    int has_min = 0, has_max = 0, has_flags = 0, has_keep_ttl = 0, has_consistency = 0, stale = 0;
+    bool has_min = false;
+    bool has_max = false;
+    bool has_flags = false;
+    bool has_keep_ttl = false;
+    bool has_consistency = false;
+    bool stale = false;
     for (uint8_t separator = '?'; consume_byte(input, separator); separator = '&') {
         if (ttl_ms != NULL && consume_text(input, "ttl=", 4)) {
             if (!parse_duration(parse_query_value(input), ttl_ms))
-                return 0;
+                return false;
             ttl_ms = NULL;
         } else if (by != NULL && consume_text(input, "by=", 3)) {
             if (!parse_int64(parse_query_value(input), by))
-                return 0;
+                return false;
             by = NULL;
         } else if (op->code == INCR && consume_text(input, "min=", 4)) {
             if (has_min || !parse_int64(parse_query_value(input), &min))
-                return 0;
-            has_min = 1;
+                return false;
+            has_min = true;
         } else if (op->code == INCR && consume_text(input, "max=", 4)) {
             if (has_max || !parse_int64(parse_query_value(input), &max))
-                return 0;
-            has_max = 1;
+                return false;
+            has_max = true;
         } else if (*timeout_ms == 0 && consume_text(input, "timeout=", 8)) {
             if (!parse_duration(parse_query_value(input), timeout_ms))
-                return 0;
+                return false;
         } else if (kind == SET && !has_flags && consume_text(input, "flags=0", 7)) {
-            has_flags = 1;
+            has_flags = true;
         } else if (kind == SET && !has_keep_ttl && consume_text(input, "keep_ttl=false", 14)) {
-            has_keep_ttl = 1;
+            has_keep_ttl = true;
         } else if (kind == GET && consume_text(input, "consistency=", 12)) {
             stale = consume_text(input, "stale", 5);
             if (has_consistency || !(stale || consume_text(input, "linearizable", 12)))
-                return 0;
-            has_consistency = 1;
+                return false;
+            has_consistency = true;
         } else if (staleness_ms == 0 && consume_text(input, "max_staleness=", 14)) {
             if (!parse_duration(parse_query_value(input), &staleness_ms))
-                return 0;
+                return false;
         } else
-            return 0;
+            return false;
     }
     *staleness_s = !stale ? LINEARIZABLE : staleness_ms ? (double)staleness_ms / 1000 : UNBOUNDED;
     op->has_bound = op->number < 0 ? has_min : has_max; /* like ``query.bound_of`` */
@@ -379,17 +384,17 @@ static int parse_query(Input *input, int kind, Operation *op, int64_t *timeout_m
 }
 
 /* Parse the method and path of a request for one key into ``op``. Returns false if Python must handle the request. */
-static int parse_key_path(const FastPath *fastpath, Input *input, Buffer *keys, Operation *op)
+static bool parse_key_path(const FastPath *fastpath, Input *input, Buffer *keys, Operation *op)
 {
     while (op->code < METHOD_COUNT && !consume_text(input, METHODS[op->code], strlen(METHODS[op->code])))
         op->code++;
     if (op->code == METHOD_COUNT || !consume_text(input, PREFIX, sizeof PREFIX - 1)
         || !parse_target_key(input, keys, &op->key))
-        return 0;
+        return false;
     if (op->code == INCR) {
         size_t suffix = sizeof INCR_SUFFIX - 1; /* it must not be percent-encoded */
         if (op->key.length < suffix || memcmp(input->pos - suffix, INCR_SUFFIX, suffix) != 0)
-            return 0;
+            return false;
         op->key.length -= suffix;
         op->number = 1;
     }
@@ -400,7 +405,7 @@ static int parse_key_path(const FastPath *fastpath, Input *input, Buffer *keys, 
 static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *keys, Operation *op, int64_t *timeout_ms,
                               double *staleness_s)
 {
-    int many = consume_text(input, GET_MANY_START, sizeof GET_MANY_START - 1);
+    bool many = consume_text(input, GET_MANY_START, sizeof GET_MANY_START - 1);
     if (!many && !parse_key_path(fastpath, input, keys, op))
         return -1;
     int kind = many ? GET_MANY : op->code;
@@ -418,13 +423,13 @@ static inline int base64_digit(uint8_t byte)
 }
 
 /* Decode a JSON string of canonical base64 (RFC 4648). ``keys`` must have space for the whole input. */
-static int parse_base64_key(Input *input, Buffer *keys, Span *key)
+static bool parse_base64_key(Input *input, Buffer *keys, Span *key)
 {
     uint8_t *out = (uint8_t *)keys->bytes + keys->used;
     uint32_t pending = 0, bits = 0;
     *key = (Span){out, 0};
     if (!consume_byte(input, '"'))
-        return 0;
+        return false;
     for (int digit; input->pos < input->end && (digit = base64_digit(*input->pos)) >= 0; input->pos++) {
         pending = pending << 6 | (uint32_t)digit;
         bits += 6;
@@ -517,7 +522,7 @@ static HttpStatus http_status(const Command *command, const OpResult *res)
     if (!is_success(res->status))
         return res->status == OUT_OF_BOUNDS ? HTTP_409 : HTTP_UNSUPPORTED;
     if (command->kind == GET && command->condition != ALWAYS
-        && !condition_holds(command->condition, command->version, 1, res->version))
+        && !condition_holds(command->condition, command->version, true, res->version))
         return command->condition == IF_VERSION ? HTTP_412 : HTTP_304;
     return command->kind == DELETE ? HTTP_204 : command->kind == SET && res->status == CREATED ? HTTP_201 : HTTP_200;
 }
@@ -536,30 +541,30 @@ static HttpStatus get_many_status(const Command *command, const ResultRef *refs)
     return status;
 }
 
-static inline int is_problem(HttpStatus status)
+static inline bool is_problem(HttpStatus status)
 {
     return status >= HTTP_404;
 }
 
-static int put_field(Buffer *out, const char *name, uint64_t number, const char *end)
+static bool put_field(Buffer *out, const char *name, uint64_t number, const char *end)
 {
     return put_text(out, name) && put_decimal(out, number) && put_text(out, end);
 }
 
-static int put_etag(Buffer *out, const OpResult *res)
+static bool put_etag(Buffer *out, const OpResult *res)
 {
     return put_field(out, "\r\nETag: \"", res->version, "\"");
 }
 
 /* Append the header fields with the version and the fencing token of the entry that was read or stored. */
-static int put_versions(Buffer *out, const OpResult *res)
+static bool put_versions(Buffer *out, const OpResult *res)
 {
     return put_etag(out, res)
         && put_field(out, "\r\nRaftcache-Fencing-Token: ", fencing_token(res->token, res->version), "");
 }
 
 /* Append the last header field of a response whose body has ``length`` bytes, and the empty line. */
-static int put_length(Buffer *out, size_t length)
+static bool put_length(Buffer *out, size_t length)
 {
     return put_field(out, "\r\nContent-Length: ", length, "\r\n\r\n");
 }
@@ -571,7 +576,7 @@ static int format_ttl(char *text, const OpResult *res)
 }
 
 /* Append the rest of an error response: the problem ``document``, with the members that depend on ``res``. */
-static int put_problem(Buffer *out, PyObject *document, HttpStatus status, const OpResult *res)
+static bool put_problem(Buffer *out, PyObject *document, HttpStatus status, const OpResult *res)
 {
     char end[80];
     int used = 0;
@@ -588,7 +593,7 @@ static int put_problem(Buffer *out, PyObject *document, HttpStatus status, const
 }
 
 /* Append the rest of the response to a successful ``GET``. */
-static int put_entry(Output *out, const Results *results, const OpResult *res)
+static bool put_entry(Output *out, const Results *results, const OpResult *res)
 {
     Buffer *text = &out->text;
     uint32_t flags = flags_of(res->flags);
@@ -600,12 +605,12 @@ static int put_entry(Output *out, const Results *results, const OpResult *res)
 }
 
 /* Append the rest of the response to a successful ``GET_MANY``, omitting values as ``trim_results`` does. */
-static int put_values(Output *out, const ResultRef *refs, uint16_t count, size_t limit)
+static bool put_values(Output *out, const ResultRef *refs, uint16_t count, size_t limit)
 {
     uint8_t included[MAX_OPERATIONS];
     Buffer head = {0};
     size_t size = 0;
-    int ok = 1;
+    bool ok = true;
     for (uint16_t i = 0; ok && i < count; i++) {
         const OpResult *res = deref_result(&refs[i]);
         size_t length = res->status == OK ? result_value(refs[i].results, res).length : 0;
@@ -623,7 +628,7 @@ static int put_values(Output *out, const ResultRef *refs, uint16_t count, size_t
 }
 
 /* Append the rest of the response to a successful increment. */
-static int put_counter(Buffer *out, const OpResult *res)
+static bool put_counter(Buffer *out, const OpResult *res)
 {
     char body[128];
     int length = sprintf(body, "{\"value\":%lld,\"version\":%llu", (long long)res->number,
@@ -655,7 +660,7 @@ static Outcome put_http_reply(const FastPath *fastpath, const Command *command, 
         return OUTCOME_FALLBACK;
     counters[command->kind * HTTP_STATUSES + status]++;
     Buffer *text = &out->text;
-    int ok = put_text(text, STATUS_LINES[status])
+    bool ok = put_text(text, STATUS_LINES[status])
         && put_bytes(text, PyBytes_AS_STRING(fastpath->date), (size_t)PyBytes_GET_SIZE(fastpath->date))
         && put_text(text, "\r\nCache-Control: ")
         && put_text(text, command->kind == GET && problem == NULL ? "no-cache" : "no-store");

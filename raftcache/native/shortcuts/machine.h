@@ -79,7 +79,7 @@ static PyObject *apply_commands(PyObject *module, PyObject *args)
 /* -- reads of the current state */
 
 /* Return whether further reads of collections must go to Python, which limits their work and reply size. */
-static inline int exceeds_copy_limit(const Results *results)
+static inline bool exceeds_copy_limit(const Results *results)
 {
     return results != NULL && results->size > 32 << 20;
 }
@@ -98,39 +98,39 @@ static Span key_of_read(const CommandBatch *batch, const Record *record)
 }
 
 /* Like ``Cache.changed_since``. ``entry`` is the key's entry, even if it has expired, or NULL. */
-static int changed_since(const Table *table, uint64_t version, Span key, const Entry *entry, const Py_buffer *changes,
-                         uint64_t known_from)
+static bool changed_since(const Table *table, uint64_t version, Span key, const Entry *entry, const Py_buffer *changes,
+                          uint64_t known_from)
 {
     return version < known_from || (entry != NULL && entry->version > version)
         || *last_change(table, changes, key) > version;
 }
 
 /* Append the result of a ``Get`` that found ``entry`` at ``now_ms`` to ``array``. Returns false if out of memory. */
-static int add_entry(Results *results, OpResultArray *array, Entry *entry, int64_t now_ms, int64_t clock_origin_ms)
+static bool add_entry(Results *results, OpResultArray *array, Entry *entry, int64_t now_ms, int64_t clock_origin_ms)
 {
     Content view;
     OpResult *res = append_result(array, OK);
     if (res == NULL)
-        return 0;
+        return false;
     read_entry(view_content(entry, &view), now_ms, clock_origin_ms, res);
     return attach_value(results, res, view.value, view.object);
 }
 
 /* Append the result of a ``ReadUnchanged``, whose part the caller must append. Returns false if out of memory. */
-static int add_unchanged(const Table *table, Results *results, int changed)
+static bool add_unchanged(const Table *table, Results *results, bool changed)
 {
     OpResult *res = append_top_level(results, changed ? PRECONDITION_FAILED : OK);
     if (res == NULL)
-        return 0;
+        return false;
     res->version = table->version;
-    res->has_parts = 1;
+    res->has_parts = true;
     res->parts_start = results->parts.count;
     res->part_count = 1;
-    return 1;
+    return true;
 }
 
 /* Append the key to ``accessed`` if it needs a touch, up to ``limit`` keys. Returns false on a Python error. */
-static inline int record_access(Entry *entry, long generation, Py_ssize_t limit, PyObject *accessed)
+static inline bool record_access(Entry *entry, long generation, Py_ssize_t limit, PyObject *accessed)
 {
     return !generation || PyList_GET_SIZE(accessed) >= limit || !mark_accessed(entry, generation)
         || append(accessed, key_as_bytes(entry));
@@ -154,7 +154,8 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
                           &results, &now_ms, &clock_origin_ms, &changes, &known_from, &generation, &limit, &PyList_Type,
                           &accessed))
         return NULL;
-    int any_expired = 0, ok = index >= 0 && changes.len >= (Py_ssize_t)sizeof(uint64_t);
+    bool any_expired = false;
+    bool ok = index >= 0 && changes.len >= (Py_ssize_t)sizeof(uint64_t);
     if (!ok)
         PyErr_SetString(PyExc_ValueError, "start must not be negative and changes must not be empty");
     if (now_ms < table->time_ms)
@@ -180,7 +181,7 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
             break;
         OpResultArray *target = &results->all;
         if (record->code == READ_UNCHANGED) {
-            int changed = record->version > table->version
+            bool changed = record->version > table->version
                 || changed_since(table, record->version, key, entry, &changes, known_from);
             if (!(ok = add_unchanged(table, results, changed)))
                 break;
@@ -188,7 +189,7 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
         }
         if (entry != NULL && has_expired(table, entry))
             entry = NULL;
-        int expired = entry != NULL && is_due(entry->deadline, now_ms);
+        bool expired = entry != NULL && is_due(entry->deadline, now_ms);
         if (entry == NULL || expired) {
             OpResult *res = append_result(target, NOT_FOUND);
             ok = res != NULL;

@@ -8,21 +8,21 @@
 #define MAX_PREPARED_PARTS 8192
 
 /* Decode ``batch->data`` into ``batch->parts``. Returns false if an operation is unsupported. */
-static int unpack_parts(CommandBatch *batch)
+static bool unpack_parts(CommandBatch *batch)
 {
     const uint8_t *begin = batch_data(batch);
     Input input = {begin, begin + batch->data.used};
     uint64_t count;
     if (batch->data.used >= UINT32_MAX || !unpack_array(&input, &count) || count == 0 || count > MAX_PREPARED_PARTS)
-        return 0;
+        return false;
     for (; count > 0; count--) {
         Record *part = add_to_records(&batch->parts, &batch->part_count, &batch->part_capacity);
         if (part == NULL)
             return PyErr_NoMemory() != NULL;
         if (!unpack_inspect(&input, part, begin) && !unpack_single(&input, part, begin))
-            return 0;
+            return false;
     }
-    return 1;
+    return true;
 }
 
 /* Return the field ``name`` of ``op`` if it equals ``content``, and otherwise a copy of ``content``. */
@@ -121,11 +121,12 @@ static PyObject *prepare_slice(PyObject *module, PyObject *args)
     ctx.results = new_results();
     if (batch == NULL || ctx.results == NULL || !pack_py_object(&batch->data, ops))
         goto end;
-    int supported = unpack_parts(batch), status = ABORTED;
+    bool supported = unpack_parts(batch);
+    int status = ABORTED;
     uint64_t version = 0;
     Record op = {.code = ATOMIC,
                  .part_count = batch->part_count,
-                 .independent = (uint8_t)independent,
+                 .independent = independent,
                  .max_reply_bytes = max_reply_bytes};
     if (supported && !needs_python(&ctx, batch, &op))
         status = allocate_transaction(&transaction, op.part_count)
@@ -150,25 +151,25 @@ end:
 
 /* Add a (key, entry) pair to ``transaction``. An entry that has expired since the vote becomes a deletion. Returns
  * false for an unsupported collection, and on a Python error. */
-static int stage_prepared(Transaction *transaction, PyObject *pair)
+static bool stage_prepared(Transaction *transaction, PyObject *pair)
 {
     Change *change = &transaction->changes[transaction->changed.count];
     if (!PyTuple_Check(pair) || PyTuple_GET_SIZE(pair) != 2
         || !as_key(PyTuple_GET_ITEM(pair, 0), &transaction->changed.keys[transaction->changed.count++]))
-        return 0;
+        return false;
     PyObject *entry = PyTuple_GET_ITEM(pair, 1);
     if (entry != Py_None) {
         if (!PyTuple_Check(entry) || PyTuple_GET_SIZE(entry) != 6
             || PyBytes_GET_SIZE(PyTuple_GET_ITEM(pair, 0)) > UINT16_MAX)
-            return 0;
+            return false;
         PyObject *value = PyTuple_GET_ITEM(entry, 0);
         const CollectionType *kind = PyBytes_Check(value) ? NULL : kind_of(value);
         if ((!PyBytes_Check(value) && kind == NULL) || !as_content(entry, &change->content))
-            return 0;
+            return false;
         change->queue = kind != NULL && kind->queue;
     }
     change->removed = entry == Py_None || is_due(change->content.deadline, transaction->table->time_ms);
-    return 1;
+    return true;
 }
 
 /* See ``Cache.commit``. */
@@ -179,7 +180,7 @@ static PyObject *commit_entries(PyObject *module, PyObject *args)
     if (!PyArg_ParseTuple(args, "OO!", &cache, &PyTuple_Type, &changes) || !open_context(&ctx, cache))
         return NULL;
     Transaction transaction = {.table = ctx.table, .ctx = &ctx};
-    int ok = allocate_transaction(&transaction, (size_t)PyTuple_GET_SIZE(changes));
+    bool ok = allocate_transaction(&transaction, (size_t)PyTuple_GET_SIZE(changes));
     if (!ok)
         PyErr_NoMemory();
     for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(changes); i++)

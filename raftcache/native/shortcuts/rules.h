@@ -40,7 +40,7 @@ static inline int64_t remaining_ttl(const Content *entry, int64_t now_ms)
 }
 
 /* Like ``apply.condition_holds``, for a key that has ``version`` if it ``exists``. */
-static inline int condition_holds(Condition condition, uint64_t expected, int exists, uint64_t version)
+static inline bool condition_holds(Condition condition, uint64_t expected, bool exists, uint64_t version)
 {
     if (!exists)
         return condition == ALWAYS || condition == IF_ABSENT || condition == IF_NOT_VERSION;
@@ -58,7 +58,7 @@ static inline Status add_to_counter(const Span *text, int64_t by, int64_t *sum)
     return __builtin_add_overflow(*sum, by, sum) ? OVERFLOWS : OK;
 }
 
-static inline int is_beyond_bound(const Operation *op, int64_t sum)
+static inline bool is_beyond_bound(const Operation *op, int64_t sum)
 {
     return (op->number > 0 && sum > op->bound) || (op->number < 0 && sum < op->bound);
 }
@@ -74,7 +74,7 @@ static inline void read_entry(const Content *entry, int64_t now_ms, int64_t cloc
     res->version = entry->version;
     res->token = entry->token;
     res->flags = entry->flags;
-    res->has_value = 1;
+    res->has_value = true;
     res->ttl_ms = remaining_ttl(entry, now_ms);
     if (entry->deadline != 0)
         res->number = entry->date ? entry->date : entry->deadline + clock_origin_ms;
@@ -111,7 +111,7 @@ static inline Effect apply_inspect(const RuleContext *ctx, const Content *old, E
 {
     Effect effect = apply_get(ctx, old, out);
     if (old != NULL) {
-        out->result.has_value = 0;
+        out->result.has_value = false;
         out->result.flags = (uint32_t)old->value.length;
     }
     return effect;
@@ -196,12 +196,12 @@ static inline Py_ALWAYS_INLINE Effect apply_rule(const RuleContext *ctx, const O
 }
 
 /* Like ``registry.needs_memory``. */
-static inline int needs_memory(Opcode code)
+static inline bool needs_memory(Opcode code)
 {
     return code == SET || code == INCR;
 }
 
-static inline int needs_string(Opcode code)
+static inline bool needs_string(Opcode code)
 {
     return code == GET || code == INCR;
 }

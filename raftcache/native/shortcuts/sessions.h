@@ -20,15 +20,15 @@ typedef struct {
 
 /* Like ``sessions.fingerprint``. The operation is encoded again, because its encoding in the log may not be the
  * shortest one. Returns false if out of memory. */
-static int fingerprint(const CommandBatch *batch, const Record *record, Buffer *scratch, Hash128 *hash)
+static bool fingerprint(const CommandBatch *batch, const Record *record, Buffer *scratch, Hash128 *hash)
 {
     Operation op = operation_of(batch, record);
     if (!pack_single(scratch, &op, NULL))
-        return 0;
+        return false;
     *hash = murmur_hash128((const uint8_t *)scratch->bytes, scratch->used);
     hash->low = hash->low >> 8 << 8 | record->code;
     scratch->used = 0;
-    return 1;
+    return true;
 }
 
 /* A write's session: its table, its name, and its expiration time after this use. */
@@ -41,10 +41,10 @@ typedef struct {
 } SessionUse;
 
 /* Store a session's record as the most recently used. Returns false on a Python error. */
-static int store_session(const SessionUse *use, Span record)
+static bool store_session(const SessionUse *use, Span record)
 {
     Content content = {.value = record, .version = (uint64_t)use->until_ms};
-    return store_content(use->sessions->table, use->name, &content, 0, 1) != STORE_FAILED;
+    return store_content(use->sessions->table, use->name, &content, false, true) != STORE_FAILED;
 }
 
 static inline int64_t date_in(PyObject *span, SpanField field)
@@ -53,10 +53,10 @@ static inline int64_t date_in(PyObject *span, SpanField field)
 }
 
 /* Raise a field of a span to ``date``. Returns false on a Python error. */
-static int raise_date(PyObject *span, SpanField field, int64_t date)
+static bool raise_date(PyObject *span, SpanField field, int64_t date)
 {
     if (date <= date_in(span, field))
-        return 1;
+        return true;
     PyObject *number = PyLong_FromLongLong(date);
     return number != NULL && PyList_SetItem(span, field, number) == 0;
 }
@@ -80,7 +80,7 @@ static PyObject *find_span(const Sessions *sessions, Span name, int64_t date)
 
 /* Return true only if ``SessionTable.rejection`` returns None, and ``Horizons.add`` at most extends a span.
  * ``last_seq`` is -1 without a record. May set a Python error. */
-static int admits(SessionUse *use, int64_t seq, int64_t last_seq, int64_t unix_ms)
+static bool admits(SessionUse *use, int64_t seq, int64_t last_seq, int64_t unix_ms)
 {
     const Sessions *sessions = use->sessions;
     const Table *records = sessions->table;
@@ -88,14 +88,14 @@ static int admits(SessionUse *use, int64_t seq, int64_t last_seq, int64_t unix_m
         return last_seq >= 0
             || ((int64_t)records->index.count < sessions->max_count && records->used < sessions->max_bytes);
     if (unix_ms > MAX_DATE_MS || seq > 1000 * unix_ms + sessions->ahead_us || (uint64_t)seq <= records->version)
-        return 0;
+        return false;
     PyObject *span = use->span = find_span(sessions, use->name, seq);
     return span != NULL && seq > date_in(span, SPAN_HORIZON) && seq - MIN_GAP_US <= date_in(span, SPAN_LAST)
         && (last_seq < 0 || last_seq >= date_in(span, SPAN_FIRST));
 }
 
 /* Like ``SessionTable.drop_some`` for dated records that exceed a limit. Returns false on a Python error. */
-static int drop_dated(const Sessions *sessions)
+static bool drop_dated(const Sessions *sessions)
 {
     Table *records = sessions->table;
     for (int drops = 0; drops < MAX_SESSION_DROPS; drops++) {
@@ -107,10 +107,10 @@ static int drop_dated(const Sessions *sessions)
             memcpy(&date, bytes_of(oldest).data, sizeof date);
         PyObject *span = find_span(sessions, key_span(oldest), date);
         if (span == NULL ? PyErr_Occurred() != NULL : !raise_date(span, SPAN_HORIZON, date))
-            return 0;
+            return false;
         remove_entry(records, oldest);
     }
-    return 1;
+    return true;
 }
 
 /* Append the stored result of a retry, and extend the session. */
@@ -127,8 +127,8 @@ static Outcome replay(const ApplyContext *ctx, const SessionUse *use, Span recor
 }
 
 /* Apply a new write, then do ``Sessions.remember``. Returns false on a Python error or if out of memory. */
-static int apply_and_remember(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx,
-                              const SessionUse *use, const RecordHead *head, Buffer *scratch)
+static bool apply_and_remember(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx,
+                               const SessionUse *use, const RecordHead *head, Buffer *scratch)
 {
     /* Followers need the result too. A single-key write appends exactly one, without a value. */
     OpResult item;
@@ -137,13 +137,13 @@ static int apply_and_remember(Table *table, const CommandBatch *batch, const Rec
     if (inner.results == NULL)
         inner.results = &own;
     if (!apply_command(table, batch, record, &inner))
-        return 0;
+        return false;
     const OpResult *res = &inner.results->all.items[inner.results->all.count - 1];
     if (res->status == OUT_OF_MEMORY)
-        return 1; /* a retry may succeed */
+        return true; /* a retry may succeed */
     if (!put_bytes(scratch, head, sizeof *head) || !pack_result(scratch, inner.results, res)
         || !store_session(use, span_of(scratch)))
-        return 0;
+        return false;
     return use->span == NULL || (raise_date(use->span, SPAN_LAST, head->seq) && drop_dated(use->sessions));
 }
 

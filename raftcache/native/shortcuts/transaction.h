@@ -18,9 +18,9 @@ typedef struct {
 typedef struct {
     Content content;
     /* ``replaced`` means that a later change to the same key supersedes this one. */
-    uint8_t removed, replaced;
+    bool removed, replaced;
     /* Whether the value is a collection with ``CollectionType.queue``. */
-    uint8_t queue;
+    bool queue;
     /* Decimal text of a counter value. */
     char number[COUNTER_BYTES];
     /* Reference to a value that would otherwise be freed with its old entry, or NULL. */
@@ -54,14 +54,14 @@ static uint16_t *key_slot(const KeyList *keys, const Table *table, Span key)
 }
 
 /* Append ``key`` unless the list has it. Returns whether it was new. */
-static int add_distinct(KeyList *keys, const Table *table, Span key)
+static bool add_distinct(KeyList *keys, const Table *table, Span key)
 {
     uint16_t *slot = key_slot(keys, table, key);
     if (*slot)
-        return 0;
+        return false;
     keys->keys[keys->count++] = key;
     *slot = (uint16_t)keys->count;
-    return 1;
+    return true;
 }
 
 /* Return the entry of a key after the transaction's own writes, or NULL. The result may point to ``view``. */
@@ -75,7 +75,7 @@ static const Content *lookup_key(Transaction *transaction, Span key, Content *vi
 }
 
 /* Return whether the cost of a transaction's new entries may go from ``before`` to ``after`` bytes. */
-static inline int transaction_fits(const Table *table, int64_t before, int64_t after)
+static inline bool transaction_fits(const Table *table, int64_t before, int64_t after)
 {
     return after <= before || fits_budget(table, after);
 }
@@ -91,7 +91,7 @@ static Change *stage_change(Transaction *transaction, Span key, const Content *c
     if (!transaction_fits(table, transaction->cost, cost))
         return NULL;
     if (*slot)
-        transaction->changes[*slot - 1].replaced = 1;
+        transaction->changes[*slot - 1].replaced = true;
     Change *new = &transaction->changes[transaction->changed.count];
     transaction->changed.keys[transaction->changed.count++] = key;
     *slot = (uint16_t)transaction->changed.count;
@@ -104,7 +104,7 @@ static Change *stage_change(Transaction *transaction, Span key, const Content *c
 }
 
 /* Make the value that an operation with ``code`` has staged outlive its source. Returns false if out of memory. */
-static int retain_value(Change *staged, Opcode code)
+static bool retain_value(Change *staged, Opcode code)
 {
     Content *content = &staged->content;
     if (code == INCR)
@@ -113,10 +113,10 @@ static int retain_value(Change *staged, Opcode code)
         /* The entry may change its eviction protection, in which case the old one is removed first. */
         staged->value_ref = content->object != NULL ? Py_NewRef(content->object) : as_bytes(content->value);
         if (staged->value_ref == NULL)
-            return 0;
+            return false;
         content->value.data = (const uint8_t *)PyBytes_AS_STRING(staged->value_ref);
     }
-    return 1;
+    return true;
 }
 
 /* Evaluate one operation, and append its result to ``results->parts``. Returns NULL if out of memory. */
@@ -142,13 +142,13 @@ static OpResult *evaluate(Transaction *transaction, Results *results, const Comm
             add_distinct(&transaction->read, table, op.key);
         transaction->reply_bytes += out.result.has_value ? old->value.length : 0;
         if (transaction->ctx->results == NULL)
-            out.result.has_value = 0; /* followers discard their results, so they skip copying the value */
+            out.result.has_value = false; /* followers discard their results, so they skip copying the value */
     }
     return add_result(results, &results->parts, &out.result, old);
 }
 
 /* Return whether all watched keys are unchanged, like ``Transaction.validate``. */
-static int validate(Transaction *transaction, const CommandBatch *batch, const Record *op)
+static bool validate(Transaction *transaction, const CommandBatch *batch, const Record *op)
 {
     uint64_t count = 0, fields;
     Input input = {batch_data(batch) + op->watched_offset, batch_data(batch) + op->offset + op->bytes};
@@ -158,16 +158,16 @@ static int validate(Transaction *transaction, const CommandBatch *batch, const R
         int64_t mark = 0;
         Span key = {NULL, 0};
         if (!unpack_array(&input, &fields) || !unpack_bin(&input, &key) || !unpack_int(&input, &mark))
-            return 0; /* unreachable: already validated during decoding */
+            return false; /* unreachable: already validated during decoding */
         uint64_t version = live_version(transaction->table, key);
         if (mark >= 0 ? version != (uint64_t)mark
                       : version || removed_version(transaction->table, key) > (uint64_t)~mark)
-            return 0;
+            return false;
     }
-    return 1;
+    return true;
 }
 
-static int has_capacity_for_all(const Transaction *transaction)
+static bool has_capacity_for_all(const Transaction *transaction)
 {
     size_t count = 0;
     for (uint32_t i = 0; i < transaction->changed.count; i++)
@@ -177,7 +177,7 @@ static int has_capacity_for_all(const Transaction *transaction)
 }
 
 /* Advance the version counter and record the reads. Returns false on a Python error or if out of memory. */
-static int reserve(Transaction *transaction)
+static bool reserve(Transaction *transaction)
 {
     Table *table = transaction->table;
     const KeyList *changed = &transaction->changed;
@@ -186,13 +186,13 @@ static int reserve(Transaction *transaction)
         Span key = transaction->read.keys[i];
         Entry *entry = *key_slot(changed, table, key) ? NULL : find_live(table, key);
         if (entry != NULL && !record_read(table, entry))
-            return 0;
+            return false;
     }
-    return 1;
+    return true;
 }
 
 /* Apply the deletions, then the writes, which never evict each other. Returns false on any error. */
-static int apply_changes(Transaction *transaction)
+static bool apply_changes(Transaction *transaction)
 {
     Table *table = transaction->table;
     const KeyList *changed = &transaction->changed;
@@ -225,16 +225,16 @@ static int apply_changes(Transaction *transaction)
         written[count++] = changed->keys[i];
     }
     if (!evict_to_fit_sparing(table, needed, written, count))
-        return 0;
+        return false;
     for (uint32_t i = 0; i < changed->count; i++) {
         const Change *each = &transaction->changes[i];
         if (each->replaced || each->removed)
             continue;
-        int pinned = is_pinned(transaction->ctx, changed->keys[i], each->content.deadline, each->queue);
-        if (store_content(table, changed->keys[i], &each->content, pinned, 1) == STORE_FAILED)
-            return 0;
+        bool pinned = is_pinned(transaction->ctx, changed->keys[i], each->content.deadline, each->queue);
+        if (store_content(table, changed->keys[i], &each->content, pinned, true) == STORE_FAILED)
+            return false;
     }
-    return 1;
+    return true;
 }
 
 /* -- Atomic and SetMany */
@@ -244,12 +244,12 @@ static int apply_changes(Transaction *transaction)
 #define SMALL_REPLY_BYTES ((uint64_t)64 * 1024)
 
 /* Return whether Python must enforce ``max_reply_bytes``, which is 0 for no limit. */
-static inline int is_large_reply(uint64_t reply_bytes, uint64_t max_reply_bytes)
+static inline bool is_large_reply(uint64_t reply_bytes, uint64_t max_reply_bytes)
 {
     return max_reply_bytes && reply_bytes > Py_MIN(max_reply_bytes, SMALL_REPLY_BYTES);
 }
 
-static inline int aborts_transaction(Status status, int independent)
+static inline bool aborts_transaction(Status status, bool independent)
 {
     return independent ? status == TOO_LARGE : is_failure(status);
 }
@@ -290,15 +290,15 @@ static int evaluate_atomic(Transaction *transaction, Results *results, const Com
 }
 
 /* Like ``transaction.touch_aborted``. Returns false on a Python error or if out of memory. */
-static int touch_aborted(Table *table, const CommandBatch *batch, const Record *op)
+static bool touch_aborted(Table *table, const CommandBatch *batch, const Record *op)
 {
     for (uint32_t i = 0; i < op->part_count; i++) {
         const Record *part = &batch->parts[op->parts_start + i];
         Entry *entry = find_live(table, span_in(batch, part->key_offset, part->key_bytes));
         if (entry != NULL && !record_read(table, entry))
-            return 0;
+            return false;
     }
-    return 1;
+    return true;
 }
 
 /* Evaluate a ``SetMany`` (``MSET``) and return its status. Its keys must be distinct. */
@@ -324,27 +324,27 @@ static Status evaluate_set_many(Transaction *transaction, const CommandBatch *ba
 }
 
 /* Return whether a ``SetMany`` repeats a key. ``keys`` is scratch space for all of its keys. */
-static int has_duplicate_keys(const CommandBatch *batch, const Record *op, const Table *table, KeyList *keys)
+static bool has_duplicate_keys(const CommandBatch *batch, const Record *op, const Table *table, KeyList *keys)
 {
     for (uint32_t i = 0; i < op->part_count; i++) {
         const Record *pair = &batch->parts[op->parts_start + i];
         Span key = span_in(batch, pair->key_offset, pair->key_bytes);
         if (!add_distinct(keys, table, key))
-            return 1;
+            return true;
     }
     keys->count = 0;
-    return 0;
+    return false;
 }
 
 /* Allocate all arrays in one block, freed through ``transaction->changes``. Returns false if out of memory. */
-static int allocate_transaction(Transaction *transaction, size_t count)
+static bool allocate_transaction(Transaction *transaction, size_t count)
 {
     size_t slot_count = 8;
     while (slot_count < 2 * count)
         slot_count *= 2;
     Change *changes = raw_calloc(1, count * (sizeof(Change) + 3 * sizeof(Span)) + 2 * slot_count * sizeof(uint16_t));
     if (changes == NULL)
-        return 0;
+        return false;
     transaction->changes = changes;
     transaction->changed.keys = (Span *)(changes + count);
     transaction->read.keys = transaction->changed.keys + count;
@@ -352,7 +352,7 @@ static int allocate_transaction(Transaction *transaction, size_t count)
     transaction->changed.slots = (uint16_t *)(transaction->scratch + count);
     transaction->read.slots = transaction->changed.slots + slot_count;
     transaction->changed.mask = transaction->read.mask = slot_count - 1;
-    return 1;
+    return true;
 }
 
 /* Count the hits and misses in ``results->parts`` from the index ``first``. */
@@ -380,7 +380,7 @@ static Outcome apply_multi_key(Table *table, const CommandBatch *batch, const Re
     Results discarded = {0}, *results = ctx->results != NULL ? ctx->results : &discarded;
     uint32_t first = results->parts.count;
     uint64_t version = 0;
-    int ok = 1;
+    bool ok = true;
     int status = op->code == SET_MANY ? (int)evaluate_set_many(&transaction, batch, op, &version)
                                       : evaluate_atomic(&transaction, results, batch, op, &version);
     if (op->code == ATOMIC && status > OK && status != LIMIT_EXCEEDED)

@@ -92,7 +92,7 @@ static void free_dead_for(int64_t entries)
     free_dead(entries > 0 ? (size_t)entries * 256 : 0);
 }
 
-static void *new_node(size_t bytes, size_t count, int is_branch)
+static void *new_node(size_t bytes, size_t count, bool is_branch)
 {
     free_dead(2 * bytes);
     Node *node = small_malloc(bytes);
@@ -221,7 +221,7 @@ static Span search_tree(const Tree *tree, Span key, size_t *rank)
 }
 
 /* Like ``Elements.find``, but not metered. */
-static Py_ssize_t find_in_tree(const Tree *tree, Span key, size_t start, size_t stop, int reverse, size_t skip)
+static Py_ssize_t find_in_tree(const Tree *tree, Span key, size_t start, size_t stop, bool reverse, size_t skip)
 {
     while (start < stop) {
         size_t i = reverse ? stop - 1 : start;
@@ -287,7 +287,7 @@ static Tree make_leaf(Slice left, const Element *middle, Slice right)
     if (middle == NULL && count == leaf->node.count && count == (left_count > 0 ? left_count : slice_count(right)))
         leaf->node.references++; /* the result equals an existing leaf */
     else {
-        if (bytes > UINT32_MAX || (leaf = new_node(sizeof(Leaf) + leaf_bytes_for(count, bytes), count, 0)) == NULL)
+        if (bytes > UINT32_MAX || (leaf = new_node(sizeof(Leaf) + leaf_bytes_for(count, bytes), count, false)) == NULL)
             return (Tree){0};
         leaf->bytes = (uint32_t)bytes;
         copy_slice(leaf, 0, 0, left);
@@ -306,7 +306,7 @@ static Tree make_leaf(Slice left, const Element *middle, Slice right)
 /* Build a branch that takes a new reference to each child. Its ``node`` is NULL if out of memory. */
 static Tree make_branch(const Tree *children, size_t count)
 {
-    Branch *branch = new_node(sizeof(Branch) + count * sizeof(Tree), count, 1);
+    Branch *branch = new_node(sizeof(Branch) + count * sizeof(Tree), count, true);
     Tree tree = {(Node *)branch, 0, 0, children[0].prefix};
     for (size_t i = 0; branch != NULL && i < count; i++) {
         branch->children[i] = share_tree(&children[i]);
@@ -323,7 +323,7 @@ typedef struct {
 } Siblings;
 
 /* Append ``tree``, or return false if the caller failed to allocate its node. */
-static inline int add_sibling(Siblings *siblings, Tree tree)
+static inline bool add_sibling(Siblings *siblings, Tree tree)
 {
     if (tree.node != NULL)
         siblings->trees[siblings->count++] = tree;
@@ -366,7 +366,7 @@ static inline size_t leaf_bytes_after(const Tree *tree, size_t start, size_t sto
 }
 
 /* Append the resulting leaves, at most three, to ``out``. Returns false if out of memory. */
-static int splice_leaf(const Tree *tree, size_t start, size_t stop, const Element *new, Siblings *out)
+static bool splice_leaf(const Tree *tree, size_t start, size_t stop, const Element *new, Siblings *out)
 {
     Slice left = {(Leaf *)tree->node, 0, start}, right = {left.leaf, stop, tree->count};
     size_t bytes = leaf_bytes_after(tree, start, stop, new);
@@ -379,18 +379,18 @@ static int splice_leaf(const Tree *tree, size_t start, size_t stop, const Elemen
             && (stop == tree->count || add_sibling(out, make_leaf(right, NULL, NO_SLICE)));
     Leaf *all = (Leaf *)make_leaf(left, new, right).node;
     if (all == NULL)
-        return 0;
+        return false;
     size_t half = 1, count = all->node.count;
     while (half < count - 1 && leaf_bytes_for(half, start_of(all, half)) < bytes / 2)
         half++;
-    int ok = add_sibling(out, make_leaf((Slice){all, 0, half}, NULL, NO_SLICE))
+    bool ok = add_sibling(out, make_leaf((Slice){all, 0, half}, NULL, NO_SLICE))
         && add_sibling(out, make_leaf((Slice){all, half, count}, NULL, NO_SLICE));
     release_node(&all->node);
     return ok;
 }
 
 /* Append the resulting nodes to ``out``, without modifying the subtree. Returns false if out of memory. */
-static int splice_node(const Tree *tree, size_t start, size_t stop, const Element *new, Siblings *out)
+static bool splice_node(const Tree *tree, size_t start, size_t stop, const Element *new, Siblings *out)
 {
     if (!tree->node->is_branch)
         return splice_leaf(tree, start, stop, new, out);
@@ -400,7 +400,7 @@ static int splice_node(const Tree *tree, size_t start, size_t stop, const Elemen
     for (all.count = 0; child < first; child++)
         add_sibling(&all, share_tree(child));
     size_t changed_start = all.count;
-    int ok = 1;
+    bool ok = true;
     do {
         size_t removed = remaining < child->count - start ? remaining : child->count - start;
         if (new != NULL || removed < child->count)
@@ -425,13 +425,13 @@ static int splice_node(const Tree *tree, size_t start, size_t stop, const Elemen
 
 /* Splice without copying branches. Returns false unless one leaf changes, under unshared branches, without a split
  * or merge. */
-static int splice_in_place(Tree *tree, size_t start, size_t stop, const Element *new)
+static bool splice_in_place(Tree *tree, size_t start, size_t stop, const Element *new)
 {
     if (!tree->node->is_branch) {
         size_t bytes = leaf_bytes_after(tree, start, stop, new), small = knobs.leaf_bytes / 4;
         if (bytes == 0 || bytes > knobs.leaf_bytes
             || (bytes < small && leaf_bytes_for(tree->count, tree->bytes) >= small))
-            return 0; /* the leaf is deleted, split or possibly merged */
+            return false; /* the leaf is deleted, split or possibly merged */
         Leaf *old = (Leaf *)tree->node;
         Tree leaf = make_leaf((Slice){old, 0, start}, new, (Slice){old, stop, tree->count});
         if (leaf.node != NULL) {
@@ -444,29 +444,29 @@ static int splice_in_place(Tree *tree, size_t start, size_t stop, const Element 
     Tree *child = child_containing(tree, &start), before = *child;
     if (tree->node->references > 1 || start + count > child->count
         || !splice_in_place(child, start, start + count, new))
-        return 0;
+        return false;
     tree->count += child->count - before.count;
     tree->bytes += child->bytes - before.bytes;
     tree->prefix = children_of(tree)[0].prefix;
-    return 1;
+    return true;
 }
 
 /* Replace the elements in [start, stop) with ``new``, or delete them if it is NULL. The ranks must be in range, and
  * ``new`` may replace at most one element. Returns false if out of memory. */
-static int splice_tree(Tree *tree, size_t start, size_t stop, const Element *new)
+static bool splice_tree(Tree *tree, size_t start, size_t stop, const Element *new)
 {
     if (start == stop && new == NULL)
-        return 1;
+        return true;
     if (tree->node == NULL) {
         *tree = make_leaf(NO_SLICE, new, NO_SLICE);
         return tree->node != NULL;
     }
     if (splice_in_place(tree, start, stop, new))
-        return 1;
+        return true;
     Siblings roots;
     Tree root = {0};
     roots.count = 0;
-    int ok = splice_node(tree, start, stop, new, &roots);
+    bool ok = splice_node(tree, start, stop, new, &roots);
     if (ok && roots.count > 0) {
         const Tree *only = roots.trees;
         while (roots.count == 1 && only->node->is_branch && only->node->count == 1)

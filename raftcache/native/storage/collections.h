@@ -67,7 +67,7 @@ static PyObject *copy_parts(const CollectionType *kind, PyObject *old, PyObject 
 }
 
 /* Return true if the collection is certainly not empty. If this returns false, ``Collection.exists`` must decide. */
-static int has_members(PyObject *collection, const CollectionType *kind)
+static bool has_members(PyObject *collection, const CollectionType *kind)
 {
     size_t first = part_of(collection, kind, 0)->tree.count, type = (size_t)(kind - collection_types);
     if (type == HASH_TYPE || type == SET_TYPE)
@@ -142,12 +142,12 @@ static PyObject *collection_size(PyObject *self, void *unused)
     return kind == NULL ? inherited(self, "size") : PyLong_FromSize_t(size_of_collection(self, kind));
 }
 
-static int has_changed(PyObject *collection, const CollectionType *kind)
+static bool has_changed(PyObject *collection, const CollectionType *kind)
 {
     for (size_t i = 0; i < kind->slots; i++)
         if (part_of(collection, kind, i)->changed)
-            return 1;
-    return 0;
+            return true;
+    return false;
 }
 
 static PyObject *collection_changed(PyObject *self, void *unused)
@@ -178,9 +178,9 @@ static PyGetSetDef collection_properties[] = {
 };
 
 /* Set an attribute of a class, stealing the reference to ``descriptor``. Returns false on a Python error. */
-static int override(PyTypeObject *type, const char *name, PyObject *descriptor)
+static bool override(PyTypeObject *type, const char *name, PyObject *descriptor)
 {
-    int ok = descriptor != NULL && PyObject_SetAttrString((PyObject *)type, name, descriptor) == 0;
+    bool ok = descriptor != NULL && PyObject_SetAttrString((PyObject *)type, name, descriptor) == 0;
     Py_XDECREF(descriptor);
     return ok;
 }

@@ -13,7 +13,7 @@
 #define BLOCK_WORK 16
 
 /* Move nodes from ``*rank`` on until ``*work`` is used up. Returns false if it must resume at ``*rank``. */
-static int move_nodes(Tree *tree, size_t *rank, int64_t *work)
+static bool move_nodes(Tree *tree, size_t *rank, int64_t *work)
 {
     *work -= BLOCK_WORK;
     Node *copy;
@@ -23,34 +23,34 @@ static int move_nodes(Tree *tree, size_t *rank, int64_t *work)
         *work -= 2 * BLOCK_WORK;
     }
     if (!tree->node->is_branch || tree->node->references > 1)
-        return 1;
+        return true;
     size_t start = 0;
     for (Tree *child = children_of(tree), *end = child + tree->node->count; child < end; start += child++->count) {
         if (start + child->count <= *rank)
             continue;
         size_t inner = *rank > start ? *rank - start : 0;
-        int finished = move_nodes(child, &inner, work);
+        bool finished = move_nodes(child, &inner, work);
         *rank = start + (finished ? child->count : inner);
         if (!finished || (*work <= 0 && child + 1 < end))
-            return 0;
+            return false;
     }
-    return 1;
+    return true;
 }
 
 /* Like ``move_nodes``, for all trees of a packed collection. */
-static int move_parts(uint8_t *packed, DefragmentCursor *cursor, int64_t *work)
+static bool move_parts(uint8_t *packed, DefragmentCursor *cursor, int64_t *work)
 {
     for (size_t offset; (offset = PACKED_HEADER_BYTES + cursor->part * sizeof(Tree)) < inline_offset(packed);) {
         Tree tree;
         memcpy(&tree, packed + offset, sizeof tree);
-        int finished = move_nodes(&tree, &cursor->rank, work);
+        bool finished = move_nodes(&tree, &cursor->rank, work);
         memcpy(packed + offset, &tree, sizeof tree);
         if (!finished)
-            return 0;
+            return false;
         cursor->part++;
         cursor->rank = 0;
     }
-    return 1;
+    return true;
 }
 
 /* Move the entry in the hash table slot ``slot`` to a new address, and update all pointers to it. */

@@ -6,21 +6,21 @@
 #include "objects.h"
 
 /* Write a tuple of (offset, bytes) patches into a value of ``size`` bytes. Returns false on a Python error. */
-static int apply_patches(uint8_t *value, size_t size, PyObject *patches)
+static bool apply_patches(uint8_t *value, size_t size, PyObject *patches)
 {
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(patches); i++) {
         Py_ssize_t offset, length;
         const char *bytes;
         PyObject *patch = PyTuple_GET_ITEM(patches, i);
         if (!PyTuple_Check(patch) || !PyArg_ParseTuple(patch, "ny#", &offset, &bytes, &length))
-            return 0;
+            return false;
         if (offset < 0 || (size_t)offset > size || (size_t)length > size - (size_t)offset) {
             PyErr_SetString(PyExc_ValueError, "patch extends beyond the end of the value");
-            return 0;
+            return false;
         }
         memcpy(value + offset, bytes, (size_t)length);
     }
-    return 1;
+    return true;
 }
 
 /* Return a copy of an entry's value with the patches applied, or NULL on a Python error. */
@@ -39,16 +39,16 @@ static PyObject *edited_copy(Entry *entry, PyObject *patches, size_t size)
 }
 
 /* Return whether the table holds the only reference to the value, so that no reply or snapshot can see a change. */
-static inline int owns_value(const Table *table, Entry *entry)
+static inline bool owns_value(const Table *table, Entry *entry)
 {
     return entry->is_object && Py_REFCNT(object_of(entry)) == 1 && snapshot_needing(table->snapshots, entry) == NULL;
 }
 
 /* Zero-pad a value that has no other references. If out of memory, remove the entry and return false. */
-static int extend_value(Table *table, Entry *entry, size_t size)
+static bool extend_value(Table *table, Entry *entry, size_t size)
 {
     PyObject *object = object_of(entry);
-    int ok = _PyBytes_Resize(&object, (Py_ssize_t)size) == 0;
+    bool ok = _PyBytes_Resize(&object, (Py_ssize_t)size) == 0;
     if (!ok)
         object = Py_NewRef(Py_None);
     memcpy(value_storage(entry), &object, sizeof object);
@@ -78,12 +78,13 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
     if (!check_arg_count(4, count) || !PyArg_ParseTuple(args[1], "O!nK", &PyTuple_Type, &patches, &length, &version)
         || !as_key(args[0], &key))
         return NULL;
-    int pinned = args[2] == Py_True, space_reserved = args[3] == Py_True;
+    bool pinned = args[2] == Py_True;
+    bool space_reserved = args[3] == Py_True;
     size_t size = (size_t)length;
     Entry *entry = find_entry(table, key);
     if (entry == NULL || entry->is_collection || size < entry->value_bytes || size > UINT32_MAX)
         return PyErr_Format(PyExc_ValueError, "cannot edit: the key has no string value, or the new size is invalid");
-    if (awaits_queue(table, entry) && !reclassify(table, entry, pinned, 1))
+    if (awaits_queue(table, entry) && !reclassify(table, entry, pinned, true))
         return PyErr_NoMemory();
     /* Evict first, because the value can gain a reference while that is suspended. */
     int64_t delta = (int64_t)size - entry->value_bytes;
@@ -101,7 +102,7 @@ static PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t coun
             date_of(entry),
             entry->flags,
         };
-        StoreOutcome stored = store_content(table, key, &content, entry->pinned, 1);
+        StoreOutcome stored = store_content(table, key, &content, entry->pinned, true);
         Py_DECREF(copy);
         return stored == STORE_FAILED ? NULL : Py_NewRef(Py_None);
     }

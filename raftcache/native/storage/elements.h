@@ -10,7 +10,7 @@
 typedef struct {
     PyObject_HEAD
     Tree tree;
-    char changed;
+    bool changed;
     /* ``Elements.origin``, or NULL if changes are not recorded. */
     PyObject *origin;
     Journal journal;
@@ -20,7 +20,7 @@ static PyTypeObject ElementsType;
 
 /* -- argument and result conversion (false or NULL indicates a Python error) */
 
-static int check_arg_range(Py_ssize_t min, Py_ssize_t max, Py_ssize_t count)
+static bool check_arg_range(Py_ssize_t min, Py_ssize_t max, Py_ssize_t count)
 {
     if (count < min || count > max)
         PyErr_Format(PyExc_TypeError, "expected %zd to %zd arguments", min, max);
@@ -28,35 +28,35 @@ static int check_arg_range(Py_ssize_t min, Py_ssize_t max, Py_ssize_t count)
 }
 
 /* Convert the arguments ``(key[, value])``. The value defaults to empty. */
-static int as_element(PyObject *const *args, Py_ssize_t count, Element *element)
+static bool as_element(PyObject *const *args, Py_ssize_t count, Element *element)
 {
     element->value = (Span){(const uint8_t *)"", 0};
     return as_key(args[0], &element->key) && (count < 2 || as_key(args[1], &element->value));
 }
 
 /* Raises IndexError unless the rank is in [0, end). */
-static int as_rank(PyObject *object, size_t end, size_t *rank)
+static bool as_rank(PyObject *object, size_t end, size_t *rank)
 {
     Py_ssize_t number = PyNumber_AsSsize_t(object, NULL);
     *rank = (size_t)number;
     if (number >= 0 && *rank < end)
-        return 1;
+        return true;
     if (!PyErr_Occurred())
         PyErr_SetString(PyExc_IndexError, "rank out of range");
-    return 0;
+    return false;
 }
 
 /* Convert the arguments ``(start, stop)``, which may be missing or NULL, to a clamped range of ranks. */
-static int as_range(const Elements *self, PyObject *const *args, Py_ssize_t count, size_t *start, size_t *stop)
+static bool as_range(const Elements *self, PyObject *const *args, Py_ssize_t count, size_t *start, size_t *stop)
 {
     *start = 0;
     *stop = SIZE_MAX;
     if ((count > 0 && args[0] != NULL && !as_rank(args[0], SIZE_MAX, start))
         || (count > 1 && args[1] != NULL && !as_rank(args[1], SIZE_MAX, stop)))
-        return 0;
+        return false;
     *stop = *stop < self->tree.count ? *stop : self->tree.count;
     *start = *start < *stop ? *start : *stop;
-    return 1;
+    return true;
 }
 
 static PyObject *as_bytes_or_none(Span span)
@@ -84,20 +84,20 @@ static PyObject *pair_object(Element element)
 }
 
 /* Like ``splice_tree``, and record the splice if the container is tracked. Returns false on a Python error. */
-static int splice_elements(Elements *self, size_t start, size_t stop, const Element *new)
+static bool splice_elements(Elements *self, size_t start, size_t stop, const Element *new)
 {
     if (!splice_tree(&self->tree, start, stop, new))
         return PyErr_NoMemory() != NULL;
-    self->changed = 1;
+    self->changed = true;
     if (self->origin == NULL)
-        return 1;
+        return true;
     /* Without a journal, all elements are logged, so running out of memory here is not an error. */
     size_t limit = self->tree.bytes + SPLICE_BYTES * self->tree.count;
     if (!record_splice(&self->journal, start, stop - start, new, limit)) {
         Py_CLEAR(self->origin);
         drop_journal(&self->journal);
     }
-    return 1;
+    return true;
 }
 
 /* Like ``splice_elements``, but return ``result``, whose reference is stolen. */
@@ -211,7 +211,7 @@ static PyObject *elements_rank(Elements *self, PyObject *object)
 }
 
 /* Implements ``Elements.put`` if ``returns_old``, and otherwise ``Elements.assign``. */
-static PyObject *store_element(Elements *self, PyObject *const *args, Py_ssize_t count, int returns_old)
+static PyObject *store_element(Elements *self, PyObject *const *args, Py_ssize_t count, bool returns_old)
 {
     Element new;
     size_t rank;
@@ -228,16 +228,16 @@ static PyObject *store_element(Elements *self, PyObject *const *args, Py_ssize_t
 
 static PyObject *elements_put(Elements *self, PyObject *const *args, Py_ssize_t count)
 {
-    return store_element(self, args, count, 1);
+    return store_element(self, args, count, true);
 }
 
 static PyObject *elements_assign(Elements *self, PyObject *const *args, Py_ssize_t count)
 {
-    return store_element(self, args, count, 0);
+    return store_element(self, args, count, false);
 }
 
 /* Implements ``Elements.remove`` if ``returns_old``, and otherwise ``Elements.discard``. */
-static PyObject *remove_element(Elements *self, PyObject *object, int returns_old)
+static PyObject *remove_element(Elements *self, PyObject *object, bool returns_old)
 {
     Span key;
     size_t rank;
@@ -252,12 +252,12 @@ static PyObject *remove_element(Elements *self, PyObject *object, int returns_ol
 
 static PyObject *elements_remove(Elements *self, PyObject *object)
 {
-    return remove_element(self, object, 1);
+    return remove_element(self, object, true);
 }
 
 static PyObject *elements_discard(Elements *self, PyObject *object)
 {
-    return remove_element(self, object, 0);
+    return remove_element(self, object, false);
 }
 
 static PyObject *elements_at(Elements *self, PyObject *object)
@@ -293,7 +293,7 @@ static PyObject *elements_replace(Elements *self, PyObject *const *args, Py_ssiz
 }
 
 /* Build an element from ``keys[index]`` and ``values[index]``. */
-static int as_element_of(PyObject *keys, PyObject *values, Py_ssize_t index, Element *element)
+static bool as_element_of(PyObject *keys, PyObject *values, Py_ssize_t index, Element *element)
 {
     return as_key(PyTuple_GET_ITEM(keys, index), &element->key)
         && as_key(PyTuple_GET_ITEM(values, index), &element->value);
@@ -304,7 +304,7 @@ static PyObject *elements_extend(Elements *self, PyObject *const *args, Py_ssize
     if (!check_arg_count(2, count))
         return NULL;
     PyObject *keys = PySequence_Tuple(args[0]), *values = keys == NULL ? NULL : PySequence_Tuple(args[1]);
-    int ok = values != NULL;
+    bool ok = values != NULL;
     if (ok && !(ok = PyTuple_GET_SIZE(keys) == PyTuple_GET_SIZE(values)))
         PyErr_SetString(PyExc_ValueError, "keys and values differ in length");
     Element new;

@@ -8,16 +8,16 @@
 #include "../base/tunables.h"
 
 /* Double the capacity of an array. ``array`` is the address of the array pointer. Returns false if out of memory. */
-static int grow_array(void *array, uint32_t *capacity, size_t item_bytes)
+static bool grow_array(void *array, uint32_t *capacity, size_t item_bytes)
 {
     void *items;
     uint32_t new_capacity = *capacity ? *capacity * 2 : 4;
     memcpy(&items, array, sizeof items);
     if ((items = raw_realloc(items, new_capacity * item_bytes)) == NULL)
-        return 0;
+        return false;
     memcpy(array, &items, sizeof items);
     *capacity = new_capacity;
-    return 1;
+    return true;
 }
 
 /* Ensure capacity for one more item, growing the array if necessary. Evaluates to false if out of memory. */
@@ -74,7 +74,7 @@ static void release_packed(const uint8_t *packed);
 /* Return a new collection, tracked unless ``origin`` is NULL. Returns NULL on a Python error. */
 static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin);
 
-static inline int is_packed(const Entry *entry)
+static inline bool is_packed(const Entry *entry)
 {
     return entry->is_collection && !entry->is_object;
 }
@@ -142,7 +142,7 @@ static inline PyObject *value_of(Entry *entry)
     return PyBytes_FromStringAndSize((const char *)value_storage(entry), entry->value_bytes);
 }
 
-static inline int has_key(Entry *entry, Span key)
+static inline bool has_key(Entry *entry, Span key)
 {
     return entry->key_bytes == key.length && memcmp(key_of(entry), key.data, key.length) == 0;
 }
@@ -163,7 +163,7 @@ static inline int compare_key(Entry *entry, Span key)
 }
 
 /* Return whether ``entry`` expires before ``other``. Ties are broken by key. */
-static inline int expires_before(Entry *entry, Entry *other)
+static inline bool expires_before(Entry *entry, Entry *other)
 {
     if (entry->deadline != other->deadline)
         return entry->deadline < other->deadline;
@@ -171,7 +171,7 @@ static inline int expires_before(Entry *entry, Entry *other)
 }
 
 /* Allocate an entry, whose value the caller fills in. Returns NULL if out of memory. */
-static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t date, uint64_t token)
+static Entry *new_block(Span key, size_t value_bytes, bool is_object, int64_t date, uint64_t token)
 {
     size_t stored_bytes = is_object ? sizeof(PyObject *) : value_bytes;
     size_t bytes = offsetof(Entry, data) + (date ? 8 : 0) + (token ? 8 : 0) + key.length + stored_bytes;
@@ -184,7 +184,7 @@ static Entry *new_block(Span key, size_t value_bytes, int is_object, int64_t dat
     entry->heap_index = NOT_IN_HEAP;
     entry->key_bytes = (uint16_t)key.length;
     entry->value_bytes = (uint32_t)value_bytes;
-    entry->is_object = is_object != 0;
+    entry->is_object = is_object;
     if (date) {
         entry->has_date = 1;
         memcpy(entry->data, &date, 8);

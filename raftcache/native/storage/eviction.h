@@ -43,7 +43,7 @@ struct FrozenChunk {
     uint64_t *slots;
     uint32_t count;
     /* Whether the marks are ignored, because the previous policy set them. */
-    int is_unclassified;
+    bool is_unclassified;
 };
 
 typedef struct {
@@ -141,7 +141,7 @@ static void free_chunk(EvictionOrder *order, Chunk *chunk)
 }
 
 /* Ensure that the next ``queue_push`` cannot fail, even after a ``queue_remove``. Returns false if out of memory. */
-static inline int reserve_push(EvictionOrder *order, Queue *queue)
+static inline bool reserve_push(EvictionOrder *order, Queue *queue)
 {
     return (queue->last != NULL && queue->last->end < order->chunk_slots) || new_chunk(order, queue) != NULL;
 }
@@ -205,7 +205,7 @@ static void append_queue(Queue *queue, Queue *other)
 
 /* Merging whenever two chunks fit into one keeps them about 70% full under random reads. Each merge frees a chunk, so
  * on average at most one entry is moved per push. */
-static inline int should_merge(const EvictionOrder *order, const Chunk *chunk, const Chunk *next)
+static inline bool should_merge(const EvictionOrder *order, const Chunk *chunk, const Chunk *next)
 {
     return next != NULL && next->next != NULL && chunk->live + next->live <= order->chunk_slots;
 }

@@ -14,7 +14,7 @@ typedef struct {
     uint32_t count, capacity;
 } DeadlineHeap;
 
-static inline int heap_less(HeapItem one, HeapItem other)
+static inline bool heap_less(HeapItem one, HeapItem other)
 {
     return one.deadline != other.deadline ? one.deadline < other.deadline : expires_before(one.entry, other.entry);
 }
@@ -47,7 +47,7 @@ static void heap_sift(DeadlineHeap *deadlines, uint32_t index, HeapItem item)
 }
 
 /* Reserve space for one more item. Returns false if out of memory. */
-static inline int heap_reserve(DeadlineHeap *deadlines)
+static inline bool heap_reserve(DeadlineHeap *deadlines)
 {
     return ENSURE_CAPACITY(deadlines->items, deadlines->count, deadlines->capacity);
 }

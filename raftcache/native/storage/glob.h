@@ -13,14 +13,14 @@ typedef struct {
     const uint8_t *members, *end;
     /* The byte to match, or -1 for a set. */
     int literal;
-    int negated;
+    bool negated;
 } GlobItem;
 
 /* The section of a pattern between two ``*`` wildcards. */
 typedef struct {
     const uint8_t *begin, *end;
     Py_ssize_t length;
-    int has_wildcards;
+    bool has_wildcards;
 } GlobPart;
 
 /* Parse one member of a set, which is a byte or a range. Returns the position after it. */
@@ -59,7 +59,7 @@ static inline const uint8_t *glob_item(const uint8_t *pos, const uint8_t *end, G
 
 static GlobPart glob_part(const uint8_t *pos, const uint8_t *end)
 {
-    GlobPart part = {pos, pos, 0, 0};
+    GlobPart part = {pos, pos, 0, false};
     for (GlobItem item; part.end < end && *part.end != '*'; part.length++) {
         part.end = glob_item(part.end, end, &item);
         part.has_wildcards |= item.literal < 0;
@@ -68,20 +68,21 @@ static GlobPart glob_part(const uint8_t *pos, const uint8_t *end)
 }
 
 /* Return whether ``part`` matches at the start of ``text``, which must have at least ``part.length`` bytes. */
-static int glob_part_matches(GlobPart part, const uint8_t *text)
+static bool glob_part_matches(GlobPart part, const uint8_t *text)
 {
     for (const uint8_t *pos = part.begin; pos < part.end; text++) {
         GlobItem item;
         pos = glob_item(pos, part.end, &item);
-        int found = item.literal == *text, low, high;
+        bool found = item.literal == *text;
+        int low, high;
         while (item.members < item.end) {
             item.members = glob_range(item.members, item.end, &low, &high);
             found |= low <= *text && *text <= high;
         }
         if (found == item.negated)
-            return 0;
+            return false;
     }
-    return 1;
+    return true;
 }
 
 static Py_ssize_t glob_find_literal(GlobPart part, const uint8_t *text, Py_ssize_t size)

@@ -63,7 +63,7 @@ static inline size_t distance_at(const Slots *slots, size_t i)
     return distance < MAX_DISTANCE ? distance : (i - entry_in(slot)->hash) & slots->mask;
 }
 
-static int index_init(Index *index, Seed seed)
+static bool index_init(Index *index, Seed seed)
 {
     memset(index, 0, sizeof *index);
     index->seed = seed;
@@ -79,7 +79,7 @@ static void index_free(Index *index)
     raw_free(index->old.slots);
 }
 
-static inline int holds_entry(Slot slot)
+static inline bool holds_entry(Slot slot)
 {
     return slot != EMPTY && slot != REMOVED;
 }
@@ -149,30 +149,30 @@ static void rehash_some(Index *index)
 }
 
 /* Reserve space for one more entry. Returns false if out of memory. */
-static int index_reserve(Index *index)
+static bool index_reserve(Index *index)
 {
     if (index->old.slots != NULL)
         rehash_some(index);
     /* Resize at a load factor of 75%, which is never reached during rehashing. Also resize below 25%, because only
      * the entries are charged for the memory. */
     size_t capacity = index->current.mask + 1;
-    int full = index->count * 4 >= capacity * 3;
+    bool full = index->count * 4 >= capacity * 3;
     if (!full && (index->count * 4 >= capacity || index->old.slots != NULL))
-        return 1;
+        return true;
     /* Existing entries fill at most 1/2 of the new table, and insertions during rehashing at most 1/4, so rehashing
      * finishes before the next resize. */
     size_t size = knobs.min_index_slots;
     while (size < index->count * 2 || size * index->rehash_step < capacity * 4)
         size *= 2;
     if (!full && size >= capacity)
-        return 1;
+        return true;
     Slot *slots = raw_calloc(size, sizeof(Slot));
     if (slots == NULL)
-        return 0;
+        return false;
     index->old = index->current;
     index->moved = 0;
     index->current = (Slots){slots, size - 1};
-    return 1;
+    return true;
 }
 
 /* Add an entry whose key is absent. The caller must have called ``index_reserve``. */

@@ -32,7 +32,7 @@ typedef struct Segment {
 
 typedef struct {
     uint64_t start, removed;
-    int inserts;
+    bool inserts;
     Element new;
 } Splice;
 
@@ -76,34 +76,34 @@ static size_t write_splice_header(uint8_t *out, uint64_t start, uint64_t removed
 }
 
 /* Append an encoded change (a splice) to ``out``. Returns false, and appends nothing, if out of memory. */
-static int put_splice(Buffer *out, uint64_t start, uint64_t removed, const Element *new)
+static bool put_splice(Buffer *out, uint64_t start, uint64_t removed, const Element *new)
 {
     uint8_t *end = (uint8_t *)buffer_reserve(out, MAX_SPLICE_HEADER + element_bytes(new));
     if (end == NULL)
-        return 0;
+        return false;
     out->used += write_splice_header(end, start, removed, new);
     return new == NULL
         || (put_bytes(out, new->key.data, new->key.length) && put_bytes(out, new->value.data, new->value.length));
 }
 
 /* Add a splice to a journal. Returns false if it would exceed ``limit`` bytes, or if out of memory. */
-static int record_splice(Journal *journal, size_t start, size_t removed, const Element *new, size_t limit)
+static bool record_splice(Journal *journal, size_t start, size_t removed, const Element *new, size_t limit)
 {
     uint8_t header[MAX_SPLICE_HEADER];
     size_t bytes = write_splice_header(header, start, removed, new) + element_bytes(new);
     if (journal->bytes + bytes > limit)
-        return 0;
+        return false;
     Segment *last = journal->last;
     if (last == NULL || last->before.bytes + last->data.used != journal->bytes) {
         if ((last = raw_malloc(sizeof *last)) == NULL)
-            return 0;
+            return false;
         *last = (Segment){.references = 1, .before = *journal};
         journal->last = last;
     }
     if (!put_splice(&last->data, start, removed, new))
-        return 0;
+        return false;
     journal->bytes += bytes;
-    return 1;
+    return true;
 }
 
 /* Return the encoded changes in a journal as ``bytes``, or NULL on a Python error. */
@@ -151,32 +151,32 @@ static PyObject *tree_as_splices(const Tree *tree)
 
 /* -- decoding (false indicates malformed input) */
 
-static int read_leb128(Span data, size_t *offset, uint64_t *number)
+static bool read_leb128(Span data, size_t *offset, uint64_t *number)
 {
     *number = 0;
     for (unsigned shift = 0; shift < 35 && *offset < data.length; shift += 7) {
         uint8_t byte = data.data[(*offset)++];
         *number |= (uint64_t)(byte & 127) << shift;
         if (byte < 128)
-            return 1;
+            return true;
     }
-    return 0;
+    return false;
 }
 
 /* Decode the change (splice) at ``offset``, and advance ``offset`` past it. */
-static int read_splice(Span data, size_t *offset, Splice *splice)
+static bool read_splice(Span data, size_t *offset, Splice *splice)
 {
     uint64_t key_bytes, value_bytes;
     if (!read_leb128(data, offset, &splice->start) || !read_leb128(data, offset, &splice->removed)
         || !read_leb128(data, offset, &key_bytes))
-        return 0;
+        return false;
     if (!(splice->inserts = key_bytes-- > 0))
-        return 1;
+        return true;
     if (!read_leb128(data, offset, &value_bytes) || splice->removed > 1
         || key_bytes + value_bytes > data.length - *offset)
-        return 0;
+        return false;
     splice->new.key = (Span){data.data + *offset, (size_t)key_bytes};
     splice->new.value = (Span){data.data + *offset + key_bytes, (size_t)value_bytes};
     *offset += (size_t)(key_bytes + value_bytes);
-    return 1;
+    return true;
 }

@@ -48,16 +48,16 @@ static inline Cost cost_of_find(size_t compared, size_t key_bytes, size_t size)
  *
  * The command may be suspended here while other code runs. The caller may therefore keep pointers only into objects
  * that it references, such as its own tree, and not into a table (but see ``charge_table``). */
-static int charge(uint64_t steps, uint64_t bytes)
+static bool charge(uint64_t steps, uint64_t bytes)
 {
     Meter *meter = running_meter;
     if (meter == NULL)
-        return 1;
-    int of_bytes = meter->used.bytes + bytes - meter->before.bytes > meter->allowed.bytes;
+        return true;
+    bool of_bytes = meter->used.bytes + bytes - meter->before.bytes > meter->allowed.bytes;
     if (!of_bytes && meter->used.steps + steps - meter->before.steps <= meter->allowed.steps) {
         add_cost(&meter->used, steps, bytes);
         if (meter->pause == NULL || work_of(meter) - meter->paused_at < knobs.pause_work)
-            return 1;
+            return true;
         meter->paused_at = work_of(meter);
         PyObject *result = PyObject_CallNoArgs(meter->pause);
         Py_XDECREF(result);
@@ -68,14 +68,14 @@ static int charge(uint64_t steps, uint64_t bytes)
     if (error != NULL)
         PyErr_SetObject((PyObject *)Py_TYPE(error), error);
     Py_XDECREF(error);
-    return 0;
+    return false;
 }
 
 /* Convert the arguments ``(steps, bytes)``. Returns false on a Python error. */
-static int as_cost(PyObject *const *args, Py_ssize_t count, Cost *cost)
+static bool as_cost(PyObject *const *args, Py_ssize_t count, Cost *cost)
 {
     if (!check_arg_count(2, count))
-        return 0;
+        return false;
     cost->steps = PyLong_AsUnsignedLongLong(args[0]);
     cost->bytes = PyErr_Occurred() ? 0 : PyLong_AsUnsignedLongLong(args[1]);
     return !PyErr_Occurred();

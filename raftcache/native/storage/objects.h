@@ -29,15 +29,15 @@ static PyObject *as_bytes(Span span)
 }
 
 /* Append an object to a list, stealing the reference. Returns false on a Python error. */
-static int append(PyObject *list, PyObject *object)
+static bool append(PyObject *list, PyObject *object)
 {
-    int ok = object != NULL && PyList_Append(list, object) == 0;
+    bool ok = object != NULL && PyList_Append(list, object) == 0;
     Py_XDECREF(object);
     return ok;
 }
 
 /* Return whether a function received the expected number of arguments, and set TypeError if not. */
-static int check_arg_count(Py_ssize_t expected, Py_ssize_t count)
+static bool check_arg_count(Py_ssize_t expected, Py_ssize_t count)
 {
     if (count != expected)
         PyErr_Format(PyExc_TypeError, "expected %zd arguments", expected);
@@ -45,29 +45,29 @@ static int check_arg_count(Py_ssize_t expected, Py_ssize_t count)
 }
 
 /* Get the contents of a bytes object. Returns false on a Python error. */
-static int as_key(PyObject *object, Span *key)
+static bool as_key(PyObject *object, Span *key)
 {
     if (!PyBytes_Check(object)) {
         PyErr_SetString(PyExc_TypeError, "expected bytes");
-        return 0;
+        return false;
     }
     *key = (Span){(const uint8_t *)PyBytes_AS_STRING(object), (size_t)PyBytes_GET_SIZE(object)};
-    return 1;
+    return true;
 }
 
 /* Store the offsets of ``count`` slots of a Python class in ``offsets``. Returns false on a Python error. */
-static int find_offsets(PyObject *type, const char *const *names, int count, Py_ssize_t *offsets)
+static bool find_offsets(PyObject *type, const char *const *names, int count, Py_ssize_t *offsets)
 {
     for (int i = 0; i < count; i++) {
         PyObject *member = PyObject_GetAttrString(type, names[i]);
-        int ok = member != NULL && Py_TYPE(member) == &PyMemberDescr_Type;
+        bool ok = member != NULL && Py_TYPE(member) == &PyMemberDescr_Type;
         if (ok)
             offsets[i] = ((PyMemberDescrObject *)member)->d_member->offset;
         Py_XDECREF(member);
         if (!ok)
             return PyErr_Format(PyExc_TypeError, "the attribute %s must be a slot", names[i]) != NULL;
     }
-    return 1;
+    return true;
 }
 
 /* Return a borrowed reference to the slot of ``object`` at ``offset``. An empty slot yields None. */
@@ -78,17 +78,17 @@ static inline PyObject *field_at(PyObject *object, Py_ssize_t offset)
 }
 
 /* Like ``as_key``, but also check the maximum key length. */
-static int as_storable_key(PyObject *object, Span *key)
+static bool as_storable_key(PyObject *object, Span *key)
 {
     if (!as_key(object, key))
-        return 0;
+        return false;
     if (key->length > UINT16_MAX)
         PyErr_SetString(PyExc_ValueError, "key must be at most 65535 bytes");
     return key->length <= UINT16_MAX;
 }
 
 /* Convert a tuple with the fields of ``Entry``. Returns false on a Python error. */
-static int as_content(PyObject *object, Content *content)
+static bool as_content(PyObject *object, Content *content)
 {
     long long deadline, date;
     unsigned long long version, token;
@@ -96,26 +96,26 @@ static int as_content(PyObject *object, Content *content)
         || !PyArg_ParseTuple(object, "OKLILK", &content->object, &version, &deadline, &content->flags, &date, &token)) {
         if (!PyErr_Occurred())
             PyErr_SetString(PyExc_TypeError, "entry must be a tuple");
-        return 0;
+        return false;
     }
     if ((content->is_collection = !PyBytes_Check(content->object))) {
         PyObject *size = PyObject_GetAttrString(content->object, "size");
         content->value = (Span){NULL, size == NULL ? 0 : PyLong_AsSize_t(size)};
         Py_XDECREF(size);
         if (PyErr_Occurred())
-            return 0;
+            return false;
     } else
         content->value = (Span){(const uint8_t *)PyBytes_AS_STRING(content->object),
                                 (size_t)PyBytes_GET_SIZE(content->object)};
     if (content->value.length > UINT32_MAX) {
         PyErr_SetString(PyExc_ValueError, "value must be smaller than 4 GiB");
-        return 0;
+        return false;
     }
     content->version = version;
     content->deadline = deadline;
     content->date = date;
     content->token = token;
-    return 1;
+    return true;
 }
 
 static PyObject *as_entry(Entry *entry)
@@ -140,10 +140,10 @@ static PyObject *key_as_bytes(Entry *entry)
 }
 
 /* Record a read, and return whether it needs a touch, like ``Table.record_access``. */
-static inline int mark_accessed(Entry *entry, long generation)
+static inline bool mark_accessed(Entry *entry, long generation)
 {
     if (entry->access_generation != 0 && (generation - entry->access_generation + 255) % 255 < 2)
-        return 0;
+        return false;
     entry->access_generation = (uint8_t)generation;
-    return 1;
+    return true;
 }

@@ -20,7 +20,7 @@ typedef struct {
     uint32_t leaves[MAX_SLOTS][(sizeof(Leaf) + INLINE_PART_BYTES) / sizeof(uint32_t)];
 } PartsView;
 
-static inline int fits_inline(const Tree *tree)
+static inline bool fits_inline(const Tree *tree)
 {
     return leaf_bytes_for(tree->count, tree->bytes) <= knobs.inline_part_bytes;
 }
@@ -108,7 +108,7 @@ static void release_packed(const uint8_t *packed)
 
 /* Set ``trees`` to the parts of a packed collection. Inline parts are copied into ``view``, and the others are
  * borrowed. If ``view`` is NULL, each tree owns a reference instead. Returns false if out of memory. */
-static int unpack_parts_to(const uint8_t *packed, Tree *const *trees, PartsView *view)
+static bool unpack_parts_to(const uint8_t *packed, Tree *const *trees, PartsView *view)
 {
     const uint8_t *next_tree = packed + PACKED_HEADER_BYTES, *next_inline = packed + inline_offset(packed);
     unsigned inline_parts = packed[PACKED_INLINE_PARTS], tree_parts = packed[PACKED_TREE_PARTS];
@@ -121,9 +121,9 @@ static int unpack_parts_to(const uint8_t *packed, Tree *const *trees, PartsView 
             InlineHeader header;
             memcpy(&header, next_inline, sizeof header);
             size_t bytes = leaf_bytes_for(header.count, header.bytes);
-            Leaf *leaf = view == NULL ? new_node(sizeof(Leaf) + bytes, header.count, 0) : (Leaf *)view->leaves[i];
+            Leaf *leaf = view == NULL ? new_node(sizeof(Leaf) + bytes, header.count, false) : (Leaf *)view->leaves[i];
             if (leaf == NULL)
-                return 0;
+                return false;
             memcpy(leaf->starts, next_inline + sizeof header, bytes);
             leaf->node = (Node){1, header.count, 0};
             leaf->bytes = header.bytes;
@@ -132,7 +132,7 @@ static int unpack_parts_to(const uint8_t *packed, Tree *const *trees, PartsView 
             next_inline += sizeof header + bytes;
         }
     }
-    return 1;
+    return true;
 }
 
 static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin)
@@ -154,7 +154,7 @@ static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin)
 }
 
 /* Return whether ``entry`` holds a packed collection of the type ``kind``. */
-static inline int has_packed(Entry *entry, const CollectionType *kind)
+static inline bool has_packed(Entry *entry, const CollectionType *kind)
 {
     return is_packed(entry) && value_storage(entry)[PACKED_TYPE] == kind - collection_types;
 }
@@ -196,25 +196,25 @@ static PyObject *inline_form(PyObject *module, PyObject *collection)
 }
 
 /* Return whether ``unpack_collection`` can read these untrusted bytes. */
-static int is_inline_form(Span form)
+static bool is_inline_form(Span form)
 {
     if (form.length < PACKED_HEADER_BYTES || form.data[PACKED_TYPE] >= TYPE_COUNT || form.data[PACKED_TREE_PARTS])
-        return 0;
+        return false;
     const CollectionType *kind = &collection_types[form.data[PACKED_TYPE]];
     size_t offset = PACKED_HEADER_BYTES;
     for (unsigned parts = form.data[PACKED_INLINE_PARTS]; parts != 0; parts &= parts - 1) {
         InlineHeader header;
         if (form.length - offset < sizeof header)
-            return 0;
+            return false;
         memcpy(&header, form.data + offset, sizeof header);
         offset += sizeof header;
         size_t bytes = leaf_bytes_for(header.count, header.bytes);
         if (header.count == 0 || bytes > INLINE_PART_BYTES || form.length - offset < bytes)
-            return 0;
+            return false;
         for (uint16_t i = 0, previous = 0, start; i < 2 * header.count; i++, previous = start) {
             memcpy(&start, form.data + offset + i * sizeof start, sizeof start);
             if (start < previous || start > (i == 0 ? 0 : header.bytes))
-                return 0;
+                return false;
         }
         offset += bytes;
     }

@@ -94,7 +94,7 @@ static inline uint8_t group_in(PyObject *table, const uint8_t *key, size_t lengt
     return table == Py_None ? 0 : (uint8_t)PyBytes_AS_STRING(table)[hash_slot(table, key, length)];
 }
 
-static int is_slot_map(PyObject *table)
+static bool is_slot_map(PyObject *table)
 {
     return PyBytes_Check(table) && PyBytes_GET_SIZE(table) >= HASH_SLOTS + PREFIX_FILTER_SIZE;
 }
@@ -109,12 +109,12 @@ static PyObject *group_of_key(PyObject *key, PyObject *table)
 }
 
 /* Check that there are two arguments and that the second is a slot map (``SlotMap.native``). */
-static int check_slot_map_args(PyObject *const *args, Py_ssize_t count)
+static bool check_slot_map_args(PyObject *const *args, Py_ssize_t count)
 {
     if (count == 2 && is_slot_map(args[1]))
-        return 1;
+        return true;
     PyErr_SetString(PyExc_TypeError, "expected 2 arguments: the key or keys, and a slot map");
-    return 0;
+    return false;
 }
 
 static PyObject *group_of(PyObject *module, PyObject *const *args, Py_ssize_t count)

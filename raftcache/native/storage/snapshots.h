@@ -20,18 +20,18 @@ typedef struct {
     ChunkCursor cursors[2];
     Py_ssize_t length[2], unclassified_count[2], older, condemned, small;
     /* Whether the eviction policy keeps an access count (mark) per entry. */
-    int has_marks;
+    bool has_marks;
 } Frozen;
 
 static PyTypeObject FrozenType;
 
 /* List the chunks of ``queues`` in ``cursor``, and make them copy-on-write. Returns false if out of memory. */
-static int freeze_queues(const Table *table, ChunkCursor *cursor, Queue *const *queues, size_t count)
+static bool freeze_queues(const Table *table, ChunkCursor *cursor, Queue *const *queues, size_t count)
 {
     cursor->chunks = raw_malloc(table->order.ids * sizeof(FrozenChunk));
     for (size_t number = 0; cursor->chunks != NULL && number < count; number++)
         for (Chunk *chunk = queues[number]->first; chunk != NULL; chunk = chunk->next) {
-            int is_unclassified = chunk->queue == &table->queues[UNCLASSIFIED];
+            bool is_unclassified = chunk->queue == &table->queues[UNCLASSIFIED];
             cursor->chunks[cursor->count] = (FrozenChunk){chunk, chunk->frozen, .is_unclassified = is_unclassified};
             chunk->frozen = &cursor->chunks[cursor->count++];
         }
@@ -50,7 +50,7 @@ static PyObject *table_freeze(Table *table, PyObject *unused)
         Py_DECREF(frozen);
         return PyErr_NoMemory();
     }
-    *snapshot = (Snapshot){.older = table->snapshots, .number = ++table->snapshot_count, .is_open = 1};
+    *snapshot = (Snapshot){.older = table->snapshots, .number = ++table->snapshot_count, .is_open = true};
     if (table->snapshots != NULL)
         table->snapshots->newer = snapshot;
     table->snapshots = snapshot;
@@ -94,7 +94,7 @@ static void release_snapshot(Frozen *frozen)
         raw_free(cursor->chunks);
         *cursor = (ChunkCursor){0};
     }
-    frozen->snapshot->is_open = 0;
+    frozen->snapshot->is_open = false;
     frozen->snapshot = NULL;
     free_retained(frozen->table, 0); /* frees the snapshot itself if it retains nothing */
 }
@@ -107,7 +107,7 @@ static void frozen_dealloc(Frozen *frozen)
 }
 
 /* Return the next pinned or evictable entry, and set ``mark``. Returns NULL at the end or on a Python error. */
-static Entry *frozen_next(Frozen *frozen, int pinned, unsigned *mark)
+static Entry *frozen_next(Frozen *frozen, bool pinned, unsigned *mark)
 {
     ChunkCursor *cursor = &frozen->cursors[pinned], *other_cursor = &frozen->cursors[!pinned];
     for (; cursor->next < cursor->count; cursor->next++, cursor->slot = 0) {
@@ -135,7 +135,7 @@ static Entry *frozen_next(Frozen *frozen, int pinned, unsigned *mark)
     return NULL;
 }
 
-static int append_row(PyObject *const columns[8], Entry *entry, unsigned mark, int has_marks)
+static bool append_row(PyObject *const columns[8], Entry *entry, unsigned mark, bool has_marks)
 {
     Py_ssize_t row = PyList_GET_SIZE(columns[0]);
     int64_t date = date_of(entry);

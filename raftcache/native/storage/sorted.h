@@ -46,7 +46,7 @@ typedef struct {
     size_t count;
     /* Number of leading pages to which items are appended. */
     size_t deferred;
-    int hashed;
+    bool hashed;
     /* ``Table.seed``, in hash order. */
     Seed seed;
 } SortedList;
@@ -54,7 +54,7 @@ typedef struct {
 typedef struct {
     /* Indexed by ``hashed``. */
     SortedList lists[2];
-    int enabled;
+    bool enabled;
     int64_t expected;
 } SortedIndex;
 
@@ -123,7 +123,7 @@ static inline void prefetch_key(const Entry *entry)
  *
  * Cache misses dominate a binary search, so every third step prefetches the 7 candidates of the next three. */
 static inline size_t count_before(const SortedList *list, const uint8_t *items, size_t count, size_t width,
-                                  uint64_t rank, Span key, int inclusive)
+                                  uint64_t rank, Span key, bool inclusive)
 {
     size_t before = 0;
     for (int top = 63 - __builtin_clzll(count), bit = top; bit >= 0; bit--) {
@@ -145,7 +145,8 @@ static inline size_t count_before(const SortedList *list, const uint8_t *items, 
 /* Return the page in which (``rank``, ``key``) belongs. The list must not be empty. */
 static SortedPage *find_page(const SortedList *list, uint64_t rank, Span key)
 {
-    size_t before = count_before(list, (uint8_t *)&list->pages->first, list->count, sizeof(SortedPage), rank, key, 1);
+    size_t before = count_before(list, (uint8_t *)&list->pages->first, list->count, sizeof(SortedPage), rank, key,
+                                 true);
     return &list->pages[before - (before > 0)];
 }
 
@@ -153,7 +154,7 @@ static SortedPage *find_page(const SortedList *list, uint64_t rank, Span key)
 static SortedPage *sorted_find(const SortedList *list, uint64_t rank, Span key, size_t *offset)
 {
     SortedPage *page = find_page(list, rank, key);
-    *offset = count_before(list, page->items, page->count, item_width(list), rank, key, 0);
+    *offset = count_before(list, page->items, page->count, item_width(list), rank, key, false);
     return page;
 }
 
@@ -167,35 +168,35 @@ static void *fit_array(void *array, size_t count, size_t needed, size_t width)
 }
 
 /* Replace ``removed`` items at ``offset`` with ``added`` items. Returns false if out of memory. */
-static int splice_page(const SortedList *list, SortedPage *page, size_t offset, size_t removed, const void *new_items,
-                       size_t added)
+static bool splice_page(const SortedList *list, SortedPage *page, size_t offset, size_t removed, const void *new_items,
+                        size_t added)
 {
     size_t width = item_width(list), count = page->count - removed + added, larger = Py_MAX(count, page->count);
     uint8_t *items = fit_array(page->items, page->count, larger, width);
     if (items == NULL)
-        return 0;
+        return false;
     memmove(items + (offset + added) * width, items + (offset + removed) * width, (count - offset - added) * width);
     memcpy(items + offset * width, new_items, added * width);
     page->items = fit_array(items, larger, count, width);
     page->count = (uint32_t)count;
     if (offset == 0)
         page->first = load_item(list, page->items);
-    return 1;
+    return true;
 }
 
 /* Insert a page with a copy of ``items``, which invalidates pointers to pages. Returns false if out of memory. */
-static int insert_page(SortedList *list, size_t number, const void *items, size_t count, Sizes sizes)
+static bool insert_page(SortedList *list, size_t number, const void *items, size_t count, Sizes sizes)
 {
     SortedPage page = {.sizes = sizes}, *pages;
     if (!splice_page(list, &page, 0, 0, items, count)
         || (pages = fit_array(list->pages, list->count, list->count + 1, sizeof page)) == NULL) {
         raw_free(page.items);
-        return 0;
+        return false;
     }
     memmove(pages + number + 1, pages + number, (list->count++ - number) * sizeof page);
     pages[number] = page;
     list->pages = pages;
-    return 1;
+    return true;
 }
 
 static void remove_page(SortedList *list, size_t number)
@@ -219,7 +220,7 @@ static void merge_page(SortedList *list, size_t number)
     }
 }
 
-static inline int item_precedes(SortedItem item, SortedItem other)
+static inline bool item_precedes(SortedItem item, SortedItem other)
 {
     if (item.rank != other.rank)
         return item.rank < other.rank;
@@ -245,22 +246,22 @@ static void sort_page(const SortedList *list, SortedPage *page)
     page->first = load_item(list, page->items);
 }
 
-static int insert_item(SortedList *list, Entry *entry)
+static bool insert_item(SortedList *list, Entry *entry)
 {
     SortedItem item = item_for(list, entry);
     if (list->count == 0)
         return insert_page(list, 0, &item, 1, sizes_of(list, entry));
     SortedPage *page = find_page(list, item.rank, key_span(entry));
     size_t number = (size_t)(page - list->pages), offset = page->count;
-    int deferred = number < list->deferred;
+    bool deferred = number < list->deferred;
     if (!deferred)
-        offset = count_before(list, page->items, page->count, item_width(list), item.rank, key_span(entry), 0);
+        offset = count_before(list, page->items, page->count, item_width(list), item.rank, key_span(entry), false);
     if (!splice_page(list, page, offset, 0, &item, 1))
-        return 0;
+        return false;
     page->appended += deferred;
     add_sizes(&page->sizes, sizes_of(list, entry), 1);
     if (page->count <= knobs.page_items)
-        return 1;
+        return true;
     sort_page(list, page);
     /* If memory does not suffice for the split, the next insertion repeats it. */
     size_t kept = page->count / 2, moved = page->count - kept;
@@ -270,7 +271,7 @@ static int insert_item(SortedList *list, Entry *entry)
         add_sizes(&list->pages[number].sizes, sizes, -1);
         list->deferred += deferred;
     }
-    return 1;
+    return true;
 }
 
 static void remove_item(SortedList *list, Entry *entry)
@@ -299,19 +300,19 @@ static void expect_entries(SortedIndex *index, int64_t expected)
 }
 
 /* Add an entry whose key is absent. If out of memory, change nothing and return false. */
-static int sorted_add(SortedIndex *index, Entry *entry)
+static bool sorted_add(SortedIndex *index, Entry *entry)
 {
     if (!index->enabled)
-        return 1;
+        return true;
     if (index->expected > 0)
         expect_entries(index, index->expected - 1);
     if (!insert_item(&index->lists[0], entry))
-        return 0;
+        return false;
     if (insert_item(&index->lists[1], entry))
-        return 1;
+        return true;
     expect_entries(index, 0);
     remove_item(&index->lists[0], entry);
-    return 0;
+    return false;
 }
 
 static void sorted_remove(SortedIndex *index, Entry *entry)
@@ -334,13 +335,13 @@ static void sorted_replace(SortedIndex *index, Entry *entry)
 }
 
 /* Set the fields of an indexed entry on which the sizes of its page depend. */
-static void sorted_update(SortedIndex *index, Entry *entry, uint32_t value_bytes, int pinned)
+static void sorted_update(SortedIndex *index, Entry *entry, uint32_t value_bytes, bool pinned)
 {
     const SortedList *list = &index->lists[0];
     Sizes before = sizes_of(list, entry);
-    int changes = entry->value_bytes != value_bytes || entry->pinned != pinned;
+    bool changes = entry->value_bytes != value_bytes || entry->pinned != pinned;
     entry->value_bytes = value_bytes;
-    entry->pinned = pinned != 0;
+    entry->pinned = pinned;
     if (index->enabled && changes) {
         size_t offset;
         SortedPage *page = sorted_find(list, item_for(list, entry).rank, key_span(entry), &offset);
@@ -350,9 +351,9 @@ static void sorted_update(SortedIndex *index, Entry *entry, uint32_t value_bytes
 }
 
 /* Disable the index, and free the pages of about ``limit`` entries. Returns whether any remain. */
-static int sorted_drop(SortedIndex *index, int64_t limit)
+static bool sorted_drop(SortedIndex *index, int64_t limit)
 {
-    index->enabled = 0;
+    index->enabled = false;
     for (SortedList *list = index->lists; list < index->lists + 2; list++) {
         for (int64_t left = limit; left > 0 && list->count > 0; remove_page(list, list->count - 1))
             left -= list->pages[list->count - 1].count;

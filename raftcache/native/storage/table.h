@@ -27,7 +27,7 @@ typedef struct Snapshot {
     /* Sequence number of the snapshot. It needs the blocks with a lower ``created_at_snapshot``. */
     uint32_t number;
     /* Whether the snapshot is still being read. Afterward, its blocks are freed incrementally. */
-    int is_open;
+    bool is_open;
     Entry **blocks;
     uint32_t count, capacity;
 } Snapshot;
@@ -75,7 +75,7 @@ typedef struct Table {
     struct Table *next_dead;
     DefragmentCursor defragmented;
     /* Whether a change is suspended in ``charge_table``. */
-    int is_suspended;
+    bool is_suspended;
 } Table;
 
 /* Like ``hash_of`` with ``Table.seed``. Unlike ``index_hash``, it is the same on all replicas. */
@@ -84,17 +84,17 @@ static inline uint64_t hash_key(const Table *table, Span key)
     return sip_hash(&table->sorted.lists[1].seed, key.data, key.length);
 }
 
-static int charge(uint64_t steps, uint64_t bytes);
+static bool charge(uint64_t steps, uint64_t bytes);
 
 /* Charge the active meter for visiting one entry, which may suspend the change. Returns false on a Python error.
  *
  * Pointers to entries stay valid: only log entries change a table, and ``defragment``, ``shrink`` and ``drop`` do
  * nothing meanwhile. The table can be read, so it must be consistent. */
-static int charge_table(Table *table)
+static bool charge_table(Table *table)
 {
-    table->is_suspended = 1;
-    int ok = charge(1, 0);
-    table->is_suspended = 0;
+    table->is_suspended = true;
+    bool ok = charge(1, 0);
+    table->is_suspended = false;
     return ok;
 }
 
@@ -116,13 +116,13 @@ static inline int64_t cost_of_queue(const Table *table, QueueNumber number)
     return table->entry_bytes * (int64_t)queue->live + queue->bytes;
 }
 
-static inline int fits_budget(const Table *table, int64_t bytes)
+static inline bool fits_budget(const Table *table, int64_t bytes)
 {
     return table->budget == 0 || bytes <= table->budget;
 }
 
 /* Return whether an entry is small enough to be stored, like ``Cache.fits``. */
-static inline int entry_fits(const Table *table, Span key, size_t value_bytes)
+static inline bool entry_fits(const Table *table, Span key, size_t value_bytes)
 {
     return key.length <= UINT16_MAX && fits_budget(table, cost_for(table, key, value_bytes));
 }
@@ -133,12 +133,12 @@ static inline int64_t deadline_after(int64_t now_ms, int64_t ttl_ms)
     return ttl_ms ? now_ms + ttl_ms : 0;
 }
 
-static inline int is_due(int64_t deadline, int64_t now_ms)
+static inline bool is_due(int64_t deadline, int64_t now_ms)
 {
     return deadline > 0 && deadline <= now_ms;
 }
 
-static inline int has_expired(const Table *table, const Entry *entry)
+static inline bool has_expired(const Table *table, const Entry *entry)
 {
     return is_due(entry->deadline, table->time_ms);
 }
@@ -168,18 +168,18 @@ static inline size_t unclassified_count(const Table *table)
     return table->queues[UNCLASSIFIED].live + table->queues[UNCLASSIFIED_PINNED].live;
 }
 
-static inline int is_unclassified(const Table *table, const Entry *entry)
+static inline bool is_unclassified(const Table *table, const Entry *entry)
 {
     return entry->policy_generation != table->policy_generation;
 }
 
-static inline int is_condemned(const Table *table, const Entry *entry)
+static inline bool is_condemned(const Table *table, const Entry *entry)
 {
     return entry->condemned && !is_unclassified(table, entry);
 }
 
 /* Like ``Table._awaits_queue``. */
-static inline int awaits_queue(Table *table, Entry *entry)
+static inline bool awaits_queue(Table *table, Entry *entry)
 {
     return is_unclassified(table, entry) || entry->condemned
         || (table->queues[OLDER].live > 0 && queue_of(&table->order, entry) == &table->queues[OLDER]);
@@ -212,7 +212,7 @@ static void dispose_block(Snapshot *snapshots, Entry *entry)
 }
 
 /* Dispose of up to ``limit`` entries that finished snapshots retain. Returns whether more remain. */
-static int free_retained(Table *table, int64_t limit)
+static bool free_retained(Table *table, int64_t limit)
 {
     for (Snapshot *snapshot = table->snapshots, *older; snapshot != NULL; snapshot = older) {
         older = snapshot->older;
@@ -220,7 +220,7 @@ static int free_retained(Table *table, int64_t limit)
             continue;
         for (; snapshot->count > 0; limit--) {
             if (limit <= 0)
-                return 1;
+                return true;
             dispose_block(older, snapshot->blocks[--snapshot->count]);
         }
         if (older != NULL)
@@ -229,7 +229,7 @@ static int free_retained(Table *table, int64_t limit)
         raw_free(snapshot->blocks);
         raw_free(snapshot);
     }
-    return 0;
+    return false;
 }
 
 /* -- eviction policies (see ``eviction.py``) */
@@ -242,29 +242,29 @@ static Queue *queue_for_new(Table *table, Span key)
     PyObject *removed = PyObject_CallMethod(table->ghosts, "remove", "K", (unsigned long long)hash_key(table, key));
     if (removed == NULL)
         return NULL;
-    int was_ghost = removed == Py_True;
+    bool was_ghost = removed == Py_True;
     Py_DECREF(removed);
     return &table->queues[was_ghost ? MAIN : SMALL];
 }
 
 /* Returns false on a Python error. */
-static int move_to_end(Table *table, Entry *entry, Queue *queue, unsigned mark)
+static bool move_to_end(Table *table, Entry *entry, Queue *queue, unsigned mark)
 {
     if (!reserve_push(&table->order, queue))
         return PyErr_NoMemory() != NULL;
     queue_remove(&table->order, entry);
     queue_push(&table->order, queue, entry, mark);
-    return 1;
+    return true;
 }
 
 /* Update the eviction order after a read or write of an entry. Returns false on a Python error. */
-static int touch_entry(Table *table, Entry *entry)
+static bool touch_entry(Table *table, Entry *entry)
 {
     if (table->policy == LRU)
         return move_to_end(table, entry, &table->queues[0], 0);
     unsigned uses = mark_at(*slot_of(&table->order, entry));
     set_mark(&table->order, entry, uses < S3_MAX_COUNT ? uses + 1 : uses);
-    return 1;
+    return true;
 }
 
 static Entry *victim_of_lru(Table *table)
@@ -364,12 +364,12 @@ static uint64_t removed_version(Table *table, Span key)
 }
 
 /* Append a key to ``list``, unless that is NULL or None. Returns false on a Python error. */
-static int append_key(PyObject *list, Span key)
+static bool append_key(PyObject *list, Span key)
 {
     if (list == NULL || list == Py_None)
-        return 1;
+        return true;
     PyObject *name = PyBytes_FromStringAndSize((const char *)key.data, (Py_ssize_t)key.length);
-    int ok = name != NULL && PyList_Append(list, name) == 0;
+    bool ok = name != NULL && PyList_Append(list, name) == 0;
     Py_XDECREF(name);
     return ok;
 }
@@ -455,69 +455,69 @@ static void remove_evicted(Table *table, Entry *entry)
     remove_entry(table, entry);
 }
 
-static inline int is_near(const Table *table, Span key)
+static inline bool is_near(const Table *table, Span key)
 {
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(table->near_prefixes); i++) {
         PyObject *prefix = PyTuple_GET_ITEM(table->near_prefixes, i);
         size_t length = (size_t)PyBytes_GET_SIZE(prefix);
         if (length <= key.length && memcmp(key.data, PyBytes_AS_STRING(prefix), length) == 0)
-            return 1;
+            return true;
     }
-    return 0;
+    return false;
 }
 
 /* Move a victim to the CONDEMNED queue. Returns false if out of memory. */
-static int condemn(Table *table, Entry *entry)
+static bool condemn(Table *table, Entry *entry)
 {
     if (!move_to_end(table, entry, &table->queues[CONDEMNED], 0))
-        return 0;
+        return false;
     entry->condemned = 1;
     table->used -= cost_of(table, entry);
-    return 1;
+    return true;
 }
 
 /* Returns false on a Python error. */
-static int evict_entry(Table *table, Entry *victim)
+static bool evict_entry(Table *table, Entry *victim)
 {
     Span key = key_span(victim);
     if (!append_key(table->evicted, key))
-        return 0;
+        return false;
     if (!is_near(table, key))
         remove_evicted(table, victim);
     else if (!condemn(table, victim))
-        return 0;
+        return false;
     return charge_table(table);
 }
 
 /* Evict up to ``max_count`` entries, down to ``limit`` bytes. ``spared`` is the number of spared entries. Returns
  * false on a Python error or if out of memory. */
-static int evict(Table *table, int64_t limit, int64_t max_count, size_t spared)
+static bool evict(Table *table, int64_t limit, int64_t max_count, size_t spared)
 {
     for (; table->used > limit && max_count > 0 && evictable_count(table) > spared; max_count--) {
         Entry *victim = next_victim(table);
         if (victim == NULL || !evict_entry(table, victim))
-            return 0;
+            return false;
     }
-    return 1;
+    return true;
 }
 
 /* Like ``Table.evict_for``. */
-static int evict_to_fit(Table *table, int64_t needed, size_t spared)
+static bool evict_to_fit(Table *table, int64_t needed, size_t spared)
 {
     if (needed <= 0 || fits_budget(table, table->used + needed))
-        return 1;
+        return true;
     int64_t ceiling = table->budget > table->used ? table->budget : table->used;
     return evict(table, ceiling - needed, INT64_MAX, spared);
 }
 
 /* Evict other entries so that ``old``, which is NULL for a new key, can grow by ``delta`` bytes. */
-static int evict_for_entry(Table *table, Entry *old, int64_t delta)
+static bool evict_for_entry(Table *table, Entry *old, int64_t delta)
 {
     if (delta <= 0)
-        return 1;
+        return true;
     if (old != NULL)
         old->spared = 1;
-    int ok = evict_to_fit(table, delta, old != NULL && !old->pinned);
+    bool ok = evict_to_fit(table, delta, old != NULL && !old->pinned);
     if (old != NULL)
         old->spared = 0;
     return ok;
@@ -531,7 +531,7 @@ typedef struct {
     int64_t deadline, date;
     uint32_t flags;
     /* Whether ``object`` is a collection. If so, ``value`` has only a length. */
-    int is_collection;
+    bool is_collection;
     /* The fencing token if it differs from ``version``, otherwise 0. */
     uint64_t token;
 } Content;
@@ -579,7 +579,7 @@ static Entry *new_entry_block(Table *table, Span key, const Content *content)
         entry->value_bytes = (uint32_t)length;
     } else
         memcpy(value_storage(entry), content->value.data, length);
-    entry->is_collection = content->is_collection != 0;
+    entry->is_collection = content->is_collection;
     entry->version = content->version;
     entry->deadline = content->deadline;
     entry->flags = content->flags;
@@ -589,19 +589,19 @@ static Entry *new_entry_block(Table *table, Span key, const Content *content)
 }
 
 /* Like ``Table._assign_queue``. Returns false on a Python error or if out of memory. */
-static int reclassify(Table *table, Entry *entry, int pinned, int accessed)
+static bool reclassify(Table *table, Entry *entry, bool pinned, bool accessed)
 {
     Span key = key_span(entry);
     Queue *queue = pinned ? &table->queues[PINNED] : accessed ? queue_for_new(table, key) : &table->queues[OLDER];
     if (queue == NULL)
-        return 0;
+        return false;
     if (!move_to_end(table, entry, queue, 0))
-        return 0;
+        return false;
     table->used += is_condemned(table, entry) ? cost_of(table, entry) : 0;
     entry->policy_generation = table->policy_generation;
     entry->condemned = 0;
     sorted_update(&table->sorted, entry, entry->value_bytes, pinned);
-    return 1;
+    return true;
 }
 
 /* Whether the eviction policy tracks an entry. ``TRACKING_FAILED`` means a Python error. */
@@ -610,25 +610,25 @@ typedef enum { TRACKING_FAILED, UNTRACKED, TRACKED } Tracking;
 /* Like ``Table._classify_on_access``. */
 static Tracking track_entry(Table *table, Entry *entry)
 {
-    if (awaits_queue(table, entry) && !is_unclassified(table, entry) && !reclassify(table, entry, 0, 1))
+    if (awaits_queue(table, entry) && !is_unclassified(table, entry) && !reclassify(table, entry, false, true))
         return TRACKING_FAILED;
     return entry->pinned || is_unclassified(table, entry) ? UNTRACKED : TRACKED;
 }
 
 /* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */
-static int record_read(Table *table, Entry *entry)
+static bool record_read(Table *table, Entry *entry)
 {
     Tracking tracking = track_entry(table, entry);
     return tracking == UNTRACKED || (tracking == TRACKED && touch_entry(table, entry));
 }
 
 /* Like ``evict_to_fit``, but never evict any of ``keys``. Returns false on a Python error or if out of memory. */
-static int evict_to_fit_sparing(Table *table, int64_t needed, const Span *keys, size_t count)
+static bool evict_to_fit_sparing(Table *table, int64_t needed, const Span *keys, size_t count)
 {
     size_t spared = 0;
-    int ok = 1;
+    bool ok = true;
     if (needed <= 0 || fits_budget(table, table->used + needed))
-        return 1;
+        return true;
     for (int marking = 1; marking >= 0; marking--) {
         for (size_t i = 0; ok && i < count; i++) {
             Entry *entry = find_entry(table, keys[i]);
@@ -646,10 +646,10 @@ static int evict_to_fit_sparing(Table *table, int64_t needed, const Span *keys, 
 }
 
 /* Return whether the new content can overwrite the entry in place. */
-static inline int can_overwrite(const Table *table, const Entry *entry, const Content *content)
+static inline bool can_overwrite(const Table *table, const Entry *entry, const Content *content)
 {
     if (entry->has_token != (content->token != 0) || entry->is_collection)
-        return 0;
+        return false;
     return entry->value_bytes == content->value.length && !entry->is_object && !entry->has_date && content->date == 0
         && !content->is_collection && snapshot_needing(table->snapshots, entry) == NULL;
 }
@@ -680,7 +680,7 @@ typedef enum {
  * After ``STORE_FAILED``, the table is consistent, but the write may be partly done. Other entries may have been
  * evicted, and the old entry may have been removed or moved to another queue. If only the final ``touch_entry`` failed,
  * the key has its new value. */
-static StoreOutcome store_content(Table *table, Span key, const Content *content, int pinned, int space_reserved)
+static StoreOutcome store_content(Table *table, Span key, const Content *content, bool pinned, bool space_reserved)
 {
     if (table->snapshots != NULL)
         free_retained(table, (int64_t)knobs.snapshot_free_step);
@@ -692,7 +692,7 @@ static StoreOutcome store_content(Table *table, Span key, const Content *content
         remove_expired(table, old);
         old = NULL;
     } else if (old != NULL && awaits_queue(table, old)) {
-        if (!reclassify(table, old, pinned, 1))
+        if (!reclassify(table, old, pinned, true))
             return STORE_FAILED;
     } else if (old != NULL && old->pinned != pinned) {
         remove_entry(table, old);
@@ -721,10 +721,10 @@ static StoreOutcome store_content(Table *table, Span key, const Content *content
     Entry *entry = new_entry_block(table, key, content);
     if (entry == NULL)
         return STORE_FAILED;
-    entry->pinned = pinned != 0;
+    entry->pinned = pinned;
     if (old == NULL) {
         Queue *queue = pinned ? &table->queues[PINNED] : queue_for_new(table, key);
-        int is_sorted = queue != NULL && sorted_add(&table->sorted, entry);
+        bool is_sorted = queue != NULL && sorted_add(&table->sorted, entry);
         if (!is_sorted || !reserve_push(&table->order, queue)) {
             if (is_sorted)
                 sorted_remove(&table->sorted, entry);

@@ -18,13 +18,13 @@ static int as_policy(PyObject *name)
 }
 
 /* Fill ``seed`` from ``os.urandom``, which has no public C equivalent. Returns false on a Python error. */
-static int randomize_seed(Seed *seed)
+static bool randomize_seed(Seed *seed)
 {
     PyObject *os = PyImport_ImportModule("os");
     PyObject *bytes = os == NULL ? NULL : PyObject_CallMethod(os, "urandom", "n", (Py_ssize_t)sizeof *seed);
     const char *data;
     Py_ssize_t length;
-    int ok = bytes != NULL && PyArg_Parse(bytes, "y#", &data, &length);
+    bool ok = bytes != NULL && PyArg_Parse(bytes, "y#", &data, &length);
     if (ok)
         memcpy(seed, data, Py_MIN((size_t)length, sizeof *seed));
     Py_XDECREF(bytes);
@@ -46,7 +46,7 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
     table->policy = policy;
     table->order.chunk_slots = (uint32_t)knobs.chunk_slots;
     table->ghosts = Py_NewRef(ghosts);
-    table->sorted = (SortedIndex){.lists[1].hashed = 1, .enabled = indexed};
+    table->sorted = (SortedIndex){.lists[1].hashed = true, .enabled = indexed};
     table->evicted = Py_NewRef(Py_None);
     table->near_prefixes = PyTuple_New(0);
     table->changed = Py_NewRef(Py_None);
@@ -62,9 +62,9 @@ static PyObject *table_new(PyTypeObject *type, PyObject *args, PyObject *keyword
 }
 
 /* Free about ``limit`` entries without updating the hash table and the heap. Returns whether more can be freed. */
-static int free_entries(Table *table, int64_t limit)
+static bool free_entries(Table *table, int64_t limit)
 {
-    int left = sorted_drop(&table->sorted, limit);
+    bool left = sorted_drop(&table->sorted, limit);
     for (int number = 0; number < ALL_QUEUES; number++) {
         Queue *queue = &table->queues[number];
         for (Chunk *chunk; limit > 0 && (chunk = queue->first) != NULL; free_chunk(&table->order, chunk)) {
@@ -364,7 +364,7 @@ static PyObject *table_drop(Table *table, PyObject *argument)
         free_index_and_heap(table);
         table->index = empty;
     }
-    int left = free_entries(table, limit);
+    bool left = free_entries(table, limit);
     return !left && table->snapshots != NULL ? Py_NewRef(Py_None) : PyBool_FromLong(left);
 }
 
@@ -373,7 +373,7 @@ static PyObject *table_reclaim(Table *table, PyObject *argument)
     int64_t limit = PyLong_AsLongLong(argument);
     if (PyErr_Occurred())
         return NULL;
-    int left = free_retained(table, limit);
+    bool left = free_retained(table, limit);
     free_dead_for(limit);
     return PyBool_FromLong(left);
 }
@@ -413,7 +413,7 @@ static PyObject *table_evict_for(Table *table, PyObject *const *args, Py_ssize_t
         return NULL;
     size_t number = (size_t)PySequence_Fast_GET_SIZE(keys);
     Span *spared = raw_malloc((number + 1) * sizeof *spared);
-    int ok = spared != NULL;
+    bool ok = spared != NULL;
     for (size_t i = 0; ok && i < number; i++)
         ok = as_key(PySequence_Fast_GET_ITEM(keys, (Py_ssize_t)i), &spared[i]);
     ok = ok && evict_to_fit_sparing(table, needed, spared, number);
@@ -509,7 +509,7 @@ static PyObject *table_classify(Table *table, PyObject *const *args, Py_ssize_t 
         Entry *entry = queue_oldest(
             &table->queues[table->queues[UNCLASSIFIED].live ? UNCLASSIFIED : UNCLASSIFIED_PINNED]);
         PyObject *verdict = PyObject_CallFunction(args[1], "NN", key_as_bytes(entry), as_entry(entry));
-        if (verdict != NULL && reclassify(table, entry, verdict == Py_True, 0))
+        if (verdict != NULL && reclassify(table, entry, verdict == Py_True, false))
             charge_table(table);
         Py_XDECREF(verdict);
     }
@@ -524,7 +524,8 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     if (!check_arg_count(5, count))
         return NULL;
     static const int QUEUE_OF[] = {SMALL, MAIN, OLDER, UNCLASSIFIED, CONDEMNED}; /* as numbered in ``table.py`` */
-    int pinned = args[2] == Py_True, max_mark = 0;
+    bool pinned = args[2] == Py_True;
+    int max_mark = 0;
     long number = PyLong_AsLong(args[3]);
     long long mark = PyLong_AsLongLong(args[4]);
     if (PyErr_Occurred() || !as_storable_key(args[0], &key))
@@ -533,9 +534,10 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     __builtin_prefetch(&table->index.current.slots[hash & table->index.current.mask]);
     if (!as_content(args[1], &content))
         return NULL;
-    int queue_id = number < 0 || number > 4 ? 0 : QUEUE_OF[number], unclassified = queue_id == UNCLASSIFIED;
+    int queue_id = number < 0 || number > 4 ? 0 : QUEUE_OF[number];
+    bool unclassified = queue_id == UNCLASSIFIED;
     Queue *queue = &table->queues[unclassified ? UNCLASSIFIED + pinned : pinned ? PINNED : queue_id];
-    int condemned = queue == &table->queues[CONDEMNED];
+    bool condemned = queue == &table->queues[CONDEMNED];
     if (pinned || unclassified || condemned || queue_id == OLDER)
         max_mark = 0;
     else if (table->policy == S3FIFO)
@@ -551,8 +553,8 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
     Entry *entry = new_entry_block(table, key, &content);
     if (entry == NULL)
         return NULL;
-    entry->pinned = pinned != 0;
-    entry->condemned = condemned != 0;
+    entry->pinned = pinned;
+    entry->condemned = condemned;
     if (!sorted_add(&table->sorted, entry)) {
         free_block(entry);
         return PyErr_NoMemory();
@@ -723,7 +725,7 @@ static PyObject *table_near_prefixes(Table *table, void *unused)
 
 static int table_set_near_prefixes(Table *table, PyObject *prefixes, void *unused)
 {
-    int valid = prefixes != NULL && PyTuple_Check(prefixes);
+    bool valid = prefixes != NULL && PyTuple_Check(prefixes);
     for (Py_ssize_t i = 0; valid && i < PyTuple_GET_SIZE(prefixes); i++)
         valid = PyBytes_Check(PyTuple_GET_ITEM(prefixes, i));
     if (!valid) {

@@ -17,7 +17,7 @@
 typedef struct {
     pthread_mutex_t lock; /* protects all fields below, except the block during a write */
     pthread_cond_t changed;
-    int writing, closing;
+    bool writing, closing;
     int pipe[2]; /* receives one byte when a write has completed or failed */
     int file, error;
     const char *data;
@@ -82,7 +82,7 @@ static void *writer_thread_run(void *argument)
         int error = write_durably(thread->file, thread->data, thread->size, thread->offset);
         pthread_mutex_lock(&thread->lock);
         thread->error = error;
-        thread->writing = 0;
+        thread->writing = false;
         while (write(thread->pipe[1], "", 1) < 0 && errno == EINTR)
             ;
     }
@@ -129,11 +129,11 @@ static PyObject *writer_new(PyTypeObject *type, PyObject *args, PyObject *keywor
 static void writer_dealloc(BlockWriter *writer)
 {
     WriterThread *thread = writer->thread;
-    int writing = 0;
+    bool writing = false;
     if (thread != NULL) {
         pthread_mutex_lock(&thread->lock);
         writing = thread->writing;
-        thread->closing = 1;
+        thread->closing = true;
         pthread_cond_signal(&thread->changed);
         pthread_mutex_unlock(&thread->lock);
     }
@@ -166,7 +166,7 @@ static PyObject *writer_write(BlockWriter *writer, PyObject *args)
     thread->offset = (off_t)offset;
     thread->data = PyBytes_AS_STRING(block);
     thread->size = (size_t)PyBytes_GET_SIZE(block);
-    thread->writing = 1;
+    thread->writing = true;
     pthread_cond_signal(&thread->changed);
     pthread_mutex_unlock(&thread->lock);
     Py_RETURN_NONE;
