@@ -1,93 +1,10 @@
-/* Growable buffers, and the subset of MessagePack that operations and results use
+/* The subset of MessagePack that operations and results use
  * (https://github.com/msgpack/msgpack/blob/master/spec.md). */
 
 #pragma once
 
-#include "alloc.h"
-#include "span.h"
-
-typedef struct {
-    char *bytes;
-    size_t used, capacity;
-} Buffer;
-
-static inline Span span_of(const Buffer *buffer)
-{
-    return (Span){(const uint8_t *)buffer->bytes, buffer->used};
-}
-
-/* Reserve ``extra`` bytes at the end of a buffer. Returns a pointer to them, or NULL if out of memory. */
-static inline char *buffer_reserve(Buffer *buffer, size_t extra)
-{
-    if (buffer->bytes == NULL || buffer->used + extra > buffer->capacity) {
-        size_t capacity = buffer->capacity * 2 < 256 ? 256 : buffer->capacity * 2;
-        while (capacity < buffer->used + extra)
-            capacity *= 2;
-        char *bytes = raw_realloc(buffer->bytes, capacity);
-        if (bytes == NULL)
-            return NULL;
-        buffer->bytes = bytes;
-        buffer->capacity = capacity;
-    }
-    return buffer->bytes + buffer->used;
-}
-
-static inline void free_buffer(Buffer *buffer)
-{
-    raw_free(buffer->bytes);
-    memset(buffer, 0, sizeof *buffer);
-}
-
-static inline bool put_bytes(Buffer *buffer, const void *bytes, size_t length)
-{
-    char *end = buffer_reserve(buffer, length);
-    if (end == NULL)
-        return false;
-    memcpy(end, bytes, length);
-    buffer->used += length;
-    return true;
-}
-
-static inline bool put_text(Buffer *buffer, const char *text)
-{
-    return put_bytes(buffer, text, strlen(text));
-}
-
-static inline bool put_decimal(Buffer *buffer, uint64_t number)
-{
-    char digits[20];
-    int count = 0;
-    do
-        digits[sizeof digits - (size_t)++count] = (char)('0' + number % 10);
-    while ((number /= 10) > 0);
-    return put_bytes(buffer, digits + sizeof digits - count, (size_t)count);
-}
-
-static inline bool put_signed_decimal(Buffer *buffer, int64_t number)
-{
-    return put_text(buffer, number < 0 ? "-" : "")
-        && put_decimal(buffer, number < 0 ? 0 - (uint64_t)number : (uint64_t)number);
-}
-
-/* Parse a signed 64-bit integer in canonical decimal form, like ``integers.parse_integer``. */
-static bool parse_int64(Span text, int64_t *number)
-{
-    const uint8_t *pos = text.data, *end = pos + text.length;
-    bool negative = pos < end && *pos == '-';
-    pos += negative;
-    if (pos == end || end - pos > 19 || (*pos == '0' && text.length > 1))
-        return false;
-    uint64_t magnitude = 0;
-    for (; pos < end; pos++) {
-        if (*pos < '0' || *pos > '9')
-            return false;
-        magnitude = magnitude * 10 + (uint64_t)(*pos - '0');
-    }
-    if (magnitude > (uint64_t)INT64_MAX + (uint64_t)negative)
-        return false;
-    *number = negative ? (int64_t)(0 - magnitude) : (int64_t)magnitude;
-    return true;
-}
+#include "buffer.h"
+#include "input.h"
 
 static inline char *write_big_endian(char *out, uint64_t number, int bytes)
 {
@@ -136,12 +53,6 @@ static inline bool pack_bin(Buffer *buffer, Span span)
 {
     return pack_header(buffer, span.length, 0, 0, BIN_MARKERS) && put_bytes(buffer, span.data, span.length);
 }
-
-typedef struct {
-    const uint8_t *pos, *end;
-    /* The bytes that an incomplete value of a client lacks (see ``incomplete_value``). */
-    size_t missing;
-} Input;
 
 /* The inverse of ``pack_header``. Returns false if the input is truncated or has another type. */
 static bool unpack_header(Input *input, uint64_t *number, unsigned fix_base, uint64_t fix_limit,
@@ -208,14 +119,6 @@ static inline bool unpack_short_str(Input *input, Span *span)
 
 #define NIL 0xc0
 #define FALSE_ 0xc2
-
-static inline bool consume_byte(Input *input, uint8_t byte)
-{
-    if (input->pos >= input->end || *input->pos != byte)
-        return false;
-    input->pos++;
-    return true;
-}
 
 /* Append a signed integer in its shortest form. */
 static bool pack_int(Buffer *buffer, int64_t number)

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include "../base/decimal.h"
 #include "command_batch.h"
 
 /* Client protocols. */
@@ -282,25 +283,6 @@ static inline ParseOutcome incomplete_value(Input *input, size_t length)
 {
     input->missing = length - (size_t)(input->end - input->pos);
     return length < 256 * 1024 ? DEFERRED : FALLBACK;
-}
-
-static inline bool is_digit(uint8_t byte)
-{
-    return byte >= '0' && byte <= '9';
-}
-
-/* Parse all of ``text`` as an unsigned number of at most 18 digits without leading zeros. Returns false if invalid. */
-static bool parse_decimal(Span text, int64_t *number)
-{
-    *number = 0;
-    if (text.length == 0 || text.length > 18 || (text.data[0] == '0' && text.length > 1))
-        return false;
-    for (size_t i = 0; i < text.length; i++) {
-        if (!is_digit(text.data[i]))
-            return false;
-        *number = *number * 10 + text.data[i] - '0';
-    }
-    return true;
 }
 
 /* Parse a positive TTL in units of ``unit_ms``. Returns false if it is invalid or too long. */

@@ -357,14 +357,6 @@ static bool pack_py_object(Buffer *out, PyObject *object)
     return ok;
 }
 
-/* Free a buffer and return its bytes. If filling it was not ``ok``, returns NULL with a Python error set. */
-static PyObject *finish_bytes(Buffer *buffer, bool ok)
-{
-    PyObject *bytes = ok ? PyBytes_FromStringAndSize(buffer->bytes, (Py_ssize_t)buffer->used) : NULL;
-    free_buffer(buffer);
-    return bytes != NULL || PyErr_Occurred() ? bytes : PyErr_NoMemory();
-}
-
 static bool pack_result(Buffer *out, const Results *results, const OpResult *res);
 
 static bool pack_parts(Buffer *out, const Results *results, const OpResult *res)

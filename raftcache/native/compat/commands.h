@@ -10,6 +10,7 @@
 #pragma once
 
 #include "../base/hashing.h"
+#include "../base/decimal.h"
 #include "../base/msgpack.h"
 #include "../shortcuts/rules.h"
 #include "../storage/collections.h"
@@ -773,12 +774,6 @@ static bool call_zrevrange(Call *call)
     for (; ok && start < stop; stop--)
         ok = reply_bulk(call, without_prefix(element_at(call->parts[ORDER_PART], stop - 1).key, SCORE_BYTES));
     return ok;
-}
-
-/* Return whether ``arg`` equals the lowercase ``word``, ignoring case. */
-static inline bool is_word(Span arg, const char *word)
-{
-    return arg.length == strlen(word) && PyOS_strnicmp((const char *)arg.data, word, (Py_ssize_t)arg.length) == 0;
 }
 
 /* Convert a score bound to one end of a half-open range of ranks. Returns false if its syntax is unsupported. */

@@ -9,6 +9,7 @@
 
 #pragma once
 
+#include "../base/decimal.h"
 #include "../base/msgpack.h"
 #include "lua_watchdog.h"
 

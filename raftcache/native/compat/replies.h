@@ -3,7 +3,7 @@
 
 #pragma once
 
-#include "../base/msgpack.h"
+#include "../base/decimal.h"
 #include "../storage/meter.h"
 
 #include <math.h>

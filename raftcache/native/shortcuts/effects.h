@@ -40,14 +40,6 @@ static PyObject *set_change_type(PyObject *module, PyObject *type)
     Py_RETURN_NONE;
 }
 
-/* Convert a Python integer. Returns false unless it is in [0, INT64_MAX]. */
-static inline bool as_natural(PyObject *object, int64_t *number)
-{
-    int overflow = 0;
-    *number = PyLong_Check(object) ? PyLong_AsLongLongAndOverflow(object, &overflow) : -1;
-    return *number >= 0 && !overflow;
-}
-
 /* Return whether ``key`` has the version ``expected``, where 0 means that it is missing. */
 static bool has_version(Table *table, PyObject *key, int64_t expected)
 {

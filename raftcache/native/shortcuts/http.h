@@ -130,14 +130,6 @@ static bool parse_target_key(Input *input, Buffer *keys, Span *key)
     return true;
 }
 
-static inline bool consume_text(Input *input, const char *text, size_t length)
-{
-    if ((size_t)(input->end - input->pos) < length || memcmp(input->pos, text, length) != 0)
-        return false;
-    input->pos += length;
-    return true;
-}
-
 /* Parse one header field. Returns false if it is malformed or missing. */
 static bool parse_field(Input *input, Span *name, Span *value)
 {

@@ -6,6 +6,7 @@
 
 #pragma once
 
+#include "../base/decimal.h"
 #include "../batches/command_batch.h"
 
 typedef struct {

@@ -9,7 +9,8 @@
 
 #pragma once
 
-#include "entry.h"
+#include "../base/slabs.h"
+#include "../base/span.h"
 
 typedef struct {
     uint32_t references;
@@ -137,12 +138,6 @@ static inline Element element_in(const Leaf *leaf, size_t index)
 {
     size_t key = leaf->starts[2 * index], value = index == 0 ? leaf->first_key_bytes : leaf->starts[2 * index + 1];
     return (Element){{data_of(leaf) + key, value - key}, {data_of(leaf) + value, start_of(leaf, index + 1) - value}};
-}
-
-static inline int compare_spans(Span one, Span other)
-{
-    int order = memcmp(one.data, other.data, one.length < other.length ? one.length : other.length);
-    return order != 0 ? order : (one.length > other.length) - (one.length < other.length);
 }
 
 /* Return the first 8 bytes of a key as a big-endian integer. Different prefixes sort like their keys. */

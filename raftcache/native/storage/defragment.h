@@ -8,6 +8,7 @@
 
 #include "../base/extents.h"
 #include "packed.h"
+#include "table.h"
 
 /* Cost of reading or moving one block during defragmentation. The unit is the cost of visiting one hash table slot. */
 #define BLOCK_WORK 16

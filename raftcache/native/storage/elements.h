@@ -2,7 +2,7 @@
 
 #pragma once
 
-#include "objects.h"
+#include "../base/bindings.h"
 #include "btree.h"
 #include "journal.h"
 #include "meter.h"
@@ -19,13 +19,6 @@ typedef struct {
 static PyTypeObject ElementsType;
 
 /* -- argument and result conversion (false or NULL indicates a Python error) */
-
-static bool check_arg_range(Py_ssize_t min, Py_ssize_t max, Py_ssize_t count)
-{
-    if (count < min || count > max)
-        PyErr_Format(PyExc_TypeError, "expected %zd to %zd arguments", min, max);
-    return count >= min && count <= max;
-}
 
 /* Convert the arguments ``(key[, value])``. The value defaults to empty. */
 static bool as_element(PyObject *const *args, Py_ssize_t count, Element *element)

@@ -2,27 +2,9 @@
 
 #pragma once
 
+#include "../base/buffer.h"
 #include "../base/slabs.h"
-#include "../base/span.h"
-
 #include "../base/tunables.h"
-
-/* Double the capacity of an array. ``array`` is the address of the array pointer. Returns false if out of memory. */
-static bool grow_array(void *array, uint32_t *capacity, size_t item_bytes)
-{
-    void *items;
-    uint32_t new_capacity = *capacity ? *capacity * 2 : 4;
-    memcpy(&items, array, sizeof items);
-    if ((items = raw_realloc(items, new_capacity * item_bytes)) == NULL)
-        return false;
-    memcpy(array, &items, sizeof items);
-    *capacity = new_capacity;
-    return true;
-}
-
-/* Ensure capacity for one more item, growing the array if necessary. Evaluates to false if out of memory. */
-#define ENSURE_CAPACITY(items, count, capacity) \
-    ((count) < (capacity) || grow_array(&(items), &(capacity), sizeof *(items)))
 
 #define NOT_IN_HEAP UINT32_MAX
 

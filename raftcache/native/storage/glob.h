@@ -3,7 +3,7 @@
 
 #pragma once
 
-#include "objects.h"
+#include "../base/bindings.h"
 
 enum { GLOB_NO_MATCH = -1, GLOB_NO_MEMORY = -2, GLOB_SHORT_STEPS = 128 };
 

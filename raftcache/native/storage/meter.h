@@ -2,7 +2,8 @@
 
 #pragma once
 
-#include "objects.h"
+#include "../base/bindings.h"
+#include "../base/tunables.h"
 
 #define STEP_WORK 256
 #define UNLIMITED ((uint64_t)1 << 62)

@@ -2,9 +2,8 @@
 
 #pragma once
 
+#include "../base/bindings.h"
 #include "table.h"
-
-#define FAST(function) (PyCFunction)(void (*)(void)) function, METH_FASTCALL
 
 static PyTypeObject EntryType;
 
@@ -20,62 +19,6 @@ static PyStructSequence_Desc entry_description = {
 };
 
 static const char *const policies[] = {"lru", "s3fifo"};
-
-/* -- arguments and results */
-
-static PyObject *as_bytes(Span span)
-{
-    return PyBytes_FromStringAndSize((const char *)span.data, (Py_ssize_t)span.length);
-}
-
-/* Append an object to a list, stealing the reference. Returns false on a Python error. */
-static bool append(PyObject *list, PyObject *object)
-{
-    bool ok = object != NULL && PyList_Append(list, object) == 0;
-    Py_XDECREF(object);
-    return ok;
-}
-
-/* Return whether a function received the expected number of arguments, and set TypeError if not. */
-static bool check_arg_count(Py_ssize_t expected, Py_ssize_t count)
-{
-    if (count != expected)
-        PyErr_Format(PyExc_TypeError, "expected %zd arguments", expected);
-    return count == expected;
-}
-
-/* Get the contents of a bytes object. Returns false on a Python error. */
-static bool as_key(PyObject *object, Span *key)
-{
-    if (!PyBytes_Check(object)) {
-        PyErr_SetString(PyExc_TypeError, "expected bytes");
-        return false;
-    }
-    *key = (Span){(const uint8_t *)PyBytes_AS_STRING(object), (size_t)PyBytes_GET_SIZE(object)};
-    return true;
-}
-
-/* Store the offsets of ``count`` slots of a Python class in ``offsets``. Returns false on a Python error. */
-static bool find_offsets(PyObject *type, const char *const *names, int count, Py_ssize_t *offsets)
-{
-    for (int i = 0; i < count; i++) {
-        PyObject *member = PyObject_GetAttrString(type, names[i]);
-        bool ok = member != NULL && Py_TYPE(member) == &PyMemberDescr_Type;
-        if (ok)
-            offsets[i] = ((PyMemberDescrObject *)member)->d_member->offset;
-        Py_XDECREF(member);
-        if (!ok)
-            return PyErr_Format(PyExc_TypeError, "the attribute %s must be a slot", names[i]) != NULL;
-    }
-    return true;
-}
-
-/* Return a borrowed reference to the slot of ``object`` at ``offset``. An empty slot yields None. */
-static inline PyObject *field_at(PyObject *object, Py_ssize_t offset)
-{
-    PyObject *value = *(PyObject **)((char *)object + offset);
-    return value == NULL ? Py_None : value;
-}
 
 /* Like ``as_key``, but also check the maximum key length. */
 static bool as_storable_key(PyObject *object, Span *key)

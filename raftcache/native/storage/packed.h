@@ -7,6 +7,7 @@
 #pragma once
 
 #include "collections.h"
+#include "entry.h"
 
 enum { PACKED_TYPE, PACKED_INLINE_PARTS, PACKED_TREE_PARTS, PACKED_HEADER_BYTES };
 

@@ -2,8 +2,8 @@
 
 #pragma once
 
+#include "../base/bindings.h"
 #include "databases.h"
-#include "objects.h"
 
 #define HASH_SLOTS 16384
 #define PREFIX_FILTER_SIZE 256
