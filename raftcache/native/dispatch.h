@@ -220,7 +220,7 @@ static bool enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline 
                 return false;
         seen[group] = 1;
         if (!enqueue_operation(fastpath, batch_index, client, pipeline, op))
-            return PyErr_NoMemory() != NULL;
+            return out_of_memory();
         fastpath->open_batches[batch_index].callers->staleness_s = staleness_s;
     }
     return true;
@@ -311,10 +311,8 @@ static bool start_pipeline(FastPath *fastpath, Client *client, Pipeline *pipelin
 {
     Py_ssize_t parsed_bytes = pipeline->end - pipeline->begin;
     bool input_remains = parsed_bytes < PyBytes_GET_SIZE(data);
-    if (!reserve_pipeline(client, pipeline->command_count, pipeline->operation_count)) {
-        PyErr_NoMemory();
-        return false;
-    }
+    if (!reserve_pipeline(client, pipeline->command_count, pipeline->operation_count))
+        return out_of_memory();
     memcpy(client->commands, pipeline->commands, pipeline->command_count * sizeof(Command));
     client->pipeline_data = input_remains ? as_bytes((Span){pipeline->begin, (size_t)parsed_bytes}) : Py_NewRef(data);
     client->received_commands = true;

@@ -29,7 +29,7 @@ static PyObject *finish_bytes(Buffer *buffer, bool ok)
 {
     PyObject *bytes = ok ? PyBytes_FromStringAndSize(buffer->bytes, (Py_ssize_t)buffer->used) : NULL;
     free_buffer(buffer);
-    return bytes != NULL || PyErr_Occurred() ? bytes : PyErr_NoMemory();
+    return bytes != NULL ? bytes : raise_failure();
 }
 
 /* Append an object to a list, stealing the reference. Returns false on a Python error. */

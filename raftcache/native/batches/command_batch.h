@@ -399,7 +399,7 @@ static PyObject *batch_extend(CommandBatch *batch, PyObject *iterable)
     for (Py_ssize_t i = 0; ok && i < PySequence_Fast_GET_SIZE(ops); i++)
         ok = batch_add_object(batch, PySequence_Fast_GET_ITEM(ops, i), 0);
     Py_DECREF(ops);
-    return ok ? Py_NewRef(Py_None) : PyErr_Occurred() ? NULL : PyErr_NoMemory();
+    return ok ? Py_NewRef(Py_None) : raise_failure();
 }
 
 /* ``CommandBatch(ops)``: create a batch from Python operations. */
@@ -466,7 +466,7 @@ static PyObject *join_records(Buffer *buffer, size_t offset, PyObject *chunks, b
     }
     free_buffer(buffer);
     Py_XDECREF(chunks);
-    return bytes != NULL || PyErr_Occurred() ? bytes : PyErr_NoMemory();
+    return bytes != NULL ? bytes : raise_failure();
 }
 
 /* Encode the batch's operations as a MessagePack array, for forwarding to another node. */
@@ -786,7 +786,7 @@ static bool unpack_record(CommandBatch *batch, Input *input, PyObject *op, PyObj
     uint64_t fields, code = OTHER;
     Record *record = add_record(batch);
     if (record == NULL)
-        return PyErr_NoMemory() != NULL;
+        return out_of_memory();
     Record empty = {.code = OTHER, .offset = (uint32_t)(start - begin), .op = Py_XNewRef(op)};
     *record = empty;
     if (!unpack_single(input, record, begin)) {

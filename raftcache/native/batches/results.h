@@ -249,10 +249,8 @@ static bool copy_py_result(OpResultArray *array, PyObject *result)
         return false;
     }
     OpResult *res = append_result(array, (Status)integer_field(result, STATUS_FIELD));
-    if (res == NULL) {
-        PyErr_NoMemory();
-        return false;
-    }
+    if (res == NULL)
+        return out_of_memory();
     res->py_result = Py_NewRef(result);
     res->from_python = true;
     res->version = integer_field(result, VERSION_FIELD);
@@ -418,7 +416,7 @@ static bool unpack_result(Results *results, OpResultArray *array, Input *input)
         return false;
     OpResult *res = append_result(array, (Status)status);
     if (res == NULL || (value.data != NULL && !attach_value(results, res, value, NULL)))
-        return PyErr_NoMemory() != NULL;
+        return out_of_memory();
     res->version = version;
     res->ttl_ms = ttl_ms;
     res->flags = (uint32_t)flags;

@@ -72,7 +72,7 @@ static PyObject *apply_commands(PyObject *module, PyObject *args)
     }
     close_context(&ctx);
     if (outcome == OUTCOME_ERROR)
-        return PyErr_Occurred() ? NULL : PyErr_NoMemory();
+        return raise_failure();
     return PyLong_FromSsize_t(index);
 }
 
@@ -205,6 +205,6 @@ static PyObject *serve_reads(PyObject *module, PyObject *args)
     }
     PyBuffer_Release(&changes);
     if (!ok)
-        return PyErr_Occurred() ? NULL : PyErr_NoMemory();
+        return raise_failure();
     return Py_BuildValue("nO", index, any_expired ? Py_True : Py_False);
 }

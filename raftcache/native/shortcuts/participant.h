@@ -18,7 +18,7 @@ static bool unpack_parts(CommandBatch *batch)
     for (; count > 0; count--) {
         Record *part = add_to_records(&batch->parts, &batch->part_count, &batch->part_capacity);
         if (part == NULL)
-            return PyErr_NoMemory() != NULL;
+            return out_of_memory();
         if (!unpack_inspect(&input, part, begin) && !unpack_single(&input, part, begin))
             return false;
     }
@@ -146,7 +146,7 @@ end:
     Py_XDECREF(ctx.results);
     Py_XDECREF(batch);
     close_context(&ctx);
-    return vote != NULL || PyErr_Occurred() ? vote : PyErr_NoMemory();
+    return vote != NULL ? vote : raise_failure();
 }
 
 /* Add a (key, entry) pair to ``transaction``. An entry that has expired since the vote becomes a deletion. Returns

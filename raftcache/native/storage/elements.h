@@ -80,7 +80,7 @@ static PyObject *pair_object(Element element)
 static bool splice_elements(Elements *self, size_t start, size_t stop, const Element *new)
 {
     if (!splice_tree(&self->tree, start, stop, new))
-        return PyErr_NoMemory() != NULL;
+        return out_of_memory();
     self->changed = true;
     if (self->origin == NULL)
         return true;

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include "../base/bindings.h"
 #include "databases.h"
 #include "expiry.h"
 #include "hashtable.h"
@@ -251,7 +252,7 @@ static Queue *queue_for_new(Table *table, Span key)
 static bool move_to_end(Table *table, Entry *entry, Queue *queue, unsigned mark)
 {
     if (!reserve_push(&table->order, queue))
-        return PyErr_NoMemory() != NULL;
+        return out_of_memory();
     queue_remove(&table->order, entry);
     queue_push(&table->order, queue, entry, mark);
     return true;

@@ -419,7 +419,7 @@ static PyObject *table_evict_for(Table *table, PyObject *const *args, Py_ssize_t
     ok = ok && evict_to_fit_sparing(table, needed, spared, number);
     raw_free(spared);
     Py_DECREF(keys);
-    return ok ? Py_NewRef(Py_None) : PyErr_Occurred() ? NULL : PyErr_NoMemory();
+    return ok ? Py_NewRef(Py_None) : raise_failure();
 }
 
 static PyObject *table_evict(Table *table, PyObject *argument)
