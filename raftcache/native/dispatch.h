@@ -145,6 +145,15 @@ static bool submit_batch(FastPath *fastpath, uint32_t batch_index)
     return result != NULL;
 }
 
+static inline bool add_to_batch(CommandBatch *batch, const Pipeline *pipeline, const Operation *op)
+{
+    if (op->object != NULL)
+        return batch_add_object(batch, op->object, op->value.length);
+    if (pipeline->session.key.length > 0)
+        return batch_add_idempotent(batch, &pipeline->session, op);
+    return batch_add_operation(batch, op);
+}
+
 /* Add an operation and its caller to an open batch, creating it if necessary. If out of memory, returns false and
  * leaves the batch unchanged, because it may hold the operations of other clients. */
 static bool enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *client, const Pipeline *pipeline,
@@ -159,10 +168,7 @@ static bool enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *
         size_t used = (*batch)->data.used;
         if (count == 0)
             (*callers)->timeout_ms = pipeline->timeout_ms;
-        bool added = op->object != NULL        ? batch_add_object(*batch, op->object, op->value.length)
-            : pipeline->session.key.length > 0 ? batch_add_idempotent(*batch, &pipeline->session, op)
-                                               : batch_add_operation(*batch, op);
-        if (added)
+        if (add_to_batch(*batch, pipeline, op))
             return add_caller(*callers, client, (uint32_t)(op - pipeline->operations));
         (*batch)->count = count;
         (*batch)->data.used = used;

@@ -57,13 +57,24 @@ static struct {
 
 static ArenaSet slab_arenas;
 
-/* Define the size classes: multiples of 8 bytes up to 256, of 16 up to 1 KB, and then the sizes that fill a slab. */
+/* Return the block size of the class that starts at ``bytes``: multiples of 8 bytes up to 256, of 16 up to 1 KB, and
+ * then the sizes that fill a slab. */
+static size_t class_bytes_from(size_t bytes)
+{
+    if (bytes <= 256)
+        return bytes;
+    if (bytes <= 1024)
+        return bytes + 8;
+    return SLAB_BYTES / (SLAB_BYTES / bytes) / 8 * 8;
+}
+
+/* Define the size classes. Call this before the first allocation. */
 static void init_size_classes(void)
 {
     heap.class_count = 0;
     for (size_t bytes = 8, last = 0; bytes <= MAX_SLAB_BLOCK_BYTES; bytes += 8) {
         if (bytes > last) {
-            last = bytes <= 256 ? bytes : bytes <= 1024 ? bytes + 8 : SLAB_BYTES / (SLAB_BYTES / bytes) / 8 * 8;
+            last = class_bytes_from(bytes);
             heap.classes[heap.class_count++].block_bytes = last;
         }
         heap.class_of[bytes / 8] = (uint8_t)(heap.class_count - 1);

@@ -245,19 +245,36 @@ static bool pack_condition(Buffer *out, const Operation *op)
         && (!versions || pack_uint(out, op->version)) && put_bytes(out, "\xc4\x00", 2);
 }
 
+/* Return the number of fields that encode a single-key operation, without the trailing defaults. */
+static inline uint64_t operation_field_count(const Operation *op)
+{
+    switch (op->code) {
+    case SET:
+        if (op->condition != ALWAYS)
+            return 6;
+        if (op->flags != 0)
+            return 5;
+        return op->number != 0 ? 4 : 3;
+    case INCR:
+        if (op->has_bound)
+            return 6;
+        if (op->initial_ttl_ms != 0)
+            return 5;
+        if (op->condition != ALWAYS)
+            return 4;
+        return op->number != 1 ? 3 : 2;
+    case EXPIRE:
+        return 3;
+    default:
+        return op->no_touch || (op->code == DELETE && op->condition != ALWAYS) ? 3 : 2;
+    }
+}
+
 /* Encode a single-key operation in its shortest form, and store the key and value offsets in ``record`` unless it is
  * NULL. Returns false if out of memory. */
 static bool pack_single(Buffer *out, const Operation *op, Record *record)
 {
-    uint64_t fields = 2;
-    if (op->code == SET)
-        fields = op->condition ? 6 : op->flags ? 5 : op->number ? 4 : 3;
-    else if (op->code == INCR)
-        fields = op->has_bound ? 6 : op->initial_ttl_ms ? 5 : op->condition ? 4 : op->number != 1 ? 3 : 2;
-    else if (op->code == EXPIRE || op->no_touch)
-        fields = 3;
-    else if (op->code == DELETE && op->condition)
-        fields = 3;
+    uint64_t fields = operation_field_count(op);
     if (!pack_array(out, fields) || !pack_uint(out, op->is_inspect ? INSPECT : op->code) || !pack_bin(out, op->key))
         return false;
     if (record != NULL) {
@@ -287,6 +304,16 @@ static bool pack_call(Buffer *out, const Operation *op)
     return pack_array(out, 4u + op->resp2) && pack_uint(out, op->code) && pack_short_str(out, op->name)
         && pack_bin(out, op->key) && put_bytes(out, op->value.data, op->value.length)
         && (!op->resp2 || put_bytes(out, "\xc3", 1));
+}
+
+/* Encode an operation of an ``Atomic``, or a pair of a ``SetMany``. Returns false if out of memory. */
+static bool pack_nested(Buffer *out, const Operation *parent, const Operation *part)
+{
+    if (is_call(part->code))
+        return pack_call(out, part);
+    if (parent->code == ATOMIC)
+        return pack_single(out, part, NULL);
+    return pack_array(out, 2) && pack_bin(out, part->key) && pack_bin(out, part->value);
 }
 
 static bool unpack_call(Input *input, Record *record, const uint8_t *begin);
@@ -321,9 +348,7 @@ static bool batch_add_operation(CommandBatch *batch, const Operation *op)
     } else {
         ok = pack_array(out, op->code == ATOMIC ? 5 : 2) && pack_uint(out, op->code) && pack_array(out, op->parts);
         for (uint16_t i = 1; ok && i <= op->parts; i++)
-            ok = is_call(op[i].code) ? pack_call(out, &op[i])
-                : op->code == ATOMIC ? pack_single(out, &op[i], NULL)
-                                     : pack_array(out, 2) && pack_bin(out, op[i].key) && pack_bin(out, op[i].value);
+            ok = pack_nested(out, op, &op[i]);
         /* The commands of a transaction are independent, and no keys are watched. ``number`` is ``max_reply_bytes``. */
         ok = ok && (op->code != ATOMIC || (put_bytes(out, "\xc3\x90", 2) && pack_uint(out, (uint64_t)op->number)));
     }
@@ -335,8 +360,10 @@ static bool batch_add_operation(CommandBatch *batch, const Operation *op)
     if (op->evaluated && !unpack_call(&(Input){begin + record->offset, begin + out->used}, record, begin)) {
         record->code = OTHER;
         batch->heavy++;
-    } else
-        batch->changes += is_call(op->code) ? changes_of_call((size_t)op->number) : op->parts ? op->parts : 1;
+    } else if (is_call(op->code))
+        batch->changes += changes_of_call((size_t)op->number);
+    else
+        batch->changes += op->parts ? op->parts : 1;
     return true;
 }
 

@@ -308,5 +308,7 @@ static PyObject *error_text(const FastPath *fastpath, Status status)
 /* Remove the internal markers from a value's flags, like ``server.recaching.flags_of``. */
 static inline uint32_t flags_of(uint32_t flags)
 {
-    return flags < STALE ? flags : flags == PLACEHOLDER ? 0 : flags - STALE;
+    if (flags == PLACEHOLDER)
+        return 0;
+    return flags < STALE ? flags : flags - STALE;
 }

@@ -186,9 +186,13 @@ static PyObject *as_py_result(const Results *results, OpResult *res)
         Py_XDECREF(args[1]);
         return res->py_result;
     }
-    PyObject *value = !res->has_value ? Py_NewRef(Py_None)
-        : res->object != NULL         ? Py_NewRef(res->object)
-                                      : as_bytes(result_value(results, res));
+    PyObject *value;
+    if (!res->has_value)
+        value = Py_NewRef(Py_None);
+    else if (res->object != NULL)
+        value = Py_NewRef(res->object);
+    else
+        value = as_bytes(result_value(results, res));
     return res->py_result = PyObject_CallFunction(
                result_type, res->has_parts || res->token ? "OKNLILNK" : "OKNLIL",
                PyTuple_GET_ITEM(statuses, res->status), (unsigned long long)res->version, value, (long long)res->ttl_ms,
@@ -365,16 +369,26 @@ static bool pack_parts(Buffer *out, const Results *results, const OpResult *res)
     return ok;
 }
 
+/* Return the number of fields that encode a result, without the trailing defaults. */
+static inline uint64_t result_field_count(const OpResult *res)
+{
+    if (res->token != 0)
+        return 8;
+    if (res->has_parts)
+        return 7;
+    if (res->number != 0)
+        return 6;
+    if (res->flags != 0)
+        return 5;
+    if (res->ttl_ms != -1)
+        return 4;
+    return res->has_value ? 3 : 2;
+}
+
 /* Encode a result as a MessagePack array of its fields, omitting trailing defaults. */
 static bool pack_result(Buffer *out, const Results *results, const OpResult *res)
 {
-    uint64_t fields = res->token ? 8
-        : res->has_parts         ? 7
-        : res->number            ? 6
-        : res->flags             ? 5
-        : res->ttl_ms != -1      ? 4
-        : res->has_value         ? 3
-                                 : 2;
+    uint64_t fields = result_field_count(res);
     return pack_array(out, fields) && pack_uint(out, res->status) && pack_uint(out, res->version)
         && (fields < 3 || (res->has_value ? pack_bin(out, result_value(results, res)) : put_bytes(out, "\xc0", 1)))
         && (fields < 4 || pack_int(out, res->ttl_ms)) && (fields < 5 || pack_uint(out, res->flags))

@@ -403,8 +403,12 @@ static bool parse_ranks(const Call *call, size_t *start, size_t *stop)
     int64_t first, last, count = (int64_t)call->parts[0]->count;
     if (!parse_int64(call->args[0], &first) || !parse_int64(call->args[1], &last))
         return false;
-    first = first < -count ? 0 : first < 0 ? first + count : first;
-    last = last >= count ? count - 1 : last < 0 ? last + count : last;
+    if (first < 0)
+        first = Py_MAX(first + count, 0);
+    if (last < 0)
+        last += count;
+    else if (last >= count)
+        last = count - 1;
     *start = first > last ? 0 : (size_t)first;
     *stop = first > last ? 0 : (size_t)last + 1;
     return true;
@@ -901,7 +905,8 @@ static bool trim_stream(Call *call, XaddOptions options)
     size_t count = entries->count - (size_t)options.maxlen;
     if (options.approximate && (count = count < DEFAULT_LIMIT ? count : DEFAULT_LIMIT) < entries->count) {
         size_t node = NODE_BYTES * entries->count / entries->bytes;
-        count -= count % (node < 1 ? 1 : node < NODE_ENTRIES ? node : NODE_ENTRIES);
+        node = Py_MIN(node, NODE_ENTRIES);
+        count -= count % Py_MAX(node, 1);
     }
     return splice_part(entries, 0, count, NULL);
 }

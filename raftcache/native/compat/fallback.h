@@ -36,9 +36,10 @@ static ParseOutcome add_planned(const FastPath *fastpath, Pipeline *pipeline, Py
         op.value = i == 0 ? command : (Span){command.data, 0};
         bool ok = name != NULL && as_key(name, &op.key);
         Py_XDECREF(name); /* the operation holds a reference */
-        PyObject *evaluated = !ok ? NULL
-            : kind != UINT8_MAX   ? Py_NewRef(Py_True)
-                                  : PyObject_CallOneArg(fastpath->needs_evaluation, object);
+        if (!ok)
+            return FALLBACK;
+        bool is_script = kind != UINT8_MAX;
+        PyObject *evaluated = is_script ? Py_NewRef(Py_True) : PyObject_CallOneArg(fastpath->needs_evaluation, object);
         if (evaluated == NULL)
             return FALLBACK;
         op.evaluated = evaluated == Py_True;

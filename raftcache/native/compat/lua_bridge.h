@@ -316,8 +316,10 @@ static bool bridge_put_value(lua_State *state, BridgeReply *out, int depth)
         double number = lua.tonumber(state, -1);
         return number >= -0x1p62 && number <= 0x1p62 && bridge_put_number(out, ":", (int64_t)number);
     }
-    if (type == BRIDGE_BOOLEAN)
-        return bridge_put_line(out, lua.toboolean(state, -1) ? ":1" : out->resp3 ? "_" : "$-1", "", 0);
+    if (type == BRIDGE_BOOLEAN) {
+        const char *null = out->resp3 ? "_" : "$-1";
+        return bridge_put_line(out, lua.toboolean(state, -1) ? ":1" : null, "", 0);
+    }
     if (type != BRIDGE_TABLE || depth == BRIDGE_MAX_DEPTH || lua.getmetatable(state, -1))
         return false;
     for (size_t i = 0; i < Py_ARRAY_LENGTH(TYPED); i++)

@@ -707,7 +707,9 @@ static PyObject *step_basic(Step *step, const OpLayout *layout, PyObject *object
         step->keys[step->count] = key;
         step->states[step->count++] = NULL;
     }
-    return ok ? new_result(step, &out.result, out.result.has_value ? fields->value : NULL) : NULL;
+    if (!ok)
+        return NULL;
+    return new_result(step, &out.result, out.result.has_value ? fields->value : NULL);
 }
 
 /* Evaluate an operation other than an ``Atomic``, and return its result. */
@@ -725,10 +727,14 @@ static PyObject *step_single(Step *step, PyObject *op)
         || may_have_refresh_lease(step->table, native_item(step, NATIVE_LEASES), name)
         || (entry = live_entry(step, key, name)) == NULL)
         return NULL;
-    if (read_fields(entry, &fields))
-        result = is_call(layout->code)     ? step_command(step, layout, spec, op, key, fields)
-            : layout->code == EXECUTE_MANY ? step_move(step, layout, op, key, name, fields)
-                                           : step_basic(step, layout, op, key, name, &fields);
+    if (read_fields(entry, &fields)) {
+        if (is_call(layout->code))
+            result = step_command(step, layout, spec, op, key, fields);
+        else if (layout->code == EXECUTE_MANY)
+            result = step_move(step, layout, op, key, name, fields);
+        else
+            result = step_basic(step, layout, op, key, name, &fields);
+    }
     Py_DECREF(entry);
     return result;
 }

@@ -93,7 +93,9 @@ static inline uint8_t *command_slot(Span name)
     size_t hash = 0;
     for (size_t i = 0; i < name.length; i++) {
         uint8_t byte = name.data[i];
-        lower[i] = (char)(byte >= 'A' && byte <= 'Z' ? byte | 0x20 : byte ? byte : ' ');
+        if (byte >= 'A' && byte <= 'Z')
+            byte |= 0x20;
+        lower[i] = (char)(byte != 0 ? byte : ' '); /* a zero byte would match the padding of a name */
         hash = hash * 31 + (uint8_t)lower[i];
     }
     for (;; hash++) {
@@ -441,10 +443,15 @@ static bool put_integer_reply(Buffer *text, int64_t number)
     return put_text(text, ":") && put_signed_decimal(text, number) && put_text(text, "\r\n");
 }
 
+static inline bool put_null(const Client *client, Buffer *text)
+{
+    return client->resp3 ? put_text(text, "_\r\n") : put_text(text, "$-1\r\n");
+}
+
 static bool put_bulk(const Client *client, Output *out, const Results *results, const OpResult *res)
 {
     if (res->status != OK)
-        return put_text(&out->text, client->resp3 ? "_\r\n" : "$-1\r\n");
+        return put_null(client, &out->text);
     return put_text(&out->text, "$") && put_decimal(&out->text, result_value(results, res).length)
         && put_text(&out->text, "\r\n") && put_value(out, results, res) && put_text(&out->text, "\r\n");
 }
@@ -488,7 +495,7 @@ static bool put_reply(const Client *client, const Command *command, const Result
         return ok;
     }
     case REPLY_OK:
-        return put_text(text, is_success(res->status) ? "+OK\r\n" : client->resp3 ? "_\r\n" : "$-1\r\n");
+        return is_success(res->status) ? put_text(text, "+OK\r\n") : put_null(client, text);
     case REPLY_CREATED:
         return put_integer_reply(text, res->status == CREATED);
     case REPLY_NUMBER:

@@ -90,6 +90,7 @@ static inline Span unquoted(Span text)
     return (Span){text.data + 1, text.length - 2};
 }
 
+/* Return the value of a hexadecimal digit, or -1. */
 static inline int hex_digit(uint8_t byte)
 {
     if (is_digit(byte))
@@ -325,7 +326,11 @@ static Span parse_query_value(Input *input)
  * ``consistency``, ``max_staleness`` and the defaults of ``flags`` and ``keep_ttl``, where they are supported. */
 static bool parse_query(Input *input, int kind, Operation *op, int64_t *timeout_ms, double *staleness_s)
 {
-    int64_t *ttl_ms = op->code == SET ? &op->number : op->code == INCR ? &op->initial_ttl_ms : NULL;
+    int64_t *ttl_ms = NULL;
+    if (op->code == SET)
+        ttl_ms = &op->number;
+    else if (op->code == INCR)
+        ttl_ms = &op->initial_ttl_ms;
     int64_t *by = op->code == INCR ? &op->number : NULL;
     int64_t min = INT64_MIN, max = INT64_MAX, staleness_ms = 0;
     bool has_min = false;
@@ -369,7 +374,10 @@ static bool parse_query(Input *input, int kind, Operation *op, int64_t *timeout_
         } else
             return false;
     }
-    *staleness_s = !stale ? LINEARIZABLE : staleness_ms ? (double)staleness_ms / 1000 : UNBOUNDED;
+    if (stale)
+        *staleness_s = staleness_ms ? (double)staleness_ms / 1000 : UNBOUNDED;
+    else
+        *staleness_s = LINEARIZABLE;
     op->has_bound = op->number < 0 ? has_min : has_max; /* like ``query.bound_of`` */
     op->bound = op->number < 0 ? min : max;
     return min <= max && (stale || staleness_ms == 0);
@@ -407,11 +415,18 @@ static int parse_request_line(const FastPath *fastpath, Input *input, Buffer *ke
     return kind;
 }
 
+/* Return the value of a base64 digit, or -1. */
 static inline int base64_digit(uint8_t byte)
 {
-    if (is_letter_or_digit(byte))
-        return byte >= 'a' ? byte - 'a' + 26 : byte >= 'A' ? byte - 'A' : byte - '0' + 52;
-    return byte == '+' ? 62 : byte == '/' ? 63 : -1;
+    if (byte >= 'A' && byte <= 'Z')
+        return byte - 'A';
+    if (byte >= 'a' && byte <= 'z')
+        return byte - 'a' + 26;
+    if (is_digit(byte))
+        return byte - '0' + 52;
+    if (byte == '+')
+        return 62;
+    return byte == '/' ? 63 : -1;
 }
 
 /* Decode a JSON string of canonical base64 (RFC 4648). ``keys`` must have space for the whole input. */
@@ -516,7 +531,9 @@ static HttpStatus http_status(const Command *command, const OpResult *res)
     if (command->kind == GET && command->condition != ALWAYS
         && !condition_holds(command->condition, command->version, true, res->version))
         return command->condition == IF_VERSION ? HTTP_412 : HTTP_304;
-    return command->kind == DELETE ? HTTP_204 : command->kind == SET && res->status == CREATED ? HTTP_201 : HTTP_200;
+    if (command->kind == DELETE)
+        return HTTP_204;
+    return command->kind == SET && res->status == CREATED ? HTTP_201 : HTTP_200;
 }
 
 /* Like ``http_status``, for a ``GET_MANY`` (see ``multi_get.failure_of``). */
@@ -599,7 +616,7 @@ static bool put_entry(Output *out, const Results *results, const OpResult *res)
 /* Append the rest of the response to a successful ``GET_MANY``, omitting values as ``trim_results`` does. */
 static bool put_values(Output *out, const ResultRef *refs, uint16_t count, size_t limit)
 {
-    uint8_t included[MAX_OPERATIONS];
+    bool included[MAX_OPERATIONS];
     Buffer head = {0};
     size_t size = 0;
     bool ok = true;
@@ -608,8 +625,9 @@ static bool put_values(Output *out, const ResultRef *refs, uint16_t count, size_
         size_t length = res->status == OK ? result_value(refs[i].results, res).length : 0;
         included[i] = res->status == OK && (size == 0 || length == 0 || size + length <= limit);
         size += included[i] ? length : 0;
+        const char *omitted = res->status == NOT_FOUND ? "null" : "-1";
         ok = put_text(&head, i ? "," : "{\"lengths\":[")
-            && (included[i] ? put_decimal(&head, length) : put_text(&head, res->status == NOT_FOUND ? "null" : "-1"));
+            && (included[i] ? put_decimal(&head, length) : put_text(&head, omitted));
     }
     ok = ok && put_text(&head, "]}\n") && put_text(&out->text, "\r\nContent-Type: application/octet-stream")
         && put_length(&out->text, head.used + size) && put_bytes(&out->text, head.bytes, head.used);

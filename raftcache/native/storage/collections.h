@@ -57,9 +57,13 @@ static PyObject *copy_parts(const CollectionType *kind, PyObject *old, PyObject 
 {
     PyObject *copy = kind->type->tp_alloc(kind->type, 0);
     for (size_t i = 0; copy != NULL && i < kind->slots; i++) {
-        PyObject *part = old == NULL ? ElementsType.tp_alloc(&ElementsType, 0)
-            : origin == NULL         ? elements_copy(part_of(old, kind, i), NULL)
-                                     : elements_tracked(part_of(old, kind, i), origin);
+        PyObject *part;
+        if (old == NULL)
+            part = ElementsType.tp_alloc(&ElementsType, 0);
+        else if (origin == NULL)
+            part = elements_copy(part_of(old, kind, i), NULL);
+        else
+            part = elements_tracked(part_of(old, kind, i), origin);
         if ((*slot_in(copy, kind, i) = part) == NULL)
             Py_CLEAR(copy);
     }

@@ -107,9 +107,8 @@ static PyObject *splice_and_return(Elements *self, size_t start, size_t stop, co
 
 static PyObject *elements_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
 {
-    return check_arg_count(0, PyTuple_GET_SIZE(args) + (keywords == NULL ? 0 : PyDict_GET_SIZE(keywords)))
-        ? type->tp_alloc(type, 0)
-        : NULL;
+    Py_ssize_t count = PyTuple_GET_SIZE(args) + (keywords == NULL ? 0 : PyDict_GET_SIZE(keywords));
+    return check_arg_count(0, count) ? type->tp_alloc(type, 0) : NULL;
 }
 
 static void elements_dealloc(Elements *self)
@@ -151,7 +150,9 @@ static PyObject *elements_tracked(Elements *self, PyObject *origin)
 static PyObject *elements_splices(Elements *self, PyObject *origin)
 {
     int tracked = self->origin == NULL ? 0 : PyObject_RichCompareBool(self->origin, origin, Py_EQ);
-    return tracked < 0 ? NULL : tracked ? journal_bytes(&self->journal) : tree_as_splices(&self->tree);
+    if (tracked < 0)
+        return NULL;
+    return tracked ? journal_bytes(&self->journal) : tree_as_splices(&self->tree);
 }
 
 static PyObject *elements_patch(Elements *self, PyObject *const *args, Py_ssize_t count)
@@ -354,13 +355,14 @@ static PyObject *list_range(Elements *self, PyObject *const *args, Py_ssize_t co
         return NULL;
     if (running_meter != NULL && !charge(stop - start, bytes_between(&self->tree, start, stop, which)))
         return NULL;
-    PyObject *(*convert)(Element) = which == OF_KEYS ? key_object : which == OF_VALUES ? value_object : pair_object;
+    static PyObject *(*const CONVERTERS[])(Element) = {
+        [OF_KEYS] = key_object, [OF_VALUES] = value_object, [OF_PAIRS] = pair_object};
     PyObject *list = PyList_New((Py_ssize_t)(stop - start));
     for (size_t rank = start; list != NULL && rank < stop;) {
         size_t i = rank;
         const Leaf *leaf = leaf_containing(&self->tree, &i);
         for (; list != NULL && i < leaf->node.count && rank < stop; i++, rank++) {
-            PyObject *object = convert(element_in(leaf, i));
+            PyObject *object = CONVERTERS[which](element_in(leaf, i));
             if (object == NULL)
                 Py_CLEAR(list);
             else
@@ -397,7 +399,9 @@ static PyObject *elements_find(Elements *self, PyObject *args, PyObject *keyword
         || !as_key(object, &key) || !as_range(self, range, 2, &start, &stop))
         return NULL;
     Py_ssize_t found = find_in_tree(&self->tree, key, start, stop, reverse, skip);
-    size_t compared = found < 0 ? stop - start : reverse ? stop - (size_t)found : (size_t)found + 1 - start;
+    size_t compared = stop - start;
+    if (found >= 0)
+        compared = reverse ? stop - (size_t)found : (size_t)found + 1 - start;
     Cost cost = cost_of_find(compared, key.length, self->tree.bytes);
     return charge(cost.steps, cost.bytes) ? PyLong_FromSsize_t(found) : NULL;
 }

@@ -592,8 +592,11 @@ static Entry *new_entry_block(Table *table, Span key, const Content *content)
 /* Like ``Table._assign_queue``. Returns false on a Python error or if out of memory. */
 static bool reclassify(Table *table, Entry *entry, bool pinned, bool accessed)
 {
-    Span key = key_span(entry);
-    Queue *queue = pinned ? &table->queues[PINNED] : accessed ? queue_for_new(table, key) : &table->queues[OLDER];
+    Queue *queue = &table->queues[OLDER];
+    if (pinned)
+        queue = &table->queues[PINNED];
+    else if (accessed)
+        queue = queue_for_new(table, key_span(entry));
     if (queue == NULL)
         return false;
     if (!move_to_end(table, entry, queue, 0))

@@ -536,7 +536,9 @@ static PyObject *table_add(Table *table, PyObject *const *args, Py_ssize_t count
         return NULL;
     int queue_id = number < 0 || number > 4 ? 0 : QUEUE_OF[number];
     bool unclassified = queue_id == UNCLASSIFIED;
-    Queue *queue = &table->queues[unclassified ? UNCLASSIFIED + pinned : pinned ? PINNED : queue_id];
+    Queue *queue = &table->queues[queue_id];
+    if (pinned)
+        queue = &table->queues[unclassified ? UNCLASSIFIED_PINNED : PINNED];
     bool condemned = queue == &table->queues[CONDEMNED];
     if (pinned || unclassified || condemned || queue_id == OLDER)
         max_mark = 0;
