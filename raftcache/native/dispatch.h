@@ -39,85 +39,141 @@ static bool is_queue_command(const char *name)
     return name[0] == 'l' || name[0] == 'r' || name[0] == 'z' || name[0] == 'x';
 }
 
+/* What ``parse_pipeline`` has accepted so far. It accepts a transaction only as a whole. */
+typedef struct {
+    uint32_t commands, operations;
+    /* Number of leading operations that are known to belong to one group. */
+    uint32_t same_group;
+    /* Whether Python planned a command, or a command has several operations. The sequencer could separate those. */
+    bool unsequenceable;
+    /* A group serves blocked clients only between the commands that it evaluates itself, not within an epoch. */
+    bool has_queue_command, has_single_group;
+} Accepted;
+
+/* Remove the commands that have been parsed but not accepted. */
+static inline void roll_back(Pipeline *pipeline, const Accepted *accepted)
+{
+    pipeline->command_count = accepted->commands;
+    pipeline->operation_count = accepted->operations;
+}
+
+/* Accept the commands that have been parsed, whose input ends at ``end``. */
+static inline void accept_parsed(Pipeline *pipeline, Accepted *accepted, const uint8_t *end)
+{
+    pipeline->end = end;
+    for (uint32_t i = accepted->operations; i < pipeline->operation_count; i++)
+        pipeline->reads += pipeline->operations[i].code != SET;
+    accepted->commands = pipeline->command_count;
+    accepted->operations = pipeline->operation_count;
+}
+
+static inline ParseOutcome parse_in_protocol(const FastPath *fastpath, Input *input, Pipeline *pipeline)
+{
+    switch (pipeline->client->protocol) {
+    case HTTP:
+        return parse_http(fastpath, input, pipeline);
+    case MEMCACHED:
+        return parse_memcached(fastpath, input, pipeline);
+    default:
+        return parse_redis(fastpath, input, pipeline);
+    }
+}
+
+/* Parse the next command in C, or else have Python plan it. */
+static inline ParseOutcome parse_next(const FastPath *fastpath, Input *input, Pipeline *pipeline,
+                                      const Accepted *accepted)
+{
+    ParseOutcome outcome = parse_in_protocol(fastpath, input, pipeline);
+    ptrdiff_t offset = input->pos - pipeline->begin;
+    pipeline->awaits_value = outcome == DEFERRED && offset > 0 && offset < NOTICE_BYTES;
+    if (outcome != FALLBACK)
+        return outcome;
+    if (pipeline->snapshot_read || pipeline->sequenced)
+        return DEFERRED;
+    if (fastpath->plan != Py_None) {
+        input->pos = pipeline->end;
+        pipeline->transaction = 0; /* back to ``MULTI``, if in a transaction */
+        roll_back(pipeline, accepted);
+        outcome = parse_planned(fastpath, input, pipeline);
+    }
+    /* Keep the earlier commands if Python has planned any, so that it does not plan them twice. */
+    if (outcome == FALLBACK && pipeline->plans != NULL && pipeline->end > pipeline->begin)
+        return DEFERRED;
+    return outcome;
+}
+
+/* Return whether the latest command may join the pipeline as far as ``Pipeline.confined`` is concerned. */
+static inline bool check_confined(const Pipeline *pipeline, Accepted *accepted)
+{
+    if (!pipeline->confined || accepted->operations == 0)
+        return true;
+    const Operation *ops = pipeline->operations;
+    while (accepted->same_group < pipeline->operation_count && ops[accepted->same_group].group == ops[0].group)
+        accepted->same_group++;
+    return accepted->same_group >= pipeline->operation_count;
+}
+
+/* Set ``Pipeline.sequenced`` if the latest command is a cross-group write. Returns false if the command must wait for
+ * the next pipeline, because the sequencer would receive a command that it cannot run. */
+static inline bool check_sequenced(Pipeline *pipeline, Accepted *accepted)
+{
+    if (pipeline->operation_count <= accepted->operations)
+        return true;
+    const Operation *first = &pipeline->operations[accepted->operations];
+    bool has_several_operations = pipeline->operation_count - accepted->operations > 1u + first->parts;
+    if (first->evaluated)
+        for (const Operation *op = first; op <= first + first->parts; op++)
+            accepted->has_queue_command |= op->evaluated && op->name != NULL && is_queue_command(op->name);
+    accepted->has_single_group |= !first->cross_group;
+    if (pipeline->plans != NULL || has_several_operations
+        || (accepted->has_queue_command && accepted->has_single_group))
+        accepted->unsequenceable = true;
+    if (accepted->unsequenceable && (pipeline->sequenced || first->cross_group))
+        return false;
+    pipeline->sequenced |= first->cross_group;
+    return true;
+}
+
 /* Parse the complete commands at the start of ``data``. Returns ``FALLBACK`` if Python must handle the data,
  * ``DEFERRED`` if input remains after the last parsed command, and otherwise ``PARSED``. */
 static ParseOutcome parse_pipeline(const FastPath *fastpath, PyObject *data, Pipeline *pipeline)
 {
     const Client *client = pipeline->client;
-    pipeline->begin = pipeline->end = (const uint8_t *)PyBytes_AS_STRING(data);
-    Input input = {pipeline->begin, pipeline->begin + PyBytes_GET_SIZE(data)};
-    if (client->protocol == REDIS && PyBytes_GET_SIZE(data) > MAX_REDIS_INPUT_BYTES)
-        input.end = pipeline->begin + MAX_REDIS_INPUT_BYTES;
-    if ((client->protocol == HTTP || client->database) && !reserve_keys(pipeline, (size_t)PyBytes_GET_SIZE(data)))
+    size_t size = (size_t)PyBytes_GET_SIZE(data);
+    pipeline->begin = (const uint8_t *)PyBytes_AS_STRING(data);
+    pipeline->end = pipeline->begin;
+    bool rewrites_keys = client->protocol == HTTP || client->database != 0;
+    if (rewrites_keys && !reserve_keys(pipeline, size))
         return FALLBACK;
-    uint32_t commands = 0, operations = 0, same_group = 0;
-    /* Whether Python planned a command, or a command has several operations. The sequencer could separate those. */
-    bool unsequenceable = false;
-    /* A group serves blocked clients only between the commands that it evaluates itself, not within an epoch. */
-    bool has_queue_command = false;
-    bool has_single_group = false;
+    if (client->protocol == REDIS)
+        size = Py_MIN(size, MAX_REDIS_INPUT_BYTES);
+
+    Input input = {pipeline->begin, pipeline->begin + size};
+    Accepted accepted = {0};
     while (input.pos < input.end) {
-        ParseOutcome outcome = client->protocol == HTTP ? parse_http(fastpath, &input, pipeline)
-            : client->protocol == MEMCACHED             ? parse_memcached(fastpath, &input, pipeline)
-                                                        : parse_redis(fastpath, &input, pipeline);
-        pipeline->awaits_value = outcome == DEFERRED && input.pos > pipeline->begin
-            && input.pos - pipeline->begin < NOTICE_BYTES;
-        if (outcome == FALLBACK && (pipeline->snapshot_read || pipeline->sequenced))
-            outcome = DEFERRED;
-        if (outcome == FALLBACK && fastpath->plan != Py_None) {
-            input.pos = pipeline->end;
-            pipeline->transaction = 0; /* back to ``MULTI``, if in a transaction */
-            pipeline->command_count = commands;
-            pipeline->operation_count = operations;
-            outcome = parse_planned(fastpath, &input, pipeline);
-        }
-        /* Keep the earlier commands if Python has planned any, so that it does not plan them twice. */
-        if (outcome == FALLBACK)
-            outcome = pipeline->plans != NULL && pipeline->end > pipeline->begin ? DEFERRED : FALLBACK;
+        ParseOutcome outcome = parse_next(fastpath, &input, pipeline, &accepted);
         if (outcome == FALLBACK)
             return FALLBACK;
-        if (outcome == PARSED && pipeline->transaction)
-            continue; /* a transaction is accepted only as a whole */
-        if (outcome == PARSED && pipeline->confined && operations > 0) {
-            const Operation *ops = pipeline->operations;
-            while (same_group < pipeline->operation_count && ops[same_group].group == ops[0].group)
-                same_group++;
-            outcome = same_group < pipeline->operation_count ? DEFERRED : PARSED;
-        }
-        if (outcome == PARSED && pipeline->operation_count > operations) {
-            const Operation *first = &pipeline->operations[operations];
-            unsequenceable |= pipeline->plans != NULL || pipeline->operation_count - operations > 1u + first->parts;
-            for (const Operation *op = first; first->evaluated && op <= first + first->parts; op++)
-                has_queue_command |= op->evaluated && op->name != NULL && is_queue_command(op->name);
-            has_single_group |= !first->cross_group;
-            unsequenceable |= has_queue_command && has_single_group;
-            if (unsequenceable && (pipeline->sequenced || first->cross_group))
-                outcome = DEFERRED;
-            else
-                pipeline->sequenced |= first->cross_group;
-        }
-        if (outcome == PARSED) {
-            pipeline->end = input.pos;
-            for (uint32_t i = operations; i < pipeline->operation_count; i++)
-                pipeline->reads += pipeline->operations[i].code != SET;
-            commands = pipeline->command_count;
-            operations = pipeline->operation_count;
-        }
-        if (outcome == PARSED && input.pos < input.end && pipeline->reads >= pipeline_reads(fastpath))
-            outcome = DEFERRED;
-        if (outcome == DEFERRED || (size_t)(pipeline->end - pipeline->begin) > knobs.max_pipeline_bytes) {
-            pipeline->command_count = commands;
-            pipeline->operation_count = operations;
+        if (outcome == PARSED && pipeline->transaction != 0)
+            continue;
+        bool joins = outcome == PARSED && check_confined(pipeline, &accepted) && check_sequenced(pipeline, &accepted);
+        if (joins)
+            accept_parsed(pipeline, &accepted, input.pos);
+        bool is_full = (size_t)(pipeline->end - pipeline->begin) > knobs.max_pipeline_bytes
+            || (input.pos < input.end && pipeline->reads >= pipeline_reads(fastpath));
+        if (!joins || is_full) {
+            roll_back(pipeline, &accepted);
             pipeline->missing = input.missing;
             return DEFERRED;
         }
     }
     if (pipeline->transaction == 0)
         return PARSED;
+
     /* The input ends inside a transaction, and the client may be waiting for the reply to ``MULTI``. */
-    pipeline->command_count = commands;
-    pipeline->operation_count = operations;
-    return (pipeline->plans != NULL || pipeline->sequenced) && pipeline->end > pipeline->begin ? DEFERRED : FALLBACK;
+    roll_back(pipeline, &accepted);
+    bool must_keep = pipeline->plans != NULL || pipeline->sequenced;
+    return must_keep && pipeline->end > pipeline->begin ? DEFERRED : FALLBACK;
 }
 
 /* Schedule ``fastpath_end_tick``. Returns false on a Python error. */
@@ -182,7 +238,7 @@ static bool enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *
 
 /* Return whether the open batch at ``batch_index`` must be submitted before an operation can use that index. All of a
  * client's operations on a group go into one batch, so that its reads see its writes. ``seen`` means that it has some. */
-static bool needs_new_batch(const FastPath *fastpath, uint32_t batch_index, int seen, int64_t timeout_ms,
+static bool needs_new_batch(const FastPath *fastpath, uint32_t batch_index, bool seen, int64_t timeout_ms,
                             double staleness_s)
 {
     CommandBatch *batch = fastpath->open_batches[batch_index].batch;
@@ -197,34 +253,53 @@ static bool needs_new_batch(const FastPath *fastpath, uint32_t batch_index, int 
             || llabs(callers->timeout_ms - timeout_ms) >= DEADLINE_TOLERANCE_MS);
 }
 
+/* Return the kind of batch for a pipeline's operations on one group. ``writes`` and ``evaluated`` apply to any of them. */
+static inline BatchKind batch_kind(const Pipeline *pipeline, double staleness_s, bool writes, bool evaluated)
+{
+    if (pipeline->sequenced)
+        return SEQUENCED_BATCH;
+    if (staleness_s != LINEARIZABLE)
+        return pipeline->timeout_ms ? TIMED_STALE_BATCH : STALE_BATCH;
+    if (pipeline->timeout_ms)
+        return writes ? TIMED_WRITE_BATCH : TIMED_READ_BATCH;
+    if (!writes)
+        return READ_BATCH;
+    return evaluated ? EVALUATED_BATCH : WRITE_BATCH;
+}
+
+static inline bool is_write(const Operation *op)
+{
+    bool is_planned_query = op->object != NULL && (PyObject *)Py_TYPE(op->object) == query_type;
+    return !reads_keys(op->code) && !is_planned_query;
+}
+
 /* Add the operations of a pipeline to the batches of their groups. Returns false on a Python error. */
 static bool enqueue_pipeline(FastPath *fastpath, Client *client, const Pipeline *pipeline)
 {
-    uint8_t writes[MAX_GROUPS] = {0}, evaluated[MAX_GROUPS] = {0}, seen[MAX_GROUPS] = {0};
-    const Operation *op = pipeline->operations, *end = op + pipeline->operation_count;
     fastpath->tick_operations += pipeline->operation_count * (pipeline->plans == NULL ? 1 : PLANNED_WEIGHT);
-    client->pending_reads = pipeline->reads;
     fastpath->pending_reads += pipeline->reads;
-    for (; op < end; op += 1 + op->parts) {
-        writes[op->group] |= !reads_keys(op->code) && !(op->object && (PyObject *)Py_TYPE(op->object) == query_type);
+    client->pending_reads = pipeline->reads;
+
+    /* All operations on a group go into one batch, so its kind depends on all of them. */
+    bool writes[MAX_GROUPS] = {false};
+    bool evaluated[MAX_GROUPS] = {false};
+    const Operation *end = pipeline->operations + pipeline->operation_count;
+    for (const Operation *op = pipeline->operations; op < end; op += 1 + op->parts) {
+        writes[op->group] |= is_write(op);
         evaluated[op->group] |= op->evaluated;
         client->pending_operations++;
     }
-    for (op = pipeline->operations; op < end; op += 1 + op->parts) {
+
+    bool seen[MAX_GROUPS] = {false};
+    for (const Operation *op = pipeline->operations; op < end; op += 1 + op->parts) {
         uint32_t group = pipeline->sequenced ? 0 : op->group;
         double staleness_s = pipeline->sequenced || writes[group] ? LINEARIZABLE : pipeline->staleness_s;
-        uint32_t kind = pipeline->sequenced ? SEQUENCED_BATCH
-            : staleness_s != LINEARIZABLE   ? (pipeline->timeout_ms ? TIMED_STALE_BATCH : STALE_BATCH)
-            : pipeline->timeout_ms          ? (writes[op->group] ? TIMED_WRITE_BATCH : TIMED_READ_BATCH)
-            : !writes[op->group]            ? READ_BATCH
-            : evaluated[op->group]          ? EVALUATED_BATCH
-                                            : WRITE_BATCH;
-        uint32_t batch_index = BATCH_KINDS * group + kind;
+        uint32_t batch_index = BATCH_KINDS * group + batch_kind(pipeline, staleness_s, writes[group], evaluated[group]);
         /* An immediate reply may let another client open a batch. */
         while (needs_new_batch(fastpath, batch_index, seen[group], pipeline->timeout_ms, staleness_s))
             if (!submit_batch(fastpath, batch_index))
                 return false;
-        seen[group] = 1;
+        seen[group] = true;
         if (!enqueue_operation(fastpath, batch_index, client, pipeline, op))
             return out_of_memory();
         fastpath->open_batches[batch_index].callers->staleness_s = staleness_s;
@@ -489,22 +564,34 @@ static bool check_lease(const FastPath *fastpath, Client *client)
     return result != NULL;
 }
 
+/* Python can assign any object to ``Client.fastpath``. */
+static inline bool is_fastpath(const FastPath *fastpath)
+{
+    return fastpath != NULL && Py_TYPE(fastpath) == &FastPathType;
+}
+
+/* ``data_received(data)``: serve the input, buffer it behind the pipeline in flight, or pass it to Python. */
 static PyObject *client_data_received(Client *client, PyObject *data)
 {
     const FastPath *fastpath = (FastPath *)client->fastpath;
-    if (client->fastpath_eligible && fastpath != NULL && Py_TYPE(fastpath) == &FastPathType
-        && !check_lease(fastpath, client))
-        return NULL;
-    Py_ssize_t buffered = client->unparsed == NULL ? 0 : PyBytes_GET_SIZE(client->unparsed);
-    if (!client->fastpath_eligible || fastpath == NULL || Py_TYPE(fastpath) != &FastPathType
-        || !PyBytes_CheckExact(data) || (client->pending_operations && client->protocol == HTTP)
-        || (size_t)(buffered + PyBytes_GET_SIZE(data)) > knobs.max_buffered_bytes)
+    if (!client->fastpath_eligible || !is_fastpath(fastpath))
         return pass_to_python(client, data);
-    if (buffered)
+    if (!check_lease(fastpath, client))
+        return NULL;
+    /* ``check_lease`` may have disabled the fast path. */
+    if (!client->fastpath_eligible || !PyBytes_CheckExact(data))
+        return pass_to_python(client, data);
+    if (client->protocol == HTTP && client->pending_operations > 0)
+        return pass_to_python(client, data);
+    Py_ssize_t buffered_bytes = client->unparsed == NULL ? 0 : PyBytes_GET_SIZE(client->unparsed);
+    if ((size_t)(buffered_bytes + PyBytes_GET_SIZE(data)) > knobs.max_buffered_bytes)
+        return pass_to_python(client, data);
+
+    if (buffered_bytes > 0) {
         PyBytes_Concat(&client->unparsed, data);
-    else {
+    } else {
         client->unparsed = Py_NewRef(data);
-        if (client->pending_operations && !stamp_unparsed(client))
+        if (client->pending_operations > 0 && !stamp_unparsed(client))
             return NULL;
     }
     if (client->unparsed == NULL)
@@ -517,7 +604,7 @@ static PyObject *client_data_received(Client *client, PyObject *data)
 static PyObject *client_get_buffer(Client *client, PyObject *size_hint)
 {
     const FastPath *fastpath = (FastPath *)client->fastpath;
-    if (fastpath != NULL && Py_TYPE(fastpath) == &FastPathType && !fastpath->crowded && client->receive_buffer != NULL)
+    if (is_fastpath(fastpath) && !fastpath->crowded && client->receive_buffer != NULL)
         return Py_NewRef(client->receive_buffer);
     return PyObject_CallMethod((PyObject *)client, "limited_buffer", NULL);
 }
