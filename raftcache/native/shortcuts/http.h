@@ -8,6 +8,7 @@
 #include "rules.h"
 
 #define MAX_HEADER_FIELDS 64
+#define TRACEPARENT_BYTES 55
 /* Must match ``units.DURATION_PATTERN``. */
 #define MAX_DURATION_TERMS 5
 
@@ -208,61 +209,103 @@ static bool parse_idempotency_key(const FastPath *fastpath, const Client *client
     return true;
 }
 
-/* Parse the header fields. ``length`` is -1 without a Content-Length. Returns false to fall back to Python. */
-static bool parse_fields(const FastPath *fastpath, const Client *client, Input *input, Operation *op,
-                         SessionId *session, int64_t *length, bool *is_json)
+/* What the request line and the header fields specify. */
+typedef struct {
+    Operation op;
+    SessionId session;
+    /* -1 without a Content-Length. */
+    int64_t content_length;
+    Span authorization;
+    bool has_host, is_json;
+    bool has_singleton[sizeof SINGLETON_FIELDS / sizeof *SINGLETON_FIELDS];
+} Request;
+
+static inline bool is_fallback_field(Span name)
 {
-    int hosts = 0, seen[sizeof SINGLETON_FIELDS / sizeof *SINGLETON_FIELDS] = {0};
-    Span authorization = {NULL, 0};
-    *length = -1;
-    for (int fields = 0; !consume_text(input, "\r\n", 2); fields++) {
-        Span name, value;
-        if (fields == MAX_HEADER_FIELDS || !parse_field(input, &name, &value))
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(FALLBACK_FIELDS); i++)
+        if (equals_ignore_case(name, FALLBACK_FIELDS[i]))
+            return true;
+    Span start = {name.data, sizeof RESPONSE_FIELD_PREFIX - 1};
+    return name.length >= start.length && equals_ignore_case(start, RESPONSE_FIELD_PREFIX);
+}
+
+/* Record a field if it is one of ``SINGLETON_FIELDS``. Returns false if it is repeated. */
+static inline bool record_singleton(Span name, Request *request)
+{
+    for (size_t i = 0; i < Py_ARRAY_LENGTH(SINGLETON_FIELDS); i++) {
+        if (!equals_ignore_case(name, SINGLETON_FIELDS[i]))
+            continue;
+        if (request->has_singleton[i])
             return false;
-        for (size_t i = 0; i < sizeof FALLBACK_FIELDS / sizeof *FALLBACK_FIELDS; i++)
-            if (equals_ignore_case(name, FALLBACK_FIELDS[i]))
-                return false;
-        Span start = {name.data, sizeof RESPONSE_FIELD_PREFIX - 1};
-        if (name.length >= start.length && equals_ignore_case(start, RESPONSE_FIELD_PREFIX))
-            return false;
-        for (size_t i = 0; i < sizeof SINGLETON_FIELDS / sizeof *SINGLETON_FIELDS; i++)
-            if (equals_ignore_case(name, SINGLETON_FIELDS[i]) && seen[i]++)
-                return false;
-        if (equals_ignore_case(name, "host")) {
-            if (hosts++ || !set_contains(fastpath->hosts, value))
-                return false;
-        } else if (equals_ignore_case(name, "content-length")) {
-            if (*length >= 0 || !parse_decimal(value, length))
-                return false;
-        } else if (equals_ignore_case(name, "content-type")) {
-            *is_json = equals_ignore_case(value, "application/json");
-        } else if (fastpath->traces && equals_ignore_case(name, "traceparent")) {
-            if (value.length != 55 || hex_digit(value.data[54]) & 1) /* sampled, or a later version */
-                return false;
-        } else if (equals_ignore_case(name, "connection") || equals_ignore_case(name, "proxy-connection")) {
-            if (!equals_ignore_case(value, "keep-alive") && !equals_ignore_case(value, "upgrade, http2-settings"))
-                return false;
-        } else if (equals_ignore_case(name, "upgrade")) {
-            if (!equals_ignore_case(value, "h2c")) /* a server may ignore it (RFC 9110, section 7.8) */
-                return false;
-        } else if (equals_ignore_case(name, "authorization")) {
-            authorization = value;
-        } else if (equals_ignore_case(name, "if-match")) {
-            if (!parse_condition(value, false, op))
-                return false;
-        } else if (equals_ignore_case(name, "if-none-match")) {
-            if (!parse_condition(value, true, op))
-                return false;
-        } else if (equals_ignore_case(name, "idempotency-key")) {
-            if (op->code == GET || !parse_idempotency_key(fastpath, client, value, session))
-                return false;
-        } else if (equals_ignore_case(name, "idempotency-time")) {
-            if (session->is_dated || !parse_decimal(value, &session->seq))
-                return false;
-            session->is_dated = true;
-        }
+        request->has_singleton[i] = true;
     }
-    return hosts && (!session->is_dated || session->key.length > 0) && has_same_credentials(client, authorization);
+    return true;
+}
+
+/* Return whether a ``traceparent`` may be sampled, which includes the formats of later versions (W3C Trace Context). */
+static inline bool may_be_sampled(Span traceparent)
+{
+    if (traceparent.length != TRACEPARENT_BYTES)
+        return true;
+    int flags = hex_digit(traceparent.data[TRACEPARENT_BYTES - 1]);
+    return flags < 0 || (flags & 1) != 0;
+}
+
+/* Apply one header field to ``request``, or ignore it if it is unknown. Returns false to fall back to Python. */
+static inline bool apply_field(const FastPath *fastpath, const Client *client, Span name, Span value, Request *request)
+{
+    if (equals_ignore_case(name, "host")) {
+        if (request->has_host)
+            return false;
+        request->has_host = true;
+        return set_contains(fastpath->hosts, value);
+    }
+    if (equals_ignore_case(name, "content-length"))
+        return request->content_length < 0 && parse_decimal(value, &request->content_length);
+    if (equals_ignore_case(name, "content-type")) {
+        request->is_json = equals_ignore_case(value, "application/json");
+        return true;
+    }
+    if (fastpath->traces && equals_ignore_case(name, "traceparent"))
+        return !may_be_sampled(value);
+    if (equals_ignore_case(name, "connection") || equals_ignore_case(name, "proxy-connection"))
+        return equals_ignore_case(value, "keep-alive") || equals_ignore_case(value, "upgrade, http2-settings");
+    if (equals_ignore_case(name, "upgrade"))
+        return equals_ignore_case(value, "h2c"); /* a server may ignore it (RFC 9110, section 7.8) */
+    if (equals_ignore_case(name, "authorization")) {
+        request->authorization = value;
+        return true;
+    }
+    if (equals_ignore_case(name, "if-match"))
+        return parse_condition(value, false, &request->op);
+    if (equals_ignore_case(name, "if-none-match"))
+        return parse_condition(value, true, &request->op);
+    if (equals_ignore_case(name, "idempotency-key"))
+        return request->op.code != GET && parse_idempotency_key(fastpath, client, value, &request->session);
+    if (equals_ignore_case(name, "idempotency-time")) {
+        if (request->session.is_dated)
+            return false;
+        request->session.is_dated = true;
+        return parse_decimal(value, &request->session.seq);
+    }
+    return true;
+}
+
+/* Parse the header fields, and the empty line after them. Returns false to fall back to Python. */
+static bool parse_fields(const FastPath *fastpath, const Client *client, Input *input, Request *request)
+{
+    for (int count = 0; !consume_text(input, "\r\n", 2); count++) {
+        Span name, value;
+        if (count == MAX_HEADER_FIELDS || !parse_field(input, &name, &value))
+            return false;
+        if (is_fallback_field(name) || !record_singleton(name, request))
+            return false;
+        if (!apply_field(fastpath, client, name, value, request))
+            return false;
+    }
+    if (request->session.is_dated && request->session.key.length == 0)
+        return false;
+    return request->has_host && has_same_credentials(client, request->authorization);
 }
 
 /* Consume the unit of a duration, and return its milliseconds, or 0 if there is none. */
@@ -472,48 +515,80 @@ static ParseOutcome add_reads(const FastPath *fastpath, Span body, Pipeline *pip
     return input.pos == input.end ? PARSED : FALLBACK;
 }
 
+/* Return the maximum size of the body for a command kind, or 0 if it has no body. */
+static inline size_t max_body_bytes(const FastPath *fastpath, int kind)
+{
+    if (kind == SET)
+        return fastpath->max_value_bytes;
+    return kind == GET_MANY ? fastpath->max_batch_bytes : 0;
+}
+
+/* Return whether C serves a request with these header fields. A request that takes a body must state its length. */
+static inline bool is_supported_request(const Request *request, int kind, size_t max_bytes)
+{
+    if (kind == GET_MANY && (!request->is_json || request->op.condition != ALWAYS))
+        return false;
+    if (request->content_length < 0)
+        return max_bytes == 0;
+    return (size_t)request->content_length <= max_bytes;
+}
+
+/* Add a complete request, whose input starts at ``begin``, to the pipeline. */
+static inline ParseOutcome add_request(const FastPath *fastpath, Pipeline *pipeline, Request *request, int kind,
+                                       const uint8_t *begin)
+{
+    Operation *op = &request->op;
+    Condition condition = op->condition;
+    if (op->code == GET)
+        op->condition = ALWAYS; /* evaluated when the response is rendered */
+    uint32_t first = pipeline->operation_count;
+    ParseOutcome outcome = kind == GET_MANY ? add_reads(fastpath, op->value, pipeline)
+                                            : add_operation(fastpath, pipeline, op);
+    if (outcome == PARSED)
+        outcome = add_command(pipeline, (uint8_t)kind, begin, first);
+    if (outcome != PARSED)
+        return outcome;
+    Command *command = &pipeline->commands[pipeline->command_count - 1];
+    command->condition = (uint8_t)condition;
+    command->version = op->version;
+    pipeline->session = request->session;
+    return PARSED;
+}
+
 /* Parse one request. A request with an idempotency key forms a pipeline of its own, so that the router can retry it
  * after an unknown outcome without changing the order of the client's requests. */
 static ParseOutcome parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline)
 {
-    const uint8_t *begin = input->pos;
-    Operation op = {.code = GET};
-    SessionId session = {0};
-    int64_t length, timeout_ms = 0;
-    double staleness_s;
     if (pipeline->session.key.length > 0)
         return DEFERRED;
-    int kind = parse_request_line(fastpath, input, &pipeline->keys, &op, &timeout_ms, &staleness_s);
-    bool is_json = false;
-    size_t max_length = kind == SET ? fastpath->max_value_bytes : kind == GET_MANY ? fastpath->max_batch_bytes : 0;
-    if (kind < 0 || !parse_fields(fastpath, pipeline->client, input, &op, &session, &length, &is_json)
-        || is_denied(pipeline->client, (size_t)kind) || (length < 0 ? max_length > 0 : (size_t)length > max_length)
-        || (kind == GET_MANY && (!is_json || op.condition != ALWAYS)))
+
+    const uint8_t *begin = input->pos;
+    Request request = {.op.code = GET, .content_length = -1};
+    int64_t timeout_ms = 0;
+    double staleness_s;
+    int kind = parse_request_line(fastpath, input, &pipeline->keys, &request.op, &timeout_ms, &staleness_s);
+    if (kind < 0 || !parse_fields(fastpath, pipeline->client, input, &request))
         return FALLBACK;
-    if (pipeline->command_count > 0
-        && (session.key.length > 0 || timeout_ms != pipeline->timeout_ms || staleness_s != pipeline->staleness_s))
+    size_t max_bytes = max_body_bytes(fastpath, kind);
+    if (is_denied(pipeline->client, (size_t)kind) || !is_supported_request(&request, kind, max_bytes))
+        return FALLBACK;
+
+    /* All requests of a pipeline have the same timeout and staleness bound. */
+    bool needs_own_pipeline = request.session.key.length > 0 || timeout_ms != pipeline->timeout_ms
+        || staleness_s != pipeline->staleness_s;
+    if (needs_own_pipeline && pipeline->command_count > 0)
         return DEFERRED;
     pipeline->timeout_ms = timeout_ms;
     pipeline->staleness_s = staleness_s;
-    if (max_length > 0) {
-        if (input->end - input->pos < length)
-            return incomplete_value(input, (size_t)length); /* many clients send the body in a separate write */
-        op.value = (Span){input->pos, (size_t)length};
-        input->pos += length;
+
+    if (max_bytes > 0) {
+        size_t body_bytes = (size_t)request.content_length;
+        if ((size_t)(input->end - input->pos) < body_bytes)
+            return incomplete_value(input, body_bytes); /* many clients send the body in a separate write */
+        request.op.value = (Span){input->pos, body_bytes};
+        input->pos += body_bytes;
     }
-    uint8_t condition = op.condition;
-    if (op.code == GET)
-        op.condition = ALWAYS; /* evaluated when the response is rendered */
-    uint32_t first = pipeline->operation_count;
-    ParseOutcome outcome = kind == GET_MANY ? add_reads(fastpath, op.value, pipeline)
-                                            : add_operation(fastpath, pipeline, &op);
-    if (outcome == PARSED && (outcome = add_command(pipeline, (uint8_t)kind, begin, first)) == PARSED) {
-        Command *command = &pipeline->commands[pipeline->command_count - 1];
-        command->condition = condition;
-        command->version = op.version;
-        pipeline->session = session;
-    }
-    return outcome;
+    return add_request(fastpath, pipeline, &request, kind, begin);
 }
 
 /* -- responses */
@@ -649,9 +724,16 @@ static bool put_counter(Buffer *out, const OpResult *res)
         && put_bytes(out, body, (size_t)length);
 }
 
-/* Append a response, and update ``counters``. Does neither if Python must render the response. */
-static Outcome put_http_reply(const FastPath *fastpath, const Command *command, const ResultRef *ref, Output *out,
-                              uint32_t *counters)
+/* Return the preformatted problem document for an error status, or NULL if Python must render it. */
+static PyObject *problem_document(const FastPath *fastpath, HttpStatus status)
+{
+    if (status == HTTP_404)
+        return error_text(fastpath, NOT_FOUND);
+    return error_text(fastpath, status == HTTP_409 ? OUT_OF_BOUNDS : PRECONDITION_FAILED);
+}
+
+/* Append the status line and the header fields that every response has. */
+static inline bool put_response_start(const FastPath *fastpath, Buffer *out, HttpStatus status, bool may_be_stored)
 {
     static const char *const STATUS_LINES[] = {
         [HTTP_200] = "HTTP/1.1 200 OK\r\nDate: ",
@@ -662,29 +744,53 @@ static Outcome put_http_reply(const FastPath *fastpath, const Command *command, 
         [HTTP_409] = "HTTP/1.1 409 Conflict\r\nDate: ",
         [HTTP_412] = "HTTP/1.1 412 Precondition Failed\r\nDate: ",
     };
+    return put_text(out, STATUS_LINES[status])
+        && put_bytes(out, PyBytes_AS_STRING(fastpath->date), (size_t)PyBytes_GET_SIZE(fastpath->date))
+        && put_text(out, "\r\nCache-Control: ") && put_text(out, may_be_stored ? "no-cache" : "no-store");
+}
+
+/* Append the rest of a response that is not an error. */
+static inline bool put_success(const FastPath *fastpath, const Command *command, const ResultRef *ref,
+                               HttpStatus status, Output *out)
+{
+    const OpResult *res = deref_result(ref);
+    Buffer *text = &out->text;
+    if (status == HTTP_304)
+        return put_etag(text, res) && put_text(text, "\r\n\r\n");
+    switch (command->kind) {
+    case GET:
+        return put_entry(out, ref->results, res);
+    case GET_MANY:
+        return put_values(out, ref, command->count, fastpath->max_response_bytes);
+    case SET:
+        return put_versions(text, res) && put_length(text, 0);
+    case INCR:
+        return put_counter(text, res);
+    default:
+        return put_text(text, "\r\n\r\n");
+    }
+}
+
+/* Append a response, and update ``counters``. Does neither if Python must render the response. */
+static Outcome put_http_reply(const FastPath *fastpath, const Command *command, const ResultRef *ref, Output *out,
+                              uint32_t *counters)
+{
     const OpResult *res = deref_result(ref);
     HttpStatus status = command->kind == GET_MANY ? get_many_status(command, ref) : http_status(command, res);
-    int cause = status == HTTP_404 ? NOT_FOUND : status == HTTP_409 ? OUT_OF_BOUNDS : PRECONDITION_FAILED;
-    PyObject *problem = is_problem(status) ? error_text(fastpath, cause) : NULL;
-    if (status == HTTP_UNSUPPORTED || (is_problem(status) && problem == NULL))
+    if (status == HTTP_UNSUPPORTED)
         return OUTCOME_FALLBACK;
+    PyObject *problem = NULL;
+    if (is_problem(status)) {
+        problem = problem_document(fastpath, status);
+        if (problem == NULL)
+            return OUTCOME_FALLBACK;
+    }
+
     counters[command->kind * HTTP_STATUSES + status]++;
-    Buffer *text = &out->text;
-    bool ok = put_text(text, STATUS_LINES[status])
-        && put_bytes(text, PyBytes_AS_STRING(fastpath->date), (size_t)PyBytes_GET_SIZE(fastpath->date))
-        && put_text(text, "\r\nCache-Control: ")
-        && put_text(text, command->kind == GET && problem == NULL ? "no-cache" : "no-store");
+    bool may_be_stored = command->kind == GET && problem == NULL;
+    if (!put_response_start(fastpath, &out->text, status, may_be_stored))
+        return OUTCOME_ERROR;
     if (problem != NULL)
-        ok = ok && put_problem(text, problem, status, res);
-    else if (status == HTTP_304)
-        ok = ok && put_etag(text, res) && put_text(text, "\r\n\r\n");
-    else if (command->kind == GET)
-        ok = ok && put_entry(out, ref->results, res);
-    else if (command->kind == GET_MANY)
-        ok = ok && put_values(out, ref, command->count, fastpath->max_response_bytes);
-    else if (command->kind == SET)
-        ok = ok && put_versions(text, res) && put_length(text, 0);
-    else
-        ok = ok && (command->kind == INCR ? put_counter(text, res) : put_text(text, "\r\n\r\n"));
-    return done_or_error(ok);
+        return done_or_error(put_problem(&out->text, problem, status, res));
+    return done_or_error(put_success(fastpath, command, ref, status, out));
 }
