@@ -44,6 +44,9 @@ typedef enum {
 typedef enum { ALWAYS, IF_EXISTS, IF_ABSENT, IF_VERSION, IF_NOT_VERSION } Condition;
 #define MAX_TTL_MS ((int64_t)1 << 53)
 
+/* Length of the array that ``encode_entry`` writes. */
+#define LOG_ENTRY_FIELDS 6
+
 typedef struct {
     /* If ``idempotent`` is set, the record is an ``Idempotent``, and the fields describe the write that it wraps. */
     uint8_t code, condition;
@@ -521,35 +524,45 @@ static bool check_batches(PyObject *batches)
     return ok;
 }
 
-/* See ``command_batch.encode_entry``. */
+/* Encode a tuple of keys. Returns false on a Python error or if out of memory. */
+static bool pack_keys(Buffer *out, PyObject *keys)
+{
+    bool ok = pack_array(out, (uint64_t)PyTuple_GET_SIZE(keys));
+    for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(keys); i++) {
+        Span key;
+        ok = as_key(PyTuple_GET_ITEM(keys, i), &key) && pack_bin(out, key);
+    }
+    return ok;
+}
+
+/* See ``command_batch.encode_entry``. The records of ``batches`` are copied only once, by ``join_records``. */
 static PyObject *encode_entry(PyObject *module, PyObject *args)
 {
-    unsigned long long now_ms, clock_origin_ms, min_version = 0;
+    unsigned long long now_ms, clock_origin_ms;
+    unsigned long long min_version = 0;
     PyObject *touched, *batches;
     const char *receipts = "";
     Py_ssize_t receipts_length = 0;
     if (!PyArg_ParseTuple(args, "KO!OK|Ky#", &now_ms, &PyTuple_Type, &touched, &batches, &clock_origin_ms, &min_version,
-                          &receipts, &receipts_length)
-        || !check_batches(batches))
+                          &receipts, &receipts_length))
         return NULL;
-    uint64_t commands = 0;
+    if (!check_batches(batches))
+        return NULL;
+    uint64_t record_count = 0;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(batches); i++)
-        commands += batch_at(batches, i)->count;
-    Buffer entry = {0};
-    PyObject *chunks = PyList_New(0);
-    bool ok = chunks != NULL && pack_array(&entry, 6) && pack_uint(&entry, now_ms)
-        && pack_array(&entry, (uint64_t)PyTuple_GET_SIZE(touched));
-    for (Py_ssize_t i = 0; ok && i < PyTuple_GET_SIZE(touched); i++) {
-        Span key;
-        ok = as_key(PyTuple_GET_ITEM(touched, i), &key) && pack_bin(&entry, key);
-    }
-    ok = ok && pack_array(&entry, commands);
+        record_count += batch_at(batches, i)->count;
+
+    /* ``fields`` holds everything but the records, which belong at ``records_offset``. */
+    Buffer fields = {0};
+    PyObject *records = PyList_New(0);
+    bool ok = records != NULL && pack_array(&fields, LOG_ENTRY_FIELDS) && pack_uint(&fields, now_ms)
+        && pack_keys(&fields, touched) && pack_array(&fields, record_count);
+    size_t records_offset = fields.used;
     for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(batches); i++)
-        ok = gather_records(chunks, batch_at(batches, i));
-    size_t offset = entry.used;
-    ok = ok && pack_uint(&entry, clock_origin_ms) && pack_uint(&entry, min_version)
-        && pack_bin(&entry, (Span){(const uint8_t *)receipts, (size_t)receipts_length});
-    return join_records(&entry, offset, chunks, ok);
+        ok = gather_records(records, batch_at(batches, i));
+    ok = ok && pack_uint(&fields, clock_origin_ms) && pack_uint(&fields, min_version)
+        && pack_bin(&fields, (Span){(const uint8_t *)receipts, (size_t)receipts_length});
+    return join_records(&fields, records_offset, records, ok);
 }
 
 /* -- reading records */
@@ -879,9 +892,9 @@ static PyObject *decode_entry(PyObject *module, PyObject *args)
     Input input = {begin, begin + batch->source.len};
     uint64_t fields, now_ms, touches, records, clock_origin_ms = 0, min_version = 0;
     Span key, receipts;
-    if (batch->source.len > UINT32_MAX || !unpack_array(&input, &fields) || fields != 6 || !unpack_uint(&input, &now_ms)
-        || now_ms > INT64_MAX || !unpack_array(&input, &touches) || touches > (uint64_t)batch->source.len
-        || (touched = PyTuple_New((Py_ssize_t)touches)) == NULL)
+    if (batch->source.len > UINT32_MAX || !unpack_array(&input, &fields) || fields != LOG_ENTRY_FIELDS
+        || !unpack_uint(&input, &now_ms) || now_ms > INT64_MAX || !unpack_array(&input, &touches)
+        || touches > (uint64_t)batch->source.len || (touched = PyTuple_New((Py_ssize_t)touches)) == NULL)
         goto end;
     for (uint64_t i = 0; i < touches; i++) {
         PyObject *name = unpack_bin(&input, &key) ? as_bytes(key) : NULL;

@@ -122,7 +122,10 @@ static inline Effect apply_inspect(const RuleContext *ctx, const Content *old, E
 static inline Effect apply_set(const RuleContext *ctx, const Operation *op, const Content *old, Evaluated *out)
 {
     out->entry = (Content){
-        .value = op->value, .deadline = deadline_after(ctx->time_ms, op->number), .flags = op->flags};
+        .value = op->value,
+        .deadline = deadline_after(ctx->time_ms, op->number),
+        .flags = op->flags,
+    };
     return store_entry(ctx, op->key, old, out);
 }
 

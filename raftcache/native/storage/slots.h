@@ -28,7 +28,7 @@ static void fill_crc_tables(void)
         }
 }
 
-static uint16_t crc16(const uint8_t *data, Py_ssize_t length)
+static uint16_t crc16(const uint8_t *data, size_t length)
 {
     uint16_t crc = 0;
     for (; length >= CRC_STEP; data += CRC_STEP, length -= CRC_STEP)
@@ -58,12 +58,12 @@ static size_t match_prefix(const uint8_t *pattern, const uint8_t *name, size_t l
 }
 
 /* Return how many leading bytes of a key without a hash tag determine its slot. */
-static inline size_t hashed_length(PyObject *table, const uint8_t *name, size_t length)
+static inline size_t hashed_length(PyObject *slot_map, const uint8_t *name, size_t length)
 {
-    const uint8_t *filter = (const uint8_t *)PyBytes_AS_STRING(table) + HASH_SLOTS;
+    const uint8_t *filter = (const uint8_t *)PyBytes_AS_STRING(slot_map) + HASH_SLOTS;
     if (length < 2 || !filter[(31 * name[0] + name[1]) % PREFIX_FILTER_SIZE])
         return length;
-    const uint8_t *end = filter - HASH_SLOTS + PyBytes_GET_SIZE(table);
+    const uint8_t *end = filter - HASH_SLOTS + PyBytes_GET_SIZE(slot_map);
     for (const uint8_t *pattern = filter + PREFIX_FILTER_SIZE; pattern < end;
          pattern += strlen((const char *)pattern) + 1) {
         size_t matched = match_prefix(pattern, name, length);
@@ -73,39 +73,49 @@ static inline size_t hashed_length(PyObject *table, const uint8_t *name, size_t 
     return length;
 }
 
-/* Like ``SlotMap.slot_of``. ``table`` is ``SlotMap.native``, or None to ignore ``colocate_prefixes``. */
-static uint16_t hash_slot(PyObject *table, const uint8_t *key, size_t length)
+/* Return the text between the first ``{`` and the next ``}``, which is empty if the key has no hash tag. */
+static inline Span hash_tag(const uint8_t *key, size_t length)
 {
-    if (database_of(key, length)) {
+    const uint8_t *brace = memchr(key, '{', length);
+    if (brace == NULL)
+        return (Span){NULL, 0};
+    const uint8_t *start = brace + 1;
+    const uint8_t *end = memchr(start, '}', (size_t)(key + length - start));
+    return (Span){start, end == NULL ? 0 : (size_t)(end - start)};
+}
+
+/* Like ``SlotMap.slot_of``. ``slot_map`` is ``SlotMap.native``, or None to ignore ``colocate_prefixes``. */
+static uint16_t hash_slot(PyObject *slot_map, const uint8_t *key, size_t length)
+{
+    if (database_of(key, length) != 0) {
         key += DATABASE_PREFIX;
         length -= DATABASE_PREFIX;
     }
-    const uint8_t *end = key + length, *open = memchr(key, '{', length);
-    if (open != NULL) {
-        const uint8_t *close = memchr(open + 1, '}', (size_t)(end - open - 1));
-        if (close != NULL && close > open + 1)
-            return crc16(open + 1, close - open - 1) % HASH_SLOTS;
-    }
-    return crc16(key, (Py_ssize_t)(table == Py_None ? length : hashed_length(table, key, length))) % HASH_SLOTS;
+    Span tag = hash_tag(key, length);
+    if (tag.length > 0)
+        return crc16(tag.data, tag.length) % HASH_SLOTS;
+    if (slot_map != Py_None)
+        length = hashed_length(slot_map, key, length);
+    return crc16(key, length) % HASH_SLOTS;
 }
 
-static inline uint8_t group_in(PyObject *table, const uint8_t *key, size_t length)
+static inline uint8_t group_in(PyObject *slot_map, const uint8_t *key, size_t length)
 {
-    return table == Py_None ? 0 : (uint8_t)PyBytes_AS_STRING(table)[hash_slot(table, key, length)];
+    return slot_map == Py_None ? 0 : (uint8_t)PyBytes_AS_STRING(slot_map)[hash_slot(slot_map, key, length)];
 }
 
-static bool is_slot_map(PyObject *table)
+static bool is_slot_map(PyObject *slot_map)
 {
-    return PyBytes_Check(table) && PyBytes_GET_SIZE(table) >= HASH_SLOTS + PREFIX_FILTER_SIZE;
+    return PyBytes_Check(slot_map) && PyBytes_GET_SIZE(slot_map) >= HASH_SLOTS + PREFIX_FILTER_SIZE;
 }
 
-static PyObject *group_of_key(PyObject *key, PyObject *table)
+static PyObject *group_of_key(PyObject *key, PyObject *slot_map)
 {
     if (!PyBytes_Check(key)) {
         PyErr_SetString(PyExc_TypeError, "key must be bytes");
         return NULL;
     }
-    return PyLong_FromLong(group_in(table, (const uint8_t *)PyBytes_AS_STRING(key), (size_t)PyBytes_GET_SIZE(key)));
+    return PyLong_FromLong(group_in(slot_map, (const uint8_t *)PyBytes_AS_STRING(key), (size_t)PyBytes_GET_SIZE(key)));
 }
 
 /* Check that there are two arguments and that the second is a slot map (``SlotMap.native``). */

@@ -679,6 +679,49 @@ typedef enum {
     STORED_RECREATED
 } StoreOutcome;
 
+/* Give an entry new content of the same size (see ``can_overwrite``). */
+static inline void overwrite_entry(Table *table, Entry *entry, const Content *content)
+{
+    count_entry(table, entry, -1);
+    memcpy(value_storage(entry), content->value.data, content->value.length);
+    entry->version = content->version;
+    entry->flags = content->flags;
+    set_token(entry, content->token);
+    set_deadline(table, entry, content->deadline);
+    count_entry(table, entry, 1);
+}
+
+/* Add the entry of a new key to the indexes and to an eviction queue. On a Python error, returns false and adds it to
+ * neither. */
+static inline bool link_entry(Table *table, Entry *entry, uint64_t hash)
+{
+    Queue *queue = entry->pinned ? &table->queues[PINNED] : queue_for_new(table, key_span(entry));
+    if (queue == NULL)
+        return false;
+    if (!sorted_add(&table->sorted, entry))
+        return out_of_memory();
+    if (!reserve_push(&table->order, queue)) {
+        sorted_remove(&table->sorted, entry);
+        return out_of_memory();
+    }
+    queue_push(&table->order, queue, entry, 0);
+    index_add(&table->index, entry, hash);
+    return true;
+}
+
+/* Put ``entry`` in the place of ``old`` in the indexes and in its eviction queue, and dispose of ``old``. */
+static inline void replace_entry(Table *table, Entry *old, Entry *entry)
+{
+    count_entry(table, old, -1);
+    queue_replace(&table->order, old, entry);
+    entry->access_generation = old->access_generation;
+    index_replace(&table->index, old, entry);
+    sorted_replace(&table->sorted, entry);
+    if (old->heap_index != NOT_IN_HEAP)
+        heap_remove(&table->deadlines, old);
+    dispose_block(table->snapshots, old);
+}
+
 /* Create or replace an entry. Other entries are evicted as necessary, unless the caller has ``space_reserved``.
  *
  * After ``STORE_FAILED``, the table is consistent, but the write may be partly done. Other entries may have been
@@ -688,73 +731,59 @@ static StoreOutcome store_content(Table *table, Span key, const Content *content
 {
     if (table->snapshots != NULL)
         free_retained(table, (int64_t)knobs.snapshot_free_step);
+
+    /* Find the entry to replace. One that has expired, or whose pinning changes, is removed instead. */
     uint64_t hash = index_hash(&table->index, key);
     Slot *slot = index_find(&table->index, hash, key);
     Entry *old = slot == NULL ? NULL : entry_in(*slot);
-    StoreOutcome created = STORED_NEW;
-    if (old != NULL && has_expired(table, old)) {
+    StoreOutcome outcome = STORED_REPLACED;
+    if (old == NULL) {
+        outcome = STORED_NEW;
+    } else if (has_expired(table, old)) {
         remove_expired(table, old);
         old = NULL;
-    } else if (old != NULL && awaits_queue(table, old)) {
+        outcome = STORED_NEW;
+    } else if (awaits_queue(table, old)) {
         if (!reclassify(table, old, pinned, true))
             return STORE_FAILED;
-    } else if (old != NULL && old->pinned != pinned) {
+    } else if (old->pinned != pinned) {
         remove_entry(table, old);
         old = NULL;
-        created = STORED_RECREATED;
+        outcome = STORED_RECREATED;
     }
-    int64_t cost = cost_for(table, key, content->value.length);
-    int64_t delta = cost - (old == NULL ? 0 : cost_of(table, old));
-    if (!space_reserved && !evict_for_entry(table, old, delta))
+
+    int64_t added_bytes = cost_for(table, key, content->value.length) - (old == NULL ? 0 : cost_of(table, old));
+    if (!space_reserved && !evict_for_entry(table, old, added_bytes))
         return STORE_FAILED;
     if (!heap_reserve(&table->deadlines) || !index_reserve(&table->index)) {
         PyErr_NoMemory();
         return STORE_FAILED;
     }
     report_changed(table, key);
+
+    Entry *entry = old;
     if (old != NULL && can_overwrite(table, old, content)) {
-        count_entry(table, old, -1);
-        memcpy(value_storage(old), content->value.data, content->value.length);
-        old->version = content->version;
-        old->flags = content->flags;
-        set_token(old, content->token);
-        set_deadline(table, old, content->deadline);
-        count_entry(table, old, 1);
-        return pinned || touch_entry(table, old) ? STORED_REPLACED : STORE_FAILED;
-    }
-    Entry *entry = new_entry_block(table, key, content);
-    if (entry == NULL)
-        return STORE_FAILED;
-    entry->pinned = pinned;
-    if (old == NULL) {
-        Queue *queue = pinned ? &table->queues[PINNED] : queue_for_new(table, key);
-        bool is_sorted = queue != NULL && sorted_add(&table->sorted, entry);
-        if (!is_sorted || !reserve_push(&table->order, queue)) {
-            if (is_sorted)
-                sorted_remove(&table->sorted, entry);
+        overwrite_entry(table, old, content);
+    } else {
+        entry = new_entry_block(table, key, content);
+        if (entry == NULL)
+            return STORE_FAILED;
+        entry->pinned = pinned;
+        if (old != NULL) {
+            replace_entry(table, old, entry);
+        } else if (!link_entry(table, entry, hash)) {
             free_block(entry);
-            if (queue != NULL)
-                PyErr_NoMemory();
             return STORE_FAILED;
         }
-        queue_push(&table->order, queue, entry, 0);
-        index_add(&table->index, entry, hash);
-    } else {
-        count_entry(table, old, -1);
-        queue_replace(&table->order, old, entry);
-        entry->access_generation = old->access_generation;
-        index_replace(&table->index, old, entry);
-        sorted_replace(&table->sorted, entry);
-        if (old->heap_index != NOT_IN_HEAP)
-            heap_remove(&table->deadlines, old);
-        dispose_block(table->snapshots, old);
+        count_entry(table, entry, 1);
+        table->used += added_bytes;
+        if (entry->deadline != 0)
+            heap_add(&table->deadlines, entry);
     }
-    count_entry(table, entry, 1);
-    table->used += delta;
-    if (entry->deadline != 0)
-        heap_add(&table->deadlines, entry);
-    if (old != NULL)
-        return pinned || touch_entry(table, entry) ? STORED_REPLACED : STORE_FAILED;
-    table->creations++;
-    return created;
+
+    if (outcome != STORED_REPLACED)
+        table->creations++;
+    else if (!pinned && !touch_entry(table, entry))
+        return STORE_FAILED;
+    return outcome;
 }

@@ -44,14 +44,14 @@ static int sync_file(int file)
 static int write_durably(int file, const char *data, size_t size, off_t offset)
 {
     while (size > 0) {
-        ssize_t count = pwrite(file, data, size, offset);
-        if (count < 0 && errno != EINTR)
+        ssize_t written = pwrite(file, data, size, offset);
+        if (written < 0 && errno == EINTR)
+            continue;
+        if (written < 0)
             return errno;
-        if (count > 0) {
-            data += count;
-            size -= (size_t)count;
-            offset += count;
-        }
+        data += written;
+        size -= (size_t)written;
+        offset += written;
     }
     while (sync_file(file) < 0)
         if (errno != EINTR)
