@@ -217,6 +217,7 @@ static bool enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *
 {
     CommandBatch **batch = &fastpath->open_batches[batch_index].batch;
     Callers **callers = &fastpath->open_batches[batch_index].callers;
+    assert((*batch == NULL) == (*callers == NULL));
     if (*batch == NULL && (*batch = new_batch()) != NULL)
         *callers = (Callers *)CallersType.tp_alloc(&CallersType, 0);
     if (*callers != NULL && ENSURE_CAPACITY((*callers)->callers, (*callers)->count, (*callers)->capacity)) {
@@ -418,6 +419,7 @@ static bool start_pipeline(FastPath *fastpath, Client *client, Pipeline *pipelin
  * caller must pass all of it to Python. */
 static Outcome process_input(Client *client, PyObject *data)
 {
+    assert(client->unparsed == NULL && client->pending_operations == 0);
     FastPath *fastpath = (FastPath *)client->fastpath;
     PyObject *scope = Py_XNewRef(client->session_scope); /* ``pipeline.session`` may point into it */
     Pipeline pipeline;
@@ -768,6 +770,7 @@ static Outcome put_native_reply(const FastPath *fastpath, const Client *client, 
  * for HTTP (see ``HTTP_COUNTERS``). Returns false on a Python error or if out of memory. */
 static bool send_replies(FastPath *fastpath, Client *client, bool may_retry, bool late, uint32_t *counters)
 {
+    assert(client->pending_operations == 0);
     Output output = {0};
     bool ok = true;
     fastpath->pending_reads -= client->pending_reads;

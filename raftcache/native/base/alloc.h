@@ -8,6 +8,7 @@ static Py_ssize_t live_blocks;
 
 static inline void *track_block(void *block)
 {
+    assert(PyGILState_Check());
     live_blocks += block != NULL;
     return block;
 }
@@ -29,6 +30,7 @@ static inline void *raw_realloc(void *block, size_t bytes)
 
 static inline void raw_free(void *block)
 {
+    assert(PyGILState_Check());
     live_blocks -= block != NULL;
     PyMem_RawFree(block);
 }

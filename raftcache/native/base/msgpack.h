@@ -103,6 +103,7 @@ static inline bool unpack_bin(Input *input, Span *span)
 static inline bool pack_short_str(Buffer *out, const char *text)
 {
     size_t length = strlen(text);
+    assert(length <= 31);
     uint8_t header = (uint8_t)(FIXSTR | length);
     return put_bytes(out, &header, 1) && put_bytes(out, text, length);
 }

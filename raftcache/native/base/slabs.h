@@ -208,6 +208,7 @@ static inline void *small_malloc(size_t bytes)
 /* Free a block from ``small_malloc``, which must not be NULL. */
 static inline void small_free(void *block)
 {
+    assert(block != NULL);
     Slab *slab = slab_of(block);
     if (slab == NULL) {
         heap.other_bytes -= *large_header(block);

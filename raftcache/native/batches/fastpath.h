@@ -235,6 +235,7 @@ static ParseOutcome add_operation(const FastPath *fastpath, Pipeline *pipeline, 
     if (client->readable != NULL && client->readable != Py_None && !is_key_allowed(client, op))
         return FALLBACK;
     if (client->database && client->database < DATABASES) {
+        assert(pipeline->keys.capacity - pipeline->keys.used >= DATABASE_PREFIX + key.length); /* ``reserve_keys`` */
         uint8_t *out = (uint8_t *)pipeline->keys.bytes + pipeline->keys.used;
         put_database(out, client->database);
         memcpy(out + DATABASE_PREFIX, key.data, key.length);

@@ -443,6 +443,7 @@ static bool reply_span(Call *call, size_t start, size_t stop, size_t skip)
 /* Like ``reply_span``, for the arguments ``start stop``. The caller must have checked ``is_short_range``. */
 static bool reply_range(Call *call, size_t skip)
 {
+    assert(is_short_range(call));
     size_t start, stop;
     return parse_ranks(call, &start, &stop) && reply_span(call, start, stop, skip);
 }
@@ -621,6 +622,7 @@ static bool is_prevented(ZaddOption option, Span old, Span new)
 /* Like ``SortedSet._build_index``. The index must be empty. */
 static bool build_index(Call *call)
 {
+    assert(call->parts[SCORES_PART]->count == 0);
     const Tree *order = call->parts[ORDER_PART];
     add_cost(&call->cost, order->count, order->bytes);
     for (size_t rank = 0; rank < order->count; rank++) {

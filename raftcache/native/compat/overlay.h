@@ -222,8 +222,10 @@ static inline const OpLayout *layout_of(PyObject *op)
 static inline PyObject *operation_type(Opcode code)
 {
     const OpLayout *layout = op_layouts;
-    while (layout->code != code)
+    while (layout->code != code) {
         layout++;
+        assert(layout < op_layouts + Py_ARRAY_LENGTH(op_layouts));
+    }
     return layout->type;
 }
 
@@ -355,6 +357,7 @@ static PyObject *current_state(const Step *step, PyObject *key)
 static PyObject *stored_attribute(PyObject *object, Attribute name)
 {
     PyObject *value = object == NULL ? NULL : PyObject_GetAttr(object, attribute_names[name]);
+    assert(value == NULL || Py_REFCNT(value) > 1);
     Py_XDECREF(value);
     return value;
 }

@@ -103,6 +103,7 @@ static inline int hex_digit(uint8_t byte)
 /* Parse and percent-decode the key in a request target. ``keys`` must have space for the whole input. */
 static bool parse_target_key(Input *input, Buffer *keys, Span *key)
 {
+    assert(keys->capacity - keys->used >= (size_t)(input->end - input->pos));
     const uint8_t *begin = input->pos, *pos = begin;
     bool escaped = false;
     for (; pos < input->end && *pos != ' ' && *pos != '?'; pos++) {
@@ -475,6 +476,7 @@ static inline int base64_digit(uint8_t byte)
 /* Decode a JSON string of canonical base64 (RFC 4648). ``keys`` must have space for the whole input. */
 static bool parse_base64_key(Input *input, Buffer *keys, Span *key)
 {
+    assert(keys->capacity - keys->used >= (size_t)(input->end - input->pos));
     uint8_t *out = (uint8_t *)keys->bytes + keys->used;
     uint32_t pending = 0, bits = 0;
     *key = (Span){out, 0};

@@ -72,6 +72,7 @@ static inline Span counter_text(int64_t number, char digits[COUNTER_BYTES])
 /* Like ``apply.read_entry``. ``res`` must be a ``bare_result``. */
 static inline void read_entry(const Content *entry, int64_t now_ms, int64_t clock_origin_ms, OpResult *res)
 {
+    assert(res->ttl_ms == -1 && res->number == 0 && !res->has_value);
     res->version = entry->version;
     res->token = entry->token;
     res->flags = entry->flags;
@@ -174,10 +175,22 @@ static inline Effect apply_incr(const RuleContext *ctx, const Operation *op, con
     return store_entry(ctx, op->key, old, out);
 }
 
+/* Like ``registry.needs_memory``. */
+static inline bool needs_memory(Opcode code)
+{
+    return code == SET || code == INCR;
+}
+
+static inline bool needs_string(Opcode code)
+{
+    return code == GET || code == INCR;
+}
+
 /* Inlining keeps the arguments in registers. */
 static inline Py_ALWAYS_INLINE Effect apply_rule(const RuleContext *ctx, const Operation *op, const Content *old,
                                                  Evaluated *out)
 {
+    assert(old == NULL || !old->is_collection || !needs_string(op->code));
     uint64_t version = old == NULL ? 0 : old->version;
     out->result = bare_result(OK);
     if (!condition_holds(op->condition, op->version, old != NULL, version)) {
@@ -197,15 +210,4 @@ static inline Py_ALWAYS_INLINE Effect apply_rule(const RuleContext *ctx, const O
     default:
         return apply_delete(old, out);
     }
-}
-
-/* Like ``registry.needs_memory``. */
-static inline bool needs_memory(Opcode code)
-{
-    return code == SET || code == INCR;
-}
-
-static inline bool needs_string(Opcode code)
-{
-    return code == GET || code == INCR;
 }

@@ -173,6 +173,7 @@ static const Leaf *leaf_containing(const Tree *tree, size_t *rank)
 /* Return the element at ``rank``. Its data is valid until the tree changes. */
 static Element element_at(const Tree *tree, size_t rank)
 {
+    assert(rank < tree->count);
     const Leaf *leaf = leaf_containing(tree, &rank);
     return element_in(leaf, rank);
 }
@@ -277,6 +278,7 @@ static inline void copy_slice(Leaf *out, size_t index, size_t start, Slice slice
 static Tree make_leaf(Slice left, const Element *middle, Slice right)
 {
     size_t left_count = slice_count(left), count = left_count + (middle != NULL) + slice_count(right);
+    assert(count > 0);
     size_t start = slice_bytes(left), bytes = start + element_bytes(middle) + slice_bytes(right);
     Leaf *leaf = left_count > 0 ? left.leaf : right.leaf;
     if (middle == NULL && count == leaf->node.count && count == (left_count > 0 ? left_count : slice_count(right)))
@@ -450,6 +452,8 @@ static bool splice_in_place(Tree *tree, size_t start, size_t stop, const Element
  * ``new`` may replace at most one element. Returns false if out of memory. */
 static bool splice_tree(Tree *tree, size_t start, size_t stop, const Element *new)
 {
+    assert(start <= stop && stop <= tree->count);
+    assert(new == NULL || stop - start <= 1);
     if (start == stop && new == NULL)
         return true;
     if (tree->node == NULL) {

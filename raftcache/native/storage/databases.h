@@ -19,6 +19,7 @@ static inline int database_of(const uint8_t *key, size_t length)
 
 static inline void put_database(uint8_t *out, int database)
 {
+    assert(database > 0 && database < DATABASES);
     const uint8_t prefix[DATABASE_PREFIX] = {0, 'd', 'b', (uint8_t)"0123456789abcdef"[database], ':'};
     memcpy(out, prefix, DATABASE_PREFIX);
 }

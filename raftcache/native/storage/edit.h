@@ -47,6 +47,7 @@ static inline bool owns_value(const Table *table, Entry *entry)
 /* Zero-pad a value that has no other references. If out of memory, remove the entry and return false. */
 static bool extend_value(Table *table, Entry *entry, size_t size)
 {
+    assert(owns_value(table, entry));
     PyObject *object = object_of(entry);
     bool ok = _PyBytes_Resize(&object, (Py_ssize_t)size) == 0;
     if (!ok)

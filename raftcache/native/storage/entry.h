@@ -91,6 +91,7 @@ static inline uint64_t token_of(const Entry *entry)
 /* Set the fencing token, where 0 means the version. It must be 0 if the entry has no space for one. */
 static inline void set_token(Entry *entry, uint64_t token)
 {
+    assert(entry->has_token || token == 0);
     if (entry->has_token)
         memcpy(entry->data + 8 * entry->has_date, &token, 8);
 }

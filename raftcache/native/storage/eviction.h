@@ -152,6 +152,7 @@ static inline void queue_push(EvictionOrder *order, Queue *queue, Entry *entry, 
     if (queue->last == NULL || queue->last->end == order->chunk_slots)
         new_chunk(order, queue); /* reuses the spare chunk */
     Chunk *chunk = queue->last;
+    assert(chunk != NULL && chunk->end < order->chunk_slots);
     copy_on_write(chunk);
     entry->chunk = chunk->id;
     entry->slot = chunk->end;
@@ -263,6 +264,7 @@ static inline void set_mark(EvictionOrder *order, Entry *entry, unsigned mark)
 /* Return the oldest entry of a non-empty queue. */
 static inline Entry *queue_oldest(Queue *queue)
 {
+    assert(queue->first != NULL && queue->first->live > 0);
     Chunk *chunk = queue->first;
     while (chunk->slots[chunk->first] == 0)
         chunk->first++;

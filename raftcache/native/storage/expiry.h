@@ -55,11 +55,14 @@ static inline bool heap_reserve(DeadlineHeap *deadlines)
 /* Add an entry to the heap. The caller must have called ``heap_reserve``. */
 static inline void heap_add(DeadlineHeap *deadlines, Entry *entry)
 {
+    assert(deadlines->count < deadlines->capacity);
+    assert(entry->heap_index == NOT_IN_HEAP);
     heap_sift(deadlines, deadlines->count++, (HeapItem){entry->deadline, entry});
 }
 
 static void heap_remove(DeadlineHeap *deadlines, Entry *entry)
 {
+    assert(entry->heap_index != NOT_IN_HEAP);
     uint32_t index = entry->heap_index;
     HeapItem last = deadlines->items[--deadlines->count];
     entry->heap_index = NOT_IN_HEAP;

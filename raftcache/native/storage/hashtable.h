@@ -178,6 +178,8 @@ static bool index_reserve(Index *index)
 /* Add an entry whose key is absent. The caller must have called ``index_reserve``. */
 static inline void index_add(Index *index, Entry *entry, uint64_t hash)
 {
+    assert(index->count <= index->current.mask);
+    assert(index_find(index, hash, key_span(entry)) == NULL);
     entry->hash = (uint32_t)hash;
     insert_slot(&index->current, with_entry(hash, entry), (uint32_t)hash);
     index->count++;
@@ -200,6 +202,7 @@ static inline void close_gap(Slots slots, size_t gap)
 /* Put ``entry`` into the slot of ``old``, which has the same key. */
 static inline void index_replace(Index *index, Entry *old, Entry *entry)
 {
+    assert(has_key(old, key_span(entry)));
     Slot *slot = probe_for_entry(&index->current, old);
     if (slot == NULL)
         slot = probe_for_entry(&index->old, old);

@@ -54,6 +54,7 @@ static size_t packed_bytes(PyObject *collection)
 /* Serialize a small tree (see ``fits_inline``) to ``out``, and return the end of the output. */
 static uint8_t *pack_part(const Tree *tree, uint8_t *out)
 {
+    assert(leaf_bytes_for(tree->count, tree->bytes) <= INLINE_PART_BYTES);
     uint32_t storage[(sizeof(Leaf) + INLINE_PART_BYTES) / sizeof(uint32_t)];
     Leaf *leaf = (Leaf *)tree->node;
     if (tree->node->is_branch) {
@@ -163,6 +164,7 @@ static inline bool has_packed(Entry *entry, const CollectionType *kind)
 /* Point ``parts`` at the parts of ``entry`` (empty if NULL), valid as long as ``entry`` and ``view`` are. */
 static void view_parts(Tree **parts, const CollectionType *kind, Entry *entry, PartsView *view)
 {
+    assert(entry == NULL || has_packed(entry, kind));
     for (size_t i = 0; i < kind->slots; i++) {
         view->trees[i] = (Tree){0};
         parts[i] = &view->trees[i];

@@ -145,6 +145,7 @@ static inline size_t count_before(const SortedList *list, const uint8_t *items, 
 /* Return the page in which (``rank``, ``key``) belongs. The list must not be empty. */
 static SortedPage *find_page(const SortedList *list, uint64_t rank, Span key)
 {
+    assert(list->count > 0);
     size_t before = count_before(list, (uint8_t *)&list->pages->first, list->count, sizeof(SortedPage), rank, key,
                                  true);
     return &list->pages[before - (before > 0)];
@@ -328,6 +329,7 @@ static void sorted_replace(SortedIndex *index, Entry *entry)
         SortedItem item = item_for(list, entry);
         size_t offset;
         SortedPage *page = sorted_find(list, item.rank, key_span(entry), &offset);
+        assert(has_key(entry_of_page(list, page, offset), key_span(entry)));
         add_sizes(&page->sizes, sizes_of(list, entry_of_page(list, page, offset)), -1);
         add_sizes(&page->sizes, sizes_of(list, entry), 1);
         splice_page(list, page, offset, 1, &item, 1);

@@ -320,6 +320,7 @@ static Entry *victim_of_main(Table *table)
 /* Return the next entry to evict, or NULL on an error. An evictable entry that is not spared must exist. */
 static Entry *next_victim(Table *table)
 {
+    assert(evictable_count(table) > 0);
     if (table->queues[OLDER].live > 0)
         return queue_oldest(&table->queues[OLDER]); /* ``track_entry`` has moved spared entries out */
     if (table->policy == LRU)
@@ -341,6 +342,7 @@ static Entry *next_victim(Table *table)
 /* Add ``number`` (1 or -1) to the counts of collections and of keys per database. */
 static inline void count_entry(Table *table, Entry *entry, int number)
 {
+    assert(number == 1 || number == -1);
     int database = database_of(key_of(entry), entry->key_bytes);
     table->collections += entry->is_collection ? number : 0;
     if (database) {
@@ -682,6 +684,7 @@ typedef enum {
 /* Give an entry new content of the same size (see ``can_overwrite``). */
 static inline void overwrite_entry(Table *table, Entry *entry, const Content *content)
 {
+    assert(can_overwrite(table, entry, content));
     count_entry(table, entry, -1);
     memcpy(value_storage(entry), content->value.data, content->value.length);
     entry->version = content->version;
