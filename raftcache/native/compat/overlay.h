@@ -594,7 +594,8 @@ static PyObject *step_move(Step *step, const OpLayout *layout, PyObject *op, PyO
         || may_have_refresh_lease(step->table, native_item(step, NATIVE_LEASES), other_name))
         return NULL;
     PyObject *none = PyTuple_New(0), *pushed = NULL, *element = NULL, *result = NULL;
-    PyObject *reply = none == NULL ? NULL : step_list_command(step, from_left ? "lpop" : "rpop", none, key, &source);
+    const char *pop = from_left ? "lpop" : "rpop";
+    PyObject *reply = none == NULL ? NULL : step_list_command(step, pop, none, key, &source);
     Fields target;
     if (reply != NULL && (entry = live_entry(step, other, other_name)) != NULL) {
         const char *begin = PyBytes_AS_STRING(reply), *text = strchr(begin, '\n') + 1; /* a bulk string */
