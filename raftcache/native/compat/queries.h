@@ -38,7 +38,7 @@ static Outcome serve_query(const CommandBatch *batch, const Record *record, Entr
     PartsView view;
     Span args = span_in(batch, record->value_offset, record->value_bytes);
     unpack_args(&(Input){args.data, args.data + args.length}, &call);
-    view_parts(call.parts, kind, entry, &view);
+    view_parts(call.parts, kind, entry == NULL ? NULL : value_storage(entry), &view);
     call.resp2 = record->resp2;
     if (!begin_call(&call, spec))
         return OUTCOME_FALLBACK;

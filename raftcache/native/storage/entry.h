@@ -5,6 +5,7 @@
 #include "../base/buffer.h"
 #include "../base/slabs.h"
 #include "../base/tunables.h"
+#include "packed.h"
 
 #define NOT_IN_HEAP UINT32_MAX
 
@@ -45,16 +46,6 @@ typedef struct {
     uint8_t access_generation;
     uint8_t data[];
 } Entry;
-
-/* The following four functions are defined in ``storage/packed.h``. */
-
-/* Return the number of bytes needed to store a collection inside an entry, or 0 if it cannot be stored that way. */
-static size_t packed_bytes(PyObject *collection);
-/* Write ``packed_bytes`` bytes to ``packed``, which the caller must later pass to ``release_packed``. */
-static void pack_collection(PyObject *collection, uint8_t *packed);
-static void release_packed(const uint8_t *packed);
-/* Return a new collection, tracked unless ``origin`` is NULL. Returns NULL on a Python error. */
-static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin);
 
 static inline bool is_packed(const Entry *entry)
 {
@@ -99,6 +90,12 @@ static inline void set_token(Entry *entry, uint64_t token)
 static inline uint8_t *value_storage(Entry *entry)
 {
     return key_of(entry) + entry->key_bytes;
+}
+
+/* Return whether ``entry`` holds a packed collection of the type ``kind``. */
+static inline bool has_packed(Entry *entry, const CollectionType *kind)
+{
+    return is_packed(entry) && value_storage(entry)[PACKED_TYPE] == kind - collection_types;
 }
 
 static inline PyObject *object_of(Entry *entry)

@@ -7,7 +7,6 @@
 #pragma once
 
 #include "collections.h"
-#include "entry.h"
 
 enum { PACKED_TYPE, PACKED_INLINE_PARTS, PACKED_TREE_PARTS, PACKED_HEADER_BYTES };
 
@@ -37,6 +36,7 @@ static inline size_t inline_offset(const uint8_t *packed)
 
 /* -- packing */
 
+/* Return the number of bytes needed to store a collection inside an entry, or 0 if it cannot be stored that way. */
 static size_t packed_bytes(PyObject *collection)
 {
     const CollectionType *kind = kind_of(collection);
@@ -74,6 +74,7 @@ static uint8_t *pack_part(const Tree *tree, uint8_t *out)
     return out + sizeof(InlineHeader) + bytes;
 }
 
+/* Write ``packed_bytes`` bytes to ``packed``, which the caller must later pass to ``release_packed``. */
 static void pack_collection(PyObject *collection, uint8_t *packed)
 {
     const CollectionType *kind = kind_of(collection);
@@ -97,6 +98,7 @@ static void pack_collection(PyObject *collection, uint8_t *packed)
     packed[PACKED_TREE_PARTS] = (uint8_t)tree_parts;
 }
 
+/* Release the references that a packed collection holds to its trees. */
 static void release_packed(const uint8_t *packed)
 {
     for (size_t offset = PACKED_HEADER_BYTES, end = inline_offset(packed); offset < end; offset += sizeof(Tree)) {
@@ -137,6 +139,7 @@ static bool unpack_parts_to(const uint8_t *packed, Tree *const *trees, PartsView
     return true;
 }
 
+/* Return a new collection, tracked unless ``origin`` is NULL. Returns NULL on a Python error. */
 static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin)
 {
     const CollectionType *kind = &collection_types[packed[PACKED_TYPE]];
@@ -155,22 +158,17 @@ static PyObject *unpack_collection(const uint8_t *packed, PyObject *origin)
     return PyErr_NoMemory();
 }
 
-/* Return whether ``entry`` holds a packed collection of the type ``kind``. */
-static inline bool has_packed(Entry *entry, const CollectionType *kind)
+/* Point ``parts`` at the parts of a ``packed`` collection of the type ``kind`` (empty if NULL). They are valid as long as
+ * ``packed`` and ``view`` are. */
+static void view_parts(Tree **parts, const CollectionType *kind, const uint8_t *packed, PartsView *view)
 {
-    return is_packed(entry) && value_storage(entry)[PACKED_TYPE] == kind - collection_types;
-}
-
-/* Point ``parts`` at the parts of ``entry`` (empty if NULL), valid as long as ``entry`` and ``view`` are. */
-static void view_parts(Tree **parts, const CollectionType *kind, Entry *entry, PartsView *view)
-{
-    assert(entry == NULL || has_packed(entry, kind));
+    assert(packed == NULL || packed[PACKED_TYPE] == kind - collection_types);
     for (size_t i = 0; i < kind->slots; i++) {
         view->trees[i] = (Tree){0};
         parts[i] = &view->trees[i];
     }
-    if (entry != NULL)
-        unpack_parts_to(value_storage(entry), parts, view);
+    if (packed != NULL)
+        unpack_parts_to(packed, parts, view);
 }
 
 /* -- snapshots */
