@@ -336,8 +336,16 @@ static void *extent_realloc(void *context, void *block, size_t bytes)
     return moved;
 }
 
+/* Return whether ``install_extents`` has run, which is the case only in a server. */
+static bool extents_installed(void)
+{
+    return extents.installed;
+}
+
+/* Replace the allocator behind ``PyMem_RawMalloc``. Requires ``HAS_EXTENTS``, and must run only once. */
 static void install_extents(void)
 {
+    assert(HAS_EXTENTS && !extents.installed);
     extents.installed = true;
     extents.page_bytes = (size_t)sysconf(_SC_PAGESIZE);
     extents.spare_bytes = SIZE_MAX;

@@ -42,7 +42,7 @@ typedef struct {
     size_t block_bytes, slabs, free_blocks;
 } SizeClass;
 
-static struct {
+typedef struct {
     SizeClass classes[MAX_SIZE_CLASSES];
     /* The size class for each size, in units of 8 bytes, rounded up. */
     uint8_t class_of[MAX_SLAB_BLOCK_BYTES / 8 + 1];
@@ -53,7 +53,9 @@ static struct {
     size_t used_slabs, empty_slabs;
     /* Size of the blocks and values outside the slabs, and number of entries. */
     size_t other_bytes, entries;
-} heap;
+} SlabHeap;
+
+static SlabHeap heap;
 
 static ArenaSet slab_arenas;
 

@@ -84,9 +84,9 @@ static PyObject *install_allocator(PyObject *module, PyObject *unused)
 {
     PyMemAllocatorEx allocator;
     PyMem_GetAllocator(PYMEM_DOMAIN_RAW, &allocator);
-    if (HAS_EXTENTS && !extents.installed && allocator.ctx == NULL) {
+    if (HAS_EXTENTS && !extents_installed() && allocator.ctx == NULL) {
         install_extents();
         install_small_objects();
     }
-    return PyBool_FromLong(extents.installed);
+    return PyBool_FromLong(extents_installed());
 }

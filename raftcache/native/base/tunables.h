@@ -75,12 +75,14 @@
     KNOB(max_get_keys, 512, 1, 0)
 
 #define FIELD(name, default_value, min_value, power_of_two) size_t name;
-#define DEFAULT(name, default_value, min_value, power_of_two) default_value,
-static struct {
+typedef struct {
     KNOBS(FIELD)
-} knobs = {KNOBS(DEFAULT)};
+} Knobs;
 #undef FIELD
-#undef DEFAULT
+
+#define KNOB_DEFAULT(name, default_value, min_value, power_of_two) default_value,
+
+static Knobs knobs = {KNOBS(KNOB_DEFAULT)};
 
 /* ``set_knob(name, value)``: set the tunable limit ``name`` and return its previous value. */
 static PyObject *set_knob(PyObject *module, PyObject *args)

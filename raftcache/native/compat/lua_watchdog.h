@@ -108,10 +108,13 @@ struct lua_State { /* the start of it */
     FUNCTION(int, type, int)
 
 #define FIELD(result, name, ...) result (*name)(lua_State *, ##__VA_ARGS__);
-static struct {
+typedef struct {
     LUA_FUNCTIONS(FIELD)
-} lua;
+} LuaApi;
 #undef FIELD
+
+/* Valid after the first successful ``watchdog_thread``. */
+static LuaApi lua;
 
 typedef struct {
     PyObject_HEAD

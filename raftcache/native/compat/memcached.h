@@ -13,10 +13,16 @@
 /* Maximum number of keys in a ``get`` (``text.CHUNK_KEYS``). */
 #define MAX_GET_KEYS knobs.max_get_keys
 
-static const struct {
+typedef struct {
     const char *name;
     uint8_t code, condition;
-} VERBS[] = {
+} Verb;
+
+/* The length of ``VERBS``, and the index of ``gets`` in it. */
+enum { MEMCACHED_COMMANDS = 9, GETS_INDEX = 1 };
+
+/* The commands that the fast path parses, by ``Command.kind``. */
+static const Verb VERBS[] = {
     // clang-format off
     {"get", GET, ALWAYS},
     {"gets", GET, ALWAYS},
@@ -29,8 +35,7 @@ static const struct {
     {"delete", DELETE, ALWAYS},
     // clang-format on
 };
-/* ``GETS_INDEX`` is the index of ``gets`` in ``VERBS``. */
-enum { GETS_INDEX = 1, MEMCACHED_COMMANDS = sizeof VERBS / sizeof *VERBS };
+_Static_assert(sizeof VERBS / sizeof *VERBS == MEMCACHED_COMMANDS, "MEMCACHED_COMMANDS must be the length of VERBS");
 
 /* Number of statuses whose replies C can encode. */
 #define NATIVE_STATUSES (PRECONDITION_FAILED + 1)

@@ -45,15 +45,17 @@ typedef enum {
 #define MAX_RESP_COMMANDS 250
 #define MAX_NAME_BYTES 31
 
-/* The commands that the fast path parses. ``declare_command`` appends the commands on one collection. */
-static struct {
+typedef struct {
     char name[MAX_NAME_BYTES + 1];
     uint8_t code, reply, arguments;
     /* Increment of ``INCR`` and ``DECR``, or the arity of a command on a collection. */
     int8_t number;
     /* Whether the command leaves the eviction order unchanged, like Redis's ``LOOKUP_NOTOUCH``. */
     bool no_touch;
-} RESP_COMMANDS[MAX_RESP_COMMANDS] = {
+} RespCommand;
+
+/* The commands that the fast path parses. ``declare_command`` appends the commands on one collection. */
+static RespCommand RESP_COMMANDS[MAX_RESP_COMMANDS] = {
     // clang-format off
     {"get", GET, REPLY_BULK, ARGS_NONE, 0, false},
     {"set", SET, REPLY_OK, ARGS_SET, 0, false},

@@ -13,10 +13,11 @@
 #define MAX_DURATION_TERMS 5
 
 /* The command kind of a request for one key is its opcode. */
-enum { GET_MANY = INCR + 1 };
+enum { GET_MANY = INCR + 1, METHOD_COUNT };
+
 static const char *const METHODS[] = {
     [GET] = "GET", [SET] = "PUT", [DELETE] = "DELETE", [INCR] = "POST", [GET_MANY] = "POST"};
-enum { METHOD_COUNT = sizeof METHODS / sizeof *METHODS };
+_Static_assert(sizeof METHODS / sizeof *METHODS == METHOD_COUNT, "every command kind needs a method");
 /* The HTTP status codes of the responses that C renders, in the order of ``fastpath._STATUSES``. */
 typedef enum {
     HTTP_UNSUPPORTED = -1, /* Python must render the response */

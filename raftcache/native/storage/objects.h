@@ -18,8 +18,6 @@ static PyStructSequence_Desc entry_description = {
     6,
 };
 
-static const char *const policies[] = {"lru", "s3fifo"};
-
 /* Like ``as_key``, but also check the maximum key length. */
 static bool as_storable_key(PyObject *object, Span *key)
 {

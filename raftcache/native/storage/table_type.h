@@ -7,6 +7,8 @@
 #include "survey.h"
 #include "defragment.h"
 
+static const char *const policies[] = {"lru", "s3fifo"};
+
 /* Convert a policy name to its number. Returns -1 on a Python error. */
 static int as_policy(PyObject *name)
 {
@@ -111,7 +113,7 @@ static void table_dealloc(Table *table)
     Py_XDECREF(table->near_prefixes);
     Py_XDECREF(table->changed);
     Py_XDECREF(table->events);
-    free_table(table, extents.installed ? CHUNK_SLOTS : INT64_MAX);
+    free_table(table, extents_installed() ? CHUNK_SLOTS : INT64_MAX);
 }
 
 /* See ``btree.free_dropped``. */
