@@ -4,7 +4,7 @@
 
 #include "common.h"
 
-static Py_ssize_t live_blocks;
+extern Py_ssize_t live_blocks;
 
 static inline void *track_block(void *block)
 {
@@ -39,14 +39,6 @@ static inline void raw_free(void *block)
 #pragma GCC poison PyMem_Malloc PyMem_Calloc PyMem_Realloc PyMem_Free
 
 /* ``untracked(items)``: hide a tuple without containers from the garbage collector, and return it. */
-static PyObject *untracked(PyObject *module, PyObject *items)
-{
-    if (PyTuple_CheckExact(items))
-        PyObject_GC_UnTrack(items);
-    return Py_NewRef(items);
-}
+PyObject *untracked(PyObject *module, PyObject *items);
 
-static PyObject *count_blocks(PyObject *module, PyObject *unused)
-{
-    return PyLong_FromSsize_t(live_blocks);
-}
+PyObject *count_blocks(PyObject *module, PyObject *unused);

@@ -53,17 +53,7 @@ static inline bool put_text(Buffer *buffer, const char *text)
 }
 
 /* Double the capacity of an array. ``array`` is the address of the array pointer. Returns false if out of memory. */
-static bool grow_array(void *array, uint32_t *capacity, size_t item_bytes)
-{
-    void *items;
-    uint32_t new_capacity = *capacity ? *capacity * 2 : 4;
-    memcpy(&items, array, sizeof items);
-    if ((items = raw_realloc(items, new_capacity * item_bytes)) == NULL)
-        return false;
-    memcpy(array, &items, sizeof items);
-    *capacity = new_capacity;
-    return true;
-}
+bool grow_array(void *array, uint32_t *capacity, size_t item_bytes);
 
 /* Ensure capacity for one more item, growing the array if necessary. Evaluates to false if out of memory. */
 #define ENSURE_CAPACITY(items, count, capacity) \

@@ -3,7 +3,6 @@
 
 #pragma once
 
-#include "../base/decimal.h"
 #include "command_batch.h"
 
 /* Client protocols. */
@@ -20,29 +19,12 @@ typedef struct {
     PyObject *chunks;
 } Output;
 
-static void free_output(Output *output)
-{
-    free_buffer(&output->text);
-    Py_CLEAR(output->chunks);
-}
+void free_output(Output *output);
 
 /* Move the contents of ``output->text`` to ``output->chunks``. Returns false on a Python error. */
-static bool flush_text(Output *output)
-{
-    if (output->chunks == NULL && (output->chunks = PyList_New(0)) == NULL)
-        return false;
-    PyObject *text = PyBytes_FromStringAndSize(output->text.bytes, (Py_ssize_t)output->text.used);
-    output->text.used = 0;
-    return append(output->chunks, text);
-}
+bool flush_text(Output *output);
 
-static bool put_value(Output *out, const Results *results, const OpResult *res)
-{
-    Span value = result_value(results, res);
-    if (value.length > knobs.inline_bytes && res->object != NULL)
-        return flush_text(out) && PyList_Append(out->chunks, res->object) == 0;
-    return put_bytes(&out->text, value.data, value.length);
-}
+bool put_value(Output *out, const Results *results, const OpResult *res);
 
 typedef struct {
     /* ``kind`` is the index in the protocol's command table. ``queued`` marks a command inside ``MULTI``, and
@@ -135,104 +117,23 @@ static inline OpResult *deref_result(const ResultRef *ref)
 }
 
 /* Allocate the arrays for a pipeline. Returns false if out of memory. */
-static bool reserve_pipeline(Client *client, uint32_t commands, uint32_t operations)
-{
-    if (client->command_capacity < commands) {
-        Command *resized = raw_realloc(client->commands, commands * sizeof *resized);
-        if (resized == NULL)
-            return false;
-        client->commands = resized;
-        client->command_capacity = (uint16_t)commands;
-    }
-    if (client->operation_capacity < operations) {
-        ResultRef *resized = raw_realloc(client->result_refs, operations * sizeof *resized);
-        if (resized == NULL)
-            return false;
-        client->result_refs = resized;
-        client->operation_capacity = (uint16_t)operations;
-    }
-    memset(client->result_refs, 0, operations * sizeof *client->result_refs);
-    client->command_count = (uint16_t)commands;
-    client->operation_count = (uint16_t)operations;
-    return true;
-}
+bool reserve_pipeline(Client *client, uint32_t commands, uint32_t operations);
 
 /* Release the state of a pipeline that has completed or been abandoned. */
-static void end_pipeline(Client *client)
-{
-    for (uint16_t i = 0; i < client->operation_count; i++)
-        Py_XDECREF(client->result_refs[i].results);
-    client->command_count = client->operation_count = 0;
-    Py_CLEAR(client->pipeline_data);
-    Py_CLEAR(client->plans);
-    if (client->operation_capacity > knobs.max_idle_operations) {
-        raw_free(client->commands);
-        raw_free(client->result_refs);
-        client->commands = NULL;
-        client->result_refs = NULL;
-        client->command_capacity = client->operation_capacity = 0;
-    }
-}
+void end_pipeline(Client *client);
 
 /* The client and its transport form a reference cycle. */
-static int client_traverse(Client *client, visitproc visit, void *arg)
-{
-    Py_VISIT(client->fastpath);
-    Py_VISIT(client->write);
-    Py_VISIT(client->writelines);
-    Py_VISIT(client->plans);
-    return 0;
-}
+int client_traverse(Client *client, visitproc visit, void *arg);
 
-static int client_clear(Client *client)
-{
-    Py_CLEAR(client->fastpath);
-    Py_CLEAR(client->write);
-    Py_CLEAR(client->writelines);
-    return 0;
-}
+int client_clear(Client *client);
 
-static void client_dealloc(Client *client)
-{
-    PyObject_GC_UnTrack(client);
-    end_pipeline(client);
-    raw_free(client->commands);
-    raw_free(client->result_refs);
-    Py_XDECREF(client->unparsed);
-    Py_XDECREF(client->receive_buffer);
-    Py_XDECREF(client->denied);
-    Py_XDECREF(client->readable);
-    Py_XDECREF(client->writable);
-    Py_XDECREF(client->authorization);
-    Py_XDECREF(client->session_scope);
-    client_clear(client);
-    Py_TYPE(client)->tp_free((PyObject *)client);
-}
+void client_dealloc(Client *client);
 
 /* Return the raw bytes of a command. For ``EXEC``, return the whole transaction. */
-static PyObject *command_text(const Client *client, uint32_t number)
-{
-    const Command *command = &client->commands[number];
-    if (!command->queued && number > 0 && command[-1].queued) {
-        while (command[-1].queued)
-            command--;
-        command--; /* include the ``MULTI`` */
-    }
-    Py_ssize_t end = number + 1u < client->command_count ? client->commands[number + 1].offset
-                                                         : PyBytes_GET_SIZE(client->pipeline_data);
-    return PyBytes_FromStringAndSize(PyBytes_AS_STRING(client->pipeline_data) + command->offset, end - command->offset);
-}
+PyObject *command_text(const Client *client, uint32_t number);
 
 /* Return the results of a command as a list of Python objects, or NULL on a Python error. */
-static PyObject *results_of(const Client *client, const Command *command)
-{
-    PyObject *results = PyList_New(0);
-    const ResultRef *ref = &client->result_refs[command->first], *end = ref + command->count;
-    for (; results != NULL && ref < end; ref++)
-        if (!append(results, Py_XNewRef(as_py_result(ref->results, deref_result(ref)))))
-            Py_CLEAR(results);
-    return results;
-}
+PyObject *results_of(const Client *client, const Command *command);
 
 /* Values of ``staleness_s`` other than a staleness bound. */
 #define LINEARIZABLE (-1.0)
@@ -286,10 +187,4 @@ static inline ParseOutcome incomplete_value(Input *input, size_t length)
 }
 
 /* Parse a positive TTL in units of ``unit_ms``. Returns false if it is invalid or too long. */
-static bool parse_ttl(Span text, int64_t unit_ms, int64_t *ttl_ms)
-{
-    if (!parse_decimal(text, ttl_ms) || *ttl_ms == 0 || *ttl_ms > MAX_TTL_MS / unit_ms)
-        return false;
-    *ttl_ms *= unit_ms;
-    return true;
-}
+bool parse_ttl(Span text, int64_t unit_ms, int64_t *ttl_ms);

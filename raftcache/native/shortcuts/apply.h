@@ -2,11 +2,9 @@
 
 #pragma once
 
-#include "../storage/table_type.h"
-#include "rules.h"
-
-/* Values of ``eviction.EvictionScope``. */
-enum { SCOPE_ALL = 1, SCOPE_VOLATILE, SCOPE_NOTHING, SCOPE_CACHE };
+#include "../storage/meter.h"
+#include "../storage/table.h"
+#include "../batches/command_batch.h"
 
 /* The records of a ``SessionTable`` and its limits (``SessionTable.native``). */
 typedef struct {
@@ -34,28 +32,10 @@ typedef struct {
     Sessions plain, dated;
 } ApplyContext;
 
-static void close_context(ApplyContext *ctx)
-{
-    PyBuffer_Release(&ctx->changes);
-}
+void close_context(ApplyContext *ctx);
 
 /* Borrow the items of ``cache``, a ``Cache.native``, until ``close_context``. Returns false on a Python error. */
-static bool open_context(ApplyContext *ctx, PyObject *cache)
-{
-    if (!PyArg_ParseTuple(cache, "O!Lw*iO!O!O!O!", &TableType, &ctx->table, &ctx->clock_origin_ms, &ctx->changes,
-                          &ctx->scope, &PyTuple_Type, &ctx->prefixes, &PyTuple_Type, &ctx->names, &PyDict_Type,
-                          &ctx->refresh_leases, &MeterType, &ctx->meter))
-        return false;
-    size_t buckets = (size_t)ctx->changes.len / sizeof(uint64_t);
-    if (buckets == 0 || (buckets & (buckets - 1)))
-        PyErr_SetString(PyExc_ValueError, "the size of changes must be a power of two");
-    else if (PyTuple_GET_SIZE(ctx->prefixes) != 256 || PyTuple_GET_SIZE(ctx->names) != 256)
-        PyErr_SetString(PyExc_ValueError, "protected keys must be indexed by their first byte");
-    else
-        return true;
-    close_context(ctx);
-    return false;
-}
+bool open_context(ApplyContext *ctx, PyObject *cache);
 
 /* Append the result of a command. Returns false if out of memory. */
 static inline bool add_status(const ApplyContext *ctx, Status status)
@@ -73,36 +53,8 @@ static inline OpResult *add_result(Results *results, OpResultArray *array, const
     return !res->has_value || attach_value(results, res, old->value, old->object) ? res : NULL;
 }
 
-/* Return whether ``name`` starts with (or, if ``exact``, equals) a string in a ``protection.ByFirstByte``. */
-static inline bool matches_any(PyObject *index, Span name, bool exact)
-{
-    PyObject *strings = PyTuple_GET_ITEM(index, name.length ? name.data[0] : 0);
-    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(strings); i++) {
-        PyObject *string = PyTuple_GET_ITEM(strings, i);
-        const uint8_t *data = (const uint8_t *)PyBytes_AS_STRING(string);
-        size_t length = (size_t)PyBytes_GET_SIZE(string);
-        if (exact ? length != name.length : length > name.length)
-            continue;
-        /* The last byte rejects most strings without a function call. */
-        if (length == 0 || (data[length - 1] == name.data[length - 1] && memcmp(name.data, data, length) == 0))
-            return true;
-    }
-    return false;
-}
-
 /* Like ``Cache.is_pinned``. ``is_queue`` is the ``CollectionType.queue`` of the value. */
-static bool is_pinned(const ApplyContext *ctx, Span key, int64_t deadline, bool is_queue)
-{
-    if (ctx->scope == SCOPE_CACHE && is_queue && deadline == 0)
-        return true;
-    if (ctx->scope == SCOPE_NOTHING || (ctx->scope == SCOPE_VOLATILE && deadline == 0))
-        return true;
-    if (database_of(key.data, key.length)) {
-        key.data += DATABASE_PREFIX;
-        key.length -= DATABASE_PREFIX;
-    }
-    return matches_any(ctx->prefixes, key, false) || matches_any(ctx->names, key, true);
-}
+bool is_pinned(const ApplyContext *ctx, Span key, int64_t deadline, bool is_queue);
 
 /* Return whether ``cost`` more bytes fit once everything evictable is evicted. */
 static inline bool fits_beside_pinned(const Table *table, int64_t cost)
@@ -111,20 +63,7 @@ static inline bool fits_beside_pinned(const Table *table, int64_t cost)
 }
 
 /* Like ``Cache.has_capacity``, for new entries of ``cost`` bytes in total that replace the distinct ``keys``. */
-static inline bool has_capacity(Table *table, const Span *keys, size_t count, int64_t cost)
-{
-    if (fits_beside_pinned(table, cost))
-        return true;
-    int64_t old_cost = 0, old_pinned = 0;
-    for (size_t i = 0; i < count; i++) {
-        const Entry *old = find_entry(table, keys[i]);
-        if (old == NULL)
-            continue;
-        old_cost += cost_of(table, old);
-        old_pinned += old->pinned ? cost_of(table, old) : 0;
-    }
-    return cost <= old_cost || fits_beside_pinned(table, cost - old_pinned);
-}
+bool has_capacity(Table *table, const Span *keys, size_t count, int64_t cost);
 
 /* Return the item of ``Cache.changes`` for ``key``. */
 static inline uint64_t *last_change(const Table *table, const Py_buffer *changes, Span key)
@@ -133,120 +72,22 @@ static inline uint64_t *last_change(const Table *table, const Py_buffer *changes
     return &buckets[hash_key(table, key) & ((size_t)changes->len / sizeof *buckets - 1)];
 }
 
-static void record_change(const Table *table, const ApplyContext *ctx, Span key)
-{
-    *last_change(table, &ctx->changes, key) = table->version;
-}
-
-/* Store ``content`` in place of ``entry``, whose value it borrows and which may be freed first. */
-static StoreOutcome store_same_value(Table *table, Span key, Entry *entry, Content content, bool pinned)
-{
-    uint8_t copy[INLINE_BYTES];
-    if (!entry->is_object && !entry->is_collection)
-        content.value.data = memcpy(copy, content.value.data, content.value.length);
-    else if ((content.object = value_of(entry)) == NULL)
-        return STORE_FAILED;
-    StoreOutcome stored = store_content(table, key, &content, pinned, false);
-    Py_XDECREF(content.object);
-    return stored;
-}
-
-/* Store the ``content`` that ``record`` writes over ``entry``. */
-static StoreOutcome store_write(Table *table, const ApplyContext *ctx, const Record *record, Span key, Entry *entry,
-                                Content *content)
-{
-    bool pinned = is_pinned(ctx, key, content->deadline,
-                            false); /* a queue has a TTL here (``needs_collection_value``) */
-    if (record->code == EXPIRE)
-        return store_same_value(table, key, entry, *content, pinned);
-    if (record->code == SET && record->op != NULL && !record->idempotent && content->value.length > knobs.inline_bytes
-        && (content->object = PyObject_GetAttrString(record->op, "value")) == NULL)
-        return STORE_FAILED;
-    StoreOutcome stored = store_content(table, key, content, pinned, false);
-    Py_XDECREF(content->object);
-    return stored;
-}
+void record_change(const Table *table, const ApplyContext *ctx, Span key);
 
 /* Apply a basic operation. Returns false on a Python error or if out of memory. */
-static bool apply_command(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx)
-{
-    Operation op = operation_of(batch, record);
-    Span key = op.key;
-    /* An unconditional SET needs no lookup here, because ``store_content`` finds the old entry. */
-    bool unconditional = record->code == SET && !record->condition;
-    Entry *entry = unconditional ? NULL : find_live(table, key);
-    Content view;
-    const Content *old = view_content(entry, &view);
-    Evaluated out;
-    Effect effect = apply_rule(&(RuleContext){table, table->time_ms, ctx->clock_origin_ms, table->version + 1}, &op,
-                               old, &out);
-    if (op.code == GET) {
-        table->hits += entry != NULL;
-        table->misses += entry == NULL;
-    }
-    if (effect == EFFECT_STORE) {
-        if (needs_memory(op.code) && !has_capacity(table, &key, 1, cost_for(table, key, out.entry.value.length)))
-            return add_status(ctx, OUT_OF_MEMORY);
-        table->version++;
-        StoreOutcome stored = store_write(table, ctx, record, key, entry, &out.entry);
-        if (stored == STORE_FAILED)
-            return false;
-        if (unconditional && stored != STORED_NEW)
-            out.result.status = OK;
-    } else if (effect == EFFECT_REMOVE) {
-        table->version++;
-        remove_entry(table, entry);
-        record_change(table, ctx, key);
-    } else if (effect == EFFECT_READ && entry != NULL && !op.no_touch && !record_read(table, entry))
-        return false;
-    return ctx->results == NULL || add_result(ctx->results, &ctx->results->all, &out.result, old) != NULL;
-}
+bool apply_command(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx);
 
 /* Return whether a string command must fall back to Python because its key holds a collection.
  *
  * C can overwrite or delete a collection. C can also set a collection's TTL, provided that the
  * command is outside a transaction (``standalone``). */
-static bool needs_collection_value(Table *table, const CommandBatch *batch, const Record *record, bool standalone)
-{
-    if (is_multi_key(record->code)) {
-        for (uint32_t i = 0; i < record->part_count; i++)
-            if (needs_collection_value(table, batch, &batch->parts[record->parts_start + i], false))
-                return true;
-        return false;
-    }
-    if (!needs_string(record->code) && record->code != EXPIRE)
-        return false;
-    Entry *entry = find_live(table, span_in(batch, record->key_offset, record->key_bytes));
-    return entry != NULL && entry->is_collection
-        && !(standalone && record->code == EXPIRE && record->number && is_packed(entry));
-}
+bool needs_collection_value(Table *table, const CommandBatch *batch, const Record *record, bool standalone);
 
 /* Return whether ``key`` has a refresh lease in ``leases`` (``RefreshLeases.table``). Also returns true on an error. */
-static bool may_have_refresh_lease(const Table *table, PyObject *leases, Span key)
-{
-    if (PyDict_GET_SIZE(leases) == 0)
-        return false;
-    PyObject *hash = PyLong_FromUnsignedLongLong(hash_key(table, key));
-    int found = hash == NULL ? -1 : PyDict_Contains(leases, hash);
-    Py_XDECREF(hash);
-    if (found < 0)
-        PyErr_Clear();
-    return found != 0;
-}
+bool may_have_refresh_lease(const Table *table, PyObject *leases, Span key);
 
 /* Return whether a command writes a key that may have a refresh lease, which only Python can end. */
-static bool may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
-{
-    if (is_multi_key(record->code)) {
-        for (uint32_t i = 0; i < record->part_count; i++)
-            if (may_end_refresh_lease(ctx, batch, &batch->parts[record->parts_start + i]))
-                return true;
-        return false;
-    }
-    return !reads_keys(record->code) && record->code != EXPIRE
-        && may_have_refresh_lease(ctx->table, ctx->refresh_leases,
-                                  span_in(batch, record->key_offset, record->key_bytes));
-}
+bool may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record);
 
 /* Return whether the state of a command's keys requires Python. */
 static inline bool needs_python(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)

@@ -7,6 +7,7 @@
 #pragma once
 
 #include "../base/decimal.h"
+#include "../storage/table.h"
 #include "../batches/command_batch.h"
 
 typedef struct {
