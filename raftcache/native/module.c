@@ -113,6 +113,8 @@ static struct PyModuleDef definition = {
     NULL,
 };
 
+PyMODINIT_FUNC PyInit__core(void); /* for -Wmissing-prototypes */
+
 PyMODINIT_FUNC PyInit__core(void)
 {
     fill_crc_tables();
