@@ -6,6 +6,12 @@
 #include <sched.h>
 #include <sys/mman.h>
 
+#if HAS_EXTENTS
+#include <malloc.h>
+#else
+#define malloc_usable_size(block) 0
+#endif
+
 /* Blocks up to this size are mostly the buffers of a request, for which ``malloc`` is 50 ns faster. */
 #define TINY_BYTES 512
 /* Must match ``MALLOC_THRESHOLD_BYTES`` in ``cli/serve.py``. */

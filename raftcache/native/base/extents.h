@@ -12,10 +12,8 @@
 #include "common.h"
 
 #if defined(__linux__) && !defined(__SANITIZE_ADDRESS__)
-#include <malloc.h>
 #define HAS_EXTENTS 1
 #else
-#define malloc_usable_size(block) 0
 #define HAS_EXTENTS 0
 #endif
 

@@ -87,7 +87,7 @@ static inline void unlink_slab(Slab *slab)
 }
 
 /* Add an empty slab to a size class. Returns NULL if out of memory. */
-__attribute__((noinline)) Slab *new_slab(SizeClass *classes, size_t size_class);
+Slab *new_slab(SizeClass *classes, size_t size_class);
 
 /* Returns NULL if out of memory. */
 static inline void *take_block(SizeClass *classes, size_t size_class)

@@ -122,11 +122,9 @@ bool reserve_pipeline(Client *client, uint32_t commands, uint32_t operations);
 /* Release the state of a pipeline that has completed or been abandoned. */
 void end_pipeline(Client *client);
 
-/* The client and its transport form a reference cycle. */
+/* Slots of ``ClientType``. The client and its transport form a reference cycle. */
 int client_traverse(Client *client, visitproc visit, void *arg);
-
 int client_clear(Client *client);
-
 void client_dealloc(Client *client);
 
 /* Return the raw bytes of a command. For ``EXEC``, return the whole transaction. */

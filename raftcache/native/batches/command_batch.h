@@ -211,7 +211,7 @@ size_t batch_bytes(const CommandBatch *batch);
 /* Append a Python operation of about ``bytes`` bytes. Returns false on a Python error or if out of memory. */
 bool batch_add_object(CommandBatch *batch, PyObject *op, size_t bytes);
 
-/* See ``command_batch.encode_entry``. The records of ``batches`` are copied only once, by ``join_records``. */
+/* See ``command_batch.encode_entry``. The records of ``batches`` are copied only once. */
 PyObject *encode_entry(PyObject *module, PyObject *args);
 
 /* Decode a single-key operation. Returns false for any other operation. */

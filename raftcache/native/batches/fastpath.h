@@ -55,7 +55,8 @@ typedef struct {
             /* ``render_reply(client, text, results)``: renders the reply for results that C does not handle. */
             PyObject *render_reply;
             /* RESP, for commands not implemented in C: ``plan(client, commands)`` returns a plan, its operations and
-             * ``OpsPlan.confined``, or None. ``commands`` holds the arguments of one command, or of each command from ``MULTI`` to ``EXEC``. ``render(plan, results)`` returns the reply. */
+             * ``OpsPlan.confined``, or None. ``commands`` holds the arguments of one command, or of each command from
+             * ``MULTI`` to ``EXEC``. ``render(plan, results)`` returns the reply. */
             PyObject *plan, *render;
             /* RESP: ``registry.needs_evaluation``, for the operations that ``plan`` returns. */
             PyObject *needs_evaluation;
@@ -111,9 +112,7 @@ typedef struct {
 #define FASTPATH_OBJECTS (int)(sizeof((FastPath *)NULL)->objects / sizeof(PyObject *))
 
 int callers_traverse(Callers *callers, visitproc visit, void *arg);
-
 void callers_dealloc(Callers *callers);
-
 Py_ssize_t callers_length(Callers *callers);
 
 /* Record the caller of the batch's next operation. Returns false if out of memory. */

@@ -117,7 +117,7 @@ PyObject *parts_as_tuple(const Results *results, const OpResult *res);
 /* Return a borrowed reference to the Python ``Result``, creating it if necessary. Returns NULL on a Python error. */
 PyObject *as_py_result(const Results *results, OpResult *res);
 
-/* Field indexes of the Python class ``ops.Result``, and the memory offset of each field in an instance. */
+/* Field indexes of the Python class ``ops.Result``. */
 typedef enum {
     STATUS_FIELD,
     VERSION_FIELD,

@@ -3,13 +3,25 @@
 #include <dlfcn.h>
 #include <time.h>
 
+enum {
+    WATCHDOG_POLL_STEPS = 10000, /* instructions between calls of the Lua hook */
+    WATCHDOG_STRIDE = 8, /* instructions between readings of the clock */
+    WATCHDOG_LARGE_BYTES = 128 * 1024, /* see ``has_slow_block`` */
+    WATCHDOG_MAX_NODES = 4096, /* hash keys of one table; a rehash can be quadratic */
+    WATCHDOG_MAX_CHAIN = 1024, /* see watchdog_weigh_chain */
+    WATCHDOG_MAX_GARBAGE_BYTES = 4 * 1024 * 1024, /* see watchdog_needs_collection */
+    WATCHDOG_MAX_ARGUMENTS = 16384, /* of one function call */
+    WATCHDOG_MAX_ARGUMENT_BYTES = 8 * 1024 * 1024,
+    WATCHDOG_MAX_C_CALLS = 100, /* see watchdog_calls_too_deep */
+    WATCHDOG_MAX_CALLS = 10000,
+    WATCHDOG_MAX_BUSY_NS = 25 * 1000 * 1000, /* CPU time of one library function that allocates */
+};
+
 #ifdef CLOCK_MONOTONIC_COARSE
 #define WATCHDOG_CLOCK CLOCK_MONOTONIC_COARSE
 #else
 #define WATCHDOG_CLOCK CLOCK_MONOTONIC
 #endif
-
-enum { LUA_MULTRET = -1, LUA_NODE_BYTES = 40, LUA_CALL_BYTES = 40 };
 
 LuaApi lua;
 

@@ -2,6 +2,9 @@
 
 #include "../base/decimal.h"
 
+/* The index of ``gets`` in ``VERBS``. */
+enum { GETS_INDEX = 1 };
+
 /* 30 days in seconds. memcached interprets larger expiration times as absolute Unix times. */
 #define MONTH_S (30 * 24 * 3600)
 

@@ -12,8 +12,8 @@ typedef struct {
     uint8_t code, condition;
 } Verb;
 
-/* The length of ``VERBS``, and the index of ``gets`` in it. */
-enum { MEMCACHED_COMMANDS = 9, GETS_INDEX = 1 };
+/* The length of ``VERBS``. */
+enum { MEMCACHED_COMMANDS = 9 };
 
 /* The commands that the fast path parses, by ``Command.kind``. */
 extern const Verb VERBS[];

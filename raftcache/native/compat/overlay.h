@@ -18,8 +18,6 @@ PyObject *operation_type(Opcode code);
 /* Call ``type``, stealing the arguments. Returns NULL on a Python error, which includes a NULL argument. */
 PyObject *construct(PyObject *type, PyObject **args, size_t count);
 
-/* -- evaluation. The functions return false or NULL to fall back to Python, and on a Python error. */
-
 /* ``evaluate(overlay, op)``: like ``Overlay.evaluate``. Returns None if the operation requires Python. */
 PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py_ssize_t count);
 

@@ -141,7 +141,11 @@ bool apply_command(Table *table, const CommandBatch *batch, const Record *record
     return ctx->results == NULL || add_result(ctx->results, &ctx->results->all, &out.result, old) != NULL;
 }
 
-bool needs_collection_value(Table *table, const CommandBatch *batch, const Record *record, bool standalone)
+/* Return whether a string command must fall back to Python because its key holds a collection.
+ *
+ * C can overwrite or delete a collection. C can also set a collection's TTL, provided that the
+ * command is outside a transaction (``standalone``). */
+static bool needs_collection_value(Table *table, const CommandBatch *batch, const Record *record, bool standalone)
 {
     if (is_multi_key(record->code)) {
         for (uint32_t i = 0; i < record->part_count; i++)
@@ -168,7 +172,8 @@ bool may_have_refresh_lease(const Table *table, PyObject *leases, Span key)
     return found != 0;
 }
 
-bool may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
+/* Return whether a command writes a key that may have a refresh lease, which only Python can end. */
+static bool may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
 {
     if (is_multi_key(record->code)) {
         for (uint32_t i = 0; i < record->part_count; i++)
@@ -179,4 +184,10 @@ bool may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, c
     return !reads_keys(record->code) && record->code != EXPIRE
         && may_have_refresh_lease(ctx->table, ctx->refresh_leases,
                                   span_in(batch, record->key_offset, record->key_bytes));
+}
+
+bool needs_python(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
+{
+    return (PyDict_GET_SIZE(ctx->refresh_leases) && may_end_refresh_lease(ctx, batch, record))
+        || (ctx->table->collections && needs_collection_value(ctx->table, batch, record, true));
 }

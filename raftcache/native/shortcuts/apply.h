@@ -77,21 +77,8 @@ void record_change(const Table *table, const ApplyContext *ctx, Span key);
 /* Apply a basic operation. Returns false on a Python error or if out of memory. */
 bool apply_command(Table *table, const CommandBatch *batch, const Record *record, const ApplyContext *ctx);
 
-/* Return whether a string command must fall back to Python because its key holds a collection.
- *
- * C can overwrite or delete a collection. C can also set a collection's TTL, provided that the
- * command is outside a transaction (``standalone``). */
-bool needs_collection_value(Table *table, const CommandBatch *batch, const Record *record, bool standalone);
-
 /* Return whether ``key`` has a refresh lease in ``leases`` (``RefreshLeases.table``). Also returns true on an error. */
 bool may_have_refresh_lease(const Table *table, PyObject *leases, Span key);
 
-/* Return whether a command writes a key that may have a refresh lease, which only Python can end. */
-bool may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *batch, const Record *record);
-
 /* Return whether the state of a command's keys requires Python. */
-static inline bool needs_python(const ApplyContext *ctx, const CommandBatch *batch, const Record *record)
-{
-    return (PyDict_GET_SIZE(ctx->refresh_leases) && may_end_refresh_lease(ctx, batch, record))
-        || (ctx->table->collections && needs_collection_value(ctx->table, batch, record, true));
-}
+bool needs_python(const ApplyContext *ctx, const CommandBatch *batch, const Record *record);

@@ -4,6 +4,9 @@
 #include "../storage/table_type.h"
 #include "../batches/command_batch.h"
 
+/* Effects on more keys fall back to Python, which can be suspended. */
+#define MAX_EFFECTS_KEYS 4096
+
 /* The fields of ``ops.Change`` that C reads. Those before ``CHANGE_NUMBERS`` are integers. */
 enum {
     CHANGE_BEFORE,

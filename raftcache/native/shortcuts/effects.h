@@ -6,7 +6,6 @@
 #include "../base/common.h"
 
 /* Larger effects fall back to Python, which can be suspended. */
-#define MAX_EFFECTS_KEYS 4096
 #define MAX_EFFECTS_SPLICE_BYTES (1024 * 1024)
 
 extern PyObject *change_type;

@@ -13,17 +13,11 @@ typedef struct {
     Journal journal;
 } Elements;
 
-/* -- argument and result conversion (false or NULL indicates a Python error) */
-
 /* Like ``splice_tree``, and record the splice if the container is tracked. Returns false on a Python error. */
 bool splice_elements(Elements *self, size_t start, size_t stop, const Element *new);
-
 PyObject *elements_copy(Elements *self, PyObject *unused);
-
 PyObject *elements_tracked(Elements *self, PyObject *origin);
-
 PyObject *elements_splices(Elements *self, PyObject *origin);
-
 PyObject *elements_patch(Elements *self, PyObject *const *args, Py_ssize_t count);
 
 extern PyTypeObject ElementsType;

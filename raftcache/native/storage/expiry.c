@@ -11,7 +11,8 @@ static inline void heap_set(DeadlineHeap *deadlines, uint32_t index, HeapItem it
     item.entry->heap_index = index;
 }
 
-void heap_sift(DeadlineHeap *deadlines, uint32_t index, HeapItem item)
+/* Sift ``item`` up or down from the vacant position ``index`` to restore the heap order. */
+static void heap_sift(DeadlineHeap *deadlines, uint32_t index, HeapItem item)
 {
     HeapItem *items = deadlines->items;
     while (index > 0 && heap_less(item, items[(index - 1) / 4])) {
@@ -29,6 +30,13 @@ void heap_sift(DeadlineHeap *deadlines, uint32_t index, HeapItem item)
         index = (uint32_t)best;
     }
     heap_set(deadlines, index, item);
+}
+
+void heap_add(DeadlineHeap *deadlines, Entry *entry)
+{
+    assert(deadlines->count < deadlines->capacity);
+    assert(entry->heap_index == NOT_IN_HEAP);
+    heap_sift(deadlines, deadlines->count++, (HeapItem){entry->deadline, entry});
 }
 
 void heap_remove(DeadlineHeap *deadlines, Entry *entry)

@@ -14,9 +14,6 @@ typedef struct {
     uint32_t count, capacity;
 } DeadlineHeap;
 
-/* Sift ``item`` up or down from the vacant position ``index`` to restore the heap order. */
-void heap_sift(DeadlineHeap *deadlines, uint32_t index, HeapItem item);
-
 /* Reserve space for one more item. Returns false if out of memory. */
 static inline bool heap_reserve(DeadlineHeap *deadlines)
 {
@@ -24,11 +21,6 @@ static inline bool heap_reserve(DeadlineHeap *deadlines)
 }
 
 /* Add an entry to the heap. The caller must have called ``heap_reserve``. */
-static inline void heap_add(DeadlineHeap *deadlines, Entry *entry)
-{
-    assert(deadlines->count < deadlines->capacity);
-    assert(entry->heap_index == NOT_IN_HEAP);
-    heap_sift(deadlines, deadlines->count++, (HeapItem){entry->deadline, entry});
-}
+void heap_add(DeadlineHeap *deadlines, Entry *entry);
 
 void heap_remove(DeadlineHeap *deadlines, Entry *entry);

@@ -2,6 +2,9 @@
 
 #include "meter.h"
 
+/* Must match ``btree.py``. */
+#define ALL_ELEMENTS ((uint64_t)1 << 32)
+
 /* Maximum size of a splice's header, which consists of up to four LEB128 numbers. */
 #define MAX_SPLICE_HEADER 40
 #define COPY_STEP_BYTES ((size_t)256 * 1024)

@@ -9,8 +9,7 @@
 #include "../base/buffer.h"
 #include "btree.h"
 
-/* Must match ``ALL_ELEMENTS`` and ``_SPLICE_BYTES`` in ``btree.py``. */
-#define ALL_ELEMENTS ((uint64_t)1 << 32)
+/* Must match ``_SPLICE_BYTES`` in ``btree.py``. */
 #define SPLICE_BYTES 6
 
 typedef struct {
@@ -50,7 +49,5 @@ PyObject *journal_bytes(const Journal *journal);
 /* Encode all elements of ``tree`` as splices that first empty the target container. Returns NULL on a Python error. */
 PyObject *tree_as_splices(const Tree *tree);
 
-/* -- decoding (false indicates malformed input) */
-
-/* Decode the change (splice) at ``offset``, and advance ``offset`` past it. */
+/* Decode the change (splice) at ``offset``, and advance ``offset`` past it. Returns false if it is malformed. */
 bool read_splice(Span data, size_t *offset, Splice *splice);

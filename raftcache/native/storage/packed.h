@@ -38,8 +38,8 @@ void release_packed(const uint8_t *packed);
 /* Return a new collection, tracked unless ``origin`` is NULL. Returns NULL on a Python error. */
 PyObject *unpack_collection(const uint8_t *packed, PyObject *origin);
 
-/* Point ``parts`` at the parts of a ``packed`` collection of the type ``kind`` (empty if NULL). They are valid as long as
- * ``packed`` and ``view`` are. */
+/* Point ``parts`` at the parts of a ``packed`` collection of the type ``kind`` (empty if NULL). They are valid as long
+ * as ``packed`` and ``view`` are. */
 void view_parts(Tree **parts, const CollectionType *kind, const uint8_t *packed, PartsView *view);
 
 /* Like ``packed.inline_form``, but also returns None if a part is implemented in Python. */

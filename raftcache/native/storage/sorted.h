@@ -82,7 +82,7 @@ static inline void add_sizes(Sizes *sum, Sizes sizes, int sign)
 
 Sizes sizes_in(const SortedList *list, const SortedPage *page, size_t from, size_t to);
 
-/* Like ``find_page``, and set the ``offset`` in that page. */
+/* Return the page in which (``rank``, ``key``) belongs, and set the ``offset`` in it. The list must not be empty. */
 SortedPage *sorted_find(const SortedList *list, uint64_t rank, Span key, size_t *offset);
 
 /* Add an entry whose key is absent. If out of memory, change nothing and return false. */

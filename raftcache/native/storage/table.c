@@ -153,6 +153,11 @@ static Entry *next_victim(Table *table)
 
 /* -- mutations */
 
+static inline uint64_t *removal_of(Table *table, Span key)
+{
+    return &table->removals[hash_key(table, key) & (knobs.removal_cells - 1)];
+}
+
 uint64_t removed_version(Table *table, Span key)
 {
     const Entry *entry = find_entry(table, key);
@@ -162,7 +167,8 @@ uint64_t removed_version(Table *table, Span key)
     return entry != NULL && version < entry->version ? entry->version : version;
 }
 
-bool append_key(PyObject *list, Span key)
+/* Append a key to ``list``, unless that is NULL or None. Returns false on a Python error. */
+static bool append_key(PyObject *list, Span key)
 {
     if (list == NULL || list == Py_None)
         return true;
@@ -172,10 +178,26 @@ bool append_key(PyObject *list, Span key)
     return ok;
 }
 
-void drop_changed(Table *table)
+/* Report that ``Table.changed`` and ``Table.events`` are incomplete after an allocation failure. The write itself
+ * still takes effect, so that this replica matches the others. */
+static void drop_changed(Table *table)
 {
     PyErr_Clear();
     Py_XSETREF(table->changed, Py_NewRef(Py_None));
+}
+
+void report_changed(Table *table, Span key)
+{
+    if (table->changed != Py_None && !append_key(table->changed, key))
+        drop_changed(table);
+}
+
+void record_removal(Table *table, Span key, uint64_t version)
+{
+    uint64_t *removal = removal_of(table, key);
+    if (*removal < version)
+        *removal = version;
+    report_changed(table, key);
 }
 
 /* Append an ``expired`` or ``evicted`` event to ``Table.events``, unless that is None. */

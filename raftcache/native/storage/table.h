@@ -16,8 +16,6 @@ typedef enum { LRU, S3FIFO, POLICY_COUNT } Policy;
 /* Queue numbers. S3-FIFO uses SMALL and MAIN, and LRU only queue 0. UNCLASSIFIED_PINNED holds the unclassified entries
  * that the previous policy pinned. */
 typedef enum { SMALL, MAIN, PINNED, OLDER, UNCLASSIFIED, UNCLASSIFIED_PINNED, CONDEMNED, ALL_QUEUES } QueueNumber;
-/* Maximum number of slots that ``random_key`` probes, as in ``table.py``. */
-#define RANDOM_PROBES 4096
 
 /* A replaced or removed entry is retained in the ``blocks`` of the newest snapshot that needs it. When that snapshot
  * finishes, the entry passes to an older one that also needs it, if any. */
@@ -205,35 +203,13 @@ static inline void count_entry(Table *table, Entry *entry, int number)
     }
 }
 
-static inline uint64_t *removal_of(Table *table, Span key)
-{
-    return &table->removals[hash_key(table, key) & (knobs.removal_cells - 1)];
-}
-
 /* Like ``Table.missing_since``. */
 uint64_t removed_version(Table *table, Span key);
 
-/* Append a key to ``list``, unless that is NULL or None. Returns false on a Python error. */
-bool append_key(PyObject *list, Span key);
-
-/* Report that ``Table.changed`` and ``Table.events`` are incomplete after an allocation failure. The write itself
- * still takes effect, so that this replica matches the others. */
-void drop_changed(Table *table);
-
 /* Append a written or removed key to ``Table.changed``, unless that list is None. */
-static inline void report_changed(Table *table, Span key)
-{
-    if (table->changed != Py_None && !append_key(table->changed, key))
-        drop_changed(table);
-}
+void report_changed(Table *table, Span key);
 
-static inline void record_removal(Table *table, Span key, uint64_t version)
-{
-    uint64_t *removal = removal_of(table, key);
-    if (*removal < version)
-        *removal = version;
-    report_changed(table, key);
-}
+void record_removal(Table *table, Span key, uint64_t version);
 
 void forget_entry(Table *table, Entry *entry);
 
@@ -245,14 +221,15 @@ void remove_evicted(Table *table, Entry *entry);
 
 bool is_near(const Table *table, Span key);
 
-/* Returns false on a Python error. */
+/* Evict ``victim``, or condemn it if it is a near cache key. Returns false on a Python error. */
 bool evict_entry(Table *table, Entry *victim);
 
 /* Evict up to ``max_count`` entries, down to ``limit`` bytes. ``spared`` is the number of spared entries. Returns
  * false on a Python error or if out of memory. */
 bool evict(Table *table, int64_t limit, int64_t max_count, size_t spared);
 
-/* Evict other entries so that ``old``, which is NULL for a new key, can grow by ``delta`` bytes. */
+/* Evict other entries so that ``old``, which is NULL for a new key, can grow by ``delta`` bytes. Returns false on a
+ * Python error. */
 bool evict_for_entry(Table *table, Entry *old, int64_t delta);
 
 typedef struct {
@@ -295,7 +272,8 @@ bool reclassify(Table *table, Entry *entry, bool pinned, bool accessed);
 /* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */
 bool record_read(Table *table, Entry *entry);
 
-/* Like ``evict_to_fit``, but never evict any of ``keys``. Returns false on a Python error or if out of memory. */
+/* Evict entries other than ``keys`` until ``needed`` more bytes fit, like ``Table.evict_for``. Returns false on a
+ * Python error or if out of memory. */
 bool evict_to_fit_sparing(Table *table, int64_t needed, const Span *keys, size_t count);
 
 typedef enum {

@@ -8,6 +8,9 @@
 #include "snapshots.h"
 #include "survey.h"
 
+/* Maximum number of slots that ``random_key`` probes, as in ``table.py``. */
+#define RANDOM_PROBES 4096
+
 static const char *const policies[] = {"lru", "s3fifo"};
 
 /* Convert a policy name to its number. Returns -1 on a Python error. */
