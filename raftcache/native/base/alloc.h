@@ -4,6 +4,7 @@
 
 #include "common.h"
 
+/* Number of blocks that have been allocated and not freed. */
 extern Py_ssize_t live_blocks;
 
 static inline void *track_block(void *block)
@@ -41,4 +42,5 @@ static inline void raw_free(void *block)
 /* ``untracked(items)``: hide a tuple without containers from the garbage collector, and return it. */
 PyObject *untracked(PyObject *module, PyObject *items);
 
+/* ``count_blocks()``: return ``live_blocks``. */
 PyObject *count_blocks(PyObject *module, PyObject *unused);

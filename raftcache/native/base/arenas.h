@@ -17,5 +17,5 @@ static inline bool in_arena(const ArenaSet arenas, const void *address)
     return arena >> 3 < sizeof(ArenaSet) && arenas[arena >> 3] >> (arena & 7) & 1;
 }
 
-/* Returns NULL if out of memory. */
+/* Map an arena, and add it to ``arenas``. Returns NULL if out of memory. */
 char *map_arena(ArenaSet arenas);

@@ -19,6 +19,7 @@ static inline PyObject *raise_failure(void)
     return PyErr_Occurred() ? NULL : PyErr_NoMemory();
 }
 
+/* Return a copy as a bytes object, or NULL on a Python error. */
 PyObject *as_bytes(Span span);
 
 /* Free a buffer and return its bytes. If filling it was not ``ok``, returns NULL with a Python error set. */
@@ -30,6 +31,7 @@ bool append(PyObject *list, PyObject *object);
 /* Return whether a function received the expected number of arguments, and set TypeError if not. */
 bool check_arg_count(Py_ssize_t expected, Py_ssize_t count);
 
+/* Like ``check_arg_count``, for ``min`` to ``max`` arguments. */
 bool check_arg_range(Py_ssize_t min, Py_ssize_t max, Py_ssize_t count);
 
 /* Get the contents of a bytes object. Returns false on a Python error. */

@@ -15,6 +15,8 @@ bool parse_decimal(Span text, int64_t *number);
 /* Parse a signed 64-bit integer in canonical decimal form, like ``integers.parse_integer``. */
 bool parse_int64(Span text, int64_t *number);
 
+/* Append a number. Returns false if out of memory. */
 bool put_decimal(Buffer *buffer, uint64_t number);
 
+/* Like ``put_decimal``, with a ``-`` if the number is negative. */
 bool put_signed_decimal(Buffer *buffer, int64_t number);

@@ -74,6 +74,7 @@ bool unpack_short_str(Input *input, Span *span);
 /* Append a signed integer in its shortest form. */
 bool pack_int(Buffer *buffer, int64_t number);
 
+/* Decode an integer in any form. Returns false if it is truncated, has another type or exceeds ``INT64_MAX``. */
 bool unpack_int(Input *input, int64_t *number);
 
 /* Skip one value of any type that an operation can contain. Returns false if the value is invalid or truncated. */

@@ -125,6 +125,7 @@ static inline void return_block(SizeClass *classes, Slab *slab, void *block)
     }
 }
 
+/* Allocate a block outside the slabs, for ``small_malloc``. Returns NULL if out of memory. */
 void *large_malloc(size_t bytes);
 
 static inline size_t *large_header(void *block)

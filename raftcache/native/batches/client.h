@@ -24,6 +24,7 @@ void free_output(Output *output);
 /* Move the contents of ``output->text`` to ``output->chunks``. Returns false on a Python error. */
 bool flush_text(Output *output);
 
+/* Append the value of a result, without copying a large one. Returns false on a Python error or if out of memory. */
 bool put_value(Output *out, const Results *results, const OpResult *res);
 
 typedef struct {

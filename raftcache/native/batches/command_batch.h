@@ -125,6 +125,7 @@ static inline bool is_call(uint64_t code)
     return code == EXECUTE || code == QUERY;
 }
 
+/* Return an empty batch, or NULL on a Python error. */
 CommandBatch *new_batch(void);
 
 static inline const uint8_t *batch_data(const CommandBatch *batch)
@@ -137,6 +138,7 @@ static inline Span span_in(const CommandBatch *batch, uint32_t offset, uint32_t 
     return (Span){batch_data(batch) + offset, length};
 }
 
+/* Append a zeroed record to an array, which may move. Returns NULL if out of memory. */
 Record *add_to_records(Record **records, uint32_t *count, uint32_t *capacity);
 
 /* An operation parsed from a client request. */

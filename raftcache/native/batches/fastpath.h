@@ -111,6 +111,7 @@ typedef struct {
 
 #define FASTPATH_OBJECTS (int)(sizeof((FastPath *)NULL)->objects / sizeof(PyObject *))
 
+/* Slots of ``CallersType``. */
 int callers_traverse(Callers *callers, visitproc visit, void *arg);
 void callers_dealloc(Callers *callers);
 Py_ssize_t callers_length(Callers *callers);
@@ -118,6 +119,7 @@ Py_ssize_t callers_length(Callers *callers);
 /* Record the caller of the batch's next operation. Returns false if out of memory. */
 bool add_caller(Callers *callers, Client *client, uint32_t operation);
 
+/* Return the staleness bound of the batch in seconds, or None if it has none. */
 PyObject *callers_max_staleness(Callers *callers, void *unused);
 
 /* Return a list with the client of each operation. */

@@ -4,4 +4,5 @@
 
 #include "../base/common.h"
 
+/* ``find_prefixed_writes(commands, prefixes)``: return the indexes of the operations that may write a matching key. */
 PyObject *find_prefixed_writes(PyObject *module, PyObject *args);

@@ -78,6 +78,7 @@ typedef struct {
 /* Registered by ``set_operations``. */
 extern PyObject *result_type, *statuses, *encode, *decode_result;
 
+/* Return empty results, or NULL on a Python error. */
 Results *new_results(void);
 
 /* Return a result without a version, value or TTL. */
@@ -106,6 +107,7 @@ static inline Span result_value(const Results *results, const OpResult *res)
 /* Discard the nested results (``Results.parts``) from index ``first`` onward. */
 void drop_parts(Results *results, uint32_t first);
 
+/* Append a ``bare_result`` to ``Results.all``. Returns NULL if out of memory. */
 OpResult *append_top_level(Results *results, Status status);
 
 /* Attach a value to a result. ``object`` is the value's bytes object, or NULL. Returns false if out of memory. */
@@ -129,6 +131,8 @@ typedef enum {
     TOKEN_FIELD,
     RESULT_FIELDS
 } ResultField;
+
+/* The memory offset of each field in an instance. */
 extern Py_ssize_t result_offsets[RESULT_FIELDS];
 
 /* Look up the memory offsets of the fields of ``ops.Result``. Returns false on a Python error. */

@@ -43,6 +43,7 @@ typedef struct {
     bool (*is_short)(const Call *);
 } CallSpec;
 
+/* The collection commands that C implements, by ``Record.call``. */
 extern const CallSpec CALLS[];
 
 /* Return the collection command with the lowercase ``name``, or NULL if C does not implement it. */
@@ -51,4 +52,5 @@ const CallSpec *find_call(Span name);
 /* Prepare a ``call`` whose arguments and parts are set. Returns false if the collection requires Python. */
 bool begin_call(Call *call, const CallSpec *spec);
 
+/* Free the buffers of a call, including its reply. */
 void end_call(Call *call);

@@ -23,6 +23,7 @@ extern const Verb VERBS[];
 /* Number of counters: one per command kind, then one per combination of kind and status. */
 #define MEMCACHED_COUNTERS (MEMCACHED_COMMANDS * (1 + NATIVE_STATUSES))
 
+/* Parse one command, and add it to the pipeline. */
 ParseOutcome parse_memcached(const FastPath *fastpath, Input *input, Pipeline *pipeline);
 
 /* Append a reply, and update ``counters``. Does neither if Python must render the reply. */

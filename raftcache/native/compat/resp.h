@@ -70,6 +70,7 @@ PyObject *declare_command(PyObject *module, PyObject *args);
 /* Parse a type marker such as ``$``, the length after it, and the CRLF. */
 ParseOutcome parse_length(Input *input, char mark, size_t max_length, size_t *length);
 
+/* Parse a bulk string of at most ``max_length`` bytes. ``span`` points into the input. */
 ParseOutcome parse_bulk(Input *input, size_t max_length, Span *span);
 
 /* Return the operation of the command ``kind``, without its key and arguments. */
@@ -79,6 +80,8 @@ Operation operation_for(size_t kind);
  * fall back to Python. */
 bool parse_arguments(size_t kind, const Span *args, size_t count, Operation *op);
 
+/* Parse one command, and add it to the pipeline. After ``FALLBACK`` or ``DEFERRED``, the caller must remove any
+ * operations that were added. */
 ParseOutcome parse_redis(const FastPath *fastpath, Input *input, Pipeline *pipeline);
 
 /* Describe the pipelines that this batch completes as (client, first command, number of other commands), or return None
@@ -89,6 +92,8 @@ PyObject *callers_summary(Callers *callers, PyObject *unused);
  * Sets ``found`` to the number of existing keys and ``size`` to the total size of their values. */
 bool can_render(const FastPath *fastpath, const Command *command, const ResultRef *refs, int64_t *found, size_t *size);
 
+/* Append the reply to a command for which ``can_render`` has returned true and set ``found`` and ``size``. Returns
+ * false on a Python error or if out of memory. */
 bool put_reply(const Client *client, const Command *command, const ResultRef *refs, int64_t found, size_t size,
                Output *out);
 

@@ -72,6 +72,7 @@ static inline uint64_t *last_change(const Table *table, const Py_buffer *changes
     return &buckets[hash_key(table, key) & ((size_t)changes->len / sizeof *buckets - 1)];
 }
 
+/* Like ``Cache.record_change``, for the table's current version. */
 void record_change(const Table *table, const ApplyContext *ctx, Span key);
 
 /* Apply a basic operation. Returns false on a Python error or if out of memory. */

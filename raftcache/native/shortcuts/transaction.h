@@ -49,6 +49,7 @@ static inline bool transaction_fits(const Table *table, int64_t before, int64_t 
     return after <= before || fits_budget(table, after);
 }
 
+/* Like ``has_capacity``, for the buffered writes of a transaction. */
 bool has_capacity_for_all(const Transaction *transaction);
 
 /* Advance the version counter and record the reads. Returns false on a Python error or if out of memory. */

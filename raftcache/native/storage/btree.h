@@ -57,6 +57,7 @@ static inline size_t leaf_bytes_for(size_t count, size_t bytes)
 /* Free dead nodes, with about as much work as freeing ``entries`` cache entries. */
 void free_dead_for(int64_t entries);
 
+/* Allocate a node with one reference and ``count`` items, which the caller fills in. Returns NULL if out of memory. */
 void *new_node(size_t bytes, size_t count, bool is_branch);
 
 static inline Tree share_tree(const Tree *tree)
@@ -66,6 +67,7 @@ static inline Tree share_tree(const Tree *tree)
     return *tree;
 }
 
+/* Release the reference that ``tree`` holds, and make it empty. */
 void drop_tree(Tree *tree);
 
 static inline Tree *children_of(const Tree *tree)

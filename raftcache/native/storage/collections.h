@@ -22,6 +22,7 @@ typedef struct {
     Py_ssize_t offsets[MAX_SLOTS];
 } CollectionType;
 
+/* Indexed by ``TypeNumber``. */
 extern CollectionType collection_types[TYPE_COUNT];
 
 static inline PyObject **slot_in(PyObject *collection, const CollectionType *kind, size_t index)
@@ -43,14 +44,19 @@ PyObject *copy_parts(const CollectionType *kind, PyObject *old, PyObject *origin
 /* Return true if the collection is certainly not empty. If this returns false, ``Collection.exists`` must decide. */
 bool has_members(PyObject *collection, const CollectionType *kind);
 
+/* Implements ``Collection.tracked``. */
 PyObject *collection_tracked(PyObject *self, PyObject *key);
 
+/* Implements ``Collection.splices``. */
 PyObject *collection_splices(PyObject *self, PyObject *origin);
 
+/* Like ``Collection.size``. */
 size_t size_of_collection(PyObject *collection, const CollectionType *kind);
 
+/* Like ``Collection.changed``. */
 bool has_changed(PyObject *collection, const CollectionType *kind);
 
+/* Implements ``Collection.origin``. */
 PyObject *collection_origin(PyObject *self, void *unused);
 
 /* ``declare_collection``: register a subclass of ``Collection``, and override its most frequently called methods. */

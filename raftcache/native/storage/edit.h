@@ -5,4 +5,5 @@
 
 #include "table.h"
 
+/* Implements ``Table.edit``. */
 PyObject *table_edit(Table *table, PyObject *const *args, Py_ssize_t count);

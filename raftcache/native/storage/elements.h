@@ -15,6 +15,8 @@ typedef struct {
 
 /* Like ``splice_tree``, and record the splice if the container is tracked. Returns false on a Python error. */
 bool splice_elements(Elements *self, size_t start, size_t stop, const Element *new);
+
+/* The methods of ``Elements`` that other files call. */
 PyObject *elements_copy(Elements *self, PyObject *unused);
 PyObject *elements_tracked(Elements *self, PyObject *origin);
 PyObject *elements_splices(Elements *self, PyObject *origin);

@@ -150,4 +150,5 @@ static inline bool expires_before(Entry *entry, Entry *other)
 /* Allocate an entry, whose value the caller fills in. Returns NULL if out of memory. */
 Entry *new_block(Span key, size_t value_bytes, bool is_object, int64_t date, uint64_t token);
 
+/* Free an entry and release its value. No index, queue or snapshot may refer to it. */
 void free_block(Entry *entry);

@@ -87,8 +87,10 @@ static inline void copy_on_write(Chunk *chunk)
         save_slots(chunk);
 }
 
+/* Append an empty chunk to a queue. Returns NULL if out of memory. */
 Chunk *new_chunk(EvictionOrder *order, Queue *queue);
 
+/* Remove a chunk from its queue. Its entries are not freed. */
 void free_chunk(EvictionOrder *order, Chunk *chunk);
 
 /* Ensure that the next ``queue_push`` cannot fail, even after a ``queue_remove``. Returns false if out of memory. */
@@ -116,6 +118,7 @@ static inline void queue_push(EvictionOrder *order, Queue *queue, Entry *entry, 
 /* Move all entries of ``other`` to the end of ``queue``. Both must belong to the same ``EvictionOrder``. */
 void append_queue(Queue *queue, Queue *other);
 
+/* Remove an entry from its queue. This cannot fail, but may move other entries to another chunk. */
 void queue_remove(EvictionOrder *order, Entry *entry);
 
 static inline uint64_t *slot_of(EvictionOrder *order, Entry *entry)

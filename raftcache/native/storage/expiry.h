@@ -23,4 +23,5 @@ static inline bool heap_reserve(DeadlineHeap *deadlines)
 /* Add an entry to the heap. The caller must have called ``heap_reserve``. */
 void heap_add(DeadlineHeap *deadlines, Entry *entry);
 
+/* Remove an entry, which must be in the heap. */
 void heap_remove(DeadlineHeap *deadlines, Entry *entry);

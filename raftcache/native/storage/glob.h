@@ -5,4 +5,5 @@
 
 #include "../base/common.h"
 
+/* ``glob_matches(pattern, text)``: return whether ``pattern`` matches all of ``text``. */
 PyObject *glob_matches(PyObject *module, PyObject *const *args, Py_ssize_t count);

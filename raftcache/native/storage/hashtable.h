@@ -50,8 +50,10 @@ static inline Slot with_entry(Slot slot, Entry *entry)
     return (slot & ~ADDRESS_MASK) | (Slot)(uintptr_t)entry;
 }
 
+/* Create an empty index. Returns false if out of memory. */
 bool index_init(Index *index, Seed seed);
 
+/* Free the slots, but not the entries. */
 void index_free(Index *index);
 
 static inline bool holds_entry(Slot slot)
@@ -93,4 +95,5 @@ void index_add(Index *index, Entry *entry, uint64_t hash);
 /* Put ``entry`` into the slot of ``old``, which has the same key. */
 void index_replace(Index *index, Entry *old, Entry *entry);
 
+/* Remove an entry, which must be in the index. This invalidates pointers to slots. */
 void index_remove(Index *index, Entry *entry);

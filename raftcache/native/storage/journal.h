@@ -38,6 +38,7 @@ static inline Journal share_journal(const Journal *journal)
     return *journal;
 }
 
+/* Release the reference that ``journal`` holds, and make it empty. */
 void drop_journal(Journal *journal);
 
 /* Add a splice to a journal. Returns false if it would exceed ``limit`` bytes, or if out of memory. */

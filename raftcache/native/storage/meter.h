@@ -47,8 +47,10 @@ static inline Cost cost_of_find(size_t compared, size_t key_bytes, size_t size)
  * that it references, such as its own tree, and not into a table (but see ``charge_table``). */
 bool charge(uint64_t steps, uint64_t bytes);
 
+/* ``charge(steps, bytes)``: the Python binding of ``charge``. */
 PyObject *charge_function(PyObject *module, PyObject *const *args, Py_ssize_t count);
 
+/* ``set_limit_error(function)``: register the function that creates the error for an exceeded limit. */
 PyObject *set_limit_error(PyObject *module, PyObject *function);
 
 extern PyTypeObject MeterType;

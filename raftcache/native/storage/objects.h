@@ -14,6 +14,7 @@ bool as_storable_key(PyObject *object, Span *key);
 /* Convert a tuple with the fields of ``Entry``. Returns false on a Python error. */
 bool as_content(PyObject *object, Content *content);
 
+/* Return an entry as a new Python ``Entry``, or NULL on a Python error. */
 PyObject *as_entry(Entry *entry);
 
 PyObject *key_as_bytes(Entry *entry);

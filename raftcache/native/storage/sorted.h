@@ -80,6 +80,7 @@ static inline void add_sizes(Sizes *sum, Sizes sizes, int sign)
     sum->pinned += sign * sizes.pinned;
 }
 
+/* Return the sizes of the items in [from, to) of a page. */
 Sizes sizes_in(const SortedList *list, const SortedPage *page, size_t from, size_t to);
 
 /* Return the page in which (``rank``, ``key``) belongs, and set the ``offset`` in it. The list must not be empty. */
@@ -88,6 +89,7 @@ SortedPage *sorted_find(const SortedList *list, uint64_t rank, Span key, size_t 
 /* Add an entry whose key is absent. If out of memory, change nothing and return false. */
 bool sorted_add(SortedIndex *index, Entry *entry);
 
+/* Remove an entry, which must be in the index if that is enabled. */
 void sorted_remove(SortedIndex *index, Entry *entry);
 
 /* Replace the entry that has the same key, which must not have been freed yet. */

@@ -4,4 +4,5 @@
 
 #include "table.h"
 
+/* Implements ``Table.survey``. */
 PyObject *table_survey(Table *table, PyObject *args);

@@ -211,14 +211,19 @@ void report_changed(Table *table, Span key);
 
 void record_removal(Table *table, Span key, uint64_t version);
 
+/* Remove an entry and dispose of it, without recording or reporting the removal. */
 void forget_entry(Table *table, Entry *entry);
 
+/* Remove an entry, and record the removal. The entry may be freed. */
 void remove_entry(Table *table, Entry *entry);
 
+/* Like ``remove_entry``, and count and report an expiration. */
 void remove_expired(Table *table, Entry *entry);
 
+/* Like ``remove_entry``, and count and report an eviction. */
 void remove_evicted(Table *table, Entry *entry);
 
+/* Return whether a key starts with one of ``Table.near_prefixes``. */
 bool is_near(const Table *table, Span key);
 
 /* Evict ``victim``, or condemn it if it is a near cache key. Returns false on a Python error. */
@@ -264,6 +269,7 @@ static inline const Content *view_content(Entry *entry, Content *content)
     return content;
 }
 
+/* Return a new entry that is not in the table yet, or NULL on a Python error. */
 Entry *new_entry_block(Table *table, Span key, const Content *content);
 
 /* Like ``Table._assign_queue``. Returns false on a Python error or if out of memory. */
