@@ -1,7 +1,7 @@
 /* The slab allocator for cache entries and tree nodes. Callers must hold the GIL.
  *
  * A general-purpose allocator cannot reuse the memory of small values for large ones, or the reverse, as long as a few
- * of the old values remain. This one can, because its users move the blocks out of sparse slabs (``storage/defragment.h``).
+ * of the old values remain. This one can, because its users move the blocks out of sparse slabs (``storage/defragment.c``).
  *
  * An arena is divided into slabs. Its first slab holds the descriptors of the others. Each slab in use holds blocks of
  * one size class. Blocks are aligned to 8 bytes. Larger blocks come from ``raw_malloc``, as do all blocks under
@@ -43,7 +43,7 @@ typedef struct {
     size_t class_count;
     /* Lists of draining slabs, of empty slabs that are resident, and of empty slabs that are not. */
     Slab *draining, *empty, *released;
-    /* ``used_slabs`` excludes those of ``small_objects.h``, which has its own size classes. */
+    /* ``used_slabs`` excludes those of ``small_objects.c``, which has its own size classes. */
     size_t used_slabs, empty_slabs;
     /* Size of the blocks and values outside the slabs, and number of entries. */
     size_t other_bytes, entries;

@@ -18,26 +18,26 @@
 
 /* X macro of the knobs: name, default, minimum, and whether the value must be a power of two. */
 #define KNOBS(KNOB) \
-    /* Slots per chunk of an eviction queue (``storage/eviction.h``). */ \
+    /* Slots per chunk of an eviction queue (``storage/eviction.c``). */ \
     KNOB(chunk_slots, CHUNK_SLOTS, 2, 0) \
     /* Longer values are stored as Python objects (``storage/entry.h``). */ \
     KNOB(inline_bytes, INLINE_BYTES, 0, 0) \
-    /* Larger parts of a collection are stored as trees (``storage/packed.h``). */ \
+    /* Larger parts of a collection are stored as trees (``storage/packed.c``). */ \
     KNOB(inline_part_bytes, INLINE_PART_BYTES, 0, 0) \
     /* Larger sorted sets have an index by name, as in ``sorted_sets.py``. */ \
     KNOB(max_unindexed_members, 128, 0, 0) \
-    /* Minimum index size, and slots rehashed per insertion (``storage/hashtable.h``). */ \
+    /* Minimum index size, and slots rehashed per insertion (``storage/hashtable.c``). */ \
     KNOB(min_index_slots, 64, 4, 1) \
     KNOB(rehash_step, 16, 4, 0) \
-    /* Items per page of the ordered index (``storage/sorted.h``). */ \
+    /* Items per page of the ordered index (``storage/sorted.c``). */ \
     KNOB(page_items, 512, 2, 0) \
     /* If 0, all indexes use the same hash seed, which makes runs reproducible. */ \
     KNOB(random_hash_seed, 1, 0, 0) \
-    /* If 0, defragmentation moves every block that it can (``base/slabs.h``). */ \
+    /* If 0, defragmentation moves every block that it can (``base/slabs.c``). */ \
     KNOB(move_only_sparse, 1, 0, 0) \
     /* Blocks of finished snapshots to free each time an entry is stored. */ \
     KNOB(snapshot_free_step, 16, 1, 0) \
-    /* B+ tree leaf size, children per branch, and bytes freed right away with a tree (``storage/btree.h``). */ \
+    /* B+ tree leaf size, children per branch, and bytes freed right away with a tree (``storage/btree.c``). */ \
     KNOB(leaf_bytes, 1024, 16, 0) \
     KNOB(fanout, FANOUT, 4, 0) \
     KNOB(tree_free_bytes, 8 * 1024, 0, 0) \
@@ -58,7 +58,7 @@
     /* Operations per tick (a few milliseconds, see ``runtime.tick``), after which only small pipelines run. */ \
     KNOB(max_tick_operations, 8 * MAX_OPERATIONS, 0, 0) \
     KNOB(small_pipeline_bytes, 4096, 0, 0) \
-    /* Thresholds of the encodings of collections, which must equal those in Python (``compat/commands.h``). */ \
+    /* Thresholds of the encodings of collections, which must equal those in Python (``compat/commands.c``). */ \
     KNOB(small_bytes, 64, 0, 0) \
     KNOB(max_small_fields, 512, 1, 0) \
     KNOB(max_small_members, 128, 1, 0) \
@@ -67,7 +67,7 @@
     KNOB(node_bytes, 4096, 1, 0) \
     /* As ``MIN_SHARED_BYTES`` in ``overlay.py``. */ \
     KNOB(min_shared_bytes, 128, 1, 0) \
-    /* Sizes above which Python executes a command (``compat/commands.h`` and the parsers). */ \
+    /* Sizes above which Python executes a command (``compat/commands.c`` and the parsers). */ \
     KNOB(max_range_elements, 128, 0, 0) \
     KNOB(max_range_bytes, 16384, 0, 0) \
     KNOB(max_searched_elements, 1024, 0, 0) \

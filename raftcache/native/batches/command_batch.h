@@ -14,7 +14,7 @@
  * - ``ReadUnchanged`` of a single key.
  * - ``Query`` (a "call") that the ``QueryShortcut`` recognizes.
  *
- * Python applies all other operations, in batch order (see ``shortcuts/machine.h``). */
+ * Python applies all other operations, in batch order (see ``shortcuts/machine.c``). */
 
 #pragma once
 

@@ -4,7 +4,7 @@
  * any position, which leaves a gap. Sparse chunks are merged with their neighbors. Each slot also holds a mark, a small
  * integer used by the eviction policy.
  *
- * A snapshot needs the order as of its start, but only records the list of chunks (``storage/snapshots.h``). Chunks
+ * A snapshot needs the order as of its start, but only records the list of chunks (``storage/snapshots.c``). Chunks
  * are copy-on-write: the first later change saves a copy of the slots for the snapshot. */
 
 #pragma once
