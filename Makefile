@@ -120,7 +120,7 @@ spec: | $(VENV)/bin/python ## Check the model of the Raft protocol with Spin (ab
 	fi
 	@$(BIN)/python -m jepsen_like spec $(SPEC_FLAGS)
 
-lint: $(call with,dev) ## Check style, types, import rules and the documentation site
+lint: $(call with,dev) ## Check style, types, compiler warnings, import rules and the documentation site
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/clang-format --dry-run --Werror $(C_FILES)
@@ -128,6 +128,7 @@ lint: $(call with,dev) ## Check style, types, import rules and the documentation
 ifneq ($(RAFTCACHE_PURE_PYTHON),1)
 	@$(BIN)/python -m mypy.stubtest --mypy-config-file pyproject.toml raftcache.native._core
 	@$(BIN)/python .ci/check_layers.py
+	@$(call step,Compiling with -Werror,CPPFLAGS=-Werror RAFTCACHE_REQUIRE_EXTENSION=1 $(BIN)/python setup.py --quiet build_ext)
 endif
 	@$(BIN)/lint-imports --no-logo
 	@$(build_site)

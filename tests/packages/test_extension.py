@@ -70,10 +70,24 @@ def test_build_needs_a_compiler_only_on_request(checkout: Path, kind: str, compi
     assert result.returncode == 0, result.stderr
 
 
+def replace_c_sources(checkout: Path, source: str) -> None:
+    for path in (checkout / NATIVE).rglob("*.c"):
+        path.unlink()
+    (checkout / NATIVE / "module.c").write_text(source)
+
+
+@pytest.mark.skipif(not ENABLED, reason="needs a C compiler")
+def test_compiler_warning_fails_the_build_only_on_request(checkout: Path) -> None:
+    replace_c_sources(checkout, "static int unused;\n")
+    assert build(checkout, "wheel", RAFTCACHE_REQUIRE_EXTENSION="1").returncode == 0
+    result = build(checkout, "wheel", RAFTCACHE_REQUIRE_EXTENSION="1", CPPFLAGS="-Werror")
+    assert result.returncode != 0 and "unused" in result.stderr
+
+
 @pytest.mark.skipif(not ENABLED, reason="needs a C compiler")
 def test_wheel_omits_the_extension_of_an_earlier_build(checkout: Path) -> None:
     for source, compiles in ("", True), ("#error", False):
-        (checkout / NATIVE / "module.c").write_text(source)
+        replace_c_sources(checkout, source)
         assert build(checkout, "wheel").returncode == 0
         (wheel,) = checkout.glob("dist/*.whl")
         with zipfile.ZipFile(wheel) as archive:
