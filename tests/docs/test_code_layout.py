@@ -28,11 +28,11 @@ def test_reading_order_names_existing_definitions() -> None:
 
 
 def test_reading_order_names_existing_c_functions() -> None:
-    functions = re.findall(r"`(\w+)` in `(\S+\.h)`", read(PAGE))
+    functions = re.findall(r"`(\w+)` in `(\S+\.[ch])`", read(PAGE))
     assert functions
     for name, path in functions:
         source = (ROOT / "raftcache/native" / path).read_text()
-        assert re.search(rf"^static .*\b{name}\(", source, re.MULTILINE), name
+        assert re.search(rf"^\w.*\b{name}\([^;]*?\)\n{{", source, re.MULTILINE), name
 
 
 @pytest.mark.integration

@@ -17,7 +17,7 @@ from raftcache.server.http.transport import fastpath
 from tests.support.native.shortcuts import DECLARATION, c_functions, c_sources, describe
 from tests.support.paths import ROOT
 
-FILES_WITHOUT_SHORTCUTS = {"bitops.h", "replies.h", "lua_watchdog.h"}
+FILES_WITHOUT_SHORTCUTS = {"bitops", "replies", "lua_watchdog"}
 """Python selects their functions according to ``ENABLED``."""
 EXPORTS_WITHOUT_RULE = {
     "bridge_begin",
@@ -58,10 +58,10 @@ def test_declared_functions_exist(declared: dict[str, Path]) -> None:
 
 def test_files_and_exported_functions_are_declared(declared: dict[str, Path]) -> None:
     files = {
-        name: path
+        name: Path(path).with_suffix("")
         for name, path in c_functions().items()
         if Path(path).parent.name in ("shortcuts", "compat")
-        and Path(path).name not in FILES_WITHOUT_SHORTCUTS
+        and Path(path).stem not in FILES_WITHOUT_SHORTCUTS
     }
     assert {files[name] for name in declared if name in files} == {*files.values()}
     exported = find_in_c(r'\{"\w+", [^{}]*?(\w+),\s+METH_') + find_in_c(r"FAST\((\w+)\)")

@@ -1,6 +1,7 @@
 """The C extension tests under AddressSanitizer and UndefinedBehaviorSanitizer.
 
-Memory errors often leave results unchanged, so the other tests cannot detect them.
+Memory errors often leave results unchanged, so the other tests cannot detect them. This is
+also the only build without ``NDEBUG``, so only these tests check the C assertions.
 """
 
 from __future__ import annotations
@@ -49,8 +50,8 @@ def test_sanitizers_report_no_errors(tmp_path: Path, examples: int, selection: s
     native = tmp_path / "raftcache" / "native"
     extension_path = native / f"_core{sysconfig.get_config_var('EXT_SUFFIX')}"
     headers = f"-I{sysconfig.get_path('include')}"
-    compile_command = ["gcc", "-O0", "-g1", "-fPIC", "-shared", *SANITIZERS, headers]
-    subprocess.run([*compile_command, native / "module.c", "-o", extension_path], check=True)
+    flags = ["-O0", "-g1", "-fPIC", "-fvisibility=hidden", "-shared", *SANITIZERS, headers]
+    subprocess.run(["gcc", *flags, *native.rglob("*.c"), "-o", extension_path], check=True)
     environment = os.environ | {
         "LD_PRELOAD": preloaded,
         # The last option moves variables and their red zones off the stack, which greenlet copies.

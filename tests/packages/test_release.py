@@ -30,7 +30,7 @@ def runtime_files(checkout: Path) -> set[Path]:
         for package in ("raftcache", "jepsen_like")
         for path in (checkout / package).rglob("[!.]*.*")
         if path.suffix not in (".h", ".md", ".patch", ".so") and "__pycache__" not in path.parts
-    } - {checkout / "raftcache/native/module.c"}
+    } - {*checkout.glob("raftcache/native/**/*.c")}
 
 
 def test_changelog_cluster_version_and_chart_match_version() -> None:

@@ -302,9 +302,9 @@ def _fields() -> list[str]:
     """Return the headers that endpoints declare, that the C parser knows, or that have fooled other
     servers.
     """
-    source = (Path(raftcache.__file__).parent / "native" / "shortcuts/http.h").read_text()
+    source = (Path(raftcache.__file__).parent / "native" / "shortcuts/http.c").read_text()
     lists = "".join(re.findall(r"_FIELDS\[\] = \{(.*?)\}", source, re.DOTALL))
-    assert lists, "cannot find the lists of header fields in http.h"
+    assert lists, "cannot find the lists of header fields in http.c"
     names = {*re.findall(r'"([\w-]+)"', lists), *re.findall(r'\(name, "([\w-]+)"', source)}
     names |= {field["name"].lower() for each in ENDPOINTS for field in each.request_headers}
     credentials = AS_ADMIN.partition(" ")[2]

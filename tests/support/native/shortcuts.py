@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 
 DECLARATION: Final = re.compile(r'\bnative="([^"]+)"')
 GUIDE: Final = "See docs/development/shortcuts.md."
-_DEFINITION: Final = re.compile(r"^static [^;{=\n]*?(\w+)\([^;{]*\)\n\{", re.MULTILINE)
+_DEFINITION: Final = re.compile(r"^\w[^;{=\n]*?(\w+)\([^;{]*\)\n\{", re.MULTILINE)
 
 
 @cache
