@@ -27,7 +27,7 @@ class SlotMap:
         self.table = slot_table(groups)
         """The group of each slot."""
         self.native = _pack(self.table, colocation.patterns) if ENABLED else None
-        """The table in the format of ``native/storage/slots.h``, or None in pure Python."""
+        """The table in the format of ``native/storage/slots.c``, or None in pure Python."""
 
     def group_of(self, key: bytes) -> int:
         """Return the group of ``key``. This is on the hot path of every operation."""

@@ -12,38 +12,39 @@ shortcuts, separated by spaces, in a ``native`` argument or comment (docs/develo
 
 ``checksum`` detects an extension that is older than the C sources of its checkout.
 
-The extension is one translation unit: ``module.c`` defines the module and includes these headers.
-Each layer uses only those listed after it, which ``make lint`` checks.
+Each part of the extension has a header with its description, interface and contracts. Its ``.c``
+file has the rest, unless all functions are inline. ``module.c`` defines the module. Each layer uses
+only those listed after it, which ``make lint`` checks.
 
-- ``dispatch.h``: the fast path, which turns requests into batches and results into replies.
+- ``dispatch.c``: the fast path, which turns requests into batches and results into replies.
 - ``compat/``: the counterparts of ``raftcache.compat``, which the extension never imports.
-  ``resp.h``, ``memcached.h`` and ``script_calls.h`` parse commands; ``fallback.h`` interleaves
-  those that Python translates; ``commands.h``, ``bitops.h`` and ``overlay.h`` evaluate them;
-  ``queries.h`` serves the reads of collections in a batch;
-  ``snapshot_read.h`` reads keys of several groups atomically; ``replies.h`` encodes replies;
-  ``lua_watchdog.h`` limits scripts in the node's process, and ``lua_bridge.h`` implements their
+  ``resp.c``, ``memcached.c`` and ``script_calls.c`` parse commands; ``fallback.c`` interleaves
+  those that Python translates; ``commands.c``, ``bitops.c`` and ``overlay.c`` evaluate them;
+  ``queries.c`` serves the reads of collections in a batch;
+  ``snapshot_read.c`` reads keys of several groups atomically; ``replies.c`` encodes replies;
+  ``lua_watchdog.c`` limits scripts in the node's process, and ``lua_bridge.c`` implements their
   most common calls.
-- ``shortcuts/``: the rules that C repeats for speed (see ``cache.engine``). ``http.h`` parses
-  common requests; ``machine.h`` runs a batch; ``rules.h`` decides the result of a single-key
-  operation on every path; ``apply.h``, ``transaction.h`` and ``sessions.h`` apply operations;
-  ``effects.h`` installs effects; ``participant.h`` serves two-phase commit.
-- ``batches/``: ``command_batch.h`` and ``results.h`` encode operations and results; ``client.h`` is
-  one connection and ``fastpath.h`` the batches of one listener; ``locks.h`` finds operations on
-  locked keys, and ``prefixes.h`` writes to near cache keys.
+- ``shortcuts/``: the rules that C repeats for speed (see ``cache.engine``). ``http.c`` parses
+  common requests; ``machine.c`` runs a batch; ``rules.h`` decides the result of a single-key
+  operation on every path; ``apply.c``, ``transaction.c`` and ``sessions.c`` apply operations;
+  ``effects.c`` installs effects; ``participant.c`` serves two-phase commit.
+- ``batches/``: ``command_batch.c`` and ``results.c`` encode operations and results; ``client.c`` is
+  one connection and ``fastpath.c`` the batches of one listener; ``locks.c`` finds operations on
+  locked keys, and ``prefixes.c`` writes to near cache keys.
 - ``storage/``:
 
-  - Keys (see ``cache.keyspace``): ``table.h``, built from ``entry.h``, ``hashtable.h``,
-    ``sorted.h``, ``eviction.h``, ``expiry.h`` and ``snapshots.h``; ``table_type.h`` and
-    ``objects.h`` expose it to Python; ``edit.h`` changes a value in place; ``defragment.h`` moves
-    entries out of sparse slabs; ``slots.h`` and ``databases.h`` locate a key; ``glob.h`` matches
+  - Keys (see ``cache.keyspace``): ``table.c``, built from ``entry.c``, ``hashtable.c``,
+    ``sorted.c``, ``eviction.c``, ``expiry.c`` and ``snapshots.c``; ``table_type.c`` and
+    ``objects.c`` expose it to Python; ``edit.c`` changes a value in place; ``defragment.c`` moves
+    entries out of sparse slabs; ``slots.c`` and ``databases.h`` locate a key; ``glob.c`` matches
     patterns.
-  - Collections (see ``cache.types``): ``collections.h``, built from ``elements.h`` and ``btree.h``;
-    ``packed.h`` stores them in entries; ``journal.h`` records their changes for replication;
-    ``meter.h`` measures their CPU cost.
-  - ``wal_writer.h``: the thread that writes the WAL (``runtime.threads``).
+  - Collections (see ``cache.types``): ``collections.c``, built from ``elements.c`` and ``btree.c``;
+    ``packed.c`` stores them in entries; ``journal.c`` records their changes for replication;
+    ``meter.c`` measures their CPU cost.
+  - ``wal_writer.c``: the thread that writes the WAL (``runtime.threads``).
 
-- ``base/``: the allocators (``slabs.h`` and ``extents.h``), spans, hash functions, MessagePack, and
-  limits that the simulator tunes.
+- ``base/``: the allocators (``slabs.c`` and ``extents.c``), spans, buffers, decimal numbers, hash
+  functions, MessagePack, helpers for the Python bindings, and limits that the simulator tunes.
 """
 
 from __future__ import annotations

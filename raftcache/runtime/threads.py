@@ -115,7 +115,7 @@ class ThreadPool:
 
 
 class NativeWriter(Protocol):
-    """A thread that writes blocks without holding the GIL (``native/storage/wal_writer.h``)."""
+    """A thread that writes blocks without holding the GIL (``native/storage/wal_writer.c``)."""
 
     def fileno(self) -> int:
         """Return a descriptor that becomes readable when a write has completed."""

@@ -116,12 +116,12 @@ def test_ci_runs_make_targets_listed_in_contributing(page: str) -> None:
     sorted(
         str(path.parent.relative_to(ROOT))
         for path in ROOT.glob("raftcache/**/__init__.py")
-        if len([*path.parent.glob("*.py"), *path.parent.glob("*.[ch]")]) > 2
+        if len([*path.parent.glob("*.py"), *path.parent.glob("*.c")]) > 2
     ),
 )
 def test_package_docstring_lists_every_module(package: str) -> None:
     text = read(f"{package}/__init__.py")
-    names = [*(ROOT / package).glob("*.py"), *(ROOT / package).glob("*.[ch]")]
+    names = [*(ROOT / package).glob("*.py"), *(ROOT / package).glob("*.c")]
     assert not [
         path.name
         for path in names

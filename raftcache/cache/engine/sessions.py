@@ -24,7 +24,7 @@ none displaces another. The prefix of a session's name selects its table.
 
 An entry's key is the session's name, its ``version`` is the expiration time, and its value is the
 *record*: the sequence number, the hash of the operation, and the encoded result. Large results are
-stored apart, where they displace only each other. ``native/shortcuts/sessions.h`` reads and writes
+stored apart, where they displace only each other. ``native/shortcuts/sessions.c`` reads and writes
 the same records.
 """
 

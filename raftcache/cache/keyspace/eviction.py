@@ -7,7 +7,7 @@ entries that it may evict.
 The eviction order is replicated state: every replica evicts the same entry at the same log
 position, and snapshots include the order.
 
-These classes are the reference implementation for ``native/storage/table.h``.
+These classes are the reference implementation for ``native/storage/table.c``.
 """
 
 from __future__ import annotations

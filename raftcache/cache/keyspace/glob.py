@@ -5,7 +5,7 @@ there is no backtracking. A segment with wildcards is matched with the shift-and
 (Baeza-Yates and Gonnet, "A new approach to text searching", 1992). The time per byte of the key is
 independent of the pattern, and the longest pattern compiles in milliseconds.
 
-``PythonGlob`` is the reference implementation for ``native/storage/glob.h``.
+``PythonGlob`` is the reference implementation for ``native/storage/glob.c``.
 """
 
 from __future__ import annotations

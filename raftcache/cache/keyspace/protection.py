@@ -77,7 +77,7 @@ def is_lock(key: bytes) -> bool:
 
 
 class ProtectedKeys:
-    """Protected prefixes and names in every database. ``native/shortcuts/apply.h`` reads them."""
+    """Protected prefixes and names in every database. ``native/shortcuts/apply.c`` reads them."""
 
     def __init__(self, prefixes: Sequence[bytes], names: Sequence[bytes]) -> None:
         self.prefixes = _by_first_byte(prefixes)

@@ -1,4 +1,4 @@
-"""The C fast path for common memcached text commands (``native/compat/memcached.h``)."""
+"""The C fast path for common memcached text commands (``native/compat/memcached.c``)."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ READ_BYTES: Final = 4096
 """The largest value that a reply copies from the cache."""
 MIN_PIPELINE_READS: Final = 16
 PIPELINE_DIVISOR: Final = 4
-"""A pipeline gets this fraction of the free memory for replies. Both must match ``dispatch.h``."""
+"""A pipeline gets this fraction of the free memory for replies. Both must match ``dispatch.c``."""
 TICK_S: Final = 0.5
 UNREAD_TICKS: Final = 2
 """``TICK_S`` intervals after which the values in unread replies count as client memory.

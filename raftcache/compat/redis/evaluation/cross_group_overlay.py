@@ -86,7 +86,7 @@ class KeyReader:
         self._single_reads = [0] * transactions.slots.groups
         self._recent: list[Replica | None] = [None] * transactions.slots.groups
         self.native = transactions.slots.native, self._recent, self.found
-        """The state that ``native/compat/overlay.h`` reads."""
+        """The state that ``native/compat/overlay.c`` reads."""
         self._guessed: list[bytes] = []
         self._guessing_runs = 0
         self.bytes = 0

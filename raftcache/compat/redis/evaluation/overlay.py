@@ -169,7 +169,7 @@ class Overlay(Transaction):
         owns: Returns whether a key belongs to the group.
     """
 
-    # The C extension accesses these attributes (see ``native/compat/overlay.h``).
+    # The C extension accesses these attributes (see ``native/compat/overlay.c``).
     __slots__ = (
         "_any_needs_memory", "_entries", "_hits", "_key_bytes", "_missed", "_misses", "_native",
         "_needs_memory", "_operation_base", "_pending", "_pinned_bytes", "_running", "_savepoint",

@@ -3,7 +3,7 @@ sequencer if they use several groups.
 
 ``redis.call`` evaluates a command directly on the ``Overlay``, so a script sees its own writes and
 those of the operations before it. C parses and renders the commands that the fast path supports
-(``native/compat/script_calls.h``).
+(``native/compat/script_calls.c``).
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Redis implements them in C, and each has had a vulnerability (CVE-2018-11218, CV
 CVE-2022-24834, CVE-2024-31449). These Python implementations are memory-safe. They count their work
 toward the script's limits, and reach a checkpoint every few milliseconds (see ``Context``).
 
-In the node's process, ``native/compat/lua_bridge.h`` handles ``cmsgpack.unpack`` of a small, valid
+In the node's process, ``native/compat/lua_bridge.c`` handles ``cmsgpack.unpack`` of a small, valid
 value.
 """
 

@@ -1,4 +1,4 @@
-"""Python side of the C fast path for RESP (``native/compat/resp.h``).
+"""Python side of the C fast path for RESP (``native/compat/resp.c``).
 
 The C extension parses common commands and batches them. For other commands that can join such a
 batch, it calls back into Python to obtain their operations and to encode their replies.

@@ -1,4 +1,4 @@
-"""The C fast path for the most common requests (see ``native/shortcuts/http.h``).
+"""The C fast path for the most common requests (see ``native/shortcuts/http.c``).
 
 A request qualifies if it has at most one condition, with ``*`` or one strong entity tag, and no
 query parameters other than ``timeout``, ``ttl``, ``by``, ``min``, ``max``, ``consistency=stale``
