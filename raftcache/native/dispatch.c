@@ -251,7 +251,7 @@ static bool needs_new_batch(const FastPath *fastpath, uint32_t batch_index, bool
             || llabs(callers->timeout_ms - timeout_ms) >= DEADLINE_TOLERANCE_MS);
 }
 
-/* Return the kind of batch for a pipeline's operations on one group. ``writes`` and ``evaluated`` apply to any of them. */
+/* Return the kind of batch for a pipeline's operations on one group. A flag is set if it holds for any of them. */
 static inline BatchKind batch_kind(const Pipeline *pipeline, double staleness_s, bool writes, bool evaluated)
 {
     if (pipeline->sequenced)

@@ -189,7 +189,7 @@ static bool parse_idempotency_key(const FastPath *fastpath, const Client *client
     return true;
 }
 
-/* What the request line and the header fields specify. */
+/* The operation of a request, and what its header fields specify. */
 typedef struct {
     Operation op;
     SessionId session;
