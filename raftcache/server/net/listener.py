@@ -26,6 +26,8 @@ DRAIN_INTERVAL_S: Final = 0.02
 DRAIN_LINGER_S: Final = 0.25
 """Replaces ``LINGER_IDLE_S`` at shutdown, which a client would otherwise delay by not closing."""
 KEEPALIVE_PROBES: Final = 3
+_TCP_NOTSENT_LOWAT: Final[int] = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""A Python that was built with old Linux headers, such as conda-forge's, lacks the name."""
 
 
 class Server[C: ClientConnection]:
@@ -178,9 +180,8 @@ def _limit_buffers(sock: socket.socket, receive_bytes: int) -> None:
     throughput. Nothing like it exists for input.
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes // 2)  # Linux doubles it
-    if hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        with contextlib.suppress(OSError):  # gVisor and WSL 1 may lack it
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+    with contextlib.suppress(OSError):  # gVisor and WSL 1 may lack it
+        sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES)
 
 
 def _enable_keepalive(sock: socket.socket, idle_s: float) -> None:
