@@ -22,7 +22,7 @@ def allocated_bytes() -> int:
     """Return the size of the traced memory blocks, with the rounding of the allocators."""
     live_blocks()
     # The interpreter's method cache retains a varying number of names that C code has looked up.
-    getattr(sys, "_clear_internal_caches", sys._clear_type_cache)()
+    sys._clear_internal_caches()
     sizes = [trace.size for trace in tracemalloc.take_snapshot().traces]
     return sum((size + 8 * (size > 512) + 15) // 16 * 16 for size in sizes)
 
