@@ -1,5 +1,7 @@
 """The interface between a node's front ends (HTTP, Redis, memcached) and the cluster.
 
+``Node`` implements it.
+
 Every operation yields a ``Result``. The returned futures never raise and never hang. At the
 deadline, they complete with ``UNAVAILABLE`` (not applied) or ``UNKNOWN`` (may have been applied, or
 may still be). They do so earlier if the Raft group has no leader and is unlikely to elect one soon.

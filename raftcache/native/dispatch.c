@@ -235,7 +235,8 @@ static bool enqueue_operation(FastPath *fastpath, uint32_t batch_index, Client *
 }
 
 /* Return whether the open batch at ``batch_index`` must be submitted before an operation can use that index. All of a
- * client's operations on a group go into one batch, so that its reads see its writes. ``seen`` means that it has some. */
+ * client's operations on a group go into one batch, so that its reads see its writes. ``seen`` is whether the client
+ * already has operations in this batch. */
 static bool needs_new_batch(const FastPath *fastpath, uint32_t batch_index, bool seen, int64_t timeout_ms,
                             double staleness_s)
 {
@@ -487,7 +488,7 @@ static bool schedule_resume(FastPath *fastpath, Client *client)
 }
 
 /* Return whether only the reads in flight would shorten a pipeline. Waiting for them costs less CPU time. */
-static inline bool is_crowded(const FastPath *fastpath)
+static inline bool has_many_pending_reads(const FastPath *fastpath)
 {
     return pipeline_reads(fastpath) < MAX_OPERATIONS
         && fastpath->read_capacity >= (PIPELINE_DIVISOR + 1) * MAX_OPERATIONS;
@@ -521,7 +522,7 @@ static bool resume_waiting(FastPath *fastpath)
 /* ``end_wait()``: resume the waiting clients. If the reads are stuck, as without a leader, none waits again. */
 static PyObject *fastpath_end_wait(FastPath *fastpath, PyObject *unused)
 {
-    fastpath->reads_stuck = is_crowded(fastpath) && !fastpath->reads_progressed;
+    fastpath->reads_stuck = has_many_pending_reads(fastpath) && !fastpath->reads_progressed;
     fastpath->reads_progressed = false;
     return resume_waiting(fastpath) ? Py_NewRef(Py_None) : NULL;
 }
@@ -531,7 +532,7 @@ static PyObject *process_unparsed(Client *client)
 {
     FastPath *fastpath = (FastPath *)client->fastpath;
     bool is_long = (size_t)PyBytes_GET_SIZE(client->unparsed) > knobs.small_pipeline_bytes;
-    if (is_long && is_crowded(fastpath) && !fastpath->reads_stuck)
+    if (is_long && has_many_pending_reads(fastpath) && !fastpath->reads_stuck)
         return account_unparsed(client) && wait_for_reads(fastpath, client) ? Py_NewRef(Py_None) : NULL;
     if (is_long && fastpath->tick_operations > knobs.max_tick_operations)
         return account_unparsed(client) && schedule_resume(fastpath, client) ? Py_NewRef(Py_None) : NULL;
@@ -819,7 +820,7 @@ static PyObject *fastpath_finish(FastPath *fastpath, PyObject *args)
             abort_client((PyObject *)client);
     }
     Py_DECREF(results);
-    if (!is_crowded(fastpath)) {
+    if (!has_many_pending_reads(fastpath)) {
         fastpath->reads_progressed = true;
         fastpath->reads_stuck = false;
         if (!resume_waiting(fastpath))

@@ -3,9 +3,9 @@
 ``RaftGroup`` connects the components of this package and drives them at the end of each event-loop
 iteration.
 
-Every proposal completes as applied (with the state machine's result), not applied, or unknown (see
-``proposals``). A proposal may remain pending while this node is partitioned, so the caller must
-enforce a deadline.
+Every proposal completes with a ``ProposalOutcome`` and, if it was applied, the state machine's
+result. A proposal may remain pending while this node is partitioned, so the caller must enforce a
+deadline.
 """
 
 from __future__ import annotations
@@ -565,7 +565,10 @@ class RaftGroup:
     def _execute(
         self, payload: memoryview, decoded: Any, index: int, _command: bytes
     ) -> tuple[ProposalOutcome, Any]:
-        """Apply a command. On error the outcome is unknown, as other replicas may succeed."""
+        """Complete a command that ``advance`` has applied.
+
+        On error the outcome is unknown, because other replicas may succeed.
+        """
         self.applied_index = index
         result = self.fail_stop.apply(index, payload, decoded)
         if self.fail_stop.stop is not None:

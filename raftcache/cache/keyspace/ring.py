@@ -52,7 +52,8 @@ def arc_of(group: int, groups: int) -> Arc:
     if group >= groups:
         return NO_ARC
     start = _REVERSED[group]
-    # The group's children are ``group + 2**n``, and each has taken half of its arc.
+    # The arc was halved once per bit of ``group``, and once for each of its children. Those are
+    # the groups ``group + 2**n`` with ``2**n > group``.
     halvings = max(group, groups - 1 - group).bit_length()
     length = POINTS >> halvings
     return start, start + length

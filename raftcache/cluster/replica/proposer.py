@@ -1,7 +1,7 @@
 """The write path of a replica, from a batch to a log entry and back to its results.
 
-1. ``submit`` queues the batch. All writes queued by the end of an event-loop iteration become one
-   log entry, whichever node they came from.
+1. ``submit`` queues the batch. The queued writes share one log entry, up to its limits, whichever
+   node they came from.
 2. ``_propose_next`` selects the next work, or returns the ``WaitReason`` if there is none.
 3. ``_admit_next`` dequeues the batches that fit, and holds back those that must wait for memory,
    near cache leases or locks.
@@ -144,13 +144,13 @@ class Proposer:
     # -- the path of a write
 
     def submit(self, batch: Batch) -> None:
-        """Queue a write batch to be proposed at the end of the current event-loop iteration."""
+        """Queue a write batch for the next ``PROPOSE`` phase (see ``runtime.tick``)."""
         queue = self._small if batch.size <= self._options.large_bytes else self._large
         queue.append(batch)
         self.schedule()
 
     def schedule(self) -> None:
-        """Propose whatever is waiting at the end of this event-loop iteration."""
+        """Propose whatever is waiting in the next ``PROPOSE`` phase."""
         if self._small or self._large or self._has_other_work:
             self._runtime.tick.schedule(PROPOSE, self._propose_waiting)
 
@@ -727,10 +727,8 @@ def _receipts_of(batches: Sequence[Batch]) -> bytes:
     """Return ``LogCommand.receipts``."""
     for batch in batches:
         if batch.receipts:
-            break
-    else:
-        return b""
-    return encode_receipts([(len(batch.ops), batch.receipts) for batch in batches])
+            return encode_receipts([(len(part.ops), part.receipts) for part in batches])
+    return b""
 
 
 def _is_write(ops: CommandBatch) -> bool:

@@ -4,11 +4,11 @@ Operations that arrive in one event-loop iteration share one batch per group. A 
 local replica or is forwarded to the leader's node. Reads of a remote group first try its read
 replica (see ``leader_hints``). While no leader is known, a batch waits in a queue (is *parked*).
 
-There is one retry rule: a batch is dispatched again until its outcome is known. After an unknown
-outcome it keeps its identity, so that nothing is applied twice. Forwarded writes are resolved from
-their receipts (see ``cluster.replica.receipts`` and ``cluster.txn.resolver``). Reads and the steps
-of a two-phase commit are executed again. When disks are full, writes fail immediately with
-``STORAGE_FULL``.
+A batch is dispatched again until its outcome is known. After an unknown outcome it keeps its
+identity, so that nothing is applied twice. Forwarded writes are resolved from their receipts (see
+``cluster.replica.receipts`` and ``cluster.txn.resolver``). A write that this node has proposed
+itself has no receipt, and ends as ``UNKNOWN``. Reads and the steps of a two-phase commit are
+executed again. When disks are full, writes fail immediately with ``STORAGE_FULL``.
 
 Retries stop at the deadline. Except for unresolved writes, they also stop if the group is unlikely
 to elect a leader soon. The operations then end as ``UNAVAILABLE``, or as ``UNKNOWN`` if any attempt

@@ -51,8 +51,10 @@ bool find_offsets(PyObject *type, const char *const *names, int count, Py_ssize_
         if (ok)
             offsets[i] = ((PyMemberDescrObject *)member)->d_member->offset;
         Py_XDECREF(member);
-        if (!ok)
-            return PyErr_Format(PyExc_TypeError, "the attribute %s must be a slot", names[i]) != NULL;
+        if (!ok) {
+            PyErr_Format(PyExc_TypeError, "the attribute %s must be a slot", names[i]);
+            return false;
+        }
     }
     return true;
 }

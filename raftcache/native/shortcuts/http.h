@@ -24,8 +24,8 @@ typedef enum {
 /* Number of HTTP request counters: one per combination of command kind and response status. */
 #define HTTP_COUNTERS (METHOD_COUNT * HTTP_STATUSES)
 
-/* Parse one request. A request with an idempotency key forms a pipeline of its own, so that the router can retry it
- * after an unknown outcome without changing the order of the client's requests. */
+/* Parse one request. A request with an idempotency key forms a pipeline of its own, because a ``Pipeline`` has only
+ * one ``session``. */
 ParseOutcome parse_http(const FastPath *fastpath, Input *input, Pipeline *pipeline);
 
 /* Append a response, and update ``counters``. Does neither if Python must render the response. */

@@ -4,8 +4,9 @@
 
 #include "../base/common.h"
 
-/* Apply the commands in [start, stop), and return the index of the first one that is unsupported, needs one of
- * ``locks``, or is not ``LIGHT`` and comes after ``max_work``. */
+/* apply_commands(cache, batch, start, stop, results, max_work, sessions, locks): apply the commands in [start, stop),
+ * evict after each, and append to ``results``. Returns ``stop``, or the index of the first command that is unsupported,
+ * needs one of ``locks``, or is not ``LIGHT`` and comes after ``max_work``. */
 PyObject *apply_commands(PyObject *module, PyObject *args);
 
 /* Serve reads for ``Machine.query`` until one requires Python. Returns that index, and whether a key's expiration is

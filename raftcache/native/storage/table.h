@@ -206,7 +206,8 @@ static inline void count_entry(Table *table, Entry *entry, int number)
 /* Like ``Table.missing_since``. */
 uint64_t removed_version(Table *table, Span key);
 
-/* Append a written or removed key to ``Table.changed``, unless that list is None. */
+/* Append a written or removed key to ``Table.changed``, unless that list is None. If memory runs out, the list
+ * becomes None. */
 void report_changed(Table *table, Span key);
 
 void record_removal(Table *table, Span key, uint64_t version);
@@ -237,12 +238,16 @@ bool evict(Table *table, int64_t limit, int64_t max_count, size_t spared);
  * Python error. */
 bool evict_for_entry(Table *table, Entry *old, int64_t delta);
 
+/* What a write stores under a key, like ``table.Entry``. */
 typedef struct {
     Span value;
     /* The value as a Python object, or NULL. */
     PyObject *object;
     uint64_t version;
-    int64_t deadline, date;
+    /* The expiration time in milliseconds on the group clock, or 0. */
+    int64_t deadline;
+    /* The exact expiration time in Unix milliseconds, or 0. */
+    int64_t date;
     uint32_t flags;
     /* Whether ``object`` is a collection. If so, ``value`` has only a length. */
     bool is_collection;

@@ -323,9 +323,9 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]
         """
         self.match_index[self._host.node] = self._log.durable_index
         # PySyncObj examines every entry after its commit index, which after a restart is the entire
-        # log (defect ``linear-commit``). For one tick, raise that index to the start of the term.
+        # log (defect ``linear-commit``). For one ``doTick``, raise it to the start of the term.
         # Raising it to a pending configuration as well enforces the rule above.
-        # This is safe only because a tick neither applies entries nor sends messages.
+        # This is safe only because ``doTick`` neither applies entries nor sends messages.
         committed = self.__raftCommitIndex
         start = max(committed, self.__noopIDx - 1, self._log.configurations.pending_index - 1)
         if limit <= start:
