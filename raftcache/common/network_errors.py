@@ -19,7 +19,7 @@ _WRONG_PURPOSE: Final = (
     " must allow serverAuth for a server and clientAuth for a client"
 )
 _WEAK_KEY: Final = "has a weak key in its chain; use ECDSA P-256, or RSA with at least 2048 bits"
-_WEAK_DIGEST: Final = "has a weak signature in its chain; sign with SHA-256"
+WEAK_DIGEST: Final = "has a weak signature in its chain; sign with SHA-256"
 _VERIFICATION: Final[Mapping[int, str]] = {
     2: UNKNOWN_CA,
     3: "is signed by a CA that has no configured revocation list",
@@ -40,7 +40,7 @@ _VERIFICATION: Final[Mapping[int, str]] = {
     47: "has a name that the nameConstraints of its CA do not allow",
     66: _WEAK_KEY,
     67: _WEAK_KEY,
-    68: _WEAK_DIGEST,
+    68: WEAK_DIGEST,
     79: "has an issuer that lacks CA:TRUE or the key usage keyCertSign",
 }
 """Descriptions of certificate verification errors, by OpenSSL ``X509_V_ERR_*`` code."""
@@ -112,5 +112,5 @@ def rejects_certificate(error: ssl.SSLError) -> bool:
 def format_tls_reason(error: ssl.SSLError) -> str:
     reason = getattr(error, "reason", None) or "malformed"
     if reason in ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK"):
-        return f"the certificate {_WEAK_KEY if 'KEY' in reason else _WEAK_DIGEST}"
+        return f"the certificate {_WEAK_KEY if 'KEY' in reason else WEAK_DIGEST}"
     return reason.lower().replace("_", " ")

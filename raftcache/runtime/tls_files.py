@@ -20,13 +20,19 @@ from typing import Any, Final
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from raftcache.common.network_errors import UNKNOWN_CA, describe_tls_failure
+from raftcache.common.network_errors import UNKNOWN_CA, WEAK_DIGEST, describe_tls_failure
 from raftcache.runtime import mutual_tls, tls
 from raftcache.runtime.certificates import DAY_S, parse, parse_lists, revoked_by, verified_chain
 from raftcache.runtime.file_watcher import Problem
 
 EXPIRY_WARNING_S: Final = 14 * DAY_S
 _REVOKED: Final = "the node's certificate was revoked"
+_WEAK_SIGNATURES: Final = (
+    x509.SignatureAlgorithmOID.DSA_WITH_SHA1,
+    x509.SignatureAlgorithmOID.ECDSA_WITH_SHA1,
+    x509.SignatureAlgorithmOID.RSA_WITH_MD5,
+    x509.SignatureAlgorithmOID.RSA_WITH_SHA1,
+)
 
 
 class TlsFiles:
@@ -69,6 +75,10 @@ class TlsFiles:
             why := mutual_tls.read_certificate(self._checked[0]).rejection(self._peer)
         ):
             return "".join(why)
+        # The handshake does not check the signature of a certificate that it trusts.
+        leaf = self._chain[0]
+        if leaf.signature_algorithm_oid in _WEAK_SIGNATURES and leaf.issuer != leaf.subject:
+            return f"the certificate {WEAK_DIGEST}"
         to_server = ssl.MemoryBIO()
         to_client = ssl.MemoryBIO()
         client = self._contexts[0].wrap_bio(to_client, to_server)
