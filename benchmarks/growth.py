@@ -159,7 +159,7 @@ def measure(cluster: LocalCluster, args: argparse.Namespace) -> None:
     print(f"preloading {workload.keys:,} values of {args.value_bytes:,} bytes", file=sys.stderr)
     uvloop.run(fill(DIALECTS["resp"], addresses, workload))
     parent_end, child_end = multiprocessing.Pipe()
-    process = multiprocessing.Process(
+    process = multiprocessing.get_context("fork").Process(
         target=run_clients, args=(addresses, workload, args.rate, child_end), daemon=True
     )
     process.start()

@@ -17,6 +17,7 @@ import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 
 import uvloop
 from measuring import labels, machine
@@ -70,7 +71,7 @@ def write(port: int) -> RunResult:
 
 
 def run_round(port: int, clients: int) -> RunResult:
-    with ProcessPoolExecutor(1) as executor:
+    with ProcessPoolExecutor(1, get_context("fork")) as executor:
         established = executor.submit(write, port)
         time.sleep(0.5)
         return {"reconnect_s": connect_all(port, clients), **established.result()}
