@@ -62,7 +62,7 @@ _REASONS: Final[Mapping[str, str]] = {
     "UNSUPPORTED_PROTOCOL": "{other} supports only outdated TLS versions",
     "NO_SHARED_CIPHER": "{other} has no cipher in common",
     "WRONG_VERSION_NUMBER": "{other} does not use TLS on this port",
-    "RECORD_LAYER_FAILURE": "{other} does not use TLS on this port",
+    "RECORD_LAYER_FAILURE": "{other} does not use TLS on this port, or sent a corrupt record",
 }
 """Message templates for handshake errors, by the suffix of OpenSSL's reason name."""
 

@@ -256,7 +256,7 @@ def test_tampered_tls_record_closes_connection(secured: TlsCluster) -> None:
         socket.socket.sendall(connection, b"\x17\x03\x03\x00\x20" + bytes(32))
         with contextlib.suppress(OSError):
             assert read(connection) == b""
-    reason = re.compile("bad record mac|record layer failure")  # depends on the release of OpenSSL
+    reason = re.compile("bad record mac|corrupt record")  # depends on the release of OpenSSL
     wait_until(lambda: reason.search(str(secured.other.logged()[since:])), reason.pattern)
 
 
