@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 
 from raftcache.cluster.control.leader_balancer import BALANCE_INTERVAL_S
+from raftcache.cluster.messages import Lifecycle
 from tests.support.acl.simulated_client import Client
 from tests.support.cluster.busy import also_busy, also_busy_nightly
 from tests.support.cluster.stage import Stage
@@ -111,11 +112,13 @@ def test_shutdown_does_not_trust_outdated_peer_shutdown() -> None:
     stage.set(b"key", b"value")
     stopped: list[str] = []
     stage.cluster.stop("n2", 1.0, stopped.append)
-    stage.wait(0.01)  # until all nodes have received the announcement
+    reports = stage.node("n1").reports.nodes
+    stage.until(lambda: reports["n2"].lifecycle is Lifecycle.STOPPING)
     stage.isolate("n1")
     stage.until(lambda: stopped == ["n2"])
     stage.cluster.start("n2")
     stage.cluster.stop("n1", 1.0, stopped.append)
+    stage.until(lambda: not stage.node("n1").peers.connected("n2"), 10.0)
     stage.wait(3.0)
     assert stopped == ["n2"]
     stage.cluster.network.heal()
