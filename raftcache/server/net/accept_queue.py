@@ -111,6 +111,7 @@ class AcceptQueue:
         self._clients = clients
         self._socket = sock
         self._protocol = protocol
+        self._tls = tls
         self._defer = runtime.tick.defer if tls is None else tls.schedule
         self._max_turns = MAX_TURNS if tls is None else MAX_TLS_TURNS
         self._is_tls_only = tls is not None and tls.settings.tls_only
@@ -217,7 +218,13 @@ class AcceptQueue:
             self._drop(self._next(_OLDEST))  # clients of another port have taken the free slots
         end = next(self._ends) if self._overloaded else _OLDEST
         if self._close_departed(end):
-            self._serve(self._next(end), now)
+            sock = self._next(end)
+            network = waiting[sock].network
+            if self._tls is not None and self._tls.is_backlogged(network):
+                self._sources.move_to_end(network, last=False)
+                self._runtime.call_later(POLL_INTERVAL_S, self._end_turn, now)
+                return
+            self._serve(sock, now)
         self._end_turn(now)
 
     def _end_turn(self, began_at: float) -> None:

@@ -46,9 +46,15 @@ MAX_PAUSE_S: Final = 0.1
 A request needs many event-loop iterations. With a handshake in each, it would time out, and its
 client would open yet another connection.
 """
+STALLED_S: Final = 5.0
+"""A handshake that has lasted this long loses its slot to a waiting one."""
+POLL_INTERVAL_S: Final = 0.02
+MAX_WAITING: Final = 16
+"""Waiting handshakes beyond which connections stay in the accept queue, which can shed a flood."""
 DROPPED_NAME_WARNING_S: Final = 86_400
 """The warning ends by itself, because the name may have been dropped on purpose."""
 
+_TOO_MANY: Final = "the number of concurrent handshakes exceeds max_tls_handshakes"
 _MODES: Final = {"no": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "yes": ssl.CERT_REQUIRED}
 _log: Final = structlog.get_logger()
 
@@ -93,9 +99,14 @@ class TlsManager:
         self.incoming = ssl.MemoryBIO()
         self.outgoing = ssl.MemoryBIO()
         self._dropped_at: dict[str, float] = {}
-        self._handshakes: dict[str, dict[TlsTransport, None]] = {}
-        """Handshakes in progress by client network, oldest first."""
+        self._handshakes: dict[str, dict[TlsTransport, float]] = {}
+        """Handshakes in progress by client network, oldest first, with their start times."""
         self._count = 0
+        self._reserved = max(1, settings.max_tls_handshakes // 8)
+        """The last slots, which only networks with fewer handshakes than this may take."""
+        self._waiting: dict[TlsTransport, Callable[[], None]] = {}
+        """The first steps that wait for a slot, oldest first."""
+        self._poll: Cancellable | None = None
         self._steps: deque[Callable[[], None]] = deque()
         """Queue of callbacks that continue TLS handshakes in a later event-loop iteration."""
         self._running = False
@@ -149,17 +160,62 @@ class TlsManager:
         """Wrap ``connection`` in a TLS transport, which becomes the socket's protocol."""
         return TlsTransport(self, connection)
 
-    def begin_handshake(self, client: TlsTransport) -> None:
-        """Register a handshake. At the limit, abort the oldest one of the busiest network."""
+    def begin_handshake(self, client: TlsTransport, resume: Callable[[], None]) -> bool:
+        """Register a handshake, or return False and schedule ``resume`` once it is registered.
+
+        A network with many handshakes waits near the limit, so that its burst loses none, and other
+        networks find space. At the limit, those abort the oldest handshake of the busiest network.
+        """
+        own = self._handshakes.get(client.network, {})
+        if client in own:
+            return True
+        if len(own) >= self._reserved and self._is_crowded:
+            self._waiting[client] = resume
+            if self._poll is None:
+                self._poll = self.runtime.call_later(POLL_INTERVAL_S, self._resume_waiting)
+            return False
         if self._count >= self.settings.max_tls_handshakes:
-            busiest = max(self._handshakes.values(), key=len)
-            oldest = next(iter(busiest))
-            oldest.fail("the number of concurrent handshakes exceeds max_tls_handshakes")
-        self._handshakes.setdefault(client.network, {})[client] = None
+            oldest, _ = self._oldest_of_busiest()
+            oldest.fail(_TOO_MANY)
+        self._register(client)
+        return True
+
+    def is_backlogged(self, network: str) -> bool:
+        """Return whether a new connection from ``network`` should stay in the accept queue."""
+        if len(self._waiting) < MAX_WAITING:
+            return False
+        return len(self._handshakes.get(network, ())) >= self._reserved
+
+    @property
+    def _is_crowded(self) -> bool:
+        return self._count >= max(1, self.settings.max_tls_handshakes - self._reserved)
+
+    def _oldest_of_busiest(self) -> tuple[TlsTransport, float]:
+        busiest = max(self._handshakes.values(), key=len)
+        return next(iter(busiest.items()))
+
+    def _register(self, client: TlsTransport) -> None:
+        self._handshakes.setdefault(client.network, {})[client] = self.runtime.now()
         self._count += 1
 
+    def _resume_waiting(self) -> None:
+        """Give the free and the stalled slots to the newest clients, which have the most time."""
+        self._poll = None
+        while self._waiting:
+            if self._is_crowded:
+                oldest, began_at = self._oldest_of_busiest()
+                if self.runtime.now() - began_at < STALLED_S:
+                    self._poll = self.runtime.call_later(POLL_INTERVAL_S, self._resume_waiting)
+                    return
+                oldest.fail(_TOO_MANY)
+            else:
+                client, resume = self._waiting.popitem()
+                self._register(client)
+                self.schedule(resume)
+
     def end_handshake(self, client: TlsTransport) -> None:
-        """Unregister the client's handshake, if one is in progress."""
+        """Unregister the client's handshake, if one is in progress or waiting."""
+        self._waiting.pop(client, None)
         handshakes = self._handshakes.get(client.network, {})
         if client in handshakes:
             del handshakes[client]
@@ -253,6 +309,7 @@ class TlsTransport(asyncio.Transport, asyncio.BufferedProtocol):
 
     def _end_handshake(self) -> None:
         self._shared.end_handshake(self)
+        self._delayed.discard(self._connection)
         self._stop_timer()
 
     def _on_handshake_data(self, data: bytes) -> None:
@@ -284,14 +341,16 @@ class TlsTransport(asyncio.Transport, asyncio.BufferedProtocol):
             connection.data_received(data)
 
     def _step(self) -> None:
+        is_closing = self._socket.is_closing()
+        if not (is_closing or self._shared.begin_handshake(self, self._step)):
+            return
         data, self._queued = self._queued, b""
         self._delayed.discard(self._connection)
-        if self._socket.is_closing():
+        if is_closing:
             return
         self._start_timer()
         self._socket.resume_reading()
         if self._loaded is None:
-            self._shared.begin_handshake(self)
             self._loaded = self._shared.loaded
             self._ssl = self._loaded.context.wrap_bio(self._incoming, self._outgoing, True)
         try:

@@ -55,9 +55,14 @@ class Port(ExitStack):
         self.listener = socket.socket(family)
         self._count = 0
         self.listener.bind(("127.0.0.1", 0) if family == socket.AF_INET else "")
-        tls = MagicMock(schedule=self.turns.append) if tls_only else None
+        self.backlogged = set[str]()
+        tls = MagicMock(schedule=self.turns.append, is_backlogged=self.backlogged.__contains__)
         self.queue = AcceptQueue(
-            runtime, self.clients, self.listener, lambda: Reader(self.served), tls
+            runtime,
+            self.clients,
+            self.listener,
+            lambda: Reader(self.served),
+            tls if tls_only else None,
         )
 
     def _call_later(self, _delay_s: float, *call: Any) -> MagicMock:
@@ -233,6 +238,19 @@ async def test_input_of_handshakes_does_not_block_the_backlog(size: int) -> None
         port.now += MAX_FLOOD_WAIT_S
         assert await port.serve(turns=1) == [18]
         assert (len(await port.serve()) == 19) == (size <= MAX_HELLO_BYTES)
+        port.queue.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
+async def test_network_with_waiting_handshakes_stays_in_the_queue() -> None:
+    with Port(socket.AF_INET, tls_only=True) as port:
+        port.backlogged.add(FLOOD)
+        await port.connect(5, FLOOD)
+        await port.connect(1)
+        port.now += MAX_WAIT_S
+        assert await port.serve() == [5]
+        port.backlogged.clear()
+        assert sorted(await port.serve()) == [*range(6)]
         port.queue.close()
 
 

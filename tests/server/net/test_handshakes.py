@@ -34,8 +34,8 @@ class Server(World):
 
         return MagicMock(do_handshake=do_handshake)
 
-    def connect(self, name: bytes) -> tuple[tls.TlsTransport, MagicMock]:
-        client = self._manager.wrap(MagicMock(host="10.0.0.1"))
+    def connect(self, name: bytes, host: str = "10.0.0.1") -> tuple[tls.TlsTransport, MagicMock]:
+        client = self._manager.wrap(MagicMock(host=host))
         socket = MagicMock()
         socket.is_closing.return_value = False
         client.connection_made(socket)
@@ -91,3 +91,34 @@ def test_timeout_counts_only_the_wait_for_the_client(monkeypatch: pytest.MonkeyP
     socket.abort.assert_not_called()
     server.run(2)
     socket.abort.assert_called_once()
+
+
+def test_burst_beyond_the_limit_waits_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    server = Server(monkeypatch)
+    clients = {b"%d" % number: server.connect(b"%d" % number) for number in range(30)}
+    server.run(1)
+    assert len(server.steps) == 9
+    server.connect(b"probe", "10.0.0.2")
+    server.run(1)
+    assert server.steps[-1] == b"probe"
+    for ended in range(len(clients)):
+        client, _ = clients[[name for name in server.steps if name in clients][ended]]
+        client.connection_lost(None)
+        server.run(1)
+    assert sorted(server.steps) == sorted([*clients, b"probe"])
+    for _, socket in clients.values():
+        socket.abort.assert_not_called()
+
+
+def test_stalled_handshake_yields_to_a_waiting_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    server = Server(monkeypatch)
+    monkeypatch.setattr(server.runtime, "now", lambda: server.scheduler.now)
+    stalled = [server.connect(b"stalled")[1] for _ in range(9)]
+    departed, _ = server.connect(b"departed")
+    server.connect(b"waiting")
+    server.run(tls.STALLED_S - 1)
+    departed.connection_lost(None)
+    assert server.steps == [b"stalled"] * 9
+    server.run(2)
+    assert server.steps[9:] == [b"waiting"]
+    assert [socket.abort.call_count for socket in stalled] == [1] + [0] * 8
