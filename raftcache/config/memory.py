@@ -13,7 +13,7 @@ from typing import Final
 MB: Final = 1024**2
 MIN_BOUND_BYTES: Final = 512 * MB
 """The lowest ``max_memory`` that is a bound. Below it, the fixed part and the pool do not fit."""
-FIXED_BYTES: Final = 229 * MB
+FIXED_BYTES: Final = 254 * MB
 """The interpreter, connections, Lua workers, the kernel's memory and one command-line process.
 
 It includes about 30 MB by which large requests at several nodes at once can exceed the pool.
@@ -39,9 +39,9 @@ CAPACITY_PER_SESSION_UNIT: Final = 1536
 MAX_DEFAULT_CLIENTS: Final = 10_000
 CLIENT_BYTES: Final = 10 * 1024
 """The memory of a plaintext connection, including 4 KB in the kernel."""
-TLS_CLIENT_BYTES: Final = 42 * 1024
-"""20 KB, or 30 KB with a client certificate. Half of the clients may be in a handshake of 54 KB."""
-MIN_CONNECTION_BYTES: Final = 50 * MB
+TLS_CLIENT_BYTES: Final = 57 * 1024
+"""35 KB with OpenSSL 3.6. The rest allows for client certificates and handshakes in progress."""
+MIN_CONNECTION_BYTES: Final = 67 * MB
 """The share of connections in ``FIXED_BYTES``."""
 UNSENT_BYTES: Final = 32 * 1024
 """Output that may wait in a client's socket. The kernel can exceed it by one packet of 64 KB."""

@@ -337,8 +337,8 @@ class SettingsSchema(BaseSettings, Limits):
         " INFO and CLIENT LIST, and HTTP batches that only renew lock: keys.",
         redis="maxclients",
         default=MAX_DEFAULT_CLIENTS,
-        shown_default="`5100`, or `1200` with TLS, rising to `10000` in a node of 3 GB, or of 8 GB"
-        " with TLS",
+        shown_default="`6800`, or `1200` with TLS, rising to `10000` in a node of 3 GB, or of"
+        " 10 GB with TLS",
         ge=1,
     )
     resp_timeout: Duration = setting(

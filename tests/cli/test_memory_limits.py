@@ -45,17 +45,17 @@ def test_capacity_never_falls_and_fits_its_bound() -> None:
 @pytest.mark.parametrize(
     ("values", "capacity_mb", "pool_mb"),
     [
-        ({}, 164, 96),
+        ({}, 142, 96),
         ({"max_memory": "256mb"}, 96, 96),
-        ({"max_memory": "500mb"}, 164, 96),
-        ({"max_memory": "1gb"}, 615, 96),
-        ({"max_memory": "4gb"}, 2952, 384),
-        ({"max_memory": "1gb", "max_memory_clients": "196mb"}, 527, 196),
-        ({"max_memory": "1gb", "max_memory_clients": "64mb"}, 615, 64),
-        ({"max_memory": "1gb", "max_batch_bytes": "64mb"}, 530, 192),
-        ({"max_memory": "1gb", "max_clients": "10000"}, 573, 96),
-        ({"max_memory": "1gb", "max_clients": "10"}, 615, 96),
-        ({"max_memory": "4gb", "cgroup_limit": "1gb"}, 615, 96),
+        ({"max_memory": "500mb"}, 142, 96),
+        ({"max_memory": "1gb"}, 593, 96),
+        ({"max_memory": "4gb"}, 2930, 384),
+        ({"max_memory": "1gb", "max_memory_clients": "196mb"}, 505, 196),
+        ({"max_memory": "1gb", "max_memory_clients": "64mb"}, 593, 64),
+        ({"max_memory": "1gb", "max_batch_bytes": "64mb"}, 508, 192),
+        ({"max_memory": "1gb", "max_clients": "10000"}, 566, 96),
+        ({"max_memory": "1gb", "max_clients": "10"}, 593, 96),
+        ({"max_memory": "4gb", "cgroup_limit": "1gb"}, 593, 96),
         ({"cgroup_limit": "256mb"}, 96, 96),
         ({"cgroup_limit": "192mb"}, 32, 96),
         ({"cgroup_limit": "128mb"}, 16, 96),
@@ -69,7 +69,7 @@ def test_division_of_max_memory(values: dict[str, str], capacity_mb: int, pool_m
 
 @pytest.mark.parametrize(
     ("size", "plain", "with_tls"),
-    [("512mb", 5100, 1200), ("3gb", 10_000, 2700), ("8gb", 10_000, 10_000)],
+    [("512mb", 6800, 1200), ("3gb", 10_000, 2300), ("10gb", 10_000, 10_000)],
 )
 def test_max_clients_follows_the_memory(size: str, plain: int, with_tls: int) -> None:
     settings = Settings(**NODE, max_memory=size)

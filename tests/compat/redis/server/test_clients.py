@@ -151,7 +151,7 @@ def test_resp3(cluster: LocalCluster) -> None:
     host, port = cluster.resp[0].split(":")
     with redis.Redis(host=host, port=int(port), protocol=3) as client:
         assert client.get("none") is None
-        assert client.config_get("maxclients") == {"maxclients": "5100"}
+        assert client.config_get("maxclients") == {"maxclients": "6800"}
         assert client.set("k", b"\x00\xff")
         assert client.get("k") == b"\x00\xff"
 
