@@ -1,7 +1,7 @@
 """Recovery from overload, with clients that time out, reconnect and retry.
 
-Each node has a reserved share of a core, which is chosen to give about the same capacity on any
-machine. The clients can then overload the nodes, and other processes hardly disturb them.
+Each node has a reserved share of a core, which is larger on a slow machine. The clients can then
+overload the nodes, and other processes hardly disturb them.
 """
 
 from __future__ import annotations
@@ -40,8 +40,9 @@ from tests.support.repetitions import nightly
 pytestmark = [pytest.mark.integration, pytest.mark.exclusive]
 
 PASSWORD = "correct horse battery staple"
-TARGET_CAPACITY = 8000
-TRIAL_QUOTA = 0.2
+TARGET_CAPACITY = 10_000
+MIN_QUOTA = 0.25
+"""Within ``RECOVERY_S``, a node must be able to set up its share of the pool's connections once."""
 MAX_QUOTA = 0.4
 POOL_SIZES = {"tcp": 3900, "tls": 600}
 """More TLS handshakes per second would saturate the load generator."""
@@ -110,8 +111,9 @@ def capacity(cluster: LocalCluster, pool: Pool) -> Iterator[float]:
         reserve(stack, cluster.pids, 1)
         pool.saturate(CAPACITY_CLIENTS, 1.5)  # opens the connections
     with ExitStack() as stack:
-        reserve(stack, cluster.pids, TRIAL_QUOTA)
-        quota = min(MAX_QUOTA, TRIAL_QUOTA * TARGET_CAPACITY / pool.saturate(CAPACITY_CLIENTS, 1))
+        reserve(stack, cluster.pids, MIN_QUOTA)
+        slowness = max(1, TARGET_CAPACITY / pool.saturate(CAPACITY_CLIENTS, 1))
+        quota = min(MAX_QUOTA, MIN_QUOTA * slowness)
     with ExitStack() as stack:
         reserve(stack, cluster.pids, quota)
         capacity = pool.saturate(CAPACITY_CLIENTS, 2)
