@@ -31,8 +31,8 @@ PIPELINE_PROTOCOLS: Final = ("resp", "resp", "http", "memcached")
 PIPELINES_PER_FAULT: Final = 4
 LEAD_LATENCIES: Final = 12
 """Maximum time by which the first pipeline precedes its fault, in network latencies."""
-FINAL_READS: Final = 50
-"""Number of keys per pipeline when all keys are read at the end of a run."""
+FINAL_READS: Final = 20
+"""Keys per pipeline of the final reads. With reduced limits, every 2 keys take a round trip."""
 
 
 class WorkerPool:
