@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
+from jepsen_like.clients.connection import REQUEST_TIMEOUT_S
 from jepsen_like.clients.host import HANG_S
 from jepsen_like.clients.target import RequestTimeout
 from jepsen_like.simulation.cluster import Cluster
@@ -13,6 +16,7 @@ from raftcache.cache.keyspace.scan import FullScan
 from raftcache.cache.ops import ARC_SPLIT, Scan
 from raftcache.cluster.batches import Batch
 from raftcache.cluster.messages import BatchKind
+from raftcache.server.net.connection import ClientConnection
 
 
 @pytest.mark.parametrize(
@@ -79,4 +83,26 @@ def test_keys_hangs_unless_its_node_completes_a_step(node: str, step_at: float, 
         scheduler.run(2.0)
     with pytest.raises(RequestTimeout), target.detect_hang(node, "KEYS *"):
         raise RequestTimeout(HANG_S, 1)
+    assert bool(scheduler.violations) is hung
+
+
+@pytest.mark.parametrize(
+    ("node", "wait_s", "hung"), [("n1", 0.7, False), ("n1", 0.55, True), ("n2", 0.7, True)]
+)
+def test_accept_queue_excuses_only_the_wait_beyond_half_the_timeout(
+    node: str, wait_s: float, hung: bool
+) -> None:
+    cluster = Cluster(scheduler := Scheduler("hangs"), 3, 1, durable_mode=False)
+    target = SimTarget(cluster)
+    cluster.start("n1")
+    runtime = cluster.runtimes["n1"]
+    client = Mock(now=runtime.now)
+    client.server.context.limits.default_timeout = REQUEST_TIMEOUT_S
+    with target.observing():
+        runtime.call_later(
+            1.8, lambda: ClientConnection.on_delayed(client, runtime.now() - wait_s, bool)
+        )
+        scheduler.run(2.0)
+    with pytest.raises(RequestTimeout), target.detect_hang(node, "SET"):
+        raise RequestTimeout(HANG_S + 0.1, 1)
     assert bool(scheduler.violations) is hung

@@ -12,6 +12,7 @@ from typing import Any, Final, Unpack
 from unittest.mock import patch
 
 from jepsen_like.checkers.history import Evidence
+from jepsen_like.clients.connection import REQUEST_TIMEOUT_S
 from jepsen_like.clients.host import HANG_S, ClientHost
 from jepsen_like.clients.http_client import VersionCache
 from jepsen_like.clients.protocols import PROTOCOLS
@@ -76,8 +77,8 @@ class SimTarget(ClientHost):
         self._healthy_since = dict.fromkeys(cluster.disks, 0.0)
         self._extended_at: dict[object, float] = {}
         self._scanned_at: dict[object, float] = {}
-        self._pool_waits: dict[tuple[object, float], float] = {}
-        """The end of each wait for memory, by process and start."""
+        self._waits: dict[tuple[object, float], float] = {}
+        """The end of each wait that no timeout covers, by process and start."""
         self._paused_at: dict[ClientConnection, float] = {}
         self._loss_grace_until = 0.0
         """Simulated time until which packet loss may delay replies, even of a crashed process."""
@@ -178,7 +179,7 @@ class SimTarget(ClientHost):
             # Each command of a pipeline has its own timeout.
             overdue_s = error.seconds - HANG_S * error.requests
             extended = overdue_s < max(suspended_s, default=0) or self._was_extended(node, since)
-            extended |= overdue_s < self._pool_wait_s(node, min(since, sent_at))
+            extended |= overdue_s < self._wait_s(node, min(since, sent_at))
             if description.lower().startswith("keys "):  # each step restarts its timeout
                 extended |= self._scanned_at.get(self._cluster.process(node), -inf) >= since
             failed = not self.is_healthy(node, min(since, sent_at))
@@ -193,16 +194,17 @@ class SimTarget(ClientHost):
 
     @contextlib.contextmanager
     def observing(self) -> Iterator[None]:
-        """Record when each node extends a timeout, waits for memory or advances a full scan."""
+        """Record when each node extends a timeout, delays a request or advances a full scan."""
         extend = Batch.extend
         advance = FullScan.advance
         failure_of = LargeWrites._failure_of
         throttle = ClientConnection.throttle_reading
+        on_delayed = ClientConnection.on_delayed
 
         def traced_failure_of(writes: LargeWrites, write: Any) -> Result | None:
             now = self._scheduler.now
             start = round(now - (writes._runtime.now() - write.arrived), 3)
-            self._pool_waits[self._scheduler.current, start] = now
+            self._waits[self._scheduler.current, start] = now
             return failure_of(writes, write)
 
         def traced_throttle(client: ClientConnection, paused: bool) -> None:
@@ -210,8 +212,15 @@ class SimTarget(ClientHost):
             start = self._paused_at.pop(client, now)
             if paused:
                 self._paused_at[client] = start
-            self._pool_waits[self._scheduler.current, start] = inf if paused else now
+            self._waits[self._scheduler.current, start] = inf if paused else now
             throttle(client, paused)
+
+        def traced_delay(client: ClientConnection, since: float, has_departed: Any) -> None:
+            """Record the wait in the accept queue, except for the part that the timeout covers."""
+            now = self._scheduler.now
+            start = now - (client.now() - since)
+            self._waits[self._scheduler.current, start] = now - REQUEST_TIMEOUT_S / 2
+            on_delayed(client, since, has_departed)
 
         def traced_extend(batch: Batch, deadline: float) -> None:
             self._extended_at[self._scheduler.current] = self._scheduler.now
@@ -226,13 +235,14 @@ class SimTarget(ClientHost):
             patch.object(FullScan, "advance", traced_advance),
             patch.object(LargeWrites, "_failure_of", traced_failure_of),
             patch.object(ClientConnection, "throttle_reading", traced_throttle),
+            patch.object(ClientConnection, "on_delayed", traced_delay),
         ):
             yield
 
-    def _pool_wait_s(self, node: str, since: float) -> float:
-        """Return for how long after ``since`` some request of ``node`` has waited for memory."""
+    def _wait_s(self, node: str, since: float) -> float:
+        """Return for how long after ``since`` some request of ``node`` was in ``_waits``."""
         process = self._cluster.process(node)
-        waits = sorted((start, end) for (x, start), end in self._pool_waits.items() if x is process)
+        waits = sorted((start, end) for (x, start), end in self._waits.items() if x is process)
         total_s = 0.0
         for start, end in waits:
             end = min(end, self._scheduler.now)
