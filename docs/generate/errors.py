@@ -93,7 +93,7 @@ _PROBLEMS: Final = {
     " fewer operations at a time.",
     "response-too-large": "The values exceed `max_response_bytes`. Request fewer at a time.",
     "memory-budget-exceeded": "The entry is larger than the entire memory budget of its group."
-    " Store a smaller value or raise `max_memory`.",
+    " Store a smaller value or [add memory](../operate/change-settings.md#add-memory).",
     "uri-too-long": "The request line is too long. Shorten the key or the query string.",
     "unsupported-media-type": "The body must be `application/json` but is not, or the request has a"
     " `Content-Encoding`. Correct the headers.",
@@ -126,7 +126,7 @@ _PROBLEMS: Final = {
     "storage-full": "The disks of the group are full or failing. Free disk space. Writes resume"
     " automatically.",
     "out-of-memory": "The group is full of keys that [cannot be evicted](../concepts/eviction.md)."
-    " Delete keys, raise `max_memory` or change the policy.",
+    " Delete keys, [add memory](../operate/change-settings.md#add-memory) or change the policy.",
     "not-ready": "The node is not ready, or the cluster cannot be bootstrapped yet. See `detail`.",
     "outcome-unknown": "The node could not determine the outcome before the timeout."
     " Retry with the same `Idempotency-Key`. A read cannot prove that the write has failed.",
@@ -160,7 +160,8 @@ RESP_CODES: Final = {
     " attempts are pending. Retry.",
     "MISCONF": "The disks of the group are full. Free disk space. Writes resume automatically.",
     "OOM": "The group is full of keys that cannot be evicted, or the value exceeds the budget of"
-    " the group. Delete keys, raise `max_memory` or change the policy.",
+    " the group. Delete keys, [add memory](../operate/change-settings.md#add-memory) or change the"
+    " policy.",
     "MOVED": "Another node leads the group. Only Redis Cluster clients receive this redirect.",
     "CROSSSLOT": "A Redis Cluster client sent keys of different hash slots. Use a `{tag}`.",
     "EXECABORT": "A queued command was invalid or denied, or the transaction exceeded a limit. The"
@@ -194,8 +195,8 @@ _MEMCACHED_ERRORS: Final = {
     Status.UNKNOWN: "The node could not determine the outcome. If you repeat `incr`, `decr`,"
     " `append` or `prepend`, it may be applied twice.",
     Status.STORAGE_FULL: "Free disk space. Writes resume automatically.",
-    Status.OUT_OF_MEMORY: "The group is full of keys that cannot be evicted. Delete keys, raise"
-    " `max_memory` or change the policy.",
+    Status.OUT_OF_MEMORY: "The group is full of keys that cannot be evicted. Delete keys,"
+    " [add memory](../operate/change-settings.md#add-memory) or change the policy.",
     Status.TOO_LARGE: "The value exceeds `max_value_bytes` or the budget of its group.",
     Status.RESPONSE_TOO_LARGE: "The values exceed `max_response_bytes`. Request fewer keys.",
     Status.LIMIT_EXCEEDED: "See [Limits](limits.md).",

@@ -44,13 +44,12 @@ def describe_memory_error(result: Result) -> str:
     if result.status is Status.TOO_LARGE:
         return (
             f"{group_name(result)} cannot hold the result of this write within its memory budget,"
-            " so nothing was applied. Store less data in one key or transaction, or raise"
-            " max_memory."
+            " so nothing was applied. Store less data in one key or transaction, or add"
+            " memory to the nodes."
         )
     return (
         f"{group_name(result)} is out of memory, so nothing was applied. Its nodes are full of keys"
         " that start with lock: or are protected by the eviction policy (cache-lru protects"
         " sessions and job queues) or by no_evict_prefixes, or other groups did not release memory"
-        " in time. Delete protected keys in any group, raise max_memory, add nodes or change the"
-        " policy."
+        " in time. Delete protected keys in any group, add memory or nodes, or change the policy."
     )

@@ -21,7 +21,7 @@ RECENT_S: Final = 60.0
 NEARLY_FULL: Final = 0.9
 """Fraction of a group's limit or a node's memory at which protected keys raise an alarm."""
 REMEDY: Final = (
-    "Delete keys, raise max_memory, add nodes, or protect fewer keys with the eviction policy and"
+    "Delete keys, add memory or nodes, or protect fewer keys with the eviction policy and"
     " no_evict_prefixes."
 )
 _SEVERITY: Final = {"nearly_full": 1, "rejecting": 2}

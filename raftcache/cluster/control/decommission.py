@@ -73,8 +73,8 @@ def rejection_reason(
         )
     if any(situation.pinned) and not _can_vacate(situation, departing):
         return (
-            "the remaining nodes have no capacity for the keys that cannot be evicted: add a node,"
-            " raise max_memory, or delete protected keys"
+            "the remaining nodes have no capacity for the keys that cannot be evicted: add memory"
+            " or a node, or delete protected keys"
         )
     return None
 

@@ -184,7 +184,7 @@ def blocked_reason(cluster: ClusterState) -> str | None:
         if _Planner(cluster).lacks_capacity(group):
             return (
                 f"the other nodes have no capacity for the protected keys of group {group}:"
-                " add a node, raise max_memory, or delete protected keys"
+                " add memory or a node, or delete protected keys"
             )
         if lost and _Planner(cluster).lacks_zone(group, name := lost[0]):
             full = nodes[name].disk_full

@@ -160,7 +160,7 @@ class Splitter:
         for node in filter(nodes.__contains__, topology.placement[parent]):
             memory = nodes[node].spare_bytes[0]
             if memory is not None and memory < (needed := int(MEMORY_OVERHEAD * size)):
-                return f"{node} needs {_megabytes(needed)} MB of free memory: raise max_memory"
+                return f"{node} needs {_megabytes(needed)} MB of free memory: add memory to it"
             if reason := self._missing_disk(node, parent):
                 return reason
         return None

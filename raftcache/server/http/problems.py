@@ -338,7 +338,7 @@ _FAILURES: Final[dict[Status, tuple[ProblemType, str]]] = {
         ProblemType.TOO_MANY_IDEMPOTENCY_KEYS,
         "The group cannot store another Idempotency-Key until older ones expire, so nothing was"
         " applied. Retry later, send Idempotency-Time with new writes, lower idempotency_key_ttl"
-        " or raise max_memory.",
+        " or add memory to the nodes.",
     ),
     Status.RESULT_DISCARDED: (
         ProblemType.OUTCOME_UNKNOWN,

@@ -30,7 +30,6 @@ from raftcache.tools.errors import EXIT_UNKNOWN, BackupError
 from raftcache.tools.formatting import format_list, pluralize
 
 _PAGE_TYPE: Final = "application/vnd.msgpack"
-_CAPACITY_HINT: Final = "add a node or raise max_memory"
 
 
 class RestoreOptions(NamedTuple):
@@ -198,8 +197,8 @@ class RestoreRequirements:
             if (needed := sum(max(least, sizes[group]) for group in groups)) > capacity:
                 raise BackupError(
                     f"the backup does not fit: node {node['id']} needs {format_bytes(needed)} but"
-                    f" is limited to {format_bytes(capacity)}; {_CAPACITY_HINT}, or use --evict."
-                    " Nothing was written"
+                    f" is limited to {format_bytes(capacity)}; add memory or a node, or use"
+                    " --evict. Nothing was written"
                 )
 
 

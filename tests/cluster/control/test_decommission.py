@@ -51,8 +51,8 @@ def test_removal_needs_capacity_only_for_protected_keys() -> None:
     assert round(eviction_estimate(small, ["n2"]) / MB) == 250 - 192
     protected = small._replace(pinned=small.sizes)
     assert rejection(protected, "n2") == (
-        "the remaining nodes have no capacity for the keys that cannot be evicted: add a node,"
-        " raise max_memory, or delete protected keys"
+        "the remaining nodes have no capacity for the keys that cannot be evicted: add memory"
+        " or a node, or delete protected keys"
     )
     assert rejection(with_nodes(protected, n5=NodeState(192 * MB)), "n2") is None
     assert eviction_estimate(with_nodes(small, n5=NodeState(192 * MB)), ["n2"]) == 0

@@ -118,7 +118,7 @@ def test_repair_waits_until_the_protected_keys_fit(policy: str) -> None:
     stage.cluster.lose_permanently("n4", power=False)
     stage.wait(4)
     reason = str(stage.node().status().rebalance_blocked_reason)
-    assert reason.endswith("add a node, raise max_memory, or delete protected keys")
+    assert reason.endswith("add memory or a node, or delete protected keys")
     assert {x.status for x in stage.batch([*map(Delete, keys[:6])])} == {Status.OK}
     stage.until(lambda: stage.is_replicated("n4"))
     assert {stage.read(key).status for key in keys[6:]} == {Status.OK}

@@ -58,7 +58,7 @@ def test_rejected_write_names_its_group_and_is_counted_once(native: bool) -> Non
         before = rejections(stage)
         reply = client.pipeline(*commands)[-1]
         assert reply.startswith(b"-" + (ABORTED if commands[1:] else b"") + OOM), (number, reply)
-        assert b"raise max_memory" in reply
+        assert b"add memory" in reply
         assert rejections(stage) == [0, before[1] + 1], number
 
 

@@ -543,12 +543,12 @@ class Mirror:
 
     def _capacity_error(self, reason: str) -> MigrationAbortedError:
         progress = self.progress
-        setting = "max_memory" if self.target.is_raftcache else "maxmemory"
+        remedy = "Add memory to its nodes" if self.target.is_raftcache else "Raise its maxmemory"
         position = (
             f" (after {progress.done:,} of {progress.total:,} keys)" if progress.phase else ""
         )
         return MigrationAbortedError(
-            f"the target is too small: {reason}{position}. Raise its {setting} and run the command"
+            f"the target is too small: {reason}{position}. {remedy} and run the command"
             " again with --replace"
         )
 

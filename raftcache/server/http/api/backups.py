@@ -736,7 +736,7 @@ def _check(results: list[Result]) -> list[Result]:
         raise ProblemError(
             ProblemType.OUT_OF_MEMORY,
             f"{group_name(full[0])} does not have enough free memory for its keys in this backup"
-            " page. Raise max_memory or add nodes.",
+            " page. Add memory or nodes.",
         )
     if failed:
         raise problem_for_result(failed[0])

@@ -91,6 +91,6 @@ def _doctor_report(backend: Backend) -> str:
     if evictions := sum(group.recent_evictions for group in memory.groups):
         return (
             f"Memory usage has reached maxmemory, and {evictions} keys were evicted in the last"
-            " minute. If the hit rate is too low, use shorter TTLs, raise max_memory or add nodes."
+            " minute. If the hit rate is too low, use shorter TTLs, or add memory or nodes."
         )
     return "No memory issues found: usage is below maxmemory."
