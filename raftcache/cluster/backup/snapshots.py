@@ -134,8 +134,9 @@ class FrozenGroups:
             reason = f"{self._name} no longer has this backup of group {request.group}"
             if request.backup == self._aborted:
                 reason += (
-                    ": the values that clients overwrote since it began exceed 25% of max_memory;"
-                    " read the backup faster, or retry when there are fewer writes"
+                    ": the values that clients overwrote since it began exceed the memory"
+                    " reserved for them; read the backup faster, or retry when there are fewer"
+                    " writes"
                 )
             respond(BackupReply(request.id, reason))
         elif request.step is BackupStep.CONFIRM:

@@ -290,7 +290,7 @@ def test_backup_is_aborted_when_retained_values_exceed_the_reserve() -> None:
     backups.on_request(BackupRequest(1, "b", BackupStep.FREEZE, 0, pause_ms=100), replies.append)
     stage.until(lambda: not backups.held, 0.1)
     backups.on_request(BackupRequest(2, "b", BackupStep.CONFIRM, 0), replies.append)
-    assert "exceed 25% of max_memory" in repr(replies[-1])
+    assert "exceed the memory reserved for them" in repr(replies[-1])
 
 
 def test_idle_leader_releases_large_last_entries() -> None:
