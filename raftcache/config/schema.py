@@ -330,7 +330,7 @@ class SettingsSchema(BaseSettings, Limits):
     max_clients: Integer = setting(
         "Network",
         "Maximum number of concurrent client connections to this node. Each connection beyond the"
-        " default can reduce the capacity by 10 KB, or by 42 KB with TLS. The value is reduced if"
+        " default can reduce the capacity by 10 KB, or by 57 KB with TLS. The value is reduced if"
         " the limit on open files is too low. At the limit, the node first closes connections"
         " that are unauthenticated or have sent no request, then idle HTTP connections. If there"
         " are none, new clients can run only administrative requests such as /healthz, /metrics,"
