@@ -478,7 +478,7 @@ async def incr(request: web.Request, query: IncrQuery) -> web.Response:
     Atomically adds to the value, which must be a signed 64-bit decimal integer. A missing key is
     treated as 0. With `ttl`, the counter is a fixed-window rate limit. If the result would pass
     `min` or `max`, nothing changes, and the problem document has the counter's `value` and
-    `ttl_ms`.
+    `ttl_ms`. The user needs read and write permission on the key.
     """
     ttl_ms = 0
     if query.ttl is not None:
