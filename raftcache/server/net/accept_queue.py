@@ -45,7 +45,7 @@ from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.server.acl.failures import network_of
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.net.limits import RESERVED_SLOTS, ConnectionLimiter
-from raftcache.server.net.tls import TlsManager
+from raftcache.server.net.tls import POLL_INTERVAL_S, TlsManager
 
 BACKLOG: Final = 16_384
 """The kernel caps this at ``net.core.somaxconn``. A client beyond it retries only after 1 s."""
@@ -70,7 +70,6 @@ MAX_UNREAD_BYTES: Final = 4 * 1024**2
 """Input of the waiting connections. A cgroup is charged for it only once they are accepted."""
 MAX_HELLO_BYTES: Final = 8192
 """TLS input that a connection's own memory covers. A post-quantum ClientHello has about 2 KB."""
-POLL_INTERVAL_S: Final = 0.02
 NEGLIGIBLE_WAIT_S: Final = 0.05
 
 _OLDEST = 0

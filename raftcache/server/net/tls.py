@@ -49,6 +49,7 @@ client would open yet another connection.
 STALLED_S: Final = 5.0
 """A handshake that has lasted this long loses its slot to a waiting one."""
 POLL_INTERVAL_S: Final = 0.02
+"""Interval at which waiting handshakes and the accept queue check whether they can continue."""
 MAX_WAITING: Final = 16
 """Waiting handshakes beyond which connections stay in the accept queue, which can shed a flood."""
 DROPPED_NAME_WARNING_S: Final = 86_400
