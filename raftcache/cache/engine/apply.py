@@ -196,7 +196,7 @@ def _incr(cache: Cache, op: Incr, entry: Entry | None, version: int) -> Evaluate
     if number is None:
         return failed(Status.NOT_AN_INTEGER)
     if op.bound is not None and (number + op.by - op.bound) * op.by > 0:
-        ttl_ms = entry.deadline - cache.time_ms if entry is not None and entry.deadline else -1
+        ttl_ms = -1 if entry is None else _remaining_ttl_ms(cache, entry)
         return Result(Status.OUT_OF_BOUNDS, ttl_ms=ttl_ms, number=number), Effect.READ
     number += op.by
     if not INT64_MIN <= number <= INT64_MAX:
@@ -292,10 +292,13 @@ def _store_entry(
     """Replace ``old`` with ``entry`` if it fits. ``number`` and ``value`` go into the result."""
     if not cache.fits(key, cache.cost(key, length_of(entry.value))):
         return failed(Status.TOO_LARGE)
-    deadline = entry.deadline
-    ttl_ms = deadline - cache.time_ms if deadline else -1
+    ttl_ms = _remaining_ttl_ms(cache, entry)
     status = Status.CREATED if old is None else Status.OK
     return Result(status, entry.version, value, ttl_ms, 0, number, (), entry.token), entry
+
+
+def _remaining_ttl_ms(cache: Cache, entry: Entry) -> int:
+    return entry.deadline - cache.time_ms if entry.deadline else -1
 
 
 def _retained_token(op: Set | Incr, old: Entry | None) -> int:
@@ -313,7 +316,7 @@ def overwrite_value(cache: Cache, key: bytes, old: Entry | None, edit: Edit) -> 
         entries = {key: Entry(b"", 0)}
         overwrite(entries, key, edit.chunks, edit.version)
         return Result(Status.CREATED, edit.version, number=edit.size), entries[key]
-    ttl_ms = old.deadline - cache.time_ms if old.deadline else -1
+    ttl_ms = _remaining_ttl_ms(cache, old)
     return Result(_OK, edit.version, None, ttl_ms, 0, edit.size), edit
 
 
