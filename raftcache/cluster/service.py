@@ -213,7 +213,7 @@ class Service(Protocol):
         ...
 
     def status(self) -> ClusterStatus:
-        """Return the members, groups and slots, for ``GET /v1/cluster``."""
+        """Return ``reporter.status()`` with the problems, for ``GET /v1/cluster``."""
         ...
 
     def not_ready_reason(self) -> str | None:

@@ -31,7 +31,7 @@ def general(backend: MemcachedBackend) -> Statistics:
     clients = backend.context.clients
     counters = backend.counters
     counters.collect_bytes()
-    status = service.status()
+    status = service.reporter.status()
     calls = counters.calls
     lookups = counters.lookups
     groups = status.groups
@@ -79,7 +79,7 @@ def general(backend: MemcachedBackend) -> Statistics:
 
 
 def _settings(backend: MemcachedBackend) -> Statistics:
-    status = backend.service.status()
+    status = backend.service.reporter.status()
     limits = backend.limits
     ascii_auth = "yes" if backend.context.access.requires_auth else "no"
     sasl = "yes" if backend.context.access.has_logins else "no"
@@ -109,7 +109,7 @@ def _settings(backend: MemcachedBackend) -> Statistics:
 
 
 def _slabs(backend: MemcachedBackend) -> Statistics:
-    groups = backend.service.status().groups
+    groups = backend.service.reporter.status().groups
     return {"active_slabs": 0, "total_malloced": sum(group.bytes for group in groups)}
 
 

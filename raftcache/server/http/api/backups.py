@@ -350,7 +350,7 @@ async def begin_backup(request: web.Request, query: TimeoutQuery) -> web.Respons
     groups = zip(snapshot.nodes, snapshot.groups, strict=True)
     backup = Backup(
         snapshot.backup,
-        service.status().cluster,
+        service.reporter.status().cluster,
         __version__,
         int(service.wall() * 1000),
         server_of(request).limits.backup_timeout,
@@ -469,7 +469,7 @@ async def restore_target(request: web.Request, query: TimeoutQuery) -> web.Respo
     settings = service.agreement.settings_for(None)
     usable = 1.0
     evicts_ahead = settings.lease_reads or settings.near_cache_prefixes
-    if evicts_ahead and service.status().policy != "noeviction":
+    if evicts_ahead and service.reporter.status().policy != "noeviction":
         usable -= 1 / (HEADROOM_DIVISOR + 1)  # ``Cache.headroom`` if no key is protected
     target = RestoreTarget(
         sum(result.number for result in results),

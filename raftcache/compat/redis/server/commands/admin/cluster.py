@@ -67,7 +67,7 @@ databases other than 0.
 )
 def cluster(session: Session, args: list[bytes]) -> Plan:
     name = args[1].upper()
-    status = session.backend.service.status()
+    status = session.backend.service.reporter.status()
     if name == b"KEYSLOT":
         return integer(session.backend.topology.slots.slot_of(args[2]))
     if name == b"MYID":
@@ -121,7 +121,7 @@ class ClusterLayout:
 
     def __init__(self, backend: Backend, tls: bool) -> None:
         self._tls = tls
-        self._status = status = backend.service.status()
+        self._status = status = backend.service.reporter.status()
         self._addresses = backend.addresses(tls)
         self._connected = {member.id for member in status.members if member.connected}
         self._nodes: list[list[str]] = []

@@ -136,7 +136,7 @@ def config(session: Session, args: list[bytes]) -> Plan:
 
 def _configuration(backend: Backend) -> dict[str, Reply]:
     """Return all settings that ``CONFIG GET`` reports."""
-    status = backend.service.status()
+    status = backend.service.reporter.status()
     log = backend.shared(SlowLog)
     limit = min(map(backend.service.budgets.capacity, backend.topology.listed))  # same on all nodes
     slow = log.slower_than_s
@@ -227,7 +227,7 @@ async def _apply_override(
         group.policy == (policy or group.policy)
         and (requested.memory_limit is None or budgets.is_in_effect(requested.memory_limit))
         and requested.events in (None, backend.redis.feeds.flags(group.group))
-        for group in backend.service.status().placement[: backend.groups]
+        for group in backend.service.reporter.status().placement[: backend.groups]
     ):
         await session.sleep(POLL_INTERVAL_S)
     return OK

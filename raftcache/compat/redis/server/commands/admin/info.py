@@ -68,7 +68,7 @@ def _sections(session: Session) -> dict[str, dict[str, object]]:
     """Return all sections of ``INFO``, omitting Redis fields that do not apply."""
     backend = session.backend
     counters = backend.counters
-    status = backend.service.status()
+    status = backend.service.reporter.status()
     uptime = int(backend.now() - backend.started_at)
     reported_groups = session.groups()
     return {

@@ -72,7 +72,7 @@ def _usage(session: Session, args: list[bytes]) -> Plan:
 
 
 def _statistics(backend: Backend) -> Reply:
-    groups = backend.service.status().groups
+    groups = backend.service.reporter.status().groups
     used = sum(each.bytes for each in groups)
     entries = sum(each.entries for each in groups)
     return {
@@ -85,7 +85,7 @@ def _statistics(backend: Backend) -> Reply:
 
 
 def _doctor_report(backend: Backend) -> str:
-    memory = backend.service.status().memory
+    memory = backend.service.reporter.status().memory
     if memory.alarm is not None:
         return memory.alarm
     if evictions := sum(group.recent_evictions for group in memory.groups):

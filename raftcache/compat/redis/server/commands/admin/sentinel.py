@@ -91,7 +91,7 @@ class FailoverAnnouncer:
     def names(self) -> list[str]:
         """Return the known names, because some clients look for theirs in ``SENTINEL MASTERS``."""
         service = self._backend.service
-        known = {DEFAULT_NAME: None, service.status().cluster: None}
+        known = {DEFAULT_NAME: None, service.reporter.status().cluster: None}
         return [*known, *(name for name in self._backend.redis.names if name not in known)]
 
     def start(self) -> None:
@@ -145,7 +145,7 @@ class FailoverAnnouncer:
 
 
 def _connected_nodes(backend: Backend) -> frozenset[str]:
-    return frozenset(x.id for x in backend.service.status().members if x.connected)
+    return frozenset(x.id for x in backend.service.reporter.status().members if x.connected)
 
 
 def master(backend: Backend, tls: bool) -> tuple[str, str, int] | None:
