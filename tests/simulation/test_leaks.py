@@ -67,7 +67,7 @@ ABANDONED_REQUESTS = (
 
 RETAINED = {
     "The log, until it is compacted": """
-        *Log.entries *Log.bytes PagedRecords.* Segments.* RemovedLog.*
+        *Log.entries *Log.bytes Segments.* RemovedLog.*
         timer:WriteAheadLog.* file:log/journal-N
     """,
     "State that outlives keys and has its own limit": """
@@ -82,7 +82,7 @@ RETAINED = {
     """,
     "Statistics and reports": """
         *Counters.requests *Counters.seconds *Counters.errors *Counters.calls *Counters.lookups
-        *Counters.resyncs *Counters.timeouts Metrics.audit_counts OverviewCollector._reported_counts
+        *Counters.resyncs *Counters.timeouts Metrics.audit_counts
         SlowLog* _Window._samples *Meter.* NodeStatistics.* GroupReport.* Demand.* ReplicaBudget.*
         MoveStatus.bytes ConnectionLimiter._reported Traffic._open* Traffic._closed
     """,
