@@ -396,18 +396,20 @@ bool evict_to_fit_sparing(Table *table, int64_t needed, const Span *keys, size_t
     bool ok = true;
     if (needed <= 0 || fits_budget(table, table->used + needed))
         return true;
-    for (int marking = 1; marking >= 0; marking--) {
-        for (size_t i = 0; ok && i < count; i++) {
-            Entry *entry = find_entry(table, keys[i]);
-            Tracking tracking = entry == NULL ? UNTRACKED : track_entry(table, entry);
-            ok = tracking != TRACKING_FAILED;
-            if (tracking == TRACKED) {
-                spared += marking && !entry->spared;
-                entry->spared = marking != 0;
-            }
+    for (size_t i = 0; ok && i < count; i++) {
+        Entry *entry = find_entry(table, keys[i]);
+        Tracking tracking = entry == NULL ? UNTRACKED : track_entry(table, entry);
+        ok = tracking != TRACKING_FAILED;
+        if (tracking == TRACKED && !entry->spared) {
+            entry->spared = 1;
+            spared++;
         }
-        if (marking)
-            ok = ok && evict_to_fit(table, needed, spared);
+    }
+    ok = ok && evict_to_fit(table, needed, spared);
+    for (size_t i = 0; i < count; i++) {
+        Entry *entry = find_entry(table, keys[i]);
+        if (entry != NULL)
+            entry->spared = 0;
     }
     return ok;
 }

@@ -55,6 +55,17 @@ def test_table_is_not_freed_before_a_suspended_change_has_unwound() -> None:
 
 
 @pytest.mark.parametrize("table_type", [Table, core.Table])
+def test_aborted_eviction_stops_sparing_its_keys(table_type: type[AnyTable]) -> None:
+    table = full(table_type, "lru")
+    steps = in_steps(lambda _: table.evict_for(table.used, KEYS[:1]), None)
+    next(steps)
+    steps.close()
+    table.touch((*KEYS[1:], b"k"))
+    table.evict_for(table.budget - table.used + 1, ())
+    assert table.find(KEYS[0]) is None
+
+
+@pytest.mark.parametrize("table_type", [Table, core.Table])
 def test_s3fifo_searches_for_victim_in_steps(table_type: type[AnyTable]) -> None:
     table = full(table_type, "s3fifo")
     table.remove(b"k")
