@@ -6,13 +6,17 @@ The page cache does not count, because the kernel reclaims it, but the node's ma
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import Sequence
+import os
+import threading
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from jepsen_like.live.system import StartError
 
+REMOVAL_TIMEOUT_S: Final = 10.0
 _V2_KERNEL_PARTS: Final = ("kernel_stack", "pagetables", "percpu", "slab")
 """Replace ``kernel`` before Linux 5.18."""
 
@@ -105,6 +109,60 @@ class Cgroup:
 
     def _write(self, name: str, value: int) -> None:
         (self.path / name).write_text(str(value))
+
+
+class NodeCgroups:
+    """One cgroup of ``limit`` bytes per node. It outlasts the node's restarts."""
+
+    def __init__(self, nodes: Sequence[str], limit: int) -> None:
+        self.limit = limit
+        self.peak = Usage()
+        """The highest usage of any cgroup since this was last reset."""
+        self._cgroups = {node: Cgroup(f"raftcache-{os.getpid()}-{node}") for node in nodes}
+        self._killed: set[str] = set()
+        self._closed = threading.Event()
+
+    def open(self, pids: Callable[[str], Sequence[int]], interval_s: float) -> None:
+        """Create the cgroups or raise ``StartError``, and sample them until ``close``."""
+        for cgroup in self._cgroups.values():
+            cgroup.create(self.limit)
+        threading.Thread(target=self._sample, args=(pids, interval_s), daemon=True).start()
+
+    def command(self, node: str, command: Sequence[str]) -> list[str]:
+        return self._cgroups[node].command(command)
+
+    @property
+    def margin(self) -> float:
+        """The share of the limit that remained at ``peak``."""
+        return 1 - self.peak.total / self.limit
+
+    def killed(self) -> list[str]:
+        """Return the nodes in whose cgroups the OOM killer struck, also after ``close``.
+
+        The kernel's counter excludes the signals that the harness sends.
+        """
+        for node, cgroup in self._cgroups.items():
+            if cgroup.path.exists() and cgroup.kills:
+                self._killed.add(node)
+        return sorted(self._killed)
+
+    async def close(self) -> None:
+        self._closed.set()
+        self.killed()  # the counters disappear with the cgroups
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REMOVAL_TIMEOUT_S):
+                for cgroup in self._cgroups.values():
+                    while not cgroup.remove():  # noqa: ASYNC110  (Lua workers outlive their node)
+                        await asyncio.sleep(0.1)
+
+    def _sample(self, pids: Callable[[str], Sequence[int]], interval_s: float) -> None:
+        """Runs in a thread, because large requests keep the event loop busy."""
+        while not self._closed.wait(interval_s):
+            for node, cgroup in self._cgroups.items():
+                for pid in pids(node):
+                    with contextlib.suppress(OSError):
+                        usage = cgroup.measure(pid)
+                        self.peak = max(self.peak, usage)
 
 
 def _fields(path: Path) -> dict[str, int]:

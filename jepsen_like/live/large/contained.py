@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import os
 import shutil
-import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
@@ -15,7 +14,7 @@ from itertools import count, cycle, islice, repeat
 from pathlib import Path
 from typing import Final
 
-from jepsen_like.live.large.cgroup import Cgroup, Usage
+from jepsen_like.live.large.cgroup import NodeCgroups, Usage
 from jepsen_like.live.large.cluster import GROUPS, LargeCluster
 from jepsen_like.live.large.run import MB, POLL_S, LargeRun, Scenario
 from jepsen_like.live.large.uses import (
@@ -64,57 +63,38 @@ class ContainedCluster(LargeCluster):
 
     def __init__(self, limit: int) -> None:
         super().__init__(limit)
-        self.cgroups = {node: Cgroup(f"raftcache-{os.getpid()}-{node}") for node in self.nodes}
-        self.peak = Usage()
-        """The highest usage of any cgroup since this was last reset."""
+        self.cgroups = NodeCgroups(self.nodes, limit)
         self._helpers: list[ServerProcess] = []
-        self._stopped = threading.Event()
 
     async def prepare(self) -> None:
-        for cgroup in self.cgroups.values():
-            cgroup.create(self.max_memory)
+        self.cgroups.open(self.pids, SAMPLE_S)
         self._create_ca()
         self.tls_context = self._context
         self._context = None  # the other clients use plaintext
         await super().prepare()
-        threading.Thread(target=self._sample, daemon=True).start()
 
     def settings_for_test(self, node: str) -> dict[str, object]:
         return {"tls_only": False}
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
-        return [self.cgroups[node].command(serve_command(self.directory / f"{node}.toml"))]
+        return [self.cgroups.command(node, serve_command(self.directory / f"{node}.toml"))]
 
     def run_beside(self, node: str, name: str, *arguments: str) -> Path:
         """Start Python in the cgroup of ``node``, and return the file with its output."""
         config = {"RAFTCACHE_CONFIG": str(self.directory / f"{node}.toml")}
         environment = {**os.environ, **self.environment(node), **config}
-        command = self.cgroups[node].command([*PYTHON, *arguments])
+        command = self.cgroups.command(node, [*PYTHON, *arguments])
         output = self.directory / f"{node}.{name}"
         self._helpers = [each for each in self._helpers if each.poll() is None]
         self._helpers.append(ServerProcess(command, output, environment, watches_stdin=False))
         return output
 
-    def _sample(self) -> None:
-        """Runs in a thread, because large requests keep the event loop busy."""
-        while not self._stopped.wait(SAMPLE_S):
-            for node, cgroup in self.cgroups.items():
-                for pid in self.pids(node):
-                    with contextlib.suppress(OSError):
-                        usage = cgroup.measure(pid)
-                        self.peak = max(self.peak, usage)
-
     async def stop(self) -> None:
-        self._stopped.set()
         for helper in self._helpers:
             helper.kill()
             helper.wait()
         await super().stop()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(10):
-                for cgroup in self.cgroups.values():
-                    while not cgroup.remove():  # noqa: ASYNC110  (Lua workers outlive their node)
-                        await asyncio.sleep(POLL_S)
+        await self.cgroups.close()
 
 
 class ContainedRun(LargeRun):
@@ -291,11 +271,10 @@ class ContainedRun(LargeRun):
     # -- results
 
     def _check(self, seconds: float, keys_before: int) -> None:
-        system = self.system
-        for node, cgroup in system.cgroups.items():
-            if cgroup.kills:
-                self._fail("killed for memory", f"a process in the cgroup of {node}")
-        if system.peak.total > (1 - MIN_MARGIN) * self._scenario.size:
+        cgroups = self.system.cgroups
+        for node in cgroups.killed():
+            self._fail("killed for memory", f"a process in the cgroup of {node}")
+        if cgroups.margin < MIN_MARGIN:
             self._fail("margin too small", f"below {MIN_MARGIN:.0%}")
         for text, times in self._bulk.errors.most_common(3):
             self._fail("steady write failed", f"({times:,}) {text}")
@@ -306,8 +285,8 @@ class ContainedRun(LargeRun):
             self._fail("small request failed", f"{failed:,} times")
 
     def _row(self, seconds: float) -> str:
-        peak = self.system.peak
-        self.system.peak = Usage()
+        peak = self.system.cgroups.peak
+        self.system.cgroups.peak = Usage()
         self._highest = max(self._highest, (peak.total, self.phase))
         limit = self._scenario.size
         shares = f"{self.payload_bytes / limit:.1%}", f"{1 - peak.total / limit:.1%}"
