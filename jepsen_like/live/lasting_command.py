@@ -16,7 +16,8 @@ import sys
 import tempfile
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import chain, permutations, product
 from pathlib import Path
@@ -32,13 +33,14 @@ from jepsen_like.clients.target import Client, OutcomeUnknown, Rejected
 from jepsen_like.clients.workloads import PYTHON
 from jepsen_like.faults.partitions import CutMode
 from jepsen_like.live.command import parse_settings, report_error, show_progress
+from jepsen_like.live.large.cgroup import NodeCgroups
 from jepsen_like.live.run import LiveRun
 from jepsen_like.live.system import FaultKind, Link, StartError, SystemOptions
 from jepsen_like.live.systems.proxy import ProxyNetwork
 from jepsen_like.live.systems.raftcache_processes import RaftcacheSystem, identify_sender
 from jepsen_like.live.verdict import results, soak_report
-from jepsen_like.live.verdict.outcome import RunPlan
-from jepsen_like.live.verdict.usage import UsageLog
+from jepsen_like.live.verdict.outcome import RunOutcome, RunPlan
+from jepsen_like.live.verdict.usage import MIB, UsageLog
 from jepsen_like.report.progress import ProgressLine
 from jepsen_like.workloads.counters import CounterClient, WrongReplyError
 from raftcache.client import Unavailable
@@ -60,7 +62,7 @@ FAULTS: Final = {
 }
 """The number of nodes for each fault. With 4 and 6, the survivors must evict to add replicas."""
 SIZE, SOAK_SIZE = 128 * 2**20, 512 * 2**20
-"""The default ``max_memory``. That of a soak test is also the nodes' default."""
+"""The default ``max_memory``, and the default limit of a soak test's cgroups."""
 ZONES: Final = 3
 DELAY_S: Final = 0.2
 DISTANCE_S: Final = 0.1
@@ -102,6 +104,10 @@ READERS, READ_PIPELINE = 4, 25
 """Connections for ``--reads``, and the reads in each of their pipelines."""
 STANDSTILL_S: Final = 2.0
 """How long a soak test pauses all nodes, so that its pooled clients time out and reconnect."""
+MIN_FILL: Final = 0.9
+"""The share of the capacity at which a soak test begins. Budgets may leave a few percent unused."""
+CGROUP_SAMPLE_S: Final = 0.2
+"""Sampling delays the clients and proxies. The kernel records a node's peak between samples."""
 MIN_POOLED_SUCCESS: Final = 0.95
 """The share of the pooled clients' requests that must succeed from ``RESUME_LIMIT_S`` on."""
 
@@ -114,7 +120,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     mode.add_argument(
         "--soak",
         action="store_true",
-        help="grow one cluster from 3 to 6 nodes between faults, and check its resource usage",
+        help="grow one cluster from 3 to 6 nodes between faults, and check its resource usage."
+        " Each node runs in a memory cgroup (needs root)",
     )
     parser.add_argument(
         "--seconds",
@@ -124,7 +131,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--size",
         type=parse_size,
-        help="max_memory of each node (default: 128mb, 512mb with --soak)",
+        help="max_memory of each node (default: 128mb), or with --soak its cgroup's limit (512mb)",
     )
     parser.add_argument(
         "--rate", type=int, default=60, help="checked requests per second (default: 60)"
@@ -183,16 +190,21 @@ def _test(fault: str, arguments: argparse.Namespace) -> int:
         soak=arguments.soak,
     )
     try:
-        system = FullCluster(fault, arguments)
-        kind = partial(SoakRun, reads=arguments.reads) if plan.soak else LastingRun
-        run = kind(system, plan, directory)
+        run = (
+            SoakRun(SoakCluster(arguments), plan, directory, arguments.reads)
+            if plan.soak
+            else LastingRun(FullCluster(fault, arguments), plan, directory)
+        )
         outcome = uvloop.run(run.execute())
     except StartError as error:
         return report_error("lasting", f"{fault}: {error}\nnode logs: {directory}")
     summary = results.summarize("local", run.system, plan, outcome, started)
     print(results.format_summary(summary), end="\n\n", flush=True)
-    if plan.soak:
-        soak_report.write(directory, summary, outcome, sys.argv[1:])
+    if isinstance(run, SoakRun):
+        figures = run.figures()
+        for label, text in figures.items():
+            print(f"{label.lower()}: {text}")
+        soak_report.write(directory, summary, outcome, sys.argv[1:], figures)
     if (status := int(results.verdict(summary))) or plan.soak:
         results.write(directory, summary, outcome)
         print(f"report and node logs: {directory}\n")
@@ -205,7 +217,6 @@ class FullCluster(RaftcacheSystem):
     """A cluster with default settings, whose workers use only protected keys."""
 
     def __init__(self, fault: str, arguments: argparse.Namespace) -> None:
-        seconds = arguments.seconds
         size = arguments.size
         checkout = arguments.checkout
         nodes, spares = (3, 3) if fault == SOAK else (FAULTS[fault], 0)
@@ -222,20 +233,12 @@ class FullCluster(RaftcacheSystem):
             raise StartError("mounting a tmpfs requires root")
         self.fault = fault
         self._overrides = arguments.settings
-        self._seconds = seconds
         self._max_memory = format_size(size)
         self.scale = math.ceil(capacity_bytes(size) / capacity_bytes(SOAK_SIZE))
         """Factor for ``WAIT_LIMIT_S`` and for the writes that replace the cache's contents."""
         self.zones = {node: f"z{i % ZONES}" for i, node in enumerate(self.machines)}
 
     def settings_for_test(self, node: str) -> dict[str, object]:
-        if self.fault == SOAK:
-            return {
-                "max_memory": self._max_memory,
-                "groups": self.groups,
-                "dead_node_timeout": f"{self._seconds / 6:.0f}s",  # the default in a one-hour test
-                **self._overrides,
-            }
         return {
             "max_memory": self._max_memory,
             "dead_node_timeout": "10s",
@@ -247,6 +250,33 @@ class FullCluster(RaftcacheSystem):
     def connect(self, node: str, protocol: str, *, protected: bool = True) -> Client:
         client = super().connect(node, protocol)
         return ProtectedClient(client) if protected else client
+
+
+class SoakCluster(FullCluster):
+    """Each node runs in its own cgroup, from which it derives ``max_memory``."""
+
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        super().__init__(SOAK, arguments)
+        self.cgroups = NodeCgroups(self.machines, arguments.size)
+        self._seconds = arguments.seconds
+
+    async def prepare(self) -> None:
+        self.cgroups.open(self.pids, CGROUP_SAMPLE_S)
+        await super().prepare()
+
+    def settings_for_test(self, node: str) -> dict[str, object]:
+        return {
+            "groups": self.groups,
+            "dead_node_timeout": f"{self._seconds / 6:.0f}s",  # the default in a one-hour test
+            **self._overrides,
+        }
+
+    def commands(self, node: str) -> Sequence[Sequence[str]]:
+        return [self.cgroups.command(node, command) for command in super().commands(node)]
+
+    async def stop(self) -> None:
+        await super().stop()
+        await self.cgroups.close()
 
 
 class ProtectedClient:
@@ -287,7 +317,7 @@ class LastingRun(LiveRun):
         clients = [self._evictable_client(node) for node in self.system.nodes * 4]
         while not await self._is_full():
             if self.clock() > deadline:
-                raise StartError("not every group evicts keys")
+                raise StartError("the cache did not fill up in time")
             for _ in range(20):
                 await asyncio.gather(*map(self._write, clients), return_exceptions=True)
         await super()._load()
@@ -511,14 +541,59 @@ class LastingRun(LiveRun):
 class SoakRun(LastingRun):
     """One cluster under a series of lasting faults. No node restarts during the last one."""
 
-    def __init__(self, system: FullCluster, plan: RunPlan, directory: Path, reads: int) -> None:
+    system: SoakCluster
+
+    def __init__(self, system: SoakCluster, plan: RunPlan, directory: Path, reads: int) -> None:
         super().__init__(system, plan, directory)
         self.usage = UsageLog(plan.seconds, expands=True)
         self._reads = reads
         self._served_reads = 0
         self._hits = 0
+        self._capacity_bytes = 0
+        self._downtime_s = plan.seconds / 120
+        """How long all nodes stay down after ``kill-all``."""
         invalid = partial(self.violation, "invalid response")
         self._pool = PooledClients(self._http_addresses, self._recent, self._rng, invalid)
+
+    async def execute(self) -> RunOutcome:
+        try:
+            outcome = await super().execute()
+        except StartError:
+            if killed := self.system.cgroups.killed():
+                raise StartError(f"killed for memory: {' '.join(killed)}; raise --size") from None
+            raise
+        for node in self.system.cgroups.killed():
+            self.violation("killed for memory", f"a process in the cgroup of {node}")
+        return replace(outcome, violations=self.violations)
+
+    def figures(self) -> dict[str, str]:
+        """Return the report's rows about memory and ``kill-all``."""
+        cgroups = self.system.cgroups
+        peak = cgroups.peak
+        start_s = next(x.start_s for x in self.faults.faults if x.family == "kill-all")
+        quorum_s = min(
+            (end for _, end in self.faults.no_quorum_spans if end > start_s), default=None
+        )
+        outage = (
+            "Did not end" if quorum_s is None else f"{quorum_s - start_s:.0f} s without a quorum"
+        )
+        return {
+            "Container limit": f"{cgroups.limit / MIB:.0f} MiB per node",
+            "Capacity": f"{self._capacity_bytes / MIB:.0f} MiB per node",
+            "Smallest margin": f"{cgroups.margin:.1%}, at a peak of {peak.total / MIB:.0f} MiB",
+            "Killed for memory": ", ".join(cgroups.killed()) or "No node",
+            "Outage after all nodes were killed": f"{outage}, with a restart after"
+            f" {self._downtime_s:.0f} s",
+        }
+
+    async def _is_full(self) -> bool:
+        """Also require the capacity that the nodes report, since budgets move between groups."""
+        status = await self.system.status()
+        if status is None:
+            return False
+        self._capacity_bytes = status["capacity_bytes"]
+        used_bytes = sum(group["bytes"] for group in status["groups"])
+        return used_bytes >= MIN_FILL * self._capacity_bytes and await super()._is_full()
 
     def _http_addresses(self) -> list[TlsAddress]:
         return [cast(TlsAddress, self.system.address(x, "http")) for x in self.system.nodes]
@@ -547,7 +622,7 @@ class SoakRun(LastingRun):
         for fault in ("one-way-link", "slow-node", "stopped-node"):
             await self._episode(fault, 2 * minute_s)
         async with self.faults.fault("kill-all", "all"), self.faults.down(self.system.nodes):
-            await asyncio.sleep(minute_s / 2)
+            await asyncio.sleep(self._downtime_s)
         await self._episode("join", 12 * minute_s)
         if not await self._wait_for(self._has_split):
             self.violation("no growth", "the groups did not split")

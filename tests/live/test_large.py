@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -15,7 +14,6 @@ from jepsen_like.live.large.cgroup import Cgroup, Usage
 from jepsen_like.live.large.command import RATES
 from jepsen_like.live.large.contained import CGROUP_STEPS
 from jepsen_like.live.large.run import MB, STEPS
-from jepsen_like.live.system import StartError
 
 
 def run_large(directory: Path, options: str) -> subprocess.CompletedProcess[str]:
@@ -41,16 +39,6 @@ def test_downtime_beyond_the_history_fails_and_keeps_the_logs(tmp_path: Path) ->
     assert "NEEDLESS FULL COPY" in result.stdout
     assert [*tmp_path.glob("*/nodes/n1.log")]
     assert not [*tmp_path.glob("*/nodes/data")]
-
-
-@pytest.fixture
-def _cgroups() -> None:
-    cgroup = Cgroup(f"raftcache-{os.getpid()}")
-    try:
-        cgroup.create(512 * MB)
-    except StartError as error:
-        pytest.skip(str(error))
-    cgroup.remove()
 
 
 @pytest.mark.e2e

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import inspect
 import os
 import pkgutil
 import random
 import subprocess
+import sys
+import tempfile
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from unittest.mock import patch
@@ -18,12 +22,16 @@ from xml.etree import ElementTree
 import pytest
 
 from jepsen_like import workloads
+from jepsen_like.__main__ import main
 from jepsen_like.clients.measurements import Measurements
 from jepsen_like.faults.schedule import Fault
 from jepsen_like.live.command import UsageError, select_workloads
 from jepsen_like.live.fault_context import FaultContext
 from jepsen_like.live.features import LiveHost
 from jepsen_like.live.injector import Injector
+from jepsen_like.live.large import cgroup
+from jepsen_like.live.lasting_command import SoakCluster, SoakRun
+from jepsen_like.live.run import LiveRun
 from jepsen_like.live.system import SystemOptions, Usage
 from jepsen_like.live.systems import raftcache_containers, usage_probe
 from jepsen_like.live.systems.raftcache_processes import local
@@ -192,6 +200,90 @@ def test_soak_report_of_an_hour_is_small_and_names_the_leak(tmp_path: Path) -> N
     header, _, second_sample, *_ = (tmp_path / "usage.csv").read_text().splitlines()
     assert header == "node,time_s,memory_bytes,descriptors,disk_bytes"
     assert second_sample.startswith(f"n1,10.0,{outcome.usage.samples['n1'][1].memory_bytes},")
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("_cgroups")
+async def test_soak_fails_only_for_kills_by_the_kernel(tmp_path: Path) -> None:
+    arguments = argparse.Namespace(seconds=60, size=64 * MIB, checkout=None, settings={})
+    system = SoakCluster(arguments)
+    run = SoakRun(system, RunPlan(60, 0, True, (), (), soak=True), tmp_path, reads=0)
+
+    async def kill_two_processes() -> None:
+        for node, code in ("n1", "os.kill(os.getpid(), 9)"), ("n6", "os.urandom(2**28)"):
+            command = system.cgroups.command(node, [sys.executable, "-c", f"import os; {code}"])
+            process = await asyncio.create_subprocess_exec(*command)
+            assert await process.wait() == -9
+
+    with (
+        patch.object(system, "launch"),
+        patch.object(system, "wait_until_ready"),
+        patch.object(run, "_load", kill_two_processes),
+    ):
+        outcome = await run.execute()
+    found = [(each.kind, each.description) for each in outcome.violations]
+    assert found == [("killed for memory", "a process in the cgroup of n6")]
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("_cgroups")
+async def test_margin_is_that_of_the_fullest_cgroup() -> None:
+    cgroups = cgroup.NodeCgroups(["n1", "n2"], 256 * MIB)
+    pids: dict[str, list[int]] = {"n1": [], "n2": []}
+    cgroups.open(pids.__getitem__, 0.01)
+    command = [sys.executable, "-c", "import os; os.urandom(2**27); os.read(0, 1)"]
+    process = await asyncio.create_subprocess_exec(
+        *cgroups.command("n2", command), stdin=subprocess.PIPE
+    )
+    pids["n2"].append(process.pid)
+    try:
+        async with asyncio.timeout(30):
+            while cgroups.margin > 0.5:
+                await asyncio.sleep(0.01)
+    finally:
+        await process.communicate(b"")
+        await cgroups.close()
+    assert cgroups.margin > 0.25
+
+
+def test_lasting_soak_reports_memory_and_outage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def execute(run: SoakRun) -> RunOutcome:
+        run.usage = sampled(lambda t: 100)
+        status = {"capacity_bytes": 593 * MIB, "groups": [{"bytes": 500 * MIB}]}
+        with patch.object(run.system, "status", return_value=status):
+            assert not await run._is_full()
+        run.system.cgroups.peak = cgroup.Usage(768 * MIB)
+        run.measurements.add(0.0, 0.01, ok=True)
+        faults = run.faults.faults = [InjectedFault("kill-all", "all", 100.0, 168.0)]
+        spans = run.faults.no_quorum_spans = [(1.0, 3.0), (100.0, 154.0), (300.0, 301.0)]
+        load_s = (0.0, HOUR_S)
+        return RunOutcome(
+            [], [], run.measurements, run.checker, faults, spans, load_s, {}, usage=run.usage
+        )
+
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(LiveRun, "execute", execute)
+    main(["lasting", "--soak", "--size", "1gb"])
+    (path,) = tmp_path.glob("*/soak.md")
+    report = path.read_text()
+    assert "| Container limit | 1024 MiB per node |" in report
+    assert "| Capacity | 593 MiB per node |" in report
+    assert "| Smallest margin | 25.0%, at a peak of 768 MiB |" in report
+    assert "| 54 s without a quorum, with a restart after 30 s |" in report
+
+
+@pytest.mark.integration
+def test_soak_without_cgroups_names_the_remedy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(cgroup, "Cgroup", partial(cgroup.Cgroup, root=tmp_path))
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/cgroup").write_text("0::/\n")
+    assert main(["lasting", "--soak"]) == 2
+    assert "cannot create a memory cgroup, which needs root" in capsys.readouterr().err
 
 
 @pytest.mark.nightly

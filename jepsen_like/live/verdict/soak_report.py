@@ -6,7 +6,7 @@ import math
 import os
 import platform
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
 from statistics import fmean, median
@@ -33,13 +33,20 @@ RESULTS: Final = {True: "**Keeps growing**", False: "Leveled off", None: "Not ch
 
 
 def write(
-    directory: Path, run_summary: RunSummary, outcome: RunOutcome, arguments: Sequence[str]
+    directory: Path,
+    run_summary: RunSummary,
+    outcome: RunOutcome,
+    arguments: Sequence[str],
+    figures: Mapping[str, str] | None = None,
 ) -> None:
-    """Write ``soak.md``, ``soak.svg`` and ``usage.csv``. ``arguments`` is the command line."""
+    """Write ``soak.md``, ``soak.svg`` and ``usage.csv``.
+
+    ``arguments`` is the command line, and ``figures`` are further rows for the first table.
+    """
     assert outcome.usage is not None
     outcome.usage.write_csv(directory / "usage.csv")
     (directory / "soak.svg").write_text(render_timeline(outcome, outcome.usage), encoding="utf-8")
-    text = render_markdown(run_summary, outcome.usage, arguments)
+    text = render_markdown(run_summary, outcome.usage, arguments, figures or {})
     (directory / "soak.md").write_text(text, encoding="utf-8")
 
 
@@ -98,7 +105,9 @@ def render_timeline(outcome: RunOutcome, usage: UsageLog) -> str:
     return render_figure(panels)
 
 
-def render_markdown(run_summary: RunSummary, usage: UsageLog, arguments: Sequence[str]) -> str:
+def render_markdown(
+    run_summary: RunSummary, usage: UsageLog, arguments: Sequence[str], figures: Mapping[str, str]
+) -> str:
     """Render the report, which refers to the timeline as ``soak.svg``."""
     recovery = run_summary["recovery_s"]
     overview = {
@@ -119,6 +128,7 @@ def render_markdown(run_summary: RunSummary, usage: UsageLog, arguments: Sequenc
         "Latency of successes": format_quantiles(run_summary["latency_ms"]),
         "Wait for a free client": format_quantiles(run_summary["wait_ms"]),
         "Recovery time after a fault": f"median {recovery['median']} s, max {recovery['max']} s",
+        **figures,
     }
     overview |= {label.capitalize(): text for label, text in gaps(run_summary).items()}
     if overload := run_summary["overload"]:
