@@ -23,6 +23,7 @@ from measuring.load import NUMBER, Request, generate, read, write
 from measuring.stats import BenchmarkError, RunResult, Runs, interleave, print_tables
 from measuring.systems import System, start_etcd, start_raftcache, start_valkey, wait_for
 
+from raftcache.config.memory import MIN_BOUND_BYTES, capacity_bytes
 from raftcache.testing.ports import HOST
 from raftcache.tools.loadgen.protocols import resp_command
 
@@ -31,7 +32,8 @@ KEYS = 10_000
 KEY = b"key:abcd" + NUMBER
 VALUE_BYTES = 100
 FEW_KEYS = 1000
-FULL_KEYS, FULL_VALUE_BYTES = 100_000, 4000
+FULL_VALUE_BYTES = 4000
+FULL_KEYS = round(2 * capacity_bytes(MIN_BOUND_BYTES) // FULL_VALUE_BYTES, -3)
 """About twice the default capacity."""
 ROUND_TRIP_MS = 30
 DELAY_RATE = 300
@@ -140,7 +142,7 @@ def preload(system: System, suite: str) -> None:
     port = system.ports()[0]
     count = max(load.keys for load in SUITES[suite].loads.values())
     if suite == "full-cache":
-        full(100, LEADER, pipeline=8).run(system, total=FULL_KEYS * 3 // 4 // 8)
+        full(100, LEADER, pipeline=8).run(system, total=FULL_KEYS // 8)  # 63% of the keys
         with redis.Redis(HOST, port) as client:
             if not client.info("stats")["evicted_keys"]:
                 raise BenchmarkError("the cache is not full")
