@@ -60,13 +60,18 @@ class Load:
     rate: int = 0
     keys: int = KEYS
     value_bytes: int = VALUE_BYTES
+    key: bytes = KEY
+    ttl_s: int = 0
+    zipf_alpha: float = 0
+    """The skew of the keys' popularity, which requires a ``rate``. With 0, it is uniform."""
 
     def _request(self, system: System, writes: bool) -> Request:
-        value = random.randbytes(self.value_bytes // 2).hex().encode()
+        value = random.randbytes(self.value_bytes).hex().encode()[: self.value_bytes]
         if writes:
-            data, _, size = write(system.protocol, KEY, value)
+            data, _, size = write(system.protocol, self.key, value, self.ttl_s)
         else:
-            data, _, size = read(system.protocol, KEY, 1 if self.keys == FULL_KEYS else len(value))
+            min_reply_bytes = 1 if self.keys == FULL_KEYS else len(value)
+            data, _, size = read(system.protocol, self.key, min_reply_bytes)
         if self.command:
             words = self.command.encode().replace(b"KEY", KEY).replace(b"VALUE", value).split()
             data = resp_command(*words)
@@ -74,9 +79,21 @@ class Load:
         depth = self.pipeline
         return Request(data * depth + wait, depth + bool(wait), size * depth)
 
+    def _sequence(self, requests: Sequence[Request], seconds: float) -> list[Request]:
+        """Return the requests for one port. The generator picks the keys if they are uniform."""
+        if not self.zipf_alpha:
+            return random.sample(requests, len(requests))
+        weights = [rank**-self.zipf_alpha for rank in range(1, self.keys + 1)]
+        sequence = []
+        for number in random.choices(range(self.keys), weights, k=int(self.rate * seconds)):
+            request = random.choice(requests)
+            sequence.append(request._replace(data=request.data.replace(NUMBER, b"%08d" % number)))
+        return sequence
+
     def run(self, system: System, seconds: float = 0, total: int = 0) -> RunResult:
         requests = [self._request(system, n < self.write_percent) for n in range(100)]
-        targets = [(x, random.sample(requests, 100)) for x in system.ports()[slice(*self.nodes)]]
+        ports = system.ports()[slice(*self.nodes)]
+        targets = [(port, self._sequence(requests, seconds)) for port in ports]
         options = {"total": total, "keys": self.keys, "rate": self.rate, "pipeline": self.pipeline}
         return generate(system.protocol, targets, system.pids, self.clients, seconds, **options)
 
@@ -99,12 +116,22 @@ MIXES = {"Reads": 0, "90% reads": 10, "Writes": 100}
 LEASE = f"{labels.LEASE}:reads=lease"
 ONE_GROUP = f"{labels.ONE_GROUP}:groups=1"
 full = partial(Load, keys=FULL_KEYS, value_bytes=FULL_VALUE_BYTES)
+# Cluster 52 in https://github.com/twitter/cache-trace/blob/master/stat/2020Mar.md (Yang, Yue and
+# Rashmi, OSDI 2020), with fewer keys and a lower rate.
+twitter = partial(
+    Load, 7, rate=3000, keys=50_000, value_bytes=273, key=b"key:abcdefgh" + NUMBER, ttl_s=86_400,
+    zipf_alpha=1.21,
+)  # fmt: skip
 SUITES = {
     "throughput": Suite("http", 5, 0.8, {
         name + suffix: Load(percent, nodes)
         for suffix, nodes in (("", ALL), (", routed", LEADER))
         for name, percent in MIXES.items()
     }, variants=(LEASE, ONE_GROUP)),
+    "moderate": Suite("http", 5, 2.0, {
+        "93% reads": twitter(ALL),
+        "93% reads, routed": twitter(LEADER),
+    }, variants=(LEASE,)),
     "latency": Suite("http", 3, 0.5, {
         "Reads at the leader": Load(0, LEADER, clients=1, keys=FEW_KEYS),
         "Reads at a follower": Load(0, FOLLOWER, clients=1, keys=FEW_KEYS),
@@ -140,15 +167,15 @@ SUITES = {
 def preload(system: System, suite: str) -> None:
     """Store what the loads of the suite read."""
     port = system.ports()[0]
-    count = max(load.keys for load in SUITES[suite].loads.values())
+    load = max(SUITES[suite].loads.values(), key=lambda load: load.keys)
     if suite == "full-cache":
         full(100, LEADER, pipeline=8).run(system, total=FULL_KEYS // 8)  # 63% of the keys
         with redis.Redis(HOST, port) as client:
             if not client.info("stats")["evicted_keys"]:
                 raise BenchmarkError("the cache is not full")
         return
-    keys = [KEY.replace(NUMBER, b"%08d" % n) for n in range(count)]
-    requests = [write(system.protocol, key, b"v" * VALUE_BYTES) for key in keys]
+    keys = [load.key.replace(NUMBER, b"%08d" % n) for n in range(load.keys)]
+    requests = [write(system.protocol, key, b"v" * load.value_bytes, load.ttl_s) for key in keys]
     if suite == "commands":
         fields = [b"%d" % (n // 2) for n in range(20)]
         requests += (Request(resp_command(b"HSET", b"hash:" + x, *fields)) for x in keys[:FEW_KEYS])

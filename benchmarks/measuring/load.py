@@ -50,22 +50,27 @@ def read(protocol: str, key: bytes, value_bytes: int) -> Request:
     return Request(resp_command(b"GET", key), 1, value_bytes)
 
 
-def write(protocol: str, key: bytes, value: bytes) -> Request:
+def write(protocol: str, key: bytes, value: bytes, ttl_s: int = 0) -> Request:
+    """Encode a write. etcd ignores ``ttl_s``, because its keys expire only through leases."""
     if protocol == "grpc":
         return Request(_etcd_call(b"Put", key, value))
     if protocol == "http":
-        return Request(http_message("PUT", f"/v1/keys/{key.decode()}", value))
+        query = f"?ttl={ttl_s}s" if ttl_s else ""
+        return Request(http_message("PUT", f"/v1/keys/{key.decode()}{query}", value))
     if protocol == "memcached":
-        return Request(b"set %b 0 0 %d\r\n%b\r\n" % (key, len(value), value))
-    return Request(resp_command(b"SET", key, value))
+        return Request(b"set %b 0 %d %d\r\n%b\r\n" % (key, ttl_s, len(value), value))
+    options = (b"EX", b"%d" % ttl_s) if ttl_s else ()
+    return Request(resp_command(b"SET", key, value, *options))
 
 
 def _etcd_call(method: bytes, *fields: bytes) -> bytes:
     """Encode the HEADERS and DATA frames of a call, with the first fields of its message."""
 
     def sized(data: bytes) -> bytes:
-        assert len(data) < 127, "HPACK and Protocol Buffers encode only short lengths alike"
-        return bytes([len(data)]) + data
+        """Prefix a Protocol Buffers varint. HPACK encodes lengths below 127 in the same way."""
+        high, low = divmod(len(data), 128)
+        assert high < 128, "the length needs more than 2 bytes"
+        return bytes([low | 128, high] if high else [low]) + data
 
     def frame(kind: int, flags: int, payload: bytes) -> bytes:
         return struct.pack(">IBI", len(payload) << 8 | kind, flags, 0) + payload

@@ -31,7 +31,7 @@ README = "README.md"
 README_BEGIN = "<!-- begin: written by `make bench` -->\n"
 README_END = "<!-- end: written by `make bench` -->\n"
 SECTIONS = (
-    *("throughput", "latency", "delay", "full-cache", "commands", "large-values"),
+    *("throughput", "moderate", "latency", "delay", "full-cache", "commands", "large-values"),
     *("queues", "near-cache", "failover", "overload", "payload", "memory", "scale-out"),
 )
 MAX_BUSY_SHARE = 0.05
@@ -164,6 +164,12 @@ _TEXTS = {
         all nodes, as behind a load balancer, and *routed* clients all use the leader. Valkey's
         clients use the primary in both cases. *1 group* is
         [`groups = 1`](../operate/sizing.md#one-group)."""),
+    "moderate": ("Moderate load", _LOAD + """They send {rate:,} requests per second at random times.
+        The mix follows cluster 52 of
+        [Twitter's cache traces](https://github.com/twitter/cache-trace/blob/master/stat/2020Mar.md)
+        (Yang, Yue and Rashmi, OSDI 2020): 93% reads, 20-byte keys with a Zipf distribution
+        (alpha 1.21), and a TTL of 1 day. Unlike there, every read hits, and no write has a
+        condition. etcd's keys have no TTL."""),
     "latency": ("Latency", f"One client sends one request at a time, {_ROUNDS}."),
     "delay": ("Delay between nodes", """A round trip between nodes takes {round_trip_ms} ms, and
         clients have no delay. They send {rate} requests per second at random times, """
@@ -285,6 +291,8 @@ class Page:
                 self.charts[section] = lambda path: chart.draw_bars(path, TITLE, panels, 3)
                 image = f"![Bar chart: {TITLE}](../images/benchmarks/{section}.svg)"
                 return [image, *_tabs(runs, "Throughput", "Server CPU", "p99")]
+            case "moderate":
+                return _tabs(runs, "p50", "p99", "Server CPU")
             case "latency" | "delay":
                 return _tabs(runs, "p50", "p99")
             case "full-cache":
@@ -362,13 +370,21 @@ def render_readme(results: Json, readme: str) -> str:
     def rounds(section: str, workload: str, name: str = labels.QUORUM) -> list[Any]:
         return _runs(results, section).get(workload, {}).get(name, [])
 
+    def median_ratio(own: list[Any], theirs: list[Any], metric: str) -> str:
+        dividends = metric_values(own, metric)
+        divisors = metric_values(theirs, metric)
+        if not (dividends and divisors):
+            return "n/a"
+        return f"{statistics.median(dividends) / statistics.median(divisors):#.2g}".rstrip(".")
+
     def ratio(workload: str, other: str, mode: str = labels.QUORUM) -> str:
         """Return the ratio of two bars of the chart."""
-        own = metric_values(rounds("throughput", workload, mode), "ops_per_s")
-        theirs = metric_values(rounds("throughput", workload, other), "ops_per_s")
-        if not (own and theirs):
-            return "n/a"
-        return f"{statistics.median(own) / statistics.median(theirs):#.2g}".rstrip(".")
+        own = rounds("throughput", workload, mode)
+        return median_ratio(own, rounds("throughput", workload, other), "ops_per_s")
+
+    def moderate_ratio(metric: str) -> str:
+        own = rounds("moderate", "93% reads")
+        return median_ratio(own, rounds("moderate", "93% reads", labels.ETCD), metric)
 
     def pause_ms(failure: str) -> str:
         gaps = metric_values(rounds("failover", failure), "gap_ms")
@@ -376,17 +392,16 @@ def render_readme(results: Json, readme: str) -> str:
 
     etcd = labels.ETCD
     valkey = labels.VALKEY
-    text = f"""With its default *quorum* reads, raftcache serves {ratio("Reads", etcd)} times
-        etcd's reads and {ratio("Writes", etcd)} times its writes. It reaches
-        {ratio("Reads", valkey)} times the reads and {ratio("Writes", valkey)} times the writes of
-        Valkey, a fork of Redis, whose writes wait for a replica (`WAIT 1`).
-        Optional [*lease* reads](docs/operate/read-modes.md) rely on clocks
-        instead of asking a majority, and reach {ratio("Reads", valkey, labels.LEASE)} times
-        Valkey's reads. In the chart, *routed* clients use only the leader. Writes resume
+    text = f"""At saturation, raftcache serves {ratio("Reads", etcd)} times etcd's reads and
+        {ratio("Writes", etcd)} times its writes. Against Valkey (a Redis fork) with `WAIT 1`, the
+        ratios are {ratio("Reads", valkey)} ({ratio("Reads", valkey, labels.LEASE)} with optional
+        [*lease* reads](docs/operate/read-modes.md)) and {ratio("Writes", valkey)}. At moderate
+        load, raftcache has {moderate_ratio("p50_ms")} times etcd's median latency and
+        {moderate_ratio("server_cpu_us_per_op")} times its CPU time. Writes resume
         {pause_ms("Crash (SIGKILL)")} ms after the leader's process crashes, and
-        {pause_ms("Unresponsive (SIGSTOP)")} ms after it goes silent, as when its host fails.
-        Servers and clients share {results["machine"]["cores"]} cores in these
-        [benchmarks]({PAGE})."""
+        {pause_ms("Unresponsive (SIGSTOP)")} ms after it goes silent. In these [benchmarks]({PAGE}),
+        servers and clients share {results["machine"]["cores"]} cores. *Routed* clients use only the
+        leader."""
     if warnings(results):
         text += " **That page marks some as unreliable.**"
     image = f"![Bar chart: {TITLE}]({IMAGES}/throughput.svg)\n\n"

@@ -20,10 +20,10 @@ from tests.support.programs import program, require_openssl_headers
 def check_generator(protocol: str, port: int) -> None:
     require_openssl_headers()
     prefix = protocol.encode()
-    reads = [(port, [read(protocol, prefix + NUMBER, 100)])]
+    reads = [(port, [read(protocol, prefix + NUMBER, 273)])]
     with pytest.raises(BenchmarkError, match="the load failed"):
         generate(protocol, reads, [], 4, total=20, keys=20)
-    writes = [write(protocol, b"%b%08d" % (prefix, n), bytes(100)) for n in range(20)]
+    writes = [write(protocol, b"%b%08d" % (prefix, n), bytes(273), 60) for n in range(20)]
     assert "errors" not in generate(protocol, [(port, writes)], [], 4, total=20)
     assert "errors" not in generate(protocol, reads, [], 4, total=100, keys=20, rate=1000)
     assert generate(protocol, reads, [], 4, total=100, keys=40)["errors"]
