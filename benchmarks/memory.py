@@ -66,7 +66,10 @@ def resident_bytes() -> int:
 def in_new_process(function: Callable[..., Any], *args: object) -> Any:
     """Call ``function`` in a forked process with a node's allocator, and return its result."""
     with multiprocessing.get_context("fork").Pool(1, core.install_allocator) as pool:
-        return pool.apply(function, args)
+        result = pool.apply(function, args)
+        pool.close()  # otherwise it gets SIGTERM, whose handler it inherits from publish.py
+        pool.join()
+    return result
 
 
 def measure_shape(shape: str, megabytes: int) -> tuple[int, float, float]:
