@@ -240,7 +240,7 @@ class SimTarget(ClientHost):
             yield
 
     def _wait_s(self, node: str, since: float) -> float:
-        """Return for how long after ``since`` some request of ``node`` was in ``_waits``."""
+        """Return how long after ``since`` a request of ``node`` waited for memory or its turn."""
         process = self._cluster.process(node)
         waits = sorted((start, end) for (x, start), end in self._waits.items() if x is process)
         total_s = 0.0
