@@ -34,7 +34,8 @@ def test_five_nodes_host_four_groups_with_three_replicas(cluster: ComposeCluster
     }
     assert sorted(replicas) == list(range(GROUPS))
     assert all(len(nodes) == 3 for nodes in replicas.values())
-    assert "ready" in cluster.exec("n4", "raftcache", "status")
+    report = json.loads(cluster.exec("n4", "raftcache", "status", "--wait", "30", "--json"))
+    assert [node for node, view in report["nodes"].items() if view["ready"]] == list(NODES)
 
 
 @pytest.mark.e2e
