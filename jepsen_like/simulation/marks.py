@@ -34,6 +34,7 @@ ALWAYS_ENABLED: Final = {
     "script run again in a worker": 0.15,
     "entry applied in small steps": 0.5,
     "leader runs commands with log entries in flight": 0.5,
+    "log entries unreadable": 0.1,
 }
 """Points that few workloads reach, which every run with buggify enables at these probabilities."""
 FOCUS_FRACTION: Final = 0.5
