@@ -31,6 +31,7 @@ from raftcache.cache.ops import (
     Get,
     Idempotent,
     Incr,
+    Inspect,
     Move,
     Op,
     Packed,
@@ -462,7 +463,9 @@ def size_of(op: Op) -> int:
     """Return the total size of the keys and values in ``op``, in bytes."""
     if type(op) is Set and op.condition is None:
         return len(op.key) + len(op.value)
-    if type(op) is Get or ((type(op) is Incr or type(op) is Delete) and op.condition is None):
+    if type(op) is Get or type(op) is Inspect:
+        return len(op.key)
+    if (type(op) is Delete or type(op) is Incr) and op.condition is None:
         return len(op.key)
     if isinstance(op, Call):
         return len(op.key) + sum(map(len, op.args))

@@ -36,7 +36,7 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
-from raftcache.cluster.batches import FinishCallback, key_of, keys_and_size, size_of
+from raftcache.cluster.batches import FinishCallback, key_of, keys_and_size
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import Reserve, Reserved, payload
 from raftcache.cluster.request_context import TIMEOUTS, RequestContext, expiry_margin_s
@@ -129,13 +129,16 @@ class LargeWrites:
         cross_group: bool = False,
     ) -> None:
         """Call ``submit`` with ``finish``, for a large write once it has its reservations."""
-        size = keys_and_size(ops)[1]
-        is_small = size < LARGE_BYTES and not (ops and type(ops[0]) is Packed)
+        if len(ops) == 1 and type(ops[0]) is Packed:
+            size = _packed_bytes(ops[0])
+            is_small = False
+        else:
+            size = keys_and_size(ops)[1]
+            is_small = size < LARGE_BYTES
         if is_small or all(isinstance(op, Read) for op in ops):
             submit(finish)
             return
         nodes = self._nodes_of(ops, cross_group)
-        size = sum(map(_full_size, ops))
         limit = self._topology.max_write_bytes(nodes)
         if size > limit < self._topology.me.max_write_bytes:
             finish([_too_large(limit)] * len(ops))
@@ -346,14 +349,14 @@ class LargeWrites:
         self._fail_waiting(lambda _: Result(Status.UNAVAILABLE))
 
 
-def _full_size(op: Op) -> int:
-    return sum(map(len, op.chunks)) if type(op) is Packed else size_of(op)
+def _packed_bytes(op: Packed) -> int:
+    return sum(map(len, op.chunks))
 
 
 def _overhead(op: Op) -> int:
     """Estimate the memory of the decoded ``op`` beyond its keys and values, per copy."""
     if type(op) is Packed:
-        return (PACKED_FACTOR - 1) * _full_size(op)
+        return (PACKED_FACTOR - 1) * _packed_bytes(op)
     if type(op) is Idempotent:
         return _overhead(op.op)
     if type(op) is Atomic:
