@@ -159,6 +159,10 @@ class Environment(NamedTuple):
     log: Callable[[int, bytes], object]
     error_reply: Callable[[BaseException], bytes | None]
     """Converts a command's exception to a RESP error, if scripts may catch it."""
+    exit: Callable[[ScriptLimitError], object] | None = None
+    """Reports a memory error and ends the process. If the allocation failed in a callback, the
+    thread still holds the GIL, so Python would abort when Lua returns.
+    """
 
 
 class Interpreter:
@@ -330,7 +334,7 @@ class Interpreter:
                     result = self._run_inline(chunk, len(keys), *keys, *args)
                 else:
                     run = self._sandbox["run"]
-                    result = run(chunk, self.array(keys), self.array(args))
+                    result = run(chunk, self._arguments(keys), self._arguments(args))
                 if watchdog is not None and watchdog.exceeded:
                     raise MemoryError
                 if self._abort is None:
@@ -349,6 +353,18 @@ class Interpreter:
                 self._bridge.end()
             if self._needs_reset:
                 self._reset()
+
+    def _arguments(self, values: Sequence[bytes]) -> Any:
+        """Convert ``KEYS`` or ``ARGV``. Lua is not running yet, so a failed allocation is fatal."""
+        if self._watchdog is not None:
+            return self.array(values)
+        limit = self._lua.get_max_memory()
+        self._lua.set_max_memory(0)
+        table = self.array(values)
+        if self._used_bytes() > limit:
+            raise MemoryError
+        self._lua.set_max_memory(limit)
+        return table
 
     def _reset(self) -> None:
         self._needs_reset = False
@@ -461,9 +477,12 @@ class Interpreter:
         if self._watchdog is not None:
             return IsolationRequiredError()
         self.retired = True  # Lua's longjmp may have crossed Python's frames
-        return ScriptLimitError(
+        error = ScriptLimitError(
             f"{MEMORY_LIMIT} ({self.max_memory} bytes), which follows max_memory_clients"
         )
+        if self._environment.exit is not None:
+            self._environment.exit(error)
+        return error
 
     def _isolate(self) -> NoReturn:
         raise IsolationRequiredError
@@ -921,6 +940,7 @@ class Program:
             lambda: self._seed,
             lambda level, text: self._call_node(LOG, [b"%d" % level, text]),
             lambda error: None,
+            self._exit if real else None,
         )
         extension = _load_module("_core", path) if path and real else None
         self.interpreter = Interpreter(
@@ -948,6 +968,9 @@ class Program:
             return LAST_RESULT + result
         interpreter.collect_garbage()
         return RESULT + result
+
+    def _exit(self, error: ScriptLimitError) -> None:
+        self._exchange(LAST_RESULT + LIMIT_ERROR + str(error).encode())
 
     def _call_node(self, version: int, args: list[bytes]) -> bytes:
         if len(args) > MAX_COMMAND_ARGUMENTS:

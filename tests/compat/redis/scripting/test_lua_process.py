@@ -47,6 +47,28 @@ async def test_hostile_scripts_are_stopped(lua: Lua) -> None:
         assert await lua.run("return #ARGV[1]", BIG) == b":1000000\r\n"
 
 
+@pytest.mark.parametrize(
+    ("value", "count"),
+    [
+        ("redis.call('RANGE', 5000)", 0),
+        ("pcall(redis.call, 'RANGE', 5000)", 0),
+        ("cjson.encode({i, ARGV[1]})", 0),
+        ("cjson.decode('[' .. ('{},'):rep(1000) .. '1]')", 0),
+        ("", 300_000),
+    ],
+    ids=["reply", "caught", "string", "table", "arguments"],
+)
+async def test_memory_error_outside_lua_names_the_limit(value: str, count: int) -> None:
+    lua = Lua(script_isolation="process", max_script_memory=4_000_000)
+    source = f"local t = {{}} for i = 1, 1e6 do t[i] = {{{value}}} end"
+    try:
+        reply = await lua.run(source, BIG, *(b"%d" % number for number in range(count)))
+        assert b"exceeded its memory limit (4000000 bytes)" in reply
+        assert await lua.run("return 1") == b":1\r\n"
+    finally:
+        lua.runtime.close()
+
+
 async def test_known_exploits_return_a_reply(lua: Lua) -> None:
     """The worker must not even crash."""
     for name, source in EXPLOITS.items():
