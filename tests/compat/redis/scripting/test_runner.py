@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from raftcache.compat.redis.server.replies import bulk
+from raftcache.config.memory import MAX_POOL_BYTES
 from raftcache.native import ENABLED
 from raftcache.runtime.tick import Tick
 from tests.support.lua.driver import Lua
@@ -274,8 +275,10 @@ async def test_deeply_nested_values_return_error(lua: Lua) -> None:
 
 @pytest.mark.nightly
 @both_tiers
-@pytest.mark.parametrize("lua", [{"max_command_time": 600}], indirect=True)
-async def test_default_size_limits_allow_a_million_elements(lua: Lua, isolated: bool) -> None:
+@pytest.mark.parametrize(
+    "lua", [{"max_command_time": 600, "max_memory_clients": MAX_POOL_BYTES}], indirect=True
+)
+async def test_limits_of_4_gb_allow_a_million_elements(lua: Lua, isolated: bool) -> None:
     args = [b"bull:mail:%d" % number for number in range(10**6)]
     for source in ("return ARGV", "return redis.call('RANGE', 1e6)"):
         assert (await lua.run(source, *args, isolated=isolated)).startswith(b"*1000000\r\n")
