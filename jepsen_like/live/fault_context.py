@@ -69,6 +69,8 @@ class FaultContext:
         """See ``RunOutcome.leaders``."""
         self.pressure = 0
         """While this is positive, the ``Filler`` forces evictions."""
+        self.lagging = 0
+        """While this is positive, the ``Filler`` writes at its highest rate."""
         self.filled_bytes = 0
         """Total size of the acknowledged writes of the ``Filler``."""
         self.finished = False

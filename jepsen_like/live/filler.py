@@ -29,7 +29,7 @@ MEMORY_KEYS, MEMORY_BYTES = 1200, 32 * 1024
 DISK_KEYS, DISK_BYTES = 40, 64 * 1024
 """Number and size of the values that exhaust preallocated files."""
 PRESSURE_PAUSE_S: Final = 0.02
-DISK_PAUSE_S: Final = 0.002
+FAST_PAUSE_S: Final = 0.002
 WARM_UP_PAUSE_S: Final = 0.01
 ERROR_PAUSE_S: Final = 0.02
 IDLE_INTERVAL_S: Final = 0.1
@@ -73,7 +73,10 @@ class Filler:
                 if context.some_disks_full:
                     keys = self._disk_keys
                     value = large
-                    pause_s = DISK_PAUSE_S
+                    pause_s = FAST_PAUSE_S
+                elif context.lagging:
+                    value = large
+                    pause_s = FAST_PAUSE_S
                 elif self._warming_up():
                     keys = self._disk_keys
                     value = "x"

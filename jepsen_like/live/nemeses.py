@@ -23,7 +23,7 @@ from jepsen_like.faults.schedule import Fault
 from jepsen_like.live import membership
 from jepsen_like.live.fault_context import Action, FaultContext
 from jepsen_like.live.system import FaultKind, Link, System
-from raftcache.config.memory import MIN_RESERVE_BYTES
+from raftcache.config.memory import MIN_HISTORY_BYTES
 
 NodeSelector = Callable[[FaultContext, random.Random], Awaitable[list[str]]]
 FIRST_FAULT_DELAY_S: Final = 2.0
@@ -31,6 +31,8 @@ MAX_EPISODE_S: Final = 8.0
 QUIET_S: Final = (2.0, 4.0)
 """Minimum and maximum length of the fault-free period between two sets of overlapping faults."""
 FULL_DISK_S: Final = 10.0
+LAG_BYTES: Final = 3 * MIN_HISTORY_BYTES // 2
+"""More than a node with small memory keeps on disk for a lagging replica."""
 LAG_STEP_S: Final = 4.0
 MAX_LAG_STEPS: Final = 8
 
@@ -227,8 +229,8 @@ async def _lag(context: FaultContext, rng: random.Random, seconds: float) -> Non
     del seconds
     if nodes := context.reserve_for_restart([rng.choice(context.system.replicas[-1])]):
         async with context.fault("lag", " ".join(nodes)), context.down(nodes):
-            target = context.filled_bytes + MIN_RESERVE_BYTES
-            context.pressure += 1
+            target = context.filled_bytes + LAG_BYTES
+            context.lagging += 1
             try:
                 for _ in range(MAX_LAG_STEPS):
                     before = context.filled_bytes
@@ -237,7 +239,7 @@ async def _lag(context: FaultContext, rng: random.Random, seconds: float) -> Non
                     if context.filled_bytes >= target or context.filled_bytes == before:
                         break
             finally:
-                context.pressure -= 1
+                context.lagging -= 1
 
 
 async def _slow_disk(context: FaultContext, rng: random.Random, seconds: float) -> None:
