@@ -14,10 +14,21 @@ import msgspec
 import pytest
 
 from raftcache.cache.ops import Status
-from raftcache.cluster.messages import RemoveRequest
+from raftcache.cluster.messages import HealthProblem, RemoveRequest
 from tests.support.http.server import RunningServer
 from tests.support.programs import program
 
+NO_LEADER = HealthProblem(
+    code="no-leader",
+    severity="critical",
+    node=None,
+    groups=(0,),
+    message="Group 0 has no leader",
+    remedy="Restart the nodes",
+    unhealthy=True,
+    unsafe_to_stop=True,
+    reporter="n1",
+)
 PAGES = [
     "/v1/cluster",
     "/v1/cluster/overview",
@@ -171,9 +182,11 @@ async def test_dashboard_renders_cluster_state_in_browser(
     overview = http.service.overviews.overview()
     nodes = tuple(msgspec.structs.replace(node, connected=not dead) for node in overview.nodes)
     groups = tuple(msgspec.structs.replace(group, leader="n1") for group in overview.groups)
-    overview = msgspec.structs.replace(
-        overview, nodes=nodes, groups=overview.groups if dead else groups
-    )
+    overview = msgspec.structs.replace(overview, nodes=nodes)
+    if dead:
+        overview = msgspec.structs.replace(overview, problems=(NO_LEADER,))
+    else:
+        overview = msgspec.structs.replace(overview, groups=groups, problems=())
     monkeypatch.setattr(http.service, "overview", lambda: overview)
     browser = await asyncio.create_subprocess_exec(
         program("chromium", "chromium"),
@@ -186,8 +199,9 @@ async def test_dashboard_renders_cluster_state_in_browser(
     )
     async with asyncio.timeout(60):
         dom, _ = await browser.communicate()
-    summary = "Some keys are unavailable." if dead else "All 3 nodes are up."
+    summary = "Group 0 has no leader." if dead else "All 3 nodes are up."
     assert f'<b id="summary">{summary}</b>' in dom.decode()
+    assert (b'id="details">Do not stop another node.<' in dom) == dead
     assert (b'<span class="down">unreachable</span>' in dom) == dead
     assert (b"leads groups 0, 1, 2 and 3" in dom) != dead
     assert b'id="fullest">n1 uses ' in dom
