@@ -159,9 +159,11 @@ class Environment(NamedTuple):
     log: Callable[[int, bytes], object]
     error_reply: Callable[[BaseException], bytes | None]
     """Converts a command's exception to a RESP error, if scripts may catch it."""
-    exit: Callable[[ScriptLimitError], object] | None = None
-    """Reports a memory error and ends the process. If the allocation failed in a callback, the
-    thread still holds the GIL, so Python would abort when Lua returns.
+    exit_on_memory_error: Callable[[ScriptLimitError], object] | None = None
+    """Reports the error and ends the process.
+
+    If the allocation failed in a callback, the thread still holds the GIL, so Python would abort
+    when Lua returns.
     """
 
 
@@ -330,7 +332,7 @@ class Interpreter:
                 chunk = self._compiled.get(source) or self._compile(source)
                 if keys is None:
                     return _bulk(name)
-                if len(keys) + len(args) <= _CHUNK_VALUES:
+                if watchdog is not None and len(keys) + len(args) <= _CHUNK_VALUES:
                     result = self._run_inline(chunk, len(keys), *keys, *args)
                 else:
                     run = self._sandbox["run"]
@@ -355,7 +357,7 @@ class Interpreter:
                 self._reset()
 
     def _arguments(self, values: Sequence[bytes]) -> Any:
-        """Convert ``KEYS`` or ``ARGV``. Lua is not running yet, so a failed allocation is fatal."""
+        """Convert ``KEYS`` or ``ARGV`` without the limit: outside a protected call, Lua panics."""
         if self._watchdog is not None:
             return self.array(values)
         limit = self._lua.get_max_memory()
@@ -473,15 +475,15 @@ class Interpreter:
             watchdog.limit += extra
 
     def _memory_error(self) -> Exception:
-        """Return the exception that ends a script which has run out of memory."""
+        """Return the exception for a script that is out of memory. A worker process exits."""
         if self._watchdog is not None:
             return IsolationRequiredError()
         self.retired = True  # Lua's longjmp may have crossed Python's frames
         error = ScriptLimitError(
             f"{MEMORY_LIMIT} ({self.max_memory} bytes), which follows max_memory_clients"
         )
-        if self._environment.exit is not None:
-            self._environment.exit(error)
+        if self._environment.exit_on_memory_error is not None:
+            self._environment.exit_on_memory_error(error)
         return error
 
     def _isolate(self) -> NoReturn:

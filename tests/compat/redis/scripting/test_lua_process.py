@@ -48,23 +48,52 @@ async def test_hostile_scripts_are_stopped(lua: Lua) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "count"),
+    "value",
     [
-        ("redis.call('RANGE', 5000)", 0),
-        ("pcall(redis.call, 'RANGE', 5000)", 0),
-        ("cjson.encode({i, ARGV[1]})", 0),
-        ("cjson.decode('[' .. ('{},'):rep(1000) .. '1]')", 0),
-        ("", 300_000),
+        "redis.call('RANGE', 5000)",
+        "pcall(redis.call, 'RANGE', 5000)",
+        "cjson.encode({i, ARGV[1]})",
+        "cjson.decode('[' .. ('{},'):rep(1000) .. '1]')",
     ],
-    ids=["reply", "caught", "string", "table", "arguments"],
+    ids=["reply", "caught", "string", "table"],
 )
-async def test_memory_error_outside_lua_names_the_limit(value: str, count: int) -> None:
+async def test_memory_error_in_callback_names_the_limit(value: str) -> None:
+    await check_memory_error(f"local t = {{}} for i = 1, 1e6 do t[i] = {{{value}}} end", BIG)
+
+
+@pytest.mark.parametrize(("count", "size"), [(300_000, 6), (5, 1_000_000)])
+async def test_memory_error_in_arguments_names_the_limit(count: int, size: int) -> None:
+    args = [(b"%d" % number).zfill(size) for number in range(count)]
+    await check_memory_error("return 1", *args)
+
+
+async def check_memory_error(source: str, *args: bytes) -> None:
     lua = Lua(script_isolation="process", max_script_memory=4_000_000)
-    source = f"local t = {{}} for i = 1, 1e6 do t[i] = {{{value}}} end"
     try:
-        reply = await lua.run(source, BIG, *(b"%d" % number for number in range(count)))
-        assert b"exceeded its memory limit (4000000 bytes)" in reply
+        assert b"exceeded its memory limit (4000000 bytes)" in await lua.run(source, *args)
         assert await lua.run("return 1") == b":1\r\n"
+    finally:
+        lua.runtime.close()
+
+
+@pytest.mark.parametrize(
+    ("source", "size"),
+    [("return #ARGV", 1_000_000), ("return #redis.call('RANGE', 4e5) / 2e4", 2)],
+    ids=["arguments", "reply"],
+)
+async def test_script_that_exceeds_a_spare_worker_moves_to_the_first(
+    source: str, size: int
+) -> None:
+    lua = Lua(script_isolation="process")
+    try:
+        blocking = lua.run("return redis.call('BLOCK')")
+        host = lua.host
+        large = lua.run(source, *((b"%d" % number).zfill(size) for number in range(20)))
+        while not lua.host.restarts and not large.done():
+            await asyncio.sleep(0.01)
+        host.blocked.pop()(None)
+        assert await blocking == b"+OK\r\n"
+        assert await large == b":20\r\n"
     finally:
         lua.runtime.close()
 

@@ -278,7 +278,7 @@ async def test_deeply_nested_values_return_error(lua: Lua) -> None:
 @pytest.mark.parametrize(
     "lua", [{"max_command_time": 600, "max_memory_clients": MAX_POOL_BYTES}], indirect=True
 )
-async def test_limits_of_4_gb_allow_a_million_elements(lua: Lua, isolated: bool) -> None:
+async def test_largest_pool_allows_a_million_elements(lua: Lua, isolated: bool) -> None:
     args = [b"bull:mail:%d" % number for number in range(10**6)]
     for source in ("return ARGV", "return redis.call('RANGE', 1e6)"):
         assert (await lua.run(source, *args, isolated=isolated)).startswith(b"*1000000\r\n")
