@@ -1,7 +1,8 @@
 """Background client that writes large values during memory pressure and disk-full faults.
 
 To fill memory, the client writes more keys than fit into the part of the keyspace that may be
-evicted. It writes them in rotation, so that each write to a full cache evicts a key.
+evicted. It writes them in rotation, so that each write to a full cache evicts a key. To make a
+node lag, it writes larger values at a higher rate.
 
 A node whose disk is full can keep writing to files that it has preallocated. To exhaust that space,
 the client repeatedly overwrites a few keys in every group with large values, which does not

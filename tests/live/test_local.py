@@ -79,7 +79,7 @@ def test_batches_pipelines_and_stale_reads_are_valid_on_all_protocols(tmp_path: 
 def test_lagging_node_installs_snapshot(tmp_path: Path) -> None:
     out = tmp_path / "report"
     schedule = write_schedule(tmp_path / "schedule.jsonl", [("lag", 1.0, 1.0)])
-    flags = ["--seconds", "32", "--rate", "50", *schedule, "--out", str(out)]
+    flags = ["--seconds", "40", "--rate", "50", *schedule, "--out", str(out)]
     result = subprocess.run([*COMMAND, *flags], capture_output=True, text=True, timeout=200)
     assert result.returncode == 0, result.stdout + result.stderr
     (fault,) = json.loads((out / "verdict.json").read_text())["fault_log"]
