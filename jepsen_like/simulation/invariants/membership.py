@@ -152,6 +152,8 @@ class MembershipChecker:
         voters has the entry, and will not elect a candidate that lacks the entry.
         """
         raft = node.hosted[group].raft
+        if raft.closed:  # it frees its log, and neither votes nor serves
+            return
         log = node.raft_logs[group]
         last = self._last_in_log(node, group, log.last_index)
         if last is not None and not raft.recovery.active and raft.voters != last[1].voters:
