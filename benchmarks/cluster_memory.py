@@ -296,7 +296,7 @@ class Run:
         process = self._cluster.nodes[1].process
         self._wait_for_writes(0.5)
         process.send_signal(signal.SIGSTOP)
-        self._wait_for_writes(1.5)
+        self._wait_for_writes(3)  # the WAL keeps 2 capacities for a lagging replica
         process.send_signal(signal.SIGCONT)
         self._wait_for_follower(1)
 
@@ -432,6 +432,8 @@ def main() -> int:
             peak = sampler.take_peak()
             phases.append((phase, sampler.elapsed_s))
             before, transfers = transfers, run.count_events("snapshot transfer started")
+            if phase == "snapshots" and transfers == before:
+                raise RuntimeError("the follower caught up without a snapshot")
             highest = max(highest, peak)
             print(
                 f"{phase:<18}{sampler.elapsed_s - started_s:>8.0f}{run.stored_bytes() / MB:>11.0f}"
