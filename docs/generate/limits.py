@@ -92,7 +92,7 @@ _CONSTANTS: Final = {
     "Transactions": {
         "config.limits:MAX_ATOMIC_OPERATIONS": "Operations in an atomic HTTP batch, and keys that"
         " one client can `WATCH`",
-        "config.limits:MAX_TRANSACTION_KEYS": "Keys in a `MULTI`/`EXEC` transaction",
+        "config.limits:MAX_TRANSACTION_KEYS": "Keys in a `MULTI`/`EXEC` transaction, with repeats",
         "compat.redis.server.dispatch:MAX_QUEUED_SERVER_COMMANDS": (
             "Server commands, such as `INFO`, in a transaction"
         ),
