@@ -29,6 +29,7 @@ MEMORY_KEYS, MEMORY_BYTES = 1200, 32 * 1024
 """Number and size of the values that fill memory."""
 DISK_KEYS, DISK_BYTES = 40, 64 * 1024
 """Number and size of the values that exhaust preallocated files."""
+LAG_VALUE_BYTES: Final = 200 * 1024
 PRESSURE_PAUSE_S: Final = 0.02
 FAST_PAUSE_S: Final = 0.002
 WARM_UP_PAUSE_S: Final = 0.01
@@ -76,7 +77,7 @@ class Filler:
                     value = large
                     pause_s = FAST_PAUSE_S
                 elif context.lagging:
-                    value = large
+                    value = "x" * LAG_VALUE_BYTES
                     pause_s = FAST_PAUSE_S
                 elif self._warming_up():
                     keys = self._disk_keys

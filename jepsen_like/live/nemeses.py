@@ -31,8 +31,8 @@ MAX_EPISODE_S: Final = 8.0
 QUIET_S: Final = (2.0, 4.0)
 """Minimum and maximum length of the fault-free period between two sets of overlapping faults."""
 FULL_DISK_S: Final = 10.0
-LAG_BYTES: Final = 3 * MIN_HISTORY_BYTES // 2
-"""More than a node with small memory keeps on disk for a lagging replica."""
+LAG_BYTES: Final = 3 * MIN_HISTORY_BYTES
+"""Twice what a node with small memory may keep on disk until its next snapshot is stored."""
 LAG_STEP_S: Final = 4.0
 MAX_LAG_STEPS: Final = 8
 
