@@ -191,8 +191,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Keep other nightly tests from running beside a test with the marker ``exclusive``."""
-    if "nightly" not in _tiers(item):
+    """In the slower tiers, keep other tests from running beside an ``exclusive`` one."""
+    if _tiers(item).isdisjoint({"e2e", "nightly"}):
         return (yield)
     mode = fcntl.LOCK_EX if item.get_closest_marker("exclusive") else fcntl.LOCK_SH
     root = item.config.rootpath
