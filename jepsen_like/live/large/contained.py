@@ -40,6 +40,8 @@ MIN_FILL: Final = 0.98
 SAMPLE_S: Final = 0.02
 HEALTH_CHECK_S: Final = 5.0
 TLS_CONNECTIONS: Final = 1000
+MAX_HANDSHAKES: Final = 200
+"""With more, this process can take over 5 s to continue a handshake, which a node then aborts."""
 BURSTS: Final = ((200_000, 1), (20_000, 3))
 """The value size and the number of writes in each pipeline."""
 BURST_TIMEOUT_S: Final = 30.0
@@ -154,10 +156,12 @@ class ContainedRun(LargeRun):
 
     async def _connect(self) -> None:
         """Read 20 KB on each TLS connection of each node. The connections stay open."""
+        handshakes = asyncio.Semaphore(MAX_HANDSHAKES)
 
         async def connect(node: str) -> None:
             address = self.system.address(node, "resp")
-            connection = await Connection.open(address, ssl=self.system.tls_context)
+            async with handshakes:
+                connection = await Connection.open(address, ssl=self.system.tls_context)
             self._connections.setdefault(node, []).append(connection)
             await connection.exchange(_GET)
 
