@@ -41,7 +41,7 @@ SAMPLE_S: Final = 0.02
 HEALTH_CHECK_S: Final = 5.0
 TLS_CONNECTIONS: Final = 1000
 MAX_HANDSHAKES: Final = 200
-"""With more, this process can take over 5 s to continue a handshake, which a node then aborts."""
+"""1,000 at once can block this process for over 5 s, after which a node aborts them."""
 BURSTS: Final = ((200_000, 1), (20_000, 3))
 """The value size and the number of writes in each pipeline."""
 BURST_TIMEOUT_S: Final = 30.0
