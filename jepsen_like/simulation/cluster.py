@@ -535,7 +535,8 @@ class SimNode(Node):
         raft.propose = traced_propose  # type: ignore[method-assign]
         raft.replication.reconfigure = traced_reconfigure  # type: ignore[method-assign]
         if self._retention_bytes is not None:
-            limit_log(raft, self._retention_bytes * self._sim.paged_retention)
+            max_bytes = self._retention_bytes * self._sim.paged_retention
+            limit_log(raft, max_bytes, lambda: self._sim.abandons_followers)
 
     def _open_data(self) -> DataDirectory | None:
         data = super()._open_data()
@@ -775,6 +776,8 @@ class Cluster:
         self._segment_bytes = rng.randint(4_096, 40_000) if self._small else 256 * 1024
         self.paged_retention = 1
         """Factor by which a log on disk may exceed the limit of a short log."""
+        self.abandons_followers = True
+        """Whether a short log drops the entries that a connected follower needs."""
         self.apply_entries = rng.randint(1, 40)
         """Maximum number of log entries that a group applies per event-loop iteration."""
         self.pure_python_nodes = {name for name in self.names if rng.random() < 0.4}

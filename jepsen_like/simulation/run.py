@@ -361,6 +361,9 @@ class SimRun:
             self.target.paused_until = max(self.target.paused_until, scheduler.now + BUSY_S)
             scheduler.run(scheduler.now + BUSY_S)
             slow = scheduler.now > since + expected_s
+            if slow:
+                # A short log can drop the writes made during each snapshot, which repeats forever.
+                self.cluster.abandons_followers = False
         self.cluster.counts[SLOW_RECOVERIES] += slow and not found
         for problem in found:
             details = "; ".join([problem, *self.cluster.proposer_waits()])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from raftcache.raft.compaction.log_trimming import SLACK, drop_spare
@@ -19,8 +20,13 @@ def _size(log: Log) -> int:
     return max(log.bytes, log.bytes_between(log.first_index, log.last_index))
 
 
-def limit_log(group: RaftGroup, max_bytes: int) -> None:
-    """Trim the log to ``max_bytes`` after each timer, except for the receivers of snapshots."""
+def limit_log(
+    group: RaftGroup, max_bytes: int, abandons_followers: Callable[[], bool] = lambda: True
+) -> None:
+    """Trim the log to ``max_bytes`` after each timer, except for the receivers of snapshots.
+
+    Connected followers lose their entries only while ``abandons_followers`` returns True.
+    """
     on_timer = group.on_timer
     log = group.log
 
@@ -28,7 +34,7 @@ def limit_log(group: RaftGroup, max_bytes: int) -> None:
         on_timer()
         if _size(log) > SLACK * max_bytes:
             drop_spare(group, log.bytes * max_bytes // _size(log))
-        if _size(log) > LAG_FACTOR * max_bytes:
+        if _size(log) > LAG_FACTOR * max_bytes and abandons_followers():
             group.replication.flush_deferred()
             resuming = [
                 each.position
