@@ -62,7 +62,7 @@ KINDS: Final = {
     "diverged": _fault("critical", "Repair the group manually"),
     "replica-stopped": _fault("critical", "If it is not repaired, see the node's log"),
     "unreachable": _fault("warning", "Restart, reconnect or replace the node", unsafe=True),
-    "broken-link": _fault("warning", "Repair the network between them", unsafe=True),
+    "broken-link": _fault("warning", "Check their network and credentials", unsafe=True),
     "disk-unresponsive": _fault("warning", "Check or replace the disk", unsafe=True),
     "not-ready": _fault("warning", "If this lasts, see the node's log"),
     "partial-service": _fault("warning", _RECONNECT),
@@ -226,8 +226,7 @@ class Problems:
     def _reported_problems(self, node: str) -> Iterator[HealthProblem]:
         load = self._node.balancer.preferred.report_of(node)
         for peer in load.broken_links:
-            message = f"The link between {node} and {peer} is broken"
-            yield self._problem("broken-link", message, node)
+            yield self._broken_link(node, peer)
         if load.degraded == DISK_UNRESPONSIVE:
             message = f"The disk of {node} is unresponsive"
             problem = self._problem("disk-unresponsive", message, node)
@@ -238,6 +237,15 @@ class Problems:
             yield self._problem("starved", f"{node} is starved of CPU", node)
         if load.slow:
             yield self._problem("slow-node", f"{node} is much slower than its peers", node)
+
+    def _broken_link(self, node: str, peer: str) -> HealthProblem:
+        """Describe a broken link. The error is in the remedy, because the message is public."""
+        message = f"The link between {node} and {peer} is broken"
+        problem = self._problem("broken-link", message, node)
+        problem = replace(problem, reporter=node)
+        if node == self._name and (error := self._node.peers.disconnect_reason(peer)):
+            return replace(problem, remedy=f"Resolve the connection error on {node}: {error}")
+        return problem
 
     def _has_full_disk(self, node: str) -> bool:
         report = self._node.reports.nodes.get(node)

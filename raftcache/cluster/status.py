@@ -213,7 +213,10 @@ class StatusReporter:
         for group, nodes in enumerate(topology.placement[: topology.slots.groups]):
             cut_off = ", ".join(x for x in nodes if x in self._node.health.broken_links)
             if cut_off and group not in self._replicas and not reports.leader_report(group):
-                return f"group {group} has no known leader, and the link to {cut_off} is broken"
+                return (
+                    f"group {group} has no known leader, and the link to {cut_off} is broken"
+                    f"{self._unreachable_suffix(nodes)}"
+                )
         if not (self._replicas or any(map(reports.leader_report, range(topology.groups)))):
             missing = self._unreachable_suffix(self._peers.other_members)
             return pending or f"the node hosts no group and has no contact with any leader{missing}"

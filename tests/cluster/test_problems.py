@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from jepsen_like.faults.partitions import bidirectional_links
 from raftcache.cache.ops import Set, Status
 from raftcache.cluster.control.health import DEGRADED_S
+from raftcache.cluster.messages import HealthProblem
 from raftcache.cluster.problems import KINDS, MIN_FREE_DISK_BYTES
 from tests.support.cluster.stage import Stage
 from tests.support.docs.pages import read
@@ -20,6 +21,12 @@ EVERYONE = ("n1", "n2", "n3")
 
 def listed(stage: Stage, via: str = "n1") -> set[tuple[str, str | None]]:
     return {(each.code, each.node) for each in stage.node(via).status().problems}
+
+
+def broken_link(stage: Stage, end: str, via: str) -> HealthProblem:
+    problems = stage.node(via).status().problems
+    (problem,) = (each for each in problems if (each.code, each.node) == ("broken-link", end))
+    return problem
 
 
 def keep_writing(stage: Stage, seconds: float) -> None:
@@ -120,6 +127,28 @@ def test_broken_link_is_not_blamed_on_one_end(stage: Stage) -> None:
         # The previous release's rollout controller looks for this phrase.
         reason, stoppable = stage.node(name).problems.stop_verdict()
         assert str(reason).startswith("the link between") and not stoppable
+
+
+@pytest.mark.parametrize(("end", "other"), [("n1", "n2"), ("n2", "n1")])
+def test_broken_link_keeps_its_connection_error(stage: Stage, end: str, other: str) -> None:
+    stage.cluster.network.block_all(bidirectional_links(["n1"], ["n2"]))
+    stage.wait(10)
+    error = stage.node(end).peers.disconnect_reason(other)
+    assert error
+    own = broken_link(stage, end, via=end)
+    assert own.remedy == f"Resolve the connection error on {end}: {error}"
+    assert error not in str(stage.node(end).problems.stop_verdict().reason)
+    # The status command prefers the reporter's own view.
+    assert broken_link(stage, end, via="n3").reporter == end
+
+
+def test_node_cut_off_from_a_group_reports_the_connection_error() -> None:
+    stage = Stage(groups=3, replication=1)
+    stage.cluster.network.block_all(bidirectional_links(["n1"], ["n2"]))
+    stage.wait(10)
+    error = stage.node().peers.disconnect_reason("n2")
+    reason = str(stage.node().not_ready_reason())
+    assert reason.endswith(f"the link to n2 is broken; unreachable: n2 ({error})")
 
 
 @pytest.mark.parametrize(("size", "remedy"), [(3, "add a replacement and run"), (4, "run")])
