@@ -239,7 +239,7 @@ class Problems:
             yield self._problem("slow-node", f"{node} is much slower than its peers", node)
 
     def _broken_link(self, node: str, peer: str) -> HealthProblem:
-        """Describe a broken link. The error is in the remedy, because the message is public."""
+        """Describe a broken link. Only its reporter, ``node``, knows the connection error."""
         message = f"The link between {node} and {peer} is broken"
         problem = self._problem("broken-link", message, node)
         problem = replace(problem, reporter=node)

@@ -142,6 +142,15 @@ def test_broken_link_keeps_its_connection_error(stage: Stage, end: str, other: s
     assert broken_link(stage, end, via="n3").reporter == end
 
 
+def test_broken_link_does_not_hide_an_unresponsive_disk(stage: Stage) -> None:
+    stage.cluster.network.block_all(bidirectional_links(["n1"], ["n2"]))
+    stage.wait(10)
+    stage.cluster.disks["n2"].sync_seconds = (3.0, 3.0)
+    keep_writing(stage, 8)
+    for name in "n2", "n3":
+        assert {("broken-link", "n2"), ("disk-unresponsive", "n2")} <= listed(stage, name)
+
+
 def test_node_cut_off_from_a_group_reports_the_connection_error() -> None:
     stage = Stage(groups=3, replication=1)
     stage.cluster.network.block_all(bidirectional_links(["n1"], ["n2"]))

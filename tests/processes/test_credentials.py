@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +48,10 @@ def peer_files(ca: CaDirectory, node: str, *trusted: CaDirectory) -> dict[str, b
     cas = b"".join(each.ca.read_bytes() for each in trusted or [ca])
     crls = b"".join(each.crl.read_bytes() for each in trusted or [ca])
     return dict(zip(PEER_FILES, (*key_pair, cas, crls), strict=True))
+
+
+def status_prints(url: str, text: str) -> bool:
+    return text.encode() in raftcache("status", "--url", url).stdout
 
 
 class Nodes(LocalCluster):
@@ -170,7 +175,7 @@ async def test_secret_and_ca_rotate_under_load_and_revocation_is_reported(
         # n3 still accepts n2, so the lasting problem is a broken link.
         wait_until(lambda: "broken-link" in nodes.problem_codes(0), "n1 reports a broken link")
         for url in nodes.urls:
-            assert f"on n1: {revoked}".encode() in raftcache("status", "--url", url).stdout
+            wait_until(partial(status_prints, url, f"on n1: {revoked}"), "the cause is printed")
         assert not any(nodes.count("secret of the nodes") + nodes.count("PRIVATE KEY"))
 
 
