@@ -167,6 +167,7 @@ def test_unreachable_member_has_a_remedy(size: int, remedy: str) -> None:
     stage.wait(5)
     (problem,) = (each for each in stage.node().status().problems if each.code == "unreachable")
     assert problem.remedy == f"Restart or reconnect n2, or {remedy} `raftcache remove-node n2`"
+    assert problem.message == "n2 is unreachable from n1: connection to n2:7000 refused"
 
 
 def test_local_problems_reach_the_peers(stage: Stage) -> None:

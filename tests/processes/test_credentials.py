@@ -116,10 +116,6 @@ class Nodes(LocalCluster):
         status: Any = cluster_status(self.urls[position])
         return {x["id"]: x["reason"] for x in status["members"] if not x["connected"]}
 
-    def problem_codes(self, position: int) -> set[str]:
-        status: Any = cluster_status(self.urls[position])
-        return {problem["code"] for problem in status["problems"]}
-
     @contextlib.asynccontextmanager
     async def writing(self, http: aiohttp.ClientSession, *positions: int) -> AsyncIterator[None]:
         """Write through the given nodes for the duration of the block, and assert that no write
@@ -173,9 +169,12 @@ async def test_secret_and_ca_rotate_under_load_and_revocation_is_reported(
         wait_until(lambda: nodes.reasons(0) == {"n2": revoked}, "n2 is rejected")
         assert nodes.count(revoked)[0]
         # n3 still accepts n2, so the lasting problem is a broken link.
-        wait_until(lambda: "broken-link" in nodes.problem_codes(0), "n1 reports a broken link")
+        problem = (
+            "broken-link: The link between n1 and n2 is broken."
+            f" Resolve the connection error on n1: {revoked}"
+        )
         for url in nodes.urls:
-            wait_until(partial(status_prints, url, f"on n1: {revoked}"), "the cause is printed")
+            wait_until(partial(status_prints, url, problem), "the cause is printed")
         assert not any(nodes.count("secret of the nodes") + nodes.count("PRIVATE KEY"))
 
 
