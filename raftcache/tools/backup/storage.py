@@ -134,8 +134,8 @@ def _closing(file: IO[bytes]) -> Iterator[None]:
 def _file(location: str) -> Iterator[IO[bytes]]:
     path = Path(location).resolve()
     partial = path.with_name(_partial_name(path.name))
-    file = open(partial, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))  # noqa: SIM115
     try:
+        file = open(partial, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))  # noqa: SIM115
         with _closing(file):
             yield file
             file.flush()

@@ -151,6 +151,19 @@ def test_existing_backup_is_kept_until_replacement_is_complete(location: str) ->
     assert read_back() == b"second"
 
 
+def test_interrupt_while_creating_the_file_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def create(name: Path, *_: object, **__: object) -> None:
+        name.touch()
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(storage, "open", create, raising=False)
+    with pytest.raises(KeyboardInterrupt), storage.open_for_writing(str(tmp_path / "backup")):
+        pass
+    assert not [*tmp_path.iterdir()]
+
+
 def test_backup_file_is_readable_only_by_owner(tmp_path: Path) -> None:
     with storage.open_for_writing(str(tmp_path / "backup")):
         pass
