@@ -132,3 +132,8 @@ def main() -> None:
         app(prog_name="raftcache")
     except KeyboardInterrupt:
         sys.exit(130)  # as Typer does once the command runs
+    except RuntimeError as error:
+        # An interrupted threading.Event.wait can release its lock twice.
+        if isinstance(error.__context__, KeyboardInterrupt):
+            sys.exit(130)
+        raise

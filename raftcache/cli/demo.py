@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 import typer
 
 from raftcache.cli import signals
+from raftcache.common.interrupts import guard_finalizers
 from raftcache.common.terminal import echo
 from raftcache.tools.errors import CommandError
 from raftcache.tools.http_client import configured_password
@@ -29,8 +30,8 @@ _POLL_INTERVAL_S = 0.2
 NEAR_CACHE_PREFIX = "flags:"
 
 
-class StopSignal(BaseException):
-    """Raised when a signal stops the demo. It bypasses ``except Exception`` handlers."""
+class StopSignal(KeyboardInterrupt):
+    """Raised when a signal stops the demo."""
 
     def __init__(self, signum: int) -> None:
         self.signum = signum
@@ -190,6 +191,7 @@ def _raise_stop(signum: int, _frame: FrameType | None) -> NoReturn:
     signal.signal(signal.SIGINT, _raise_stop)
     for repeated in (signal.SIGHUP, signal.SIGTERM):
         signal.signal(repeated, signal.SIG_IGN)
+    guard_finalizers()
     raise StopSignal(signum)
 
 

@@ -9,6 +9,8 @@ import signal
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftcache.common.interrupts import interrupt
+
 _STOP: Final = (signal.SIGTERM, signal.SIGINT)
 
 
@@ -22,7 +24,7 @@ def install(*, node: bool) -> None:
         for signum in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(signum, signal.SIG_IGN)  # script workers inherit this
     else:
-        on_interrupt(signal.default_int_handler)
+        on_interrupt(interrupt)
 
 
 def on_stop(handler: Any) -> Callable[[], object]:

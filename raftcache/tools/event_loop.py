@@ -6,6 +6,8 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from raftcache.common.interrupts import interrupt
+
 
 def run_interruptible[T](
     main: Coroutine[Any, Any, T],
@@ -14,8 +16,8 @@ def run_interruptible[T](
     """Run ``main`` like ``asyncio.run``, but defer ``KeyboardInterrupt`` until the loop is closed.
 
     An exception from a signal handler can surface in any callback, where the loop may log or
-    swallow it. Each signal that would raise ``KeyboardInterrupt`` therefore cancels ``main``
-    instead. ``asyncio.run`` does that only for SIGINT.
+    swallow it. Each signal that ``interrupt`` handles therefore cancels ``main`` instead.
+    ``asyncio.run`` does that only for SIGINT.
     """
     runner = asyncio.Runner(loop_factory=loop_factory)
     loop = runner.get_loop()
@@ -36,7 +38,7 @@ def run_interruptible[T](
             return loop.run_until_complete(task)
     finally:
         for signum in signums:
-            signal.signal(signum, signal.default_int_handler)
+            signal.signal(signum, interrupt)
         if interrupted:
             raise KeyboardInterrupt from None
 
@@ -44,4 +46,4 @@ def run_interruptible[T](
 def _interrupting_signals() -> list[signal.Signals]:
     if threading.current_thread() is not threading.main_thread():
         return []
-    return [each for each in signal.Signals if signal.getsignal(each) is signal.default_int_handler]
+    return [each for each in signal.Signals if signal.getsignal(each) is interrupt]

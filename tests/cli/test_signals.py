@@ -47,6 +47,21 @@ PHASES = {
     "loading": "from raftcache.node import Node; Node.open = hang",
     "loading again": RESTART.format(""),
 }
+FINALIZER = """
+class Garbage:
+    def __del__(self):
+        signal.raise_signal(signal.SIGTERM)
+def collect(*_, **__):
+    [Garbage(), Garbage()]  # the second finalizer discards the repeated interrupt
+    time.sleep(3600)
+"""
+SIGNAL_ON_CALL = """
+import http.client, sys, threading
+def on_event(frame, event, _):
+    if event == "call" and frame.f_code is {}.__code__:
+        signal.raise_signal(signal.SIGTERM)
+sys.setprofile(on_event)
+"""
 
 
 class Command:
@@ -160,6 +175,46 @@ def test_waiting_command_is_interrupted(start: Start, command: str, signum: int)
         with server.accept()[0]:
             process.send(signum)
             assert process.status() == 130
+
+
+@pytest.mark.parametrize(
+    ("command", "setup", "status"),
+    [
+        ("top", "cli.server_problem = collect", 130),
+        ("top", "from raftcache.tools import http_client; http_client.request = collect", 130),
+        ("demo", "from raftcache.cli import demo; demo._run_cluster = collect", 128 + SIGTERM),
+    ],
+    ids=["imports", "request", "demo"],
+)
+def test_signal_in_finalizer_is_not_lost(
+    start: Start, command: str, setup: str, status: int
+) -> None:
+    assert start(command, setup=FINALIZER + setup).status() == status
+
+
+@pytest.mark.parametrize("command", ["top --url", "backup - --url"])
+def test_signal_in_constructor_prints_no_traceback(start: Start, command: str) -> None:
+    setup = SIGNAL_ON_CALL.format("http.client.HTTPResponse.__init__")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        process = start(*command.split(), f"127.0.0.1:{server.getsockname()[1]}", setup=setup)
+        assert process.status() == 130
+
+
+def test_signal_while_an_event_is_unlocked_prints_no_traceback(start: Start) -> None:
+    setup = SIGNAL_ON_CALL.format("threading.Condition._acquire_restore")
+    setup += "cli.server_problem = lambda: threading.Event().wait(0)"
+    assert start("top", setup=setup).status() == 130
+
+
+@pytest.mark.parametrize("failure", ["Garbage()", "fail()"])
+def test_error_without_signal_is_reported(start: Start, failure: str) -> None:
+    setup = f"""
+def fail(*_):
+    raise RuntimeError("a bug")
+class Garbage:
+    __del__ = fail
+cli.server_problem = lambda: {failure}"""
+    start("top", setup=setup).until("RuntimeError: a bug")
 
 
 def test_command_under_nohup_ignores_sighup(start: Start) -> None:
