@@ -128,6 +128,8 @@ class ClusterLayout:
                 "cannot mix loopback and remote addresses; use a host name or address that the"
                 " other nodes can reach"
             )
+        if self.tls and any(node.id == _CERTS for node in self.nodes):
+            raise CommandError(f"the id {_CERTS!r} is reserved for the CA's directory; use another")
         addresses = Counter(node.address(name) for node in self.nodes for name in PROTOCOLS)
         if duplicates := [address for address, count in addresses.items() if count > 1]:
             raise CommandError(
@@ -147,16 +149,17 @@ class ClusterLayout:
                 f"{existing[0]} already exists and will not be overwritten; use a different --dir"
             )
         self.directory.mkdir(parents=True, exist_ok=True)
-        created = []
         try:
             for path in paths[:-1]:
                 path.mkdir(0o700)
-                created.append(path)
             self._write_nodes()
             _create(paths[-1], self.unit().encode(), 0o644)
+        except FileExistsError:
+            raise  # the files belong to a concurrent run
         except BaseException:
-            for path in created:
-                shutil.rmtree(path)
+            for path in paths[:-1]:
+                shutil.rmtree(path, ignore_errors=True)
+            paths[-1].unlink(missing_ok=True)
             raise
 
     def _write_nodes(self) -> None:

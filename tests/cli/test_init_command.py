@@ -108,6 +108,7 @@ def test_init_does_not_overwrite_files(tmp_path: Path) -> None:
         ("a localhost", "cannot mix loopback and remote addresses"),
         ("x=a x=b", "id x appears more than once"),
         ("../x=a", "letters, digits"),
+        ("a certs=b --tls", "'certs' is reserved"),
         ("a ca=b --tls", "'ca' is reserved"),
         ("--max-memory much", "max_memory: invalid value 'much'"),
         ("--ports 7001", "expected four ports"),
@@ -119,6 +120,24 @@ def test_init_with_invalid_arguments_writes_nothing(
 ) -> None:
     result = run_init(tmp_path, *arguments.split())
     assert (result.exit_code, message in result.output) == (1, True), result.output
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize("name", ["n3", init.UNIT.name])
+def test_init_interrupted_after_creating_a_path_leaves_nothing(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupting(create: Any) -> Any:
+        def run(path: Path, *arguments: Any, **options: Any) -> None:
+            create(path, *arguments, **options)
+            if path.name == name:
+                raise KeyboardInterrupt
+
+        return run
+
+    monkeypatch.setattr(Path, "mkdir", interrupting(Path.mkdir))
+    monkeypatch.setattr(init, "_create", interrupting(init._create))
+    assert run_init(tmp_path).exit_code == 130
     assert not [*tmp_path.iterdir()]
 
 
