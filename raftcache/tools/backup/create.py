@@ -91,8 +91,8 @@ def freeze_groups(nodes: FailoverClient) -> Iterator[Mapping[str, Any]]:
                 with contextlib.suppress(BackupError):
                     client.request("PUT", path)
 
-    threading.Thread(target=renew, args=(nodes.clone(0),), daemon=True).start()
     try:
+        threading.Thread(target=renew, args=(nodes.clone(0),), daemon=True).start()
         yield backup
     finally:
         finished.set()
