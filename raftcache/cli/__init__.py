@@ -117,13 +117,13 @@ def build(command: str | None) -> typer.Typer:
 
 
 def main() -> None:
-    if sys.argv[1:] in (["ready"], ["ready", "--alive"]):
-        from raftcache.cli import ready
-
-        ready.check(alive="--alive" in sys.argv)
     command = next((arg for arg in sys.argv[1:] if not arg.startswith("-")), None)
     try:
         signals.install(node=command == "serve")
+        if sys.argv[1:] in (["ready"], ["ready", "--alive"]):
+            from raftcache.cli import ready
+
+            ready.check(alive="--alive" in sys.argv)
         gc.set_threshold(100_000)  # imports create many objects but little garbage
         if problem := server_problem():
             sys.exit(f"raftcache: {problem}")

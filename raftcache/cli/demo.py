@@ -12,13 +12,12 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import FrameType
-from typing import TYPE_CHECKING, Annotated, NoReturn
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from raftcache.cli import signals
-from raftcache.common.interrupts import guard_finalizers
+from raftcache.common.interrupts import Interrupt, interrupt
 from raftcache.common.terminal import echo
 from raftcache.tools.errors import CommandError
 from raftcache.tools.http_client import configured_password
@@ -28,14 +27,6 @@ if TYPE_CHECKING:
 
 _POLL_INTERVAL_S = 0.2
 NEAR_CACHE_PREFIX = "flags:"
-
-
-class StopSignal(KeyboardInterrupt):
-    """Raised when a signal stops the demo."""
-
-    def __init__(self, signum: int) -> None:
-        self.signum = signum
-
 
 NodesOption = Annotated[
     int | None,
@@ -173,10 +164,9 @@ def demo(
     if near_cache_prefixes:
         overrides["near_cache_prefixes"] = near_cache_prefixes
     plan = ClusterSpec(nodes, groups, port, resp_port, data_dir, memory, overrides, tls=tls)
-    signals.on_interrupt(_raise_stop)
     try:
         status = _run_cluster(plan, run, workload=workload)
-    except StopSignal as stop:
+    except Interrupt as stop:
         # Ctrl-C is the normal way to end an interactive demo.
         status = 0 if run is None and stop.signum == signal.SIGINT else 128 + stop.signum
     except CommandError as error:
@@ -184,15 +174,6 @@ def demo(
             error.args = (f'{error}\nwith make, pass options as in DEMO_FLAGS="--port 0"',)
         raise
     raise typer.Exit(status)
-
-
-def _raise_stop(signum: int, _frame: FrameType | None) -> NoReturn:
-    # A shell or make may repeat the signal. Only Ctrl-C cuts the cleanup short.
-    signal.signal(signal.SIGINT, _raise_stop)
-    for repeated in (signal.SIGHUP, signal.SIGTERM):
-        signal.signal(repeated, signal.SIG_IGN)
-    guard_finalizers()
-    raise StopSignal(signum)
 
 
 def _run_cluster(plan: ClusterSpec, command: str | None, *, workload: bool) -> int:
@@ -215,7 +196,7 @@ def _run_cluster(plan: ClusterSpec, command: str | None, *, workload: bool) -> i
             from raftcache.cli import demo_screen
 
             _print_banner(cluster)
-            _raise_stop(demo_screen.run(cluster, workload=workload), None)
+            interrupt(demo_screen.run(cluster, workload=workload), None)
         finally:
             say("Stopping ...")
             for name in _external_members(cluster):
@@ -233,7 +214,7 @@ def _stopping_if_output_closes() -> Iterator[None]:
         if error.errno not in (errno.EIO, errno.EPIPE):
             raise
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # for the flush at exit
-        _raise_stop(signal.SIGHUP, None)
+        interrupt(signal.SIGHUP, None)
 
 
 def _external_members(cluster: LocalCluster) -> list[str]:
@@ -277,7 +258,7 @@ def _run_command(cluster: LocalCluster, command: str) -> int:
             echo(node.describe_exit(), err=True)
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(_POLL_INTERVAL_S)
-    signals.on_interrupt(_raise_stop)
+    signals.on_interrupt(interrupt)
     cluster.keep_directory = process.returncode != 0
     return 128 - process.returncode if process.returncode < 0 else process.returncode
 

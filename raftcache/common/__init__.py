@@ -3,7 +3,7 @@
 - ``credential_format``: parsing of passwords, secrets, user names and tokens.
 - ``hash_tags``: the hashed part of a key.
 - ``installation``: the check for the ``server`` extra and the C extension.
-- ``interrupts``: signal handlers that raise ``KeyboardInterrupt``.
+- ``interrupts``: the signal handler that interrupts a command.
 - ``lease_clock``: the clock that runs during a suspend.
 - ``network_errors``: messages for connection and TLS errors.
 - ``terminal``: escaping of printed text.

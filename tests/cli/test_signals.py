@@ -48,12 +48,18 @@ PHASES = {
     "loading again": RESTART.format(""),
 }
 FINALIZER = """
+import threading
 class Garbage:
     def __del__(self):
         signal.raise_signal(signal.SIGTERM)
 def collect(*_, **__):
-    [Garbage(), Garbage()]  # the second finalizer discards the repeated interrupt
-    time.sleep(3600)
+    lock = threading.Lock()
+    try:
+        with lock:
+            [Garbage(), Garbage()]  # the second finalizer discards the repeated interrupt
+    finally:
+        lock.acquire()  # blocks if the interrupt has skipped the release
+    hang()
 """
 SIGNAL_ON_CALL = """
 import http.client, sys, threading
@@ -215,6 +221,28 @@ class Garbage:
     __del__ = fail
 cli.server_problem = lambda: {failure}"""
     start("top", setup=setup).until("RuntimeError: a bug")
+
+
+@pytest.mark.parametrize("repeated", [SIGTERM, SIGHUP, SIGINT])
+def test_only_ctrl_c_cuts_the_cleanup_short(start: Start, tmp_path: Path, repeated: int) -> None:
+    setup = f"""
+def work():
+    try:
+        signal.raise_signal(signal.SIGTERM)
+    finally:
+        signal.raise_signal({repeated})
+        os.mkdir("{tmp_path}/cleaned")
+cli.server_problem = work"""
+    assert start("top", setup=setup).status() == 130
+    assert (tmp_path / "cleaned").exists() == (repeated != SIGINT)
+
+
+@pytest.mark.parametrize("signum", [SIGINT, SIGTERM])
+def test_health_check_is_interrupted(start: Start, signum: int) -> None:
+    process = start("ready", setup="from raftcache.cli import ready; ready._probe = hang")
+    process.until("hanging")
+    process.send(signum)
+    assert process.status() == 130
 
 
 def test_command_under_nohup_ignores_sighup(start: Start) -> None:
