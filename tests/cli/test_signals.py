@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from pathlib import Path
 from signal import SIGHUP, SIGINT, SIGKILL, SIGPIPE, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
 
@@ -70,16 +71,26 @@ sys.setprofile(on_event)
 """
 
 
+def children_of(pid: int) -> list[int]:
+    return [*map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())]
+
+
 class Command:
     def __init__(self, process: subprocess.Popen[bytes], log: Path, in_container: bool) -> None:
         self._process = process
         self._log = log
-        self.pid = process.pid
-        if in_container:
-            (self.pid,) = wait_until(self.children, "the container")
+        self._in_container = in_container
+
+    @cached_property
+    def pid(self) -> int:
+        """Found on first use, because a command that signals itself may already have exited."""
+        if not self._in_container:
+            return self._process.pid
+        (pid,) = wait_until(lambda: children_of(self._process.pid), "the container")
+        return pid
 
     def children(self) -> list[int]:
-        return [*map(int, Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split())]
+        return children_of(self.pid)
 
     def until(self, text: str) -> None:
         wait_until(lambda: text in self._log.read_text(), text)
