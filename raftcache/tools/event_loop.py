@@ -16,34 +16,32 @@ def run_interruptible[T](
     """Run ``main`` like ``asyncio.run``, but defer ``KeyboardInterrupt`` until the loop is closed.
 
     An exception from a signal handler can surface in any callback, where the loop may log or
-    swallow it. Each signal that ``interrupt`` handles therefore cancels ``main`` instead.
-    ``asyncio.run`` does that only for SIGINT.
+    swallow it. Each signal that would raise ``KeyboardInterrupt`` therefore cancels ``main``
+    instead. ``asyncio.run`` does that only for SIGINT.
     """
     runner = asyncio.Runner(loop_factory=loop_factory)
     loop = runner.get_loop()
     task = loop.create_task(main)
-    interrupted = False
+    received = list[int]()
 
-    def on_signal(_signum: int, _frame: object) -> None:
-        nonlocal interrupted
-        interrupted = True
+    def on_signal(signum: int, _frame: object) -> None:
+        received.append(signum)
         if not task.done():
             loop.call_soon_threadsafe(task.cancel)
 
-    signums = _interrupting_signals()
-    for signum in signums:
-        signal.signal(signum, on_signal)
+    previous = {signum: signal.signal(signum, on_signal) for signum in _interrupting_signals()}
     try:
         with runner:
             return loop.run_until_complete(task)
     finally:
-        for signum in signums:
-            signal.signal(signum, interrupt)
-        if interrupted:
-            raise KeyboardInterrupt from None
+        for signum, handler in previous.items():
+            signal.signal(signum, handler)
+        if received:
+            signal.raise_signal(received[0])
 
 
 def _interrupting_signals() -> list[signal.Signals]:
     if threading.current_thread() is not threading.main_thread():
         return []
-    return [each for each in signal.Signals if signal.getsignal(each) is interrupt]
+    handlers = signal.default_int_handler, interrupt
+    return [each for each in signal.Signals if signal.getsignal(each) in handlers]

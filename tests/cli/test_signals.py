@@ -248,6 +248,23 @@ cli.server_problem = work"""
     assert (tmp_path / "cleaned").exists() == (repeated != SIGINT)
 
 
+def test_cleanup_after_an_event_loop_survives_a_repeated_signal(start: Start) -> None:
+    setup = """
+from raftcache.tools.event_loop import run_interruptible
+async def stop():
+    signal.raise_signal(signal.SIGTERM)
+def work():
+    try:
+        run_interruptible(stop())
+    finally:
+        signal.raise_signal(signal.SIGTERM)
+        os.write(2, b"cleaned")
+cli.server_problem = work"""
+    process = start("bench", setup=setup)
+    assert process.status() == 130
+    process.until("cleaned")
+
+
 @pytest.mark.parametrize("signum", [SIGINT, SIGTERM])
 def test_health_check_is_interrupted(start: Start, signum: int) -> None:
     process = start("ready", setup="from raftcache.cli import ready; ready._probe = hang")

@@ -7,15 +7,14 @@ from collections.abc import Callable, Iterator
 import pytest
 import uvloop
 
-from raftcache.common.interrupts import interrupt
 from raftcache.tools.event_loop import run_interruptible
 
 
 @pytest.fixture(autouse=True)
 def interrupting_sigterm() -> Iterator[None]:
-    previous = signal.signal(signal.SIGTERM, interrupt)
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
     yield
-    assert signal.signal(signal.SIGTERM, previous) is interrupt
+    assert signal.signal(signal.SIGTERM, previous) is signal.default_int_handler
 
 
 @pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])
