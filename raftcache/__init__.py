@@ -12,7 +12,7 @@ PYTEST_DONT_REWRITE: pytest would otherwise warn if this package is imported bef
 
 from typing import TYPE_CHECKING
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 if TYPE_CHECKING:
     from raftcache.client import *  # noqa: F403

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-RELEASES: Final = {9: "0.1"}
+RELEASES: Final = {9: "0.1", 10: "0.2"}
 """The first release that supports each cluster version. Version 0 means unknown."""
 CLUSTER_VERSION: Final = max(RELEASES)
 """The highest cluster version that this release supports."""
