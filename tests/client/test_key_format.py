@@ -1,19 +1,20 @@
 """Tests that the keys of cached functions are distinct, stable and ordinarily spelled."""
 
-from __future__ import annotations
-
+import cmath
 import enum
 import itertools
+import math
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime, time
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, SecretStr
+from pydantic import BaseModel, SecretStr, TypeAdapter
 
 from raftcache import Client
 
@@ -45,6 +46,34 @@ class Named:
 
 class Text(str):
     pass
+
+
+class Open(enum.Enum):
+    KNOWN = 0
+
+    @classmethod
+    def _missing_(cls, value: Any) -> Any:
+        member = object.__new__(cls)
+        member._name_ = "UNKNOWN"
+        member._value_ = value
+        return member
+
+
+class Holiday(date):
+    pass
+
+
+class Forgetful(Named):
+    def __getstate__(self) -> Any:
+        return {}
+
+
+class Seasonal(tzinfo):
+    def __init__(self, summer_hours: int) -> None:
+        self.summer_hours = summer_hours
+
+    def utcoffset(self, moment: Any) -> Any:
+        return moment and timedelta(hours=self.summer_hours if moment.month == 7 else -7)
 
 
 def key_of(template: Any, annotation: Any = Any) -> Any:
@@ -113,6 +142,46 @@ def test_fields_do_not_run_together(separator: str) -> None:
 def test_ordinary_keys_keep_their_spelling(template: str, annotation: Any, values: Any) -> None:
     for value in values:
         assert key_of(template, annotation)(value) == template.format(a=value, b=0)
+
+
+def lookalikes() -> list[Any]:
+    """Return different values, of which several have the same text."""
+    offset = timedelta(hours=-7)
+    zones = [None, timezone(offset), timezone(offset, "MST"), Seasonal(-7), Seasonal(-6)]
+    zones += [UTC, *map(ZoneInfo, ("America/Denver", "America/Phoenix", "Europe/London"))]
+    values = [0.0, -0.0, Open(1), Open(2), Forgetful(1), Forgetful(2), math.sqrt, cmath.sqrt]
+    for zone, fold in itertools.product(zones, (0, 1)):
+        values += [datetime(2027, 1, 9, tzinfo=zone, fold=fold), time(tzinfo=zone, fold=fold)]
+    for name in "ab":
+        values.append(holiday := Holiday(2027, 1, 1))
+        holiday.name = name
+    return values
+
+
+@pytest.mark.parametrize("annotation", [Any, datetime, Open])
+@pytest.mark.parametrize("spec", ["", "!r", ":z.1f", ":%Y-%m-%d %H", ":%Y-%m-%dT%H%z", ":%H %Z"])
+@pytest.mark.parametrize("wrap", [lambda x: x, lambda x: [x], lambda x: {1: (x,)}, Hidden])
+def test_values_with_the_same_text_have_different_keys(wrap: Any, spec: str, annotation: Any):
+    key = key_of(f"{{a{spec}}}", annotation)
+    keys = [key(wrap(x)) for x in lookalikes()]
+    assert None not in keys and len({*keys}) == len(keys)
+    assert keys == [key(wrap(x)) for x in lookalikes()]
+
+
+@pytest.mark.parametrize("text", ["2027-01-09 12:00:00+00:00", "2027-01-09 12:00:00-07:00"])
+def test_utc_offset_keeps_its_spelling(text: str) -> None:
+    for moment in datetime.fromisoformat(text), TypeAdapter(datetime).validate_python(text):
+        assert key_of("{a}")(moment) == text
+        assert key_of("{a}")([moment]) == f"[<datetime '{text}'>]"
+        assert key_of("{a:%Y%m%d%H%z}")(moment) == f"{moment:%Y%m%d%H%z}"
+
+
+def test_zone_is_named_in_the_key() -> None:
+    key = key_of("{a}")
+    moment = datetime(2027, 1, 9, tzinfo=ZoneInfo("America/Denver"))
+    assert key(moment) == "<datetime '2027-01-09 00:00:00-07:00' 'America/Denver'>"
+    assert key(moment.replace(tzinfo=ZoneInfo("UTC"))) == "2027-01-09 00:00:00+00:00"
+    assert str(moment) in key.__self__._key_format.variants((moment,), {})
 
 
 def test_equal_values_have_the_same_key() -> None:

@@ -442,9 +442,9 @@ async def _delete_variants(keys: Operations[Any], names: list[Key]) -> bool:
 
 def _check_receiver(method: Callable[..., object], receiver: object) -> None:
     """Reject ``Class.method.invalidate(2)``, which would take 2 as ``self`` and miss the key."""
-    import inspect
+    from raftcache.client.api.introspection import is_method
 
-    if next(iter(inspect.signature(method).parameters), "") not in ("self", "cls"):
+    if not is_method(method):
         return
     owner = getattr(method, "__qualname__", "").rpartition(".")[0].rpartition(".")[2]
     classes = receiver.__class__.__mro__ + (receiver.__mro__ if isinstance(receiver, type) else ())
@@ -461,7 +461,7 @@ def decorator[**P, R](
     """Return the decorator for ``AsyncNamespace.cached``."""
     import inspect
 
-    from raftcache.client.api.introspection import alternatives, annotation_of
+    from raftcache.client.api.introspection import alternatives, result_type_of
     from raftcache.client.api.key_format import KeyFormat
 
     def decorate(*args: Any, **kwargs: Any) -> CachedFunction[P, R]:
@@ -470,10 +470,10 @@ def decorator[**P, R](
             raise TypeError('cached needs a key and a function: use @cached("report:{year}").')
         scope = sys._getframe(1).f_locals
         key_format = KeyFormat(key, function, scope)
-        declared = annotation_of(function, "return", scope)
+        declared = result_type_of(function, scope)
 
         def return_types() -> list[Any]:
-            kind = annotation_of(function, "return", {}) if declared is Any else declared
+            kind = result_type_of(function, {}) if declared is Any else declared
             return [x for x in alternatives(kind) if (get_origin(x) or x) is not Uncached]
 
         driver = keys._dispatcher.asyncio if inspect.iscoroutinefunction(function) else BLOCKING

@@ -1,7 +1,5 @@
 """Codecs: adapters for other libraries, the codec of a return annotation, and compression."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import operator
@@ -18,6 +16,11 @@ MIN_COMPRESSED_BYTES: Final = 1024
 MAX_DECOMPRESSED_BYTES: Final = 64 * 1024 * 1024
 """Stops decompression bombs. A larger value is not compressed."""
 _JSON: Final = b"\xffraftcache:json\0"
+_CHANGED: Final = (
+    "The value was not stored, because the codec {}. Common causes are infinity, NaN, a secret,"
+    " an excluded or private field, and a type that is not declared. Change the model, or use"
+    " another codec."
+)
 
 
 class Codec[V](Protocol):
@@ -25,6 +28,7 @@ class Codec[V](Protocol):
 
     A `codec` argument (`CodecLike`) also accepts `msgspec.json` and `msgspec.msgpack`. If Pydantic
     is installed, it accepts a model, a dataclass, a type such as `list[Model]`, or a `TypeAdapter`.
+    With these, a write raises `ValueError` if a read would return a different value.
     """
 
     def dumps(self, value: V, /) -> bytes | str:
@@ -61,11 +65,11 @@ def to_codec(codec: Any) -> Any:
         return codec
     if _has_model(codec):
         try:
-            return _codec_of_type(codec)
+            return _Checked(_codec_of_type(codec))
         except ImportError:
             raise TypeError(f"codec={codec!r} needs Pydantic. Install it, or use pickle.") from None
     if hasattr(codec, "validate_json"):
-        return _ModelCodec(codec)
+        return _Checked(_ModelCodec(codec))
     if hasattr(codec, "encode") and hasattr(codec, "decode"):
         return SimpleNamespace(dumps=codec.encode, loads=codec.decode)
     raise TypeError(f"codec must be an object with dumps and loads, or a model, not {codec!r}.")
@@ -100,6 +104,30 @@ class _ModelCodec:
 
     def loads(self, data: bytes) -> Any:
         return self._adapter.validate_json(data, **self._options)
+
+
+class _Checked:
+    """Rejects a value that ``codec`` would change, which Pydantic does without an error."""
+
+    def __init__(self, codec: _ModelCodec) -> None:
+        self.codec = codec
+        self.loads = codec.loads
+
+    def dumps(self, value: Any) -> Any:
+        from raftcache.client.api.introspection import attributes_of, is_faithful
+
+        data = self.codec.dumps(value)
+        try:
+            decoded = self.loads(data)
+        except ValueError as error:
+            raise ValueError(_CHANGED.format("could not decode it")) from error
+        if is_faithful(value, decoded, allows_base=True):
+            return data
+        before, after = attributes_of(value), attributes_of(decoded)
+        for name, field in before.items():
+            if name not in after or not is_faithful(field, after[name], allows_base=True):
+                raise ValueError(_CHANGED.format(f"would change its field {name!r}"))
+        raise ValueError(_CHANGED.format("would change it"))
 
 
 def _reject_iterators(value: Any, seen: set[int]) -> None:
@@ -145,7 +173,8 @@ class Declared:
     """
 
     def __init__(self, codec: Any, types: Callable[[], list[Any]]) -> None:
-        self._codec = codec
+        # A cached function compares the result itself.
+        self._codec = codec.codec if type(codec) is _Checked else codec
         self._types = types
 
     @functools.cached_property

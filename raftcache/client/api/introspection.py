@@ -1,26 +1,54 @@
 """Inspection of the annotations, arguments and results of a cached function."""
 
-from __future__ import annotations
-
 import copyreg
 import dataclasses
 import functools
 import inspect
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Mapping
-from datetime import datetime, time
+from datetime import date, datetime, time
+from enum import Enum
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Any
+from typing import Any, Final
+from uuid import UUID
+
+_MISSING: Final = object()
+_ATOMS: Final = frozenset((str, int, bytes, bool, NoneType, object))
+_BASES: Final = frozenset((str, bytes, int, float, list, dict, set, UUID, date, datetime))
+"""Types that libraries subclass without adding to the value, as asyncpg does with ``UUID``."""
+
+type _Seen = dict[tuple[int, int], object]
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature, even if its annotations cannot be evaluated."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
+
+
+def is_method(function: Callable[..., Any]) -> bool:
+    return next(iter(signature_of(function).parameters), "") in ("self", "cls")
 
 
 def annotation_of(function: Callable[..., Any], name: str, scope: Mapping[str, Any]) -> Any:
     """Return one evaluated annotation, or ``Any``. The others may need ``TYPE_CHECKING``."""
     try:
-        only = SimpleNamespace(__annotations__={name: function.__annotations__[name]})
+        annotation = get_annotations(function, format=Format.FORWARDREF)[name]
+        only = SimpleNamespace(__annotations__={name: annotation})
         names = inspect.unwrap(function).__globals__
         return typing.get_type_hints(only, names, dict(scope))[name]
     except Exception:
         return Any
+
+
+def result_type_of(function: Callable[..., Any], scope: Mapping[str, Any]) -> Any:
+    """Return the return annotation, also that of a partial or a callable object, or ``Any``."""
+    if (annotation := annotation_of(function, "return", scope)) is not Any:
+        return annotation
+    inner = inspect.unwrap(function)
+    if isinstance(inner, functools.partial):
+        return result_type_of(inner.func, scope)
+    return annotation_of(type(inner).__call__, "return", scope)
 
 
 def alternatives(annotation: Any) -> tuple[Any, ...]:
@@ -28,16 +56,29 @@ def alternatives(annotation: Any) -> tuple[Any, ...]:
     return typing.get_args(annotation) if is_union else (annotation,)
 
 
-def attributes_of(value: Any) -> dict[str, Any]:
+@functools.lru_cache(256)
+def _layout_of(kind: type) -> tuple[list[str], list[str]]:
+    """Return the names of the dataclass fields and of the cached properties of a class."""
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
+    members = {name: x for base in reversed(kind.__mro__) for name, x in vars(base).items()}
+    cached = [name for name, x in members.items() if issubclass(type(x), functools.cached_property)]
+    return [x.name for x in fields], cached
+
+
+def attributes_of(value: object) -> dict[str, Any]:
     """Return the instance attributes of ``value``, without cached properties."""
-    kind = type(value)
+    kind: Any = type(value)
+    fields, cached_properties = _layout_of(kind)
     found = dict(getattr(value, "__dict__", ()))
-    if dataclasses.is_dataclass(kind):
-        found |= {x.name: getattr(value, x.name, None) for x in dataclasses.fields(kind)}
-    for name in found.keys() & {name for base in kind.__mro__[:-1] for name in vars(base)}:
-        if isinstance(inspect.getattr_static(kind, name), functools.cached_property):
-            del found[name]
+    for name in fields:
+        found[name] = getattr(value, name, None)
+    for name in cached_properties:
+        found.pop(name, None)
     return found
+
+
+def public_attributes_of(value: object) -> dict[str, Any]:
+    return {name: x for name, x in attributes_of(value).items() if not name.startswith("_")}
 
 
 def state_of(value: Any) -> list[Any]:
@@ -58,28 +99,39 @@ def state_of(value: Any) -> list[Any]:
     return [arguments, state, [*(items or ())], [*(pairs or ())]]
 
 
-def is_faithful(original: Any, decoded: Any) -> bool:
+def is_faithful(original: Any, decoded: Any, *, allows_base: bool = False) -> bool:
     """Return whether ``decoded`` has the types and the contents of ``original``, at every depth.
 
     ``==`` is both too weak (``True == 1``) and too strong (NaN, objects without ``__eq__``).
+    With ``allows_base``, an instance of a subclass of ``_BASES`` may become one of that base.
     """
-    return _matches(original, decoded, {}, False)
+    return _matches({}, False, allows_base, original, decoded)
 
 
-def _matches(a: Any, b: Any, seen: dict[tuple[int, int], object], is_state: bool) -> bool:
+def _may_become(a: Any, kind: type, allows_base: bool) -> bool:
+    generic = getattr(kind, "__pydantic_generic_metadata__", {})
+    if generic.get("origin") is type(a):  # ``Page`` may become the declared ``Page[Item]``
+        return True
+    is_derived = allows_base and kind in _BASES and isinstance(a, kind)
+    return is_derived and not isinstance(a, bool | Enum) and not public_attributes_of(a)
+
+
+def _matches(seen: _Seen, is_state: bool, allows_base: bool, a: Any, b: Any) -> bool:
     """``seen`` ends cycles, and keeps objects alive so that their IDs stay unique."""
-    if (kind := type(a)) is not type(b):
-        generic = getattr(type(b), "__pydantic_generic_metadata__", {})
-        if generic.get("origin") is not kind:  # ``Page`` may become the declared ``Page[Item]``
-            return kind is int and type(b) is float and a == b  # as in ``price: float = 0``
-    if a is b or kind in (str, int, bytes, bool, NoneType, object):
-        return a is b or bool(a == b)
-    if kind in (float, datetime, time):  # a codec may use its own class for UTC offsets
-        return str(a) == str(b)
+    if a is b:
+        return True
+    if (kind := type(b)) is not type(a) and not _may_become(a, kind, allows_base):
+        return type(a) is int and kind is float and a == b  # as in ``price: float = 0``
+    if kind in _ATOMS:
+        return bool(a == b)
+    if kind is float:
+        return float.__repr__(a) == repr(b)
+    if kind in (datetime, time):  # a zone may become its UTC offset, which then implies the fold
+        return a.isoformat() == b.isoformat() and (a.fold == b.fold or a.utcoffset() is not None)
     if (id(a), id(b)) in seen:
         return True
     seen[id(a), id(b)] = a, b
-    matches = functools.partial(_matches, seen=seen, is_state=is_state)
+    matches = functools.partial(_matches, seen, is_state, allows_base)
     if kind in (list, tuple, dict, set, frozenset):
         if len(a) != len(b):
             return False
@@ -92,11 +144,13 @@ def _matches(a: Any, b: Any, seen: dict[tuple[int, int], object], is_state: bool
             )
         if kind is dict:
             return matches([*a.items()], [*b.items()])
-        return all(any(_matches(x, y, {**seen}, is_state) for y in b) for x in a)
+        return all(any(_matches({**seen}, is_state, allows_base, x, y) for y in b) for x in a)
     # ``__eq__`` and ``__getstate__`` can both ignore an attribute that the caller reads.
     for name, value in () if is_state else attributes_of(a).items():
-        if not name.startswith("_") and not matches(value, getattr(b, name, object())):
+        if not name.startswith("_") and not matches(value, getattr(b, name, _MISSING)):
             return False
+    if (extra := getattr(a, "__pydantic_extra__", None)) and not matches(extra, b.model_extra):
+        return False
     try:
         if not isinstance(a, list | tuple | dict) and (a == b) is True:
             return True
@@ -105,4 +159,4 @@ def _matches(a: Any, b: Any, seen: dict[tuple[int, int], object], is_state: bool
     before, after = state_of(a), state_of(b)
     if hasattr(kind, "__setstate__") and type(before[1]) is type(after[1]) is dict:
         before[1] = after[1] | before[1]  # ``__setstate__`` may add defaults, as in SQLAlchemy
-    return _matches(before, after, seen, True)
+    return _matches(seen, True, allows_base, before, after)

@@ -10,26 +10,32 @@ Both are the same in every process, because ``invalidate`` must find the key. It
 key's *variants*, because an ID often reaches a reader as ``"7"`` and a writer as ``7``.
 """
 
-from __future__ import annotations
-
 import _string  # type: ignore[import-not-found]
+import functools
 import hashlib
 import inspect
 import itertools
 import re
 import string
 from collections.abc import Callable, Iterable, Mapping
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
-from enum import Enum, EnumType
+from enum import Enum, EnumType, Flag
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import PurePath
-from types import NoneType
+from types import BuiltinFunctionType, NoneType
 from typing import Any, Final
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from raftcache.client.api.codecs import to_bytes
-from raftcache.client.api.introspection import alternatives, annotation_of, state_of
+from raftcache.client.api.introspection import (
+    alternatives,
+    annotation_of,
+    public_attributes_of,
+    signature_of,
+    state_of,
+)
 from raftcache.client.api.operations import Key
 from raftcache.client.transport.drivers import propagate_interruption
 
@@ -63,6 +69,39 @@ def _shorten(key: Any) -> Key:
     return key or "''"
 
 
+def _is_offset(zone: tzinfo) -> bool:
+    """Return whether ``zone`` is only a UTC offset, without rules or a name of its own."""
+    if (offset := zone.utcoffset(None)) is None:
+        return False
+    name = str(timezone(offset))
+    return str(zone) in (name, name.removeprefix("UTC"))  # Pydantic's class omits the prefix
+
+
+def _beyond_text(value: Any) -> str:
+    """Return what the text of a ``datetime`` or a ``time`` omits: its zone and its fold."""
+    if type(value) not in (datetime, time):
+        return ""
+    fold = " fold=1" if value.fold else ""
+    if (zone := value.tzinfo) is None or _is_offset(zone):
+        return fold
+    if isinstance(zone, ZoneInfo) and zone.key:
+        return f" {zone.key!a}{fold}"
+    return f" {_digest(_exact([type(zone), state_of(zone)]))}{fold}"
+
+
+def _beyond_state(value: Any, state: Any) -> dict[str, Any]:
+    """Return the public attributes that ``pickle`` omits from ``state``."""
+    drops_attributes = type(value).__getstate__ is not object.__getstate__ and type(state) is dict
+    if drops_attributes or isinstance(value, date | time | timedelta | Decimal):
+        return {name: x for name, x in public_attributes_of(value).items() if name not in state}
+    return {}
+
+
+def _has_own_name(member: Enum) -> bool:
+    """Return False for a member from ``_missing_``, whose name many values can share."""
+    return isinstance(member, Flag) or type(member).__members__.get(member._name_) is member
+
+
 def _exact(value: Any) -> str:
     """Return a text that identifies ``value`` and its type, or raise an exception."""
     kind: Any = type(value)
@@ -77,19 +116,25 @@ def _exact(value: Any) -> str:
     if kind in (set, frozenset):
         return f"<{kind.__name__} {', '.join(sorted(map(_exact, value)))}>"
     if kind in _LITERALS or kind in _SCALARS or isinstance(value, PurePath):
-        return f"<{kind.__name__} {str(value)!a}>"
+        return f"<{kind.__name__} {str(value)!a}{_beyond_text(value)}>"
     if isinstance(value, type):  # ``multiprocessing`` renames the main module
         return f"<{value.__module__.replace('__mp_main__', '__main__')}.{value.__qualname__}>"
     if isinstance(value, Enum):
-        return f"<{_exact(kind)[1:-1]} {_exact(value._name_ or value._value_)}>"
+        name = value._name_ if _has_own_name(value) else None
+        return f"<{_exact(kind)[1:-1]} {_exact(name or value._value_)}>"
+    if kind is BuiltinFunctionType and value.__module__:
+        return f"<{value.__module__}.{value.__qualname__}>"
     has_str = kind.__str__ is not object.__str__ and not hasattr(kind, "__pydantic_private__")
     # Reading the state of a lazy collection could execute a query.
     has_repr = kind.__repr__ is not object.__repr__ and not isinstance(value, Iterable)
     text = str(value) if has_str else ""
     if _has_address(text) or not (has_str or has_repr or kind.__eq__ is not object.__eq__):
         raise TypeError("The object has only an identity.")
+    state = state_of(value)
+    if attributes := _beyond_state(value, state[1]):
+        state.append(attributes)
     # The text alone may omit a part of the state, and the state may be a secret.
-    return f"<{kind.__name__} {_digest(_exact([kind, text, state_of(value)]))}>"
+    return f"<{kind.__name__} {_digest(_exact([kind, text, state]))}>"
 
 
 def _scalar_type(kinds: list[Any]) -> Any:
@@ -117,6 +162,8 @@ class _Field:
         self.kinds: list[Any] = []
         """The alternatives of the parameter's annotation, except None."""
         self.declared: Any = None
+        self.annotation: Callable[[], Any] = lambda: Any
+        """Evaluates the annotation again, because it can name an enum that is defined later."""
 
     def value(self, arguments: Mapping[str, Any]) -> Any:
         value = arguments[self.parameter]
@@ -142,8 +189,8 @@ class _Field:
                     values.append(parsed)
             except ValueError:
                 continue
-        if isinstance(self.declared, EnumType):
-            members: Any = self.declared
+        for kind in self.kinds if self.kinds != [Any] else alternatives(self.annotation()):
+            members: Any = kind if isinstance(kind, EnumType) else ()
             values += [x for x in members if str(x.value) == text]
         texts = [own, *map(self.format, values)]
         if self.declared not in (None, type(value)):
@@ -167,16 +214,23 @@ class _Field:
 
     def _plain(self, value: Any) -> str | None:
         kind = type(value)
+        if _beyond_text(value):
+            return None
         if self._spec:
             try:
                 parsed = self._parse(text := format(value, self._spec))
             except ValueError, TypeError, ArithmeticError, re.error:
                 return None
-            return text if type(parsed) is kind and parsed == value else None
+            is_same = type(parsed) is kind and parsed == value
+            drops_sign = is_same and value == 0 and str(value)[0] == "-" and "-" not in text
+            return text if is_same and not drops_sign else None
         if self.declared is None or value is None or self._is_repr:
             is_text = kind is str and not self._is_repr and not _is_literal(value)
             return str(value) if is_text or kind in _LITERALS else None
-        return text if kind is self.declared and (text := format(value)) != "None" else None
+        if kind is not self.declared or (text := format(value)) == "None":
+            return None
+        is_shared = isinstance(value, Enum) and not _has_own_name(value)
+        return None if is_shared and text != str(value._value_) else text
 
     def _parse(self, text: str) -> object:
         """Return the only value that may have ``text`` as its plain form under the format spec."""
@@ -201,7 +255,7 @@ class KeyFormat:
         if not key or not (isinstance(key, str) or callable(key)):
             raise TypeError(f"The key must be a format string or a function, not {key!r}.")
         self._function = None if isinstance(key, str) else key
-        self._signature = inspect.signature(function)
+        self._signature = signature_of(function)
         parameters = self._signature.parameters
         self._names = [*parameters]
         self._is_simple = all(x.kind is x.POSITIONAL_OR_KEYWORD for x in parameters.values())
@@ -228,6 +282,9 @@ class KeyFormat:
                 kinds = alternatives(annotation_of(function, name, scope))
                 field.kinds = [x for x in kinds if x is not NoneType]
                 field.declared = _scalar_type(field.kinds)
+                field.annotation = functools.cache(
+                    functools.partial(annotation_of, function, name, {})
+                )
         if self._fields:
             self._fields[-1].is_last = True
 

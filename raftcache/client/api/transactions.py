@@ -188,9 +188,9 @@ class AsyncTransaction[V](_TransactionBase[V]):
 
 def position_of_transaction(function: Callable[..., Any]) -> int:
     """Return the index of the parameter that receives the transaction: 1 in a method, else 0."""
-    import inspect
+    from raftcache.client.api.introspection import is_method
 
-    return int(next(iter(inspect.signature(function).parameters), "") in ("self", "cls"))
+    return int(is_method(function))
 
 
 async def transact[V](
