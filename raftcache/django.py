@@ -46,7 +46,6 @@ _clients: Final[dict[str, Client]] = {}
 """The clients of this process by their configuration. Django creates a backend per thread."""
 _creating: Final[dict[int, threading.RLock]] = {}
 """A lock for each process ID, so that a forked child does not inherit a held lock."""
-_CLEAR_ATTEMPTS: Final = 3
 _MISSING: Final = object
 """A class, because ``update`` copies its default."""
 
@@ -341,13 +340,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         self.namespace.delete_many([self._key(key, version) for key in keys])
 
     def clear(self) -> None:
-        for attempt in range(1, _CLEAR_ATTEMPTS + 1):
-            try:
-                self.namespace.delete_prefix(self._scope(self.key_prefix))
-                return
-            except OutcomeUnknown:
-                if attempt == _CLEAR_ATTEMPTS:
-                    raise
+        self.namespace.delete_prefix(self._scope(self.key_prefix))
 
     # ``BaseCache`` composes these of other operations, instead of calling the methods above.
     aget_or_set = _in_thread("get_or_set")

@@ -155,9 +155,8 @@ def test_write_is_not_sent_after_waiting_most_of_its_timeout(stub: StubFactory) 
 
 def test_delete_prefix_timeout_is_not_capped_by_node_limit(stub: StubFactory) -> None:
     client = connect(node := stub(200, b'{"deleted": 0}'))
-    client.delete_prefix("p", timeout=30)
     client.delete_prefix("p", timeout=600)
-    assert ["timeout=" in request.target for request in node.requests] == [True, False]
+    assert "timeout=" not in node.requests[0].target
 
 
 def test_discovery_closes_idle_connections_to_removed_member(stub: StubFactory) -> None:
@@ -258,7 +257,7 @@ def test_invalid_arguments_are_rejected_before_sending(dead_url: str) -> None:
         (lambda c: c.delete("k", if_version="1"), TypeError, "if_version must be an integer"),
         (lambda c: c.set_many([("k", "v")]), TypeError, "values must be a mapping"),
         (lambda c: c.incr("k", 1.5), TypeError, "by must be an integer"),
-        (lambda c: c.entry("k", consistency=None), ValueError, "consistency must be"),
+        (lambda c: c.entry("k", consistency="strong"), ValueError, "consistency must be"),
         (lambda c: c.delete_prefix(), ValueError, "use flush"),
         (lambda c: c.command("SET", "a", None), TypeError, "An argument must be"),
         (lambda c: c.namespace(codec="json"), TypeError, "codec must be an object with dumps"),

@@ -7,6 +7,7 @@ import inspect
 import json
 import multiprocessing
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -392,3 +393,49 @@ def test_cached_function_does_not_wait_for_its_own_lost_lease(proxy: LossyProxy)
     proxy.lose(b"?recache=")
     assert client.get_or_compute("lost-lease", lambda: "v", lease=WAIT_TIMEOUT_S * 2) == b"v"
     assert (proxy.lost, client.get("lost-lease")) == (1, b"v")
+
+
+def test_set_if_exists_does_not_create_key(either: Any) -> None:
+    with pytest.raises(raftcache.Conflict):
+        either.set("k", "new", if_exists=True)
+    assert either.get("k") is None
+    either.set("k", "old")
+    either.set("k", "new", if_exists=True)
+    assert either.get("k") == b"new"
+
+
+def test_keep_ttl_overrides_ttl_of_namespace(keys: Any, either: Any) -> None:
+    either.set("k", "old", ttl=600)
+    either.set("k", "new", keep_ttl=True)
+    keys.namespace(ttl=9).set("k", "newer", keep_ttl=True)
+    assert either.get("k") == b"newer" and 500 < either.entry("k").ttl <= 600
+    with pytest.raises(raftcache.InvalidRequest, match="keep_ttl"):
+        either.set("k", "v", keep_ttl=True, ttl=1)
+
+
+@pytest.mark.parametrize("value", [b"", b"\xff", bytes(2**20)], ids=len)
+def test_get_with_renew_sets_ttl_of_existing_key(either: Any, value: bytes) -> None:
+    assert either.get("k", "missing", renew=600) == "missing"
+    assert not either.exists("k")
+    either.set("k", value, ttl=60)
+    assert either.get("k", renew=timedelta(minutes=10)) == value
+    assert 500 < either.entry("k").ttl <= 600
+    assert either.get("k", renew=float("inf")) == value
+    assert either.entry("k").ttl is None
+
+
+def test_get_with_renew_survives_lost_response(shared: Cluster, client: Client) -> None:
+    client.set("renewed", value := json.dumps("x" * 100_000))
+    with LossyProxy(shared.node(1).http_url) as proxy:
+        proxy.lose(b"POST /v1/batch")
+        lossy = Client(proxy.url, discover=False).namespace(codec=json)
+        assert lossy.get("renewed", renew=60) == json.loads(value)
+        assert proxy.lost == 1
+
+
+@pytest.mark.parametrize("bound", [0, 0.001])
+def test_entry_with_small_max_staleness_is_current(either: Any, bound: float) -> None:
+    version = either.set("k", "v")
+    time.sleep(0.01)
+    assert either.entry("k", max_staleness=bound) == (b"v", version, None)
+    assert either.entry("k", consistency="stale", max_staleness=bound).version == version

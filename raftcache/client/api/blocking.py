@@ -73,11 +73,13 @@ class Namespace[V]:
         return Namespace(self._keys.namespace(prefix, codec=codec, compress=compress, ttl=ttl))
 
     @overload
-    def get(self, key: Key) -> V | None: ...
+    def get(self, key: Key, *, renew: Duration | None = None) -> V | None: ...
     @overload
-    def get[T](self, key: Key, default: T) -> V | T: ...
-    def get(self, key: Key, default: Any = None) -> Any:
+    def get[T](self, key: Key, default: T, *, renew: Duration | None = None) -> V | T: ...
+    def get(self, key: Key, default: Any = None, *, renew: Duration | None = None) -> Any:
         keys = self._keys
+        if renew is not None:
+            return run(keys.get(key, default, renew=renew))
         try:
             name = keys._prefix + key.encode() if type(key) is str and key else keys._name(key)
         except UnicodeEncodeError:
@@ -101,8 +103,14 @@ class Namespace[V]:
             return default
         return value if keys._codec is None else keys._codec.loads(value)
 
-    def entry(self, key: Key, *, consistency: Consistency = "linearizable") -> Entry[V] | None:
-        return run(self._keys.entry(key, consistency=consistency))
+    def entry(
+        self,
+        key: Key,
+        *,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
+    ) -> Entry[V] | None:
+        return run(self._keys.entry(key, consistency=consistency, max_staleness=max_staleness))
 
     def exists(self, key: Key) -> bool:
         return run(self._keys.exists(key))
@@ -123,9 +131,11 @@ class Namespace[V]:
         *,
         ttl: Duration | None = None,
         if_version: int | None = None,
+        if_exists: bool = False,
+        keep_ttl: bool = False,
     ) -> int:
         keys = self._keys
-        request = keys._set_request(key, value, ttl, if_version)
+        request = keys._set_request(key, value, ttl, if_version, if_exists, keep_ttl)
         if stored := attempt(keys._dispatcher, request):
             return int(stored[0] or 0)
         return run(keys._write(request, version_of))

@@ -55,7 +55,7 @@ LOCK_PREFIX: Final = b"lock:"
 RENEWALS_PER_TTL: Final = 3
 VALID_FRACTION: Final = 0.9
 """Fraction of its TTL during which a lock counts as held. The rest is ``max_clock_drift``."""
-WAIT_INTERVAL_S: Final = 1.0
+WAIT_INTERVAL_S: Final = 0.5
 """Longest single wait, which bounds the delay if a node or another waiter fails."""
 MIN_REQUEST_TIMEOUT_S: Final = 1.0
 """Minimum timeout of each request to acquire a lock, even if less of the lock's timeout remains."""

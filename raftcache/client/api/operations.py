@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 import copy
+import math
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
@@ -34,7 +35,7 @@ from raftcache.client.errors import (
 from raftcache.client.options import Duration, integer, milliseconds, seconds
 from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.client.routing.fast_path import attempt_with
-from raftcache.client.routing.request import MAX_NODE_TIMEOUT_S, Request, Retry
+from raftcache.client.routing.request import Request, Retry
 from raftcache.client.transport.connection import Response
 from raftcache.client.transport.drivers import Driver, back_off
 
@@ -61,6 +62,7 @@ MIN_CONFLICT_ATTEMPTS: Final = 3
 """Attempts that an update or a transaction gets even if they outlast the timeout."""
 DELETION_TIMEOUT_S: Final = 3600.0
 IF_ABSENT: Final = b"If-None-Match: *\r\n"
+IF_EXISTS: Final = b"If-Match: *\r\n"
 _JSON: Final = b"Content-Type: application/json\r\n"
 _WITH_KEY: Final = Retry.WITH_KEY
 _is_unreserved: Final = re.compile(rb"[\w:~-][\w:.~-]*").fullmatch
@@ -121,9 +123,9 @@ def _if_match(version: int | None) -> bytes:
     return b'If-Match: "%d"\r\n' % version if integer(version, "if_version", 0) else IF_ABSENT
 
 
-def new_ttl(ttl: Duration | None) -> str:
+def new_ttl(ttl: Duration | None, name: str = "ttl") -> str:
     """Return the ``ttl`` parameter of ``expire``."""
-    ttl_ms = 0 if ttl is None else milliseconds(ttl)
+    ttl_ms = 0 if ttl is None else milliseconds(ttl, name)
     return f"{ttl_ms}ms" if ttl_ms else "never"
 
 
@@ -363,13 +365,28 @@ class Operations[V]:
         return Request(_WITH_KEY, b"PUT", target, headers, data)
 
     def _set_request(
-        self, key: Key, value: Any, ttl: Duration | None, if_version: int | None
+        self,
+        key: Key,
+        value: Any,
+        ttl: Duration | None,
+        if_version: int | None,
+        if_exists: bool,
+        keep_ttl: bool,
     ) -> Request:
         if type(value) is not bytes or self._codec is not None:
             value = self._encode(value)
         ttl_ms = self._ttl_ms if ttl is None else milliseconds(ttl)
         headers = b"" if if_version is None else _if_match(if_version)
-        return self._put_request(self._name(key), value, ttl_ms, headers)
+        if if_exists:
+            if if_version == 0:
+                raise InvalidRequest("if_exists cannot be combined with if_version=0.")
+            headers = headers or IF_EXISTS
+        if not keep_ttl:
+            return self._put_request(self._name(key), value, ttl_ms, headers)
+        if ttl is not None:
+            raise InvalidRequest("keep_ttl cannot be combined with ttl.")
+        target = key_target(self._name(key), b"?keep_ttl=true")
+        return Request(_WITH_KEY, b"PUT", target, headers, value)
 
     async def _list(self, prefix: Key, cursor: str) -> tuple[list[str], str | None]:
         """Return one page of a listing, and the cursor of the next page or None."""
@@ -385,18 +402,25 @@ class Operations[V]:
     # -- reads
 
     @overload
-    async def get(self, key: Key) -> V | None: ...
+    async def get(self, key: Key, *, renew: Duration | None = None) -> V | None: ...
     @overload
-    async def get[T](self, key: Key, default: T) -> V | T: ...
-    async def get(self, key: Key, default: Any = None) -> Any:
+    async def get[T](self, key: Key, default: T, *, renew: Duration | None = None) -> V | T: ...
+    async def get(self, key: Key, default: Any = None, *, renew: Duration | None = None) -> Any:
         """Return the decoded value of a key, or `default` if the key does not exist.
 
         The read is linearizable. It sends `GET /v1/keys/{key}` unless the near cache has a copy.
 
+        Args:
+            renew: Also set the TTL of an existing key to this duration, like `GETEX`. `math.inf`
+                removes the TTL. The request is then one `POST /v1/batch`, and needs `+expire`.
+
         Raises:
             WrongType: The key holds a collection.
+            OutcomeUnknown: With `renew`, the TTL may have been changed.
         """
         name = self._name(key)
+        if renew is not None:
+            return await self._get_and_renew(name, default, renew)
         if (near := self._near) is not None and (found := near.get(name)) is not None:
             if found.value is None:
                 self._counters.misses += 1
@@ -414,8 +438,35 @@ class Operations[V]:
             self._counters.count_reads(1, entry is not None)
         return default if entry is None else self._decode(entry.value)
 
+    async def _get_and_renew(self, name: bytes, default: Any, ttl: Duration) -> Any:
+        named = {"key_base64": to_base64(name)}
+        operations = [
+            {"op": "expire", "ttl": new_ttl(ttl, "renew"), **named},
+            {"op": "get", **named},
+        ]
+        request = batch_request(_WITH_KEY, operations).named("get")
+
+        async def steps() -> Any:
+            nonlocal request
+            while True:
+                renewal, read = (await self._send(request)).json()["results"]
+                if renewal["status"] != "date_rejected":  # not applied, or ``_send`` would raise
+                    break
+                request = batch_request(_WITH_KEY, operations).named("get")
+            if error := error_of(read) or error_of(renewal):
+                raise error
+            is_hit = read["code"] != 404
+            self._counters.count_reads(1, is_hit)
+            return self._decode(binascii.a2b_base64(read["value_base64"])) if is_hit else default
+
+        return await self._resumable(steps)
+
     async def entry(
-        self, key: Key, *, consistency: Consistency = "linearizable"
+        self,
+        key: Key,
+        *,
+        consistency: Consistency | None = None,
+        max_staleness: Duration | None = None,
     ) -> Entry[V] | None:
         """Return the value of a key with its version and TTL, or None if the key does not exist.
 
@@ -423,11 +474,14 @@ class Operations[V]:
 
         Args:
             consistency: `linearizable` reflects every acknowledged write. `stale` may return an
-                outdated entry.
+                outdated entry. Defaults to `linearizable`, or to `stale` with `max_staleness`.
+            max_staleness: Maximum time by which a stale read may be out of date.
 
         Raises:
             WrongType: The key holds a collection.
         """
+        if consistency is None:
+            consistency = "linearizable" if max_staleness is None else "stale"
         if consistency == "linearizable":
             entry = await self._read(self._name(key))
         elif consistency != "stale":
@@ -435,6 +489,9 @@ class Operations[V]:
             raise InvalidRequest(message)
         else:
             target = key_target(self._name(key), b"?consistency=stale")
+            if max_staleness is not None:
+                bound_s = seconds(max_staleness, "max_staleness", allow_zero=True)
+                target += b"&max_staleness=%dms" % (bound_s * 1000) if bound_s < math.inf else b""
             request = Request(Retry.READ, b"GET", target)
             request.needs_quorum = False
             entry = entry_of(await self._send(request))
@@ -531,6 +588,8 @@ class Operations[V]:
         *,
         ttl: Duration | None = None,
         if_version: int | None = None,
+        if_exists: bool = False,
+        keep_ttl: bool = False,
     ) -> int:
         """Store a value with `PUT /v1/keys/{key}`, and return its version.
 
@@ -540,13 +599,17 @@ class Operations[V]:
                 expiration.
             if_version: Store the value only if the key has this version (`If-Match`, RFC 9110,
                 section 13.1.1). 0 requires a missing key.
+            if_exists: Store the value only if the key exists (`If-Match: *`).
+            keep_ttl: Keep the key's TTL, instead of applying `ttl` or the namespace's TTL. A new
+                key then never expires, so combine it with `if_exists`.
 
         Raises:
-            Conflict: The key does not have the version `if_version`.
+            Conflict: The key does not have the version `if_version`, or is missing despite
+                `if_exists`.
             NotApplied: Nothing was stored.
             OutcomeUnknown: The value may have been stored.
         """
-        request = self._set_request(key, value, ttl, if_version)
+        request = self._set_request(key, value, ttl, if_version, if_exists, keep_ttl)
         if stored := await attempt_with(self._driver, self._dispatcher, request):
             return int(stored[0] or 0)
         return await self._write(request, version_of)
@@ -653,7 +716,7 @@ class Operations[V]:
             suffix += b"&max=%d" % integer(max, "max")
         if ttl_ms := self._milliseconds(ttl):
             suffix += b"&ttl=%dms" % ttl_ms
-        headers = b"" if create else b"If-Match: *\r\n"
+        headers = b"" if create else IF_EXISTS
         target = key_target(self._name(key), suffix)
         request = Request(Retry.WITH_KEY, b"POST", target, headers, b"").named("incr")
         return await self._write(request, lambda response: int(response.json()["value"]))
@@ -807,9 +870,13 @@ class Operations[V]:
 
         Sends `DELETE /v1/keys?prefix=`. Locks remain, unless the prefix starts with `lock:`.
 
+        If its node fails or hangs, the deletion is repeated on another. The number then omits the
+        keys that the first node deleted, and that node may still delete some keys when it resumes.
+
         Args:
             prefix: In a namespace, the empty prefix deletes all keys of the namespace.
             timeout: Seconds or a `timedelta` for the whole deletion. Defaults to about an hour.
+                The client's timeout still limits the wait for a cluster that does not respond.
 
         Raises:
             InvalidRequest: Both `prefix` and the namespace's prefix are empty. Use `flush`.
@@ -817,13 +884,12 @@ class Operations[V]:
         """
         if not (names := self._prefix + to_bytes(prefix, "prefix")):
             raise InvalidRequest("The prefix must not be empty. To delete all keys, use flush.")
-        request = Request(Retry.NEVER, b"DELETE", b"/v1/keys?prefix=" + quote(names))
+        request = Request(Retry.REPEATABLE, b"DELETE", b"/v1/keys?prefix=" + quote(names))
         request.operation = "delete_prefix"
-        if timeout is None:
-            request.wait = DELETION_TIMEOUT_S
-            request.accepts_timeout = False
-        else:
-            request.timeout = seconds(timeout, "timeout")
-            # Without the parameter, the node continues until the client closes the connection.
-            request.accepts_timeout = request.timeout <= MAX_NODE_TIMEOUT_S
+        request.is_lengthy = True
+        limit_s = DELETION_TIMEOUT_S if timeout is None else seconds(timeout, "timeout")
+        request.timeout = min(limit_s, self._dispatcher.timeout)
+        request.wait = limit_s - request.timeout
+        # Without the parameter, the node continues until the client closes the connection.
+        request.accepts_timeout = not request.wait
         return int((await self._send(request)).json()["deleted"])

@@ -8,6 +8,9 @@ Further attempts draw on the client's *retry budget*, as in gRPC's retry throttl
 that succeeds earns two more, and the first success after a stall refills the budget. All calls thus
 soon leave a failed node, while an overloaded cluster receives few duplicates.
 
+A *lengthy* request, such as a deletion by prefix, leaves a healthy node silent too. Its call sends
+that node *heartbeats* (``GET /healthz``), whose responses count as progress and renew the timeout.
+
 A timeout does not show whether the request or the cluster is at fault. After half of its timeout, a
 call therefore *probes* every node with ``GET /healthz``. If the call then fails, and either no node
 has responded or one has reported a group as unavailable, an *outage* begins. Until a request
@@ -35,6 +38,7 @@ from raftcache.client.transport.subtasks import Subtask, wait_for_any
 
 HEDGE_AFTER_S: Final = 1.0
 """Silence after which another attempt starts, capped at 25% of the timeout."""
+HEARTBEATS_PER_HEDGE: Final = 3
 HEDGE_GROWTH: Final = 3
 """Factor by which further attempts wait longer, so that a slow cluster receives few duplicates."""
 MIN_BYTES_PER_S: Final = 1_000_000
@@ -69,7 +73,8 @@ class Call:
         self._patience = min(HEDGE_AFTER_S, self._timeout / 4)
         self.started_at = request.sent_on.used_at if request.sent_on else driver.monotonic()
         self.deadline = self.started_at + self._timeout + request.wait
-        self.last_start = self.deadline - request.wait - min(HEDGE_AFTER_S / 4, self._timeout / 10)
+        self._start_within = self._timeout - min(HEDGE_AFTER_S / 4, self._timeout / 10)
+        self.last_start = self.started_at + self._start_within
         """A later attempt would only leave the request in doubt. Nodes also time out then."""
         self.send_by = self.deadline - self._timeout / 2
         """A call that is still unsent then stops waiting for a slot or a new connection."""
@@ -90,6 +95,10 @@ class Call:
         self._lacks_group = False
         """Whether a node has returned ``unavailable``."""
         self._rejection = ""
+        self._working: Node | None = None
+        """The node that has received the latest attempt of a lengthy request."""
+        self._heartbeat: Subtask | None = None
+        self._heard_at = self.started_at
 
     async def run(self) -> tuple[Node, Response]:
         """Return the final response and its sender, or raise ``Error``."""
@@ -98,16 +107,21 @@ class Call:
             if self._process.probes and self._fails_fast:
                 await self._inherit_probes()
             while (wake_at := self._schedule(driver.monotonic())) is not None:
+                if self._request.is_lengthy:
+                    wake_at = min(wake_at, self._step_heartbeat(driver.monotonic()))
                 running = self._attempts + self._probes
                 if result := self._step():
                     return result
                 if len(running) > len(self._attempts) + len(self._probes):
                     continue
-                if await wait_for_any(driver, running, wake_at - driver.monotonic()):
+                running += filter(None, [self._heartbeat])
+                is_ready = await wait_for_any(driver, running, wake_at - driver.monotonic())
+                if is_ready and not self._heartbeat:  # a hung node still accepts a connection
                     self._progress_at = driver.monotonic()
             await driver.sleep(0)  # a caller's retry loop must not starve other tasks
             raise self._give_up()
         finally:
+            self._stop_heartbeats()
             for subtask in self._attempts + self._probes:
                 subtask.close()
 
@@ -135,6 +149,11 @@ class Call:
             pool.adopt_other_cluster()
         can_retry = self._can_retry(now)
         if not (can_retry or self._attempts):
+            return None
+        if request.is_lengthy and request.wait and now >= self._heard_at + self._timeout:
+            for attempt in self._attempts:
+                silence = AttemptError("no response: timed out", is_timeout=True)
+                self._failures.setdefault(attempt.node, silence)
             return None
         lacks_probes = not self._start_probes(now)
         wake_at = min(self.deadline, self._probe_all_at)
@@ -235,18 +254,20 @@ class Call:
 
     def _start(self, node: Node) -> None:
         request = self._request
+        self._stop_heartbeats()
         self._latest = Subtask(self._driver, node, self._attempt)
         self._attempts.append(self._latest)
         self._lost.discard(node)
         self._pool.counters.retries += self._count > 0
         self._count += 1
         self._pool.retries.add(-1 if self._needs_budget and not request.is_essential else 0)
-        self._needs_budget = not request.wait
+        self._needs_budget = request.is_lengthy or not request.wait
         surplus = max(0, len(self._attempts) - min(2, len(self._pool.nodes)))
         self._delay = self._patience * HEDGE_GROWTH**surplus
-        if request.retry is not Retry.NEVER:
+        if request.retry is not Retry.NEVER and not request.is_lengthy:
             upload_s = len(request.body or b"") / MIN_BYTES_PER_S
-            self._delay += request.wait + min(upload_s, self._timeout / 2)
+            self._delay += max(0.0, request.wait - self._patience / 2)
+            self._delay += min(upload_s, self._timeout / 2)
 
     def _step(self) -> tuple[Node, Response] | None:
         """Advance all attempts and probes, and return the first final response."""
@@ -274,6 +295,7 @@ class Call:
                 if attempt is self._latest or not self._attempts:
                     if not (failure.is_timeout and self._has_responded(attempt.node)):
                         pool.demote(attempt.node)
+                    self._stop_heartbeats()
                     self._latest = None
                     self._progress_at = pool.monotonic()
                     self._delay = 0
@@ -322,6 +344,36 @@ class Call:
         else:
             self._failures[node] = failure
             node.failure = None if failure.problem else failure
+
+    # -- heartbeats
+
+    def _step_heartbeat(self, now: float) -> float:
+        """Start or advance the heartbeat of a lengthy request, and return when more is due."""
+        interval_s = self._patience / HEARTBEATS_PER_HEDGE
+        if self._working and not self._heartbeat and now >= self._heard_at + interval_s:
+            self._heartbeat = Subtask(self._driver, self._working, self._send_heartbeat)
+        try:
+            if self._heartbeat and self._heartbeat.step():
+                self._heartbeat = None
+                self._heard_at = self._progress_at = now
+                # Otherwise, an unavailable group would keep the call retrying until the deadline.
+                if not any(each.problem for each in self._failures.values()):
+                    self.last_start = min(now, self.deadline - self._timeout) + self._start_within
+        except AttemptError:
+            self._stop_heartbeats()  # a node that shuts down may still complete the request
+        return now + interval_s
+
+    async def _send_heartbeat(self, driver: Driver, node: Node) -> Response:
+        pool = self._pool
+        connection = await pool.take_connection(driver, node, self.deadline, 0, self.started_at)
+        response = await get(driver, connection, node, b"/healthz", self.deadline)
+        pool.put_idle(self._process, connection)
+        return response
+
+    def _stop_heartbeats(self) -> None:
+        if self._heartbeat:
+            self._heartbeat.close()
+        self._working = self._heartbeat = None
 
     # -- outages
 
@@ -442,9 +494,9 @@ class Call:
             else:
                 request.check_final(response)
                 node.responded_at = driver.monotonic()
-                if not (request.wait or request.retry is Retry.NEVER):
-                    node.latency_s = node.responded_at - sent_at
-                if not request.wait:
+                if not (request.wait or request.is_lengthy):
+                    if request.retry is not Retry.NEVER:
+                        node.latency_s = node.responded_at - sent_at
                     pool.observe(node, node.responded_at - sent_at, request)
                 return response
 
@@ -469,6 +521,8 @@ class Call:
                 try:
                     await connection.send(driver, data, deadline)
                     is_sent = True
+                    if request.is_lengthy:
+                        self._working = node
                 except OSError as error:  # a node rejects a large body and closes the connection
                     propagate_interruption(error)
             response = await connection.receive(driver, deadline, stream=request.is_stream)
@@ -491,7 +545,7 @@ class Call:
         return response
 
     async def _connection(self, driver: Driver, node: Node) -> Connection:
-        """Return a connection. A request that cannot be repeated first checks for a frozen node."""
+        """Return a connection. Unless a late duplicate is harmless, check for a frozen node."""
         pool = self._pool
         renewer = self._request.renewer if self._request.is_essential else 0
         if self._request.is_follow_up and self._count == 1:
@@ -500,13 +554,13 @@ class Call:
         # Whatever has silenced another attempt, such as a firewall, may affect idle connections.
         used_since = self.started_at if len(self._attempts) > 1 else 0.0
         connection = await pool.take_connection(driver, node, self.deadline, renewer, used_since)
+        is_idle = driver.monotonic() - connection.used_at > CHECK_AFTER_S
         if self._request.needs_date and pool.needs_synchronization:
             await pool.synchronize(driver, connection, self.deadline)
         elif (
-            self._request.retry is Retry.NEVER
+            (self._request.is_lengthy or (self._request.retry is Retry.NEVER and is_idle))
             and len(pool.nodes) > 1
             and len(self._attempts) == 1  # otherwise, the cause of the silence may be latency
-            and driver.monotonic() - connection.used_at > CHECK_AFTER_S
         ):
             await get(driver, connection, node, b"/healthz", self.deadline)
         else:

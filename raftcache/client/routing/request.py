@@ -56,6 +56,8 @@ class Request:
     """Timeout in seconds for all attempts together, if it differs from the client's timeout."""
     wait = 0.0
     """Seconds for which the node may intentionally delay the response, as in a blocking read."""
+    is_lengthy = False
+    """Whether a healthy node may work on the request until its deadline (see ``call``)."""
     accepts_timeout = True
     """Whether the request may include the ``timeout`` parameter."""
     is_slow = False
