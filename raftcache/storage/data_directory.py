@@ -88,7 +88,7 @@ class DataDirectory:
             StorageError: The directory is in use, belongs to another node, has an unsupported
                 format, or cannot be read or written.
             CorruptDataError: The data is corrupt.
-            ReleaseError: The data has an unsupported cluster version.
+            ReleaseError: The data has the cluster version of a later release.
         """
         self._logs: dict[int, GroupLog] = {}
         self._removed: dict[int, RemovedLog] = {}
@@ -156,17 +156,19 @@ class DataDirectory:
 
     def _check_format(self, found: _Preamble) -> None:
         if found.magic != MAGIC:
-            cause = "it was written by a pre-release build or by another application"
-        elif found.format != DATA_FORMAT:
-            cause = f"it has format {found.format}"
-        else:
-            return
-        raise StorageError(
-            f"{self._path}: unsupported data directory format: {cause}, and this release reads only"
-            f" format {DATA_FORMAT}. Nothing was modified. To keep the data, run the version that"
-            " wrote it, and move the keys to a new cluster with `raftcache backup` and `raftcache"
-            " restore`. Otherwise, empty the directory or use another data_dir; the node then"
-            " recovers from the other members, if they run this release"
+            raise self._format_error("it was written by a pre-release build or another application")
+        if found.format != DATA_FORMAT:
+            raise self._format_error(
+                f"it has format {found.format}, and this release reads only format {DATA_FORMAT}"
+            )
+
+    def _format_error(self, cause: str) -> StorageError:
+        return StorageError(
+            f"{self._path}: unsupported data directory format: {cause}. Nothing was modified. To"
+            " keep the data, start the build that wrote it and run that build's `raftcache backup`."
+            " Then start this release on empty directories and run `raftcache restore --users`."
+            " Otherwise, empty the directory or use another data_dir; the node then recovers from"
+            " the other members, if they run this release"
         )
 
     def _check_cluster_version(self, node: str) -> None:
@@ -174,8 +176,12 @@ class DataDirectory:
         path = f"{self._path}/members"
         if "members" not in disk.list(self._path):
             return
-        listed = decode_members(path, disk.read(path))[1].member_list
-        if not cluster_version.is_supported(version := listed.cluster_version):
+        try:
+            listed = decode_members(path, disk.read(path))[1].member_list
+        except msgspec.ValidationError as error:
+            raise self._format_error(f"its members file is of another build ({error})") from None
+        version = listed.cluster_version
+        if version > cluster_version.CLUSTER_VERSION:
             profiles = (each.profile for each in listed.members)
             needed = cluster_version.releases_of(
                 version, (x.release for x in profiles if x.cluster_version >= version)
@@ -183,6 +189,11 @@ class DataDirectory:
             raise cluster_version.ReleaseError(
                 f"{cluster_version.describe_mismatch(node, __version__, needed)}. {self._path} has"
                 f" cluster version {version} and was not modified"
+            )
+        if not cluster_version.is_supported(version):
+            raise self._format_error(
+                f"it has cluster version {version}, and this release needs at least"
+                f" {cluster_version.MIN_CLUSTER_VERSION}"
             )
 
     def _claim(self, identity: DirectoryIdentity) -> IdentityFile:

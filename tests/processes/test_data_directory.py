@@ -99,7 +99,12 @@ def extract_pre_release(directory: Path, pattern: str, build: str = "pre-release
 
 
 @pytest.mark.parametrize(
-    ("build", "cause"), [("pre-release", "pre-release build"), ("format-2", "has format 2")]
+    ("build", "cause"),
+    [
+        ("pre-release", "pre-release build"),
+        ("format-2", "has format 2"),
+        ("version-2", "has cluster version 2"),
+    ],
 )
 def test_serve_rejects_a_pre_release_directory_without_modifying_it(
     build: str, cause: str, tmp_path: Path
@@ -115,6 +120,7 @@ def test_serve_rejects_a_pre_release_directory_without_modifying_it(
     error = startup_error(config)
     assert f"{directory}: unsupported data directory format" in error
     assert cause in error and "empty the directory or use another data_dir" in error
+    assert "`raftcache backup`" in error and "`raftcache restore --users`" in error
     assert contents(directory) == before
 
 

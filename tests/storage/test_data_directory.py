@@ -80,7 +80,7 @@ def test_wal_without_identity_is_rejected(machine: NodeStorageHost) -> None:
     [
         (DATA_FORMAT - 1, CLUSTER_VERSION, "has format .* Nothing was modified. To keep the data"),
         (DATA_FORMAT + 1, CLUSTER_VERSION, "has format .* Nothing was modified. To keep the data"),
-        (DATA_FORMAT, MIN_CLUSTER_VERSION - 1, "requires .* Install that .* was not modified"),
+        (DATA_FORMAT, MIN_CLUSTER_VERSION - 1, "has cluster version .* modified. To keep the data"),
         (DATA_FORMAT, CLUSTER_VERSION + 1, "requires a later release. Install .* was not modified"),
     ],
 )

@@ -15,6 +15,7 @@ import msgspec
 
 from raftcache.cache.engine.records import Record, decode_page, is_first
 from raftcache.runtime.checksums import crc32
+from raftcache.tools.backup.field_ttls import FieldTtlRemover
 from raftcache.tools.errors import BackupError
 
 try:
@@ -23,6 +24,8 @@ except ImportError:
     import zlib  # type: ignore[no-redef]
 
 MAGIC: Final = b"raftcache-backup\n"
+_EARLY_MAGIC: Final = b"raftcache backup\n"
+"""Written by some builds before release 0.1."""
 VERSION: Final = 1
 HEADER, PAGE, TRAILER = range(1, 4)
 MAX_FRAME_BYTES: Final = 2**30 + 2**24
@@ -58,6 +61,12 @@ class BackupHeader(msgspec.Struct):
     """The highest key version (CAS token) that any group had assigned when the backup was taken."""
     users_version: int = 0
     """The version of the cluster's ACL user table when the backup was taken."""
+
+
+class _Libraries(msgspec.Struct):
+    """The Redis Functions in the header of some builds before release 0.1."""
+
+    libraries: list[bytes] = []
 
 
 class BackupTrailer(msgspec.Struct):
@@ -116,7 +125,7 @@ class BackupReader:
         self._digest = hashlib.sha256()
         self.keys = self.bytes = 0
         """Number of keys and bytes read so far."""
-        if self._read_bytes(len(MAGIC), exactly=False) != MAGIC:
+        if self._read_bytes(len(MAGIC), exactly=False) not in (MAGIC, _EARLY_MAGIC):
             raise BackupError(f"{name} is not a raftcache backup")
         (version,) = _version.unpack(self._read_bytes(_version.size))
         if version != VERSION:
@@ -128,6 +137,9 @@ class BackupReader:
         if kind != HEADER:
             raise self._corruption_error("missing header")
         self.header: BackupHeader = self._decode(content, BackupHeader)
+        self.libraries = len(self._decode(content, _Libraries).libraries)
+        """Number of function libraries, which cannot be restored."""
+        self.field_ttls = FieldTtlRemover()
 
     def pages(self, max_page_bytes: int = 0) -> Iterator[tuple[bytes, list[Record]]]:
         """Yield each page with its records. ``max_page_bytes`` raises the default size limit."""
@@ -138,17 +150,28 @@ class BackupReader:
             if kind != PAGE:
                 break
             try:
-                records = decode_page(content)
+                page, records, keys = self._decode_page(content)
             except ValueError as error:
                 raise self._corruption_error(str(error)) from None
-            self.keys += sum(map(is_first, records))
-            yield content, records
+            self.keys += keys
+            yield page, records
         if kind != TRAILER or self._decode(content, BackupTrailer) != BackupTrailer(
             self.keys, digest
         ):
             raise self._corruption_error("frames are missing or out of order")
         if self._read(1):
             raise self._corruption_error("unexpected data after the last frame")
+
+    def _decode_page(self, page: bytes) -> tuple[bytes, list[Record], int]:
+        """Return the page in today's format, its records, and the keys that the trailer counts."""
+        try:
+            records = decode_page(page)
+        except ValueError:
+            if (converted := self.field_ttls.convert(page)) is None:
+                raise
+            page, keys = converted
+            return page, decode_page(page), keys
+        return page, records, sum(map(is_first, records))
 
     def _read_frame(self, limit: int) -> tuple[int, bytes]:
         frame_header = self._read_bytes(_frame_header.size)

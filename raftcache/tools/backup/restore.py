@@ -2,6 +2,10 @@
 
 A restore reads the backup twice. The first pass verifies the file and checks that the cluster has
 enough capacity. The second pass stores each page exactly once.
+
+A page evicts no keys, except at the end of the backup of a full cache. That can hold slightly more
+than a cluster with the same settings keeps: with read leases or near cache keys, it includes the
+keys that were about to be evicted from the headroom (see ``cluster.replica.near_eviction``).
 """
 
 from __future__ import annotations
@@ -9,7 +13,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
@@ -28,8 +32,11 @@ from raftcache.tools.backup.nodes import MIN_BYTES_PER_S, FailoverClient, check_
 from raftcache.tools.backup.progress import BackupProgress
 from raftcache.tools.errors import EXIT_UNKNOWN, BackupError
 from raftcache.tools.formatting import format_list, pluralize
+from raftcache.tools.http_client import HttpResponse
 
 _PAGE_TYPE: Final = "application/vnd.msgpack"
+_FULL: Final = 7 / 8
+"""Fraction of a node's capacity that a backup must have filled before it may evict its own keys."""
 
 
 class RestoreOptions(NamedTuple):
@@ -53,6 +60,7 @@ def verify(location: str, progress: BackupProgress, max_page_bytes: int = 0) -> 
                 progress.show("verifying", reader.keys, reader.bytes)
     finally:
         progress.clear()
+    _report_unsupported(reader, progress)
     return f"{source.name} is valid: {_describe_contents(reader.keys, reader.header)}."
 
 
@@ -91,25 +99,43 @@ def restore(
                 requirements.add(page, records)
                 progress.show("verifying", reader.keys, reader.bytes)
             # Fetch the cluster's state again, since it may have changed during verification.
-            requirements.check(_check_target(nodes, reader.header, options), options.evict)
+            target = _check_target(nodes, reader.header, options)
+            requirements.check(target, options.evict)
             source.rewind()
             second_reader = BackupReader(source.read, source.name)
+            keeps_other_keys = target["keys"] and not options.replace
+            may_fill = requirements.fills(target) and not keeps_other_keys
+            restorer = Restorer(nodes, options.evict, target if may_fill else None)
             key_count = _write_to_cluster(
-                nodes, second_reader, page_limit, reader.keys, options, progress
+                nodes, restorer, second_reader, page_limit, reader.keys, options, progress
             )
     finally:
         progress.clear()
-    restored = _describe_contents(reader.keys - requirements.expired, reader.header, options.users)
+    restored = _describe_contents(requirements.keys, reader.header, options.users)
     lines = [f"Restored {restored} in {time.monotonic() - started:.1f} s."]
-    if requirements.expired:
-        lines.append(f"Skipped {pluralize(requirements.expired, 'expired key')}.")
+    if expired := reader.keys - requirements.keys:
+        lines.append(f"Skipped {pluralize(expired, 'expired key')}.")
     if reader.header.users and not options.users:
         lines.append(
             f"Skipped {pluralize(len(reader.header.users), 'user')}; use --users to restore users."
         )
-    if options.evict:
-        lines.append(f"The cluster now has {pluralize(key_count, 'key')}.")
+    if restorer.has_evicted:
+        reason = "" if options.evict else "The cache is full, so some keys may have been evicted. "
+        lines.append(f"{reason}The cluster now has {pluralize(key_count, 'key')}.")
+    _report_unsupported(reader, progress)
     return "\n".join(lines)
+
+
+def _report_unsupported(reader: BackupReader, progress: BackupProgress) -> None:
+    if fields := reader.field_ttls.lost_ttls:
+        progress.log(
+            f"hash field TTLs are not supported, so {pluralize(fields, 'field')} will not expire"
+        )
+    if reader.libraries:
+        progress.log(
+            "Redis Functions are not supported, so the backup's function libraries"
+            f" ({reader.libraries}) cannot be restored; use EVAL instead"
+        )
 
 
 def _check_target(
@@ -155,18 +181,18 @@ class RestoreRequirements:
         self._bytes: Counter[int] = Counter()
         """Required memory by group of the finest map, because groups may split before ``check``."""
         self._max_key_bytes = self._max_value_bytes = self._max_page_bytes = 0
-        self.expired = 0
+        self.keys = 0
+        """Number of keys that have not expired."""
 
     def add(self, page: bytes, records: Sequence[Record]) -> None:
         """Account for one page, whose decoded contents are ``records``."""
         self._max_page_bytes = max(self._max_page_bytes, len(page))
-        unexpired = (each for each in records if not 0 < each.expires_ms <= self._now_ms)
+        unexpired = [each for each in records if not 0 < each.expires_ms <= self._now_ms]
         self._max_value_bytes = max(
             self._max_value_bytes, max(map(longest_value, unexpired), default=0)
         )
-        first = [*filter(is_first, records)]
-        live = [each for each in first if not 0 < each.expires_ms <= self._now_ms]
-        self.expired += len(first) - len(live)
+        live = [*filter(is_first, unexpired)]
+        self.keys += len(live)
         groups = self._slots.groups_of([each.key for each in live])
         for group, record in zip(groups, live, strict=True):
             size = len(record.value) if isinstance(record, StringRecord) else record.size
@@ -187,57 +213,90 @@ class RestoreRequirements:
                     f"the backup contains a {kind} of {size:,} bytes, but the cluster's limit is"
                     f" {limit:,}; {remedy}. Nothing was written"
                 )
-        sizes = self._bytes.copy()
-        for group in reversed(range(target["groups"], POINTS)):
-            sizes[parent_of(group)] += sizes[group]
-        for node in () if evict else target["nodes"]:
-            capacity = node["capacity_bytes"]
-            groups = node["groups"]
-            least = capacity // len(groups) // UNITS_PER_SHARE  # even an empty group keeps this
-            if (needed := sum(max(least, sizes[group]) for group in groups)) > capacity:
+        for node, needed, capacity in () if evict else self._usage(target):
+            if needed > capacity:
                 raise BackupError(
-                    f"the backup does not fit: node {node['id']} needs {format_bytes(needed)} but"
+                    f"the backup does not fit: node {node} needs {format_bytes(needed)} but"
                     f" is limited to {format_bytes(capacity)}; add memory or a node, or use"
                     " --evict. Nothing was written"
                 )
 
+    def fills(self, target: Mapping[str, Any]) -> bool:
+        """Return whether the pages so far leave little of some node's capacity."""
+        return any(needed > _FULL * capacity for _, needed, capacity in self._usage(target))
+
+    def _usage(self, target: Mapping[str, Any]) -> Iterator[tuple[str, int, int]]:
+        """Yield each node's ID, the bytes that it needs, and its capacity."""
+        sizes = self._bytes.copy()
+        for group in reversed(range(target["groups"], POINTS)):
+            sizes[parent_of(group)] += sizes[group]
+        for node in target["nodes"]:
+            capacity = node["capacity_bytes"]
+            groups = node["groups"]
+            least = capacity // len(groups) // UNITS_PER_SHARE  # even an empty group keeps this
+            yield node["id"], sum(max(least, sizes[group]) for group in groups), capacity
+
 
 class Restorer:
-    """A writer that stores the pages of a backup in a cluster, in order."""
+    """A writer that stores the pages of a backup in a cluster, in order.
 
-    def __init__(self, nodes: FailoverClient, evict: bool = False) -> None:
+    With ``evict``, any page may evict keys. With ``target``, a page that is rejected may do so once
+    the backup has filled that cluster.
+    """
+
+    def __init__(
+        self, nodes: FailoverClient, evict: bool, target: Mapping[str, Any] | None
+    ) -> None:
         self._nodes = nodes
         self._evict = evict
+        self._target = target
+        self._written = None if target is None else RestoreRequirements(target)
+        self.has_evicted = evict
+        """Whether any page was allowed to evict keys."""
         self._session = secrets.token_hex(16)
         self._date_us = 0
         self._clock_offset_us: int | None = None
         """The cluster time at which the monotonic clock read 0."""
 
-    def store(self, page: bytes) -> None:
+    def store(self, page: bytes, records: Sequence[Record]) -> None:
         """Store the next page, or raise ``BackupError``."""
+        if self._written is not None:
+            self._written.add(page, records)
+        response = self._send(page, self._evict)
+        if response.status == 507 and not self._evict and self._is_full():
+            self.has_evicted = True
+            response = self._send(page, evict=True)  # storing a page twice changes nothing
+        if response.status == 507:
+            hint = (
+                "No more keys can be evicted."
+                if self.has_evicted
+                else "Alternatively, use --evict."
+            )
+            raise BackupError(f"the backup does not fit: {response.detail} {hint}")
+        if check_response(response).json["lost"] and not self.has_evicted:
+            raise BackupError("a large key was changed or evicted while it was being restored")
+
+    def _is_full(self) -> bool:
+        return bool(self._written and self._target and self._written.fills(self._target))
+
+    def _send(self, page: bytes, evict: bool) -> HttpResponse:
         if self._clock_offset_us is not None:
             self._date_us = max(
                 self._date_us + 1, self._clock_offset_us + time.monotonic_ns() // 1000
             )
-        query = f"session={self._session}&time={self._date_us}&evict={self._evict}".lower()
+        query = f"session={self._session}&time={self._date_us}&evict={evict}".lower()
         if len(page) > MIN_BYTES_PER_S:
             query += f"&timeout={min(60, 5 + len(page) // MIN_BYTES_PER_S)}"
         response = self._nodes.request("POST", f"/v1/restore?{query}", page, _PAGE_TYPE)
-        if (
-            response.status == 409 and self._clock_offset_us is None
-        ):  # every group rejects the date 0
+        if response.status == 409 and self._clock_offset_us is None:  # every group rejects date 0
             self._clock_offset_us = response.json["time_us"] - time.monotonic_ns() // 1000
-            self.store(page)
-            return
-        if response.status == 507:
-            hint = "No more keys can be evicted." if self._evict else "Alternatively, use --evict."
-            raise BackupError(f"the backup does not fit: {response.detail} {hint}")
-        if check_response(response).json["lost"] and not self._evict:
-            raise BackupError("a large key was changed or evicted while it was being restored")
+            return self._send(page, evict)
+        return response
 
 
 def _write_to_cluster(
     nodes: FailoverClient,
+    restorer: Restorer,
     reader: BackupReader,
     page_limit: int,
     total: int,
@@ -250,9 +309,8 @@ def _write_to_cluster(
         if options.replace:
             # An abandoned attempt to flush could take effect later and delete the restored data.
             check_response(nodes.request("POST", "/v1/flush?locks=true", at_most_once=True))
-        restorer = Restorer(nodes, options.evict)
-        for page, _ in reader.pages(page_limit):
-            restorer.store(page)
+        for page, records in reader.pages(page_limit):
+            restorer.store(page, records)
             progress.show("restoring", reader.keys, reader.bytes, total)
         key_count: int = nodes.request_ok("GET", "/v1/restore").json["keys"]
         if options.users:  # last, because this may revoke the current user's permissions

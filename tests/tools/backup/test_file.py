@@ -80,11 +80,6 @@ def test_reader_detects_any_flipped_bit_or_truncation() -> None:
         read(MAGIC + b"\0\2")
 
 
-def test_backup_with_pre_release_magic_is_rejected() -> None:
-    with pytest.raises(BackupError, match="is not a raftcache backup"):
-        read(b"raftcache backup\n" + GOLDEN.read_bytes().removeprefix(MAGIC))
-
-
 @pytest.mark.parametrize("order", [(2,), (3, 2), (2, 2), (2, 3, 3)])
 def test_reader_detects_missing_or_reordered_pages(order: tuple[int, ...]) -> None:
     parts = encode_backup(*(encode_page([StringRecord(key, 0, b"")]) for key in (b"a", b"b")))
