@@ -18,9 +18,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with: { python-version-file: .python-version }
       - if: matrix.upper-bounds == 'removed'
         run: sed -i -E 's/,<[0-9.]+"/"/; s/pysyncobj==/pysyncobj>=/' pyproject.toml
@@ -31,6 +31,6 @@ jobs:
   advisories:
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
       - run: pipx run pip-audit --disable-pip --no-deps --requirement constraints.txt
