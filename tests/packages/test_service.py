@@ -20,6 +20,7 @@ import pytest
 
 from raftcache.cli import init
 from raftcache.config import Settings
+from raftcache.runtime import huge_pages
 from tests.support.deploy.namespaces import NamespaceNetwork, network
 from tests.support.docs.pages import blocks, match_output, shell_examples, shell_lines
 from tests.support.paths import ROOT
@@ -47,6 +48,28 @@ def test_systemd_unit_is_valid_and_hardened(tmp_path: Path) -> None:
     analyze("security", "--offline=true", "--threshold=15", unit)  # exposure level 1.5 out of 10
     grace_s = sum(Settings.model_fields[f"{x}_grace"].default for x in ("recovery", "shutdown"))
     assert int(re.search(r"^TimeoutStopSec=(\d+)$", text, re.MULTILINE)[1]) > grace_s
+
+
+def system_calls(name: str) -> set[str]:
+    """Expand an item of ``SystemCallFilter``."""
+    if not name.startswith("@"):
+        return {name}
+    command = [program("systemd-analyze", "systemd"), "syscall-filter", name]
+    lines = subprocess.check_output(command, text=True).splitlines()[1:]
+    members = [x.strip() for x in lines if x.strip() and "#" not in x]
+    return set[str]().union(*map(system_calls, members))
+
+
+@pytest.mark.e2e
+def test_sandbox_permits_what_optional_features_need() -> None:
+    """A node silently does without these."""
+    unit = init.UNIT.read_text()
+    allowed = set[str]()
+    for denies, names in re.findall(r"(?m)^SystemCallFilter=(~?)(.*)", unit):
+        calls = set[str]().union(*map(system_calls, names.split()))
+        allowed = allowed - calls if denies else allowed | calls
+    assert {"mincore", "madvise", "prctl", "prlimit64", "memfd_create", "fallocate"} <= allowed
+    assert not re.search(r"(?m)^ProcSubset=", unit)
 
 
 class SystemdContainer:
@@ -151,6 +174,34 @@ def scrape_metrics(host: SystemdContainer, directory: Path) -> None:
     wait_until(lambda: '"3"' in host.run(query).stdout, "Prometheus has scraped all nodes")
 
 
+def optional_features(host: SystemdContainer, pid: str) -> tuple[set[str], bool]:
+    """Return the ``process_*`` metrics of the node n1, and whether it has huge pages."""
+    curl = "curl --silent --fail --cacert certs/ca.crt --user default:$(cat n1/password)"
+    metrics = host.output(f"{curl} https://10.0.0.1:8001/metrics")
+    memory = host.output(f"cat /proc/{pid}/smaps_rollup")
+    has_huge_pages = re.search(r"AnonHugePages: +[1-9]", memory) is not None
+    return {*re.findall(r"(?m)^process_\w+", metrics)}, has_huge_pages
+
+
+def compare_with_node_outside_sandbox(host: SystemdContainer) -> None:
+    """Run n1 in a unit without restrictions, and then as the service again."""
+    serve = "/opt/raftcache/bin/raftcache serve --config /etc/raftcache/n1/node.toml"
+    host.output("systemctl stop raftcache@n1")
+    host.output(f"systemd-run --unit=plain --uid=raftcache --service-type=notify {serve}")
+    host.output(f"raftcache status --wait 60 && sleep {5 * huge_pages.INTERVAL_S}")
+    outside = optional_features(host, host.output("systemctl show plain -P MainPID"))
+    assert "process_resident_memory_bytes" in outside[0]
+    host.output("systemctl stop plain && systemctl start raftcache@n1")
+    host.output("raftcache status --wait 60")
+    pid = host.unit_property("MainPID")
+
+    def has_the_same_features() -> bool:
+        metrics, has_huge_pages = optional_features(host, pid)
+        return metrics == outside[0] and has_huge_pages >= outside[1]
+
+    wait_until(has_the_same_features, "the service has the features of a plain process")
+
+
 def run_with_opt(opt: Path, lines: list[str], cwd: Path) -> None:
     """Run commands in a shell that has ``opt`` mounted at ``/opt``, as the containers do."""
     opt.mkdir(exist_ok=True)
@@ -183,6 +234,7 @@ def test_wheel_runs_as_service_on_three_hosts(dist: Path, tmp_path: Path) -> Non
         first.follow(GUIDE, "Bootstrap the cluster")
         connect_application(first)
         scrape_metrics(first, tmp_path / "cluster")
+        compare_with_node_outside_sandbox(first)
         for line in shell_lines(BACKUP, "Create a backup", "Restore a backup"):
             first.output(line)
         assert first.output("raftcache get greeting") == "hi"
