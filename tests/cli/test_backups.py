@@ -28,7 +28,6 @@ from tests.support.waiting import wait_until
 ELEMENTS = 270_000
 """More elements than a single command can add."""
 MAX_VALUE_BYTES = 8 * 1024 * 1024
-S3_LIBRARIES = "s3fs==2026.9.0", "boto3==1.44.23", "moto[s3]==5.2.7", "flask-cors==6.1.0"
 QUIET = BackupProgress(quiet=True)
 
 
@@ -375,7 +374,7 @@ def test_backup_endpoints_reject_invalid_requests(one: LocalCluster) -> None:
 def test_backup_round_trip_through_s3(
     one: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    libraries = str(packages.directory("s3", *S3_LIBRARIES))
+    libraries = str(packages.s3())
     monkeypatch.setattr(sys, "path", [*sys.path, libraries])
     monkeypatch.setenv("PYTHONPATH", libraries, prepend=os.pathsep)
     s3fs = import_module("s3fs")
@@ -393,6 +392,12 @@ def test_backup_round_trip_through_s3(
         values = {f"key-{number}".encode(): os.urandom(MAX_VALUE_BYTES) for number in range(3)}
         for key, value in values.items():
             resp(one).set(key, value)
+
+        def used_bytes() -> int:
+            with FailoverClient(one.urls, 60) as nodes, create.freeze_groups(nodes) as backup:
+                return int(backup["used_bytes"])
+
+        wait_until(lambda: used_bytes() >= 3 * MAX_VALUE_BYTES, "a backup knows its size")
         assert raftcache("backup", url, "--url", one.urls[0]).returncode == 0
         resp(one).set("later", "1")
         with pytest.raises(KeyboardInterrupt), FailoverClient(one.urls, 60) as nodes:

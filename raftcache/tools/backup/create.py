@@ -60,8 +60,9 @@ def create_backup(nodes: FailoverClient, target: str, progress: BackupProgress) 
 
 
 def _write_backup(nodes: FailoverClient, target: str, progress: BackupProgress) -> BackupWriter:
-    with storage.open_for_writing(target) as write, freeze_groups(nodes) as backup:
-        writer = BackupWriter(write, msgspec.convert(backup, BackupHeader))
+    with storage.open_for_writing(target) as file, freeze_groups(nodes) as backup:
+        file.expect(backup.get("used_bytes", 0))  # release 0.1 does not send it
+        writer = BackupWriter(file, msgspec.convert(backup, BackupHeader))
         total = sum(group["keys"] for group in backup["groups"])
         for page in read_pages(nodes, backup):
             try:

@@ -12,7 +12,7 @@ import secrets
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, Final
 from urllib.parse import urlsplit
@@ -20,13 +20,14 @@ from urllib.parse import urlsplit
 from raftcache.tools.errors import BackupError, UsageError
 
 STDIO: Final = "-"
-_ATOMIC_UPLOAD_SCHEMES: Final = ("s3", "s3a", "gs", "gcs")
+_S3_SCHEMES: Final = ("s3", "s3a")
+_ATOMIC_UPLOAD_SCHEMES: Final = (*_S3_SCHEMES, "gs", "gcs")
 """Object stores in which an object becomes visible only when its upload is committed."""
 _PART_BYTES: Final = 16 * 1024 * 1024
-"""Part size for multipart uploads. S3 allows at most 10,000 parts."""
+"""Minimum part size for multipart uploads."""
+_PLANNED_PARTS: Final = 8000
+"""S3 allows 10,000 parts. The rest is for a backup that is larger than expected."""
 _INSTALL_HINT: Final = "for S3 support, install raftcache with the extra `s3`"
-
-Write = Callable[[bytes], object]
 
 
 def display_name(location: str) -> str:
@@ -56,6 +57,10 @@ def _is_url(location: str) -> bool:
     return "://" in location
 
 
+def _is_s3(location: str) -> bool:
+    return _is_url(location) and location.partition("://")[0] in _S3_SCHEMES
+
+
 @contextlib.contextmanager
 def _translate_errors(location: str) -> Iterator[None]:
     """Convert storage errors, whose types depend on the URL scheme, to ``BackupError``."""
@@ -77,7 +82,9 @@ def _file_system(url: str) -> tuple[Any, str]:
         raise UsageError("URLs must not contain a password: command lines are visible to all users")
     import fsspec
 
-    filesystem, path = fsspec.core.url_to_fs(url)
+    # Cloudflare R2 rejects parts of unequal size.
+    options = {"fixed_upload_size": True} if _is_s3(url) else {}
+    filesystem, path = fsspec.core.url_to_fs(url, **options)
     return filesystem, path
 
 
@@ -89,9 +96,26 @@ def _partial_name(name: str) -> str:
 # -- writing
 
 
+class BackupTarget:
+    """A backup opened for writing. Calling it appends data."""
+
+    def __init__(self, location: str, file: Any) -> None:
+        self._location = location
+        self._file = file
+
+    def expect(self, size: int) -> None:
+        """Choose a part size that allows ``size`` bytes. This must precede the first write."""
+        if _is_s3(self._location):
+            self._file.blocksize = max(_PART_BYTES, size // _PLANNED_PARTS)
+
+    def __call__(self, data: bytes) -> None:
+        with _translate_errors(self._location):
+            self._file.write(data)
+
+
 @contextlib.contextmanager
-def open_for_writing(location: str) -> Iterator[Write]:
-    """Yield a function that appends to a new backup, which is committed only on success."""
+def open_for_writing(location: str) -> Iterator[BackupTarget]:
+    """Yield a new backup, which is committed only on success."""
     if location.startswith(("http://", "https://")):
         raise UsageError("cannot write a backup to an HTTP URL; use --url to specify the cluster")
     location = location.removeprefix("file://")
@@ -99,12 +123,7 @@ def open_for_writing(location: str) -> Iterator[Write]:
     with contextlib.ExitStack() as stack:
         with _translate_errors(location):
             file = stack.enter_context(opener(location))
-
-        def write(data: bytes) -> None:
-            with _translate_errors(location):
-                file.write(data)
-
-        yield write
+        yield BackupTarget(location, file)
         with _translate_errors(location):
             stack.close()
 

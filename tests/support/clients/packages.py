@@ -56,6 +56,13 @@ def directory(name: str, *requirements: str) -> Path:
     return target
 
 
+def s3() -> Path:
+    """Return a directory with an S3 client and a mock server, for ``PYTHONPATH``."""
+    return directory(
+        "s3", "s3fs==2027.1.0", "boto3==1.45.11", "moto[s3]==5.2.7", "flask-cors==6.1.0"
+    )
+
+
 @cache
 def node(*only: str, project: Path = PROGRAMS / "node") -> tuple[Path, Path]:
     """Return the Node.js executable and a directory with the dependencies of ``project``.

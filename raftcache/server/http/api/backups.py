@@ -146,6 +146,9 @@ class Backup(msgspec.Struct):
             " it to detect later changes to the users."
         ),
     ]
+    used_bytes: Annotated[
+        int, Meta(description="Approximate memory that the keys use, without copies, in bytes.")
+    ]
 
 
 class PageQuery(TimeoutQuery, frozen=True, kw_only=True):
@@ -348,9 +351,10 @@ async def begin_backup(request: web.Request, query: TimeoutQuery) -> web.Respons
         stored = table.value
         saved = await service.runtime.in_thread(partial(_saved_users, stored)) if stored else []
     groups = zip(snapshot.nodes, snapshot.groups, strict=True)
+    status = service.reporter.status()
     backup = Backup(
         snapshot.backup,
-        service.reporter.status().cluster,
+        status.cluster,
         __version__,
         int(service.wall() * 1000),
         server_of(request).limits.backup_timeout,
@@ -358,6 +362,7 @@ async def begin_backup(request: web.Request, query: TimeoutQuery) -> web.Respons
         saved,
         max(group.version for group in snapshot.groups),
         table.version,
+        sum(group.bytes for group in status.memory.groups),
     )
     return json_response(backup)
 
