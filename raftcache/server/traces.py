@@ -32,6 +32,8 @@ SLOW_SPANS_PER_S: Final = 10
 """On an overloaded node every command is slow, and a span for each would add to the load."""
 EXPORT_TIMEOUT_S: Final = 2.0
 """Timeout for sending spans to the collector."""
+MAX_STATE_BYTES: Final = 512
+"""How much of a ``tracestate`` is forwarded. W3C Trace Context recommends at least 512."""
 
 
 class Traces:
@@ -57,8 +59,13 @@ class Traces:
         return int(self._wall() * 1e9)
 
     def _start(self, name: str, parent: str) -> trace.Span:
-        """Start a span, which records nothing unless the ``traceparent`` is sampled."""
-        context = TraceContextTextMapPropagator().extract({"traceparent": parent})
+        """Start a span, which records nothing unless it is sampled.
+
+        ``parent`` is a ``traceparent``, optionally followed by a space and a ``tracestate``.
+        """
+        parent, _, state = parent.partition(" ")
+        headers = {"traceparent": parent, "tracestate": state}
+        context = TraceContextTextMapPropagator().extract(headers)
         if not trace.get_current_span(context).get_span_context().trace_flags.sampled:
             return trace.INVALID_SPAN
         return self._tracer.start_span(
@@ -66,18 +73,23 @@ class Traces:
         )
 
     def request(
-        self, parent: str, method: str, context: RequestContext
+        self, parent: str, state: str, method: str, tls: bool, context: RequestContext
     ) -> Callable[[str, int], None]:
         """Start a request's span. Return the function that exports it, given route and status."""
-        if (span := self._start(method, parent)).is_recording():
+        if (span := self._start(method, f"{parent} {state}")).is_recording():
             own = span.get_span_context()
-            context.traceparent = f"00-{own.trace_id:032x}-{own.span_id:016x}-01"
+            state = own.trace_state.to_header()
+            if len(state) > MAX_STATE_BYTES:
+                state = state[: MAX_STATE_BYTES + 1].rpartition(",")[0]
+            context.traceparent = f"00-{own.trace_id:032x}-{own.span_id:016x}-01 {state}".rstrip()
 
         def end(route: str, status: int) -> None:
             span.update_name(f"{method} {route}")
             span.set_attributes({"http.request.method": method, "http.route": route})
+            span.set_attribute("url.scheme", "https" if tls else "http")
             span.set_attribute("http.response.status_code", status)
             if status >= 500:
+                span.set_attribute("error.type", str(status))
                 span.set_status(trace.StatusCode.ERROR)
             span.end(self._now_ns())
 
@@ -105,11 +117,14 @@ class Traces:
             self._slow_spans = 0
         self._slow_spans += 1
         if self._slow_spans <= SLOW_SPANS_PER_S:
+            host, _, port = client.rpartition(":")
             attributes: dict[str, str | int] = {
                 "db.system.name": "redis",
                 "db.operation.name": name,
-                "client.address": client,
+                "client.address": host or client,
             }
+            if host and port != "0":
+                attributes["client.port"] = int(port)
             if commands > 1:
                 attributes["db.operation.batch.size"] = commands
             end_ns = self._now_ns()

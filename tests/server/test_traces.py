@@ -55,7 +55,8 @@ def test_sampled_requests_and_slow_commands_have_spans_without_keys(
         # After the first request, only sampled requests bypass the C fast path.
         for digit, flags in enumerate(["00", "00", "01", "zz", "03"], 1):
             parent = f"00-{str(digit) * 32}-{'a' * 16}-{flags}"
-            connection.request("PUT", "/v1/keys/private", "personal", {"traceparent": parent})
+            headers = {"traceparent": parent, "tracestate": "shop=1"}
+            connection.request("PUT", "/v1/keys/private", "personal", headers)
             with connection.getresponse() as response:
                 assert response.status in (200, 201)
         connection.close()
@@ -67,6 +68,7 @@ def test_sampled_requests_and_slow_commands_have_spans_without_keys(
     requests = [span for span in spans if span.name == "PUT /v1/keys/{key}"]
     assert [span.trace_id.hex() for span in requests] == ["3" * 32, "5" * 32]
     assert {span.parent_span_id.hex() for span in requests} == {"a" * 16}
+    assert {span.trace_state for span in requests} == {"shop=1"}
     assert [span.parent_span_id for span in spans if span.name == "GET"] == [b""]
     assert not any(word in body for word in (b"private", b"personal") for body in bodies)
 

@@ -46,7 +46,7 @@ class Tracer:
             return result
 
     async def request(self, request: Request, send: Callable[..., Awaitable[Response]]) -> Response:
-        """Execute ``send(on_response)`` in one span for all attempts, and add ``traceparent``."""
+        """Execute ``send(on_response)`` in one span for all attempts, and add the trace context."""
         name = request.operation or _OPERATIONS.get(request.method, "batch")
         headers = request.headers
         attributes: dict[str, Any] = {"db.system.name": "raftcache", "db.operation.name": name}
@@ -66,6 +66,9 @@ class Tracer:
                 if (own := span.get_span_context()).is_valid:
                     ids = own.trace_id, own.span_id, own.trace_flags
                     request.headers += b"traceparent: 00-%032x-%016x-%02x\r\n" % ids
+                    if own.trace_state:
+                        state = own.trace_state.to_header().encode()
+                        request.headers += b"tracestate: %s\r\n" % state
                 return await send(on_response)
             finally:
                 request.headers = headers  # ``OutcomeUnknown.retry`` sends the request again

@@ -59,7 +59,9 @@ async def observe(request: web.Request, handler: Handler) -> web.StreamResponse:
     end_span = None
     started = server.service.now()
     if (traces := server.context.traces) and (parent := request.headers.get("traceparent")):
-        end_span = traces.request(parent, request.method, handler_of(request).context)
+        state = ",".join(request.headers.getall("tracestate", ()))
+        tls = connection_of(request).tls
+        end_span = traces.request(parent, state, request.method, tls, handler_of(request).context)
     try:
         response = await handler(request)
     except asyncio.CancelledError:
