@@ -99,6 +99,14 @@ def test_every_query_can_be_limited_to_one_cluster() -> None:
         )
 
 
+def test_dashboard_does_not_mix_up_equal_names_in_two_clusters() -> None:
+    for title, target in TARGETS:
+        for clause in re.findall(r"\b(?:by|on) \((.*?)\)", target["expr"]):
+            labels = {*clause.split(", ")}
+            if labels & {"instance", "group", "member"}:
+                assert {"namespace", "service"} <= labels, title
+
+
 def test_scrape_targets_match_compose_services() -> None:
     (job,) = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_text())["scrape_configs"]
     (targets,) = job["static_configs"]
