@@ -23,6 +23,7 @@ import http.server
 import json
 import os
 import signal
+import socket
 import socketserver
 import ssl
 import sys
@@ -224,6 +225,18 @@ def _partition(strategy: Any) -> int | None:
     return None if strategy["type"] == "OnDelete" else rolling.get("partition", 0)
 
 
+class ProbeServer(socketserver.TCPServer):
+    """Listens on both IP families, if the pod has them. ``HTTPServer`` would wait for DNS."""
+
+    allow_reuse_address = True
+    address_family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
+
+    def server_bind(self) -> None:
+        if self.address_family == socket.AF_INET6:
+            self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        super().server_bind()
+
+
 def main() -> None:
     controller = Controller(*sys.argv[1:])
     state: str | None = "starting"
@@ -236,8 +249,7 @@ def main() -> None:
             self.end_headers()
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-    socketserver.TCPServer.allow_reuse_address = True
-    server = socketserver.TCPServer(("", 8000), Probe)  # HTTPServer would wait for DNS
+    server = ProbeServer(("", 8000), Probe)
     server.timeout = POLL_INTERVAL_S
     try:
         while True:

@@ -93,10 +93,15 @@ backup:
   enabled: false
   schedule: "0 3 * * *"
   # Destination. Set exactly one: a PersistentVolumeClaim, or a URL such as s3://bucket/raftcache.
+  # S3 needs an image that was built with `--build-arg EXTRAS=s3`.
   existingClaim: ""
   url: ""
   # Name of a Secret whose keys are exposed as environment variables, such as AWS_ACCESS_KEY_ID.
   envSecret: ""
+  # Name of an existing ServiceAccount that may write to the bucket (workload identity).
+  serviceAccountName: ""
+  # A backup that takes longer fails, so that the next one can start. The default is 23 hours.
+  activeDeadlineSeconds: 82800
 
 # Resources for the rollout controller and the bootstrap, scale-down and backup Jobs.
 jobResources:

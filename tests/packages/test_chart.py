@@ -94,6 +94,57 @@ def test_rules_are_limited_to_the_release(all_objects: Objects, tmp_path: Path) 
 
 
 @pytest.mark.e2e
+@pytest.mark.parametrize(
+    ("failed", "succeeded_at", "fires"),
+    [(1, None, True), (1, 100, True), (1, 300, False), (0, 100, False)],
+)
+def test_failed_backup_alerts_until_the_next_success(
+    failed: int, succeeded_at: int | None, fires: bool, all_objects: Objects, tmp_path: Path
+) -> None:
+    rules = only(all_objects, "PrometheusRule")["spec"]
+    name = only(all_objects, "CronJob")["metadata"]["name"]
+    job = f'namespace="shop", job_name="{name}-1"'
+    series = {
+        f"kube_job_status_start_time{{{job}}}": 200,
+        f'kube_job_failed{{{job}, condition="true"}}': failed,
+        f'kube_cronjob_status_last_successful_time{{namespace="shop", cronjob="{name}"}}': (
+            succeeded_at or "_"
+        ),
+    }
+    query = {
+        "expr": 'count(ALERTS{alertname="RaftcacheBackupFailed"}) or vector(0)',
+        "eval_time": "1m",
+        "exp_samples": [{"labels": "{}", "value": int(fires)}],
+    }
+    test = {
+        "input_series": [{"series": x, "values": f"{y} {y}"} for x, y in series.items()],
+        "promql_expr_test": [query],
+    }
+    (tmp_path / "rules.yml").write_text(json.dumps(rules))
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["rules.yml"], "tests": [test]}))
+    command = [program("promtool", "prometheus"), "test", "rules", tmp_path / "test.yml"]
+    assert_success(subprocess.run(command, capture_output=True, text=True, check=False))
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(("deadline_s", "expected_s"), [(None, 82_800), (2_000_000, 2_000_000)])
+def test_backup_has_a_deadline_and_an_identity(deadline_s: int | None, expected_s: int) -> None:
+    backup = {"enabled": True, "url": "s3://a", "serviceAccountName": "uploader"}
+    cron_job = only(render({"backup": backup | {"activeDeadlineSeconds": deadline_s}}), "CronJob")
+    job = cron_job["spec"]["jobTemplate"]["spec"]
+    assert job["activeDeadlineSeconds"] == expected_s
+    assert job["template"]["spec"]["serviceAccountName"] == "uploader"
+
+
+@pytest.mark.e2e
+def test_hung_pod_is_killed_soon_whatever_its_size() -> None:
+    nodes = only(render({"resources": {"limits": {"memory": "16Gi"}}}), "StatefulSet")
+    (container,) = nodes["spec"]["template"]["spec"]["containers"]
+    for probe in "startupProbe", "livenessProbe":
+        assert container[probe]["terminationGracePeriodSeconds"] == 10
+
+
+@pytest.mark.e2e
 def test_selectors_match_node_pods_but_not_jobs(all_objects: Objects) -> None:
     nodes = only(all_objects, "StatefulSet")["spec"]
     pod = nodes["template"]
@@ -261,6 +312,7 @@ def test_longest_release_name_yields_valid_names() -> None:
     [
         ({"replicas": 5}, "replicas"),
         ({"settings": {"password": "x"}}, "settings.password is managed by the chart"),
+        ({"settings": {"http_bind": "[::]:8000"}}, "pods listen on all their IPv4 and IPv6"),
         ({"settings": {"max_memory": "1025mb"}}, "set only resources.limits.memory"),
         ({"resources": {"limits": {"memory": "256M"}}}, "at least 256Mi"),
         ({"resources": {"limits": {"memory": "2gb"}}}, "use a unit such as Mi or Gi"),

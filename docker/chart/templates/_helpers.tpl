@@ -124,9 +124,11 @@ app.kubernetes.io/component: node
 {{- else if or .Values.tls.existingSecret (ne .Values.tls.authClients "no") }}
 {{- fail "setting tls.existingSecret or tls.authClients requires tls.enabled=true" }}
 {{- end }}
-{{- $reserved := list "node" "members" "address" "zone" "secret" "password" "data_dir" "memory" "leave_on_stop" "peer_bind" "http_bind" "resp_bind" "memcached_bind" }}
+{{- $reserved := list "node" "members" "address" "zone" "secret" "password" "data_dir" "memory" "leave_on_stop" }}
 {{- range $key, $_ := .Values.settings }}
-{{- if or (hasKey $managed $key) (has $key $reserved) }}
+{{- if has $key (list "peer_bind" "http_bind" "resp_bind" "memcached_bind") }}
+{{- fail (printf "settings.%s is managed by the chart; remove it: pods listen on all their IPv4 and IPv6 addresses" $key) }}
+{{- else if or (hasKey $managed $key) (has $key $reserved) }}
 {{- fail (printf "settings.%s is managed by the chart; use the corresponding option in values.yaml" $key) }}
 {{- end }}
 {{- end }}

@@ -15,12 +15,17 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      # A hung Job would prevent all later ones. `helm upgrade --reuse-values` omits new defaults.
+      activeDeadlineSeconds: {{ $backup.activeDeadlineSeconds | default 82800 | int }}
       template:
         metadata:
           labels: {{- include "raftcache.releaseLabels" . | nindent 12 }}
           annotations: {{- include "raftcache.jobAnnotations" . | nindent 12 }}
         spec:
           {{- include "raftcache.podSpec" . | nindent 10 }}
+          {{- with $backup.serviceAccountName }}
+          serviceAccountName: {{ . | quote }}
+          {{- end }}
           restartPolicy: Never
           containers:
             - {{ include "raftcache.container" . | nindent 14 | trim }}

@@ -102,9 +102,12 @@ spec:
             {{- include "raftcache.probe" (list . "/healthz") | nindent 12 }}
             periodSeconds: 2
             failureThreshold: 10800
+            terminationGracePeriodSeconds: 10
           livenessProbe:
             {{- include "raftcache.probe" (list . "/healthz") | nindent 12 }}
             failureThreshold: 6
+            # A hung node ignores SIGTERM, so the pod's grace period would only delay its restart.
+            terminationGracePeriodSeconds: 10
           readinessProbe:
             {{- include "raftcache.probe" (list . "/readyz") | nindent 12 }}
             periodSeconds: 2
