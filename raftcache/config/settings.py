@@ -191,7 +191,10 @@ class Settings(SettingsSchema):
             if not configured or (configured[0].scheme and configured[0].port != member_bind.port):
                 configured.insert(0, member_bind)
         default_scheme = "plain" if self.tls_cert_file is None else "tls"
-        return [bind._replace(scheme=bind.scheme or default_scheme) for bind in configured]
+        binds = [bind._replace(scheme=bind.scheme or default_scheme) for bind in configured]
+        # `[::]` includes every other address with its port, which could not be bound as well.
+        widened = (x._replace(host="::") if x._replace(host="::") in binds else x for x in binds)
+        return [*dict.fromkeys(widened)]
 
     def listen_setting(self, protocol: str, bind: Bind | None = None) -> str:
         """Name the settings that determine one of ``binds``, or the listener for ``peer``."""

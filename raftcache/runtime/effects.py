@@ -174,6 +174,14 @@ class Runtime(Protocol):
         ...
 
 
+def listen_host(host: str) -> str:
+    """Return the host for ``create_server``. ``::`` stands for all interfaces of both IP families.
+
+    Each family that the machine supports gets its own socket, so no address is IPv4-mapped.
+    """
+    return "" if host == "::" else host
+
+
 class _Server:
     """A ``Listener`` backed by an asyncio server."""
 
@@ -307,7 +315,8 @@ class AsyncioRuntime:
     async def listen(
         self, host: str, port: int, factory: Callable[[], asyncio.Protocol]
     ) -> Listener:
-        return _Server(await self._loop.create_server(factory, host, port, backlog=1024))
+        server = await self._loop.create_server(factory, listen_host(host), port, backlog=1024)
+        return _Server(server)
 
     def is_half_closed(self, sock: socket.socket) -> bool:
         poll = select.poll()

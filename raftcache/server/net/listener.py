@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 from raftcache.config.memory import UNSENT_BYTES, receive_buffer_bytes
 from raftcache.native import core
 from raftcache.runtime.counters import Traffic
+from raftcache.runtime.effects import listen_host
 from raftcache.server.net.accept_queue import AcceptQueue
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.net.context import ServerContext
@@ -59,7 +60,9 @@ class Server[C: ClientConnection]:
         """Listen on an additional TCP address and return the bound port."""
         protocol: Any = self.connection if tls is None else lambda: tls.wrap(self.connection())
         loop = asyncio.get_running_loop()
-        bound: Any = await loop.create_server(protocol, host, port, start_serving=False)
+        bound: Any = await loop.create_server(
+            protocol, listen_host(host), port, start_serving=False
+        )
         # Typed as ``Any`` because ``sockets`` is a tuple in asyncio but a list in uvloop.
         with contextlib.closing(bound):
             port = int(bound.sockets[0].getsockname()[1])
