@@ -16,7 +16,8 @@ A request can end early in three ways:
   A half-close counts as a disconnect, because a node cannot distinguish it from a close. If the
   connection is reset, the front end may also stop between two submissions. In particular, aiohttp
   cancels the handler (``SingleRequestHandler.abort``).
-- **Revocation.** Its caller loses its authorization (see ``routing.revocation``).
+- **Revocation.** Its caller loses its authorization (see ``routing.revocation``). A Redis client
+  that has timed out is treated in the same way (see ``compat.redis.server.slow_requests``).
 """
 
 from __future__ import annotations

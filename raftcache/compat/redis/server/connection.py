@@ -14,7 +14,7 @@ A command with several steps runs alone, as a coroutine (see ``_run_exclusive``)
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
 from typing import Any, Final
@@ -80,7 +80,9 @@ from raftcache.compat.redis.server.replies import (
     error,
 )
 from raftcache.compat.redis.server.session import Session
+from raftcache.compat.redis.server.slow_requests import MAX_WITHHELD, SlowRequests
 from raftcache.native import core
+from raftcache.runtime.buggify import mark
 from raftcache.runtime.coroutines import Reply, start
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import Selector
@@ -88,6 +90,7 @@ from raftcache.server.net.connection import ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
 from raftcache.server.net.limits import ACCOUNTING_BYTES, EVICTION_MESSAGE
 from raftcache.server.net.listener import Server
+from raftcache.server.net.output_buffer import LazyReply
 
 MAX_BATCH_OPERATIONS: Final = 4096
 """Number of operations at which a batch of pipelined commands is considered full."""
@@ -327,6 +330,8 @@ class Connection(ClientConnection):
         self.allowance: ReplyAllowance | None = None
         self._muted = False
         """Whether ``CLIENT REPLY`` suppresses the reply to the most recently dispatched command."""
+        self._withheld = 0
+        """Number of ``QUEUED`` replies that are kept for ``remind`` while more input waits."""
 
     # -- asyncio.Protocol
 
@@ -334,6 +339,7 @@ class Connection(ClientConnection):
         super().connection_made(transport)
         self.session.client_id = self._backend.next_client_id()
         self.session.address = self.address
+        self._backend.shared(SlowRequests).watch()
 
     def eof_received(self) -> bool:
         """As in Redis, disconnect a paused client, so that its abandoned commands never run."""
@@ -353,6 +359,10 @@ class Connection(ClientConnection):
 
     def on_client_eof(self) -> None:
         super().on_client_eof()
+        # A command that may have written in an earlier step must not stay incomplete.
+        if self._backend.shared(SlowRequests).has_given_up(self) and not self._maybe_applied:
+            mark("request of a timed-out client canceled")
+            self.kill()
         if self.session.blocked is not None:
             self.session.blocked.on_closing()
 
@@ -474,7 +484,7 @@ class Connection(ClientConnection):
 
     def close_with(self, message: bytes) -> None:
         self._backend.counters.record_error(message)
-        super().close_with(message)
+        super().close_with(self._release_withheld() + message)
 
     def update_fastpath(self) -> None:
         session = self.session
@@ -494,6 +504,39 @@ class Connection(ClientConnection):
         if self.received_commands and self.last_command < len(core.REDIS_COMMANDS):
             self.session.last_command = core.REDIS_COMMANDS[self.last_command]
         super().sync_activity()
+
+    # -- slow requests (see ``slow_requests``)
+
+    @property
+    def activity(self) -> object:
+        """A value that changes when the client sends input, and when a batch starts."""
+        self.sync_activity()
+        return self.last_active_at, self.fastpath_bytes, self._started_at
+
+    def remind(self, notification: bytes) -> None:
+        """Restart the client's timeout with ``notification``, or else with a withheld reply."""
+        if self.transport is None or self._writer:
+            return
+        if self._withheld:
+            self._withheld -= 1
+            notification += QUEUED
+        self.server.traffic.sent_bytes += len(notification)
+        self.transport.write(notification)
+
+    def reply(self, replies: Iterable[Rendered | LazyReply]) -> None:
+        # Planning ``EXEC`` ends the transaction, before the preceding batch has replied.
+        may_withhold = (self.in_transaction or self._first_plan) and self.backlog
+        if self._withheld or may_withhold:
+            replies = [*[QUEUED] * self._withheld, *replies]
+            self._withheld = 0
+            while may_withhold and replies[-1:] == [QUEUED] and self._withheld < MAX_WITHHELD:
+                replies.pop()
+                self._withheld += 1
+        super().reply(replies)
+
+    def _release_withheld(self) -> bytes:
+        count, self._withheld = self._withheld, 0
+        return QUEUED * count
 
     # -- from commands to operations
 
@@ -572,6 +615,8 @@ class Connection(ClientConnection):
                 self._start(commands)
             elif self._parser.has_input:
                 self.resume_later()  # the next command is large: serve other clients first
+            elif self._withheld:
+                self.push(self._release_withheld())
 
     def _start(self, commands: list[list[bytes]]) -> None:
         """Dispatch as many commands as fit in one batch, and submit their operations."""
@@ -584,7 +629,6 @@ class Connection(ClientConnection):
         self._expired = self._started_at >= self._context.deadline
         self._replies = []
         self._counts = {}
-        self._maybe_applied = False
         if self._first_plan is None:
             self._slots = backend.topology.slots
         self.has_sent_request = self.has_sent_request or not self.reserved
@@ -939,6 +983,7 @@ class Connection(ClientConnection):
         self._batch = []
         self._counts = {}
         self._replies = []
+        self._maybe_applied = False
         if not self._commands:
             self.session.argv_bytes = 0
         self.session.working_bytes = 0
