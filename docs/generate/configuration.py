@@ -47,20 +47,27 @@ A node takes each setting from the first of these sources that defines it:
 
 `secret` and `password` have no flags, because command lines are visible to all local users.
 
-In the TOML file, a relative path in `data_dir`, `audit_log` or a `*_file` setting is resolved
-against the directory of that file. Any other path is resolved against the working directory.
+The TOML file is UTF-8 text. In it, a relative path in `data_dir`, `audit_log` or a `*_file` setting
+is resolved against the directory of that file. Any other path is resolved against the working
+directory.
 
 If a value is invalid, two settings conflict, or the file has an unknown key, the node prints one
 line per problem and exits with status 2. Unknown `RAFTCACHE_*` environment variables are ignored,
-because container platforms define such variables automatically.
+because container platforms define such variables automatically. To validate a configuration without
+starting the node, use [`--check`](../operate/change-settings.md#check-a-configuration).
 
 ## Value syntax
 
 | Type | Examples | Notes |
 |---|---|---|
 | Duration | `200ms`, `5s`, `10m`, `1.5h`, `1m30s`, `2d` | A number without a unit is in seconds. |
-| Size | `64kb`, `256mb`, `1gb` | `1kb` is 1,024 bytes. A number without a unit is in bytes. |
+| Size | `64kb`, `256mb`, `1gb`, `512Mi` | `1kb` is 1,024 bytes. The default unit is bytes. |
 | Boolean | `true`, `false` | The flags take no value: `--tls-only`, `--no-tls-only`. |
+| Prefixes | `rate:,quota:`, or `["rate:", "quota:*"]` in TOML | A trailing `*` is optional. |
+
+A duration that looks like milliseconds needs a unit, so `election_timeout = 500` is rejected. So is
+a prefix that looks like several, such as `["rate:,quota:"]`. To use a prefix that contains a space,
+write a TOML array.
 
 In a flag or an environment variable, `members` is a comma-separated list of `ID=PEER/HTTP`. Append
 `/RESP` and `/MEMCACHED` addresses to enable those protocols:

@@ -277,9 +277,9 @@ def _print_banner(cluster: LocalCluster) -> None:
     if configured_password() is not None:
         password = "$RAFTCACHE_PASSWORD"
         if not os.environ.get("RAFTCACHE_PASSWORD"):
-            password = '$(head -1 "$RAFTCACHE_PASSWORD_FILE")'
+            password = '$(grep -m1 "^[^#]" "$RAFTCACHE_PASSWORD_FILE")'
         elif "\n" in os.environ["RAFTCACHE_PASSWORD"]:
-            password = "$(printenv RAFTCACHE_PASSWORD | head -1)"
+            password = "$(printenv RAFTCACHE_PASSWORD | grep -m1 '^[^#]')"
         curl = f'{curl} -u "default:{password}"'
         redis_cli = f'REDISCLI_AUTH="{password}" {redis_cli}'
         hint = ", export the password and try"

@@ -37,10 +37,9 @@ class _Settings:
         self._path = path
         self._file_settings = {}
         if self._path != _NODE_CONFIG_PATH or os.path.exists(self._path):
-            import tomllib
+            from raftcache.common.config_file import read_config
 
-            with open(self._path, "rb") as file:
-                self._file_settings = tomllib.load(file)
+            self._file_settings = read_config(self._path)
 
     def get(self, name: str) -> str:
         """Return a setting from the environment or the file, or an empty string if it is unset."""

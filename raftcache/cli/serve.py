@@ -51,11 +51,15 @@ def add_to(app: typer.Typer, *, with_flags: bool) -> None:
 
     def serve(
         config: Path | None = None,
+        check: bool = False,
         tuning: list[str] | None = None,
         until_stdin_closes: bool = False,
         **flags: str | bool | None,
     ) -> None:
-        _serve(config, tuning or [], until_stdin_closes, flags)
+        if check:
+            _check(config, tuning or [], flags)
+        else:
+            _serve(config, tuning or [], until_stdin_closes, flags)
 
     serve.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     serve.__annotations__ = {each.name: each.annotation for each in parameters}
@@ -69,9 +73,16 @@ def _command_options() -> Iterator[inspect.Parameter]:
         envvar="RAFTCACHE_CONFIG",
         help="Path of the TOML configuration file.",
     )
+    check = typer.Option(
+        "--check",
+        help="Validate the settings and the files that they name, print the effective settings"
+        " without secrets, and exit with status 0, or 2 if they are invalid. This does not affect a"
+        " running node.",
+    )
     tuning = typer.Option("--tuning", envvar="RAFTCACHE_TUNING", hidden=True)
     until_stdin_closes = typer.Option("--until-stdin-closes", hidden=True)
     yield _parameter("config", Annotated[Path | None, config], None)
+    yield _parameter("check", Annotated[bool, check], False)
     yield _parameter("tuning", Annotated[list[str] | None, tuning], None)
     yield _parameter("until_stdin_closes", Annotated[bool, until_stdin_closes], False)
 
@@ -121,6 +132,31 @@ def _import_aiohttp() -> None:
         os.environ["SSL_CERT_FILE"] = original
 
 
+def _load(config: Path | None, tuning: list[str], flags: dict[str, str | bool | None]) -> Settings:
+    from raftcache.config import SettingsError, load
+
+    try:
+        return load(flags, config, tuning, _memory_defaults())
+    except SettingsError as error:
+        lines = [*error.problems]
+        if any(problem.startswith("members: required") for problem in lines):
+            lines.append("to run a local cluster without any configuration, use `raftcache demo`")
+        raise CommandError("\n".join(lines), EXIT_USAGE) from None
+
+
+def _check(config: Path | None, tuning: list[str], flags: dict[str, str | bool | None]) -> None:
+    import asyncio
+
+    from raftcache.config import permission_warning
+
+    settings = _load(config, tuning, flags)
+    _import_aiohttp()
+    from raftcache.cli.check import check
+
+    warning = None if config is None else permission_warning(config)
+    asyncio.run(check(settings, [warning] if warning else []))
+
+
 def _serve(
     config: Path | None,
     tuning: list[str],
@@ -132,17 +168,11 @@ def _serve(
     if hasattr(libc, "mallopt"):
         libc.mallopt(_M_MMAP_THRESHOLD, MALLOC_THRESHOLD_BYTES)
         libc.mallopt(_M_TRIM_THRESHOLD, MALLOC_THRESHOLD_BYTES)
-    from raftcache.config import SettingsError, load, permission_warning
+    from raftcache.config import permission_warning
     from raftcache.runtime.output import unblock_standard_streams
 
     unblock_standard_streams()
-    try:
-        settings = load(flags, config, tuning, _memory_defaults())
-    except SettingsError as error:
-        lines = [*error.problems]
-        if any(problem.startswith("members: required") for problem in lines):
-            lines.append("to run a local cluster without any configuration, use `raftcache demo`")
-        raise CommandError("\n".join(lines), EXIT_USAGE) from None
+    settings = _load(config, tuning, flags)
     if until_stdin_closes:
         threading.Thread(target=_stop_when_stdin_closes, daemon=True).start()
     _import_aiohttp()

@@ -1,5 +1,6 @@
 """Helpers that any package can import. They need only the standard library.
 
+- ``config_file``: reading of ``node.toml``.
 - ``credential_format``: parsing of passwords, secrets, user names and tokens.
 - ``hash_tags``: the hashed part of a key.
 - ``installation``: the check for the ``server`` extra and the C extension.

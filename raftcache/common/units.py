@@ -25,7 +25,7 @@ _MS: Final = {
 _BYTES: Final = {"": 1, "b": 1} | {
     prefix + suffix: 1024**power
     for power, prefix in enumerate("kmgt", start=1)
-    for suffix in ("", "b", "ib")
+    for suffix in ("", "b", "i", "ib")
 }
 
 
@@ -71,7 +71,7 @@ def parse_size(text: str) -> int:
     """Parse a size and return it in bytes.
 
     The syntax is a number and an optional case-insensitive unit: ``b``, ``kb``, ``mb``, ``gb`` or
-    ``tb``. Units are binary, so ``kb``, ``k`` and ``kib`` all mean 1024 bytes.
+    ``tb``. Units are binary, so ``kb``, ``k``, ``kib`` and Kubernetes's ``Ki`` all mean 1024 bytes.
 
     Raises:
         ValueError: The syntax is invalid, or the value is not a whole number of bytes.

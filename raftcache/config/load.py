@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import os
 import shlex
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, cast
 
 from pydantic import BaseModel, ValidationError
-from pydantic_settings import EnvSettingsSource, TomlConfigSettingsSource
+from pydantic_settings import EnvSettingsSource
 
+from raftcache.common.config_file import read_config
 from raftcache.config.settings import Settings
 from raftcache.config.tuning import Tuning
 from raftcache.config.types import (
+    DURATION,
     MEMBERS,
+    ExplainedError,
     Member,
-    TooLargeError,
     ValueSyntax,
     choices_of,
     format_value,
@@ -26,39 +27,20 @@ from raftcache.config.types import (
 )
 
 _INTERNAL: Final = "an internal parameter, not a setting; remove it from the configuration"
-_SECRET_SETTINGS: Final[Mapping[str, str]] = {
+_TYPICAL_IDLE_TIMEOUT_S: Final = 300
+SECRET_SETTINGS: Final[Mapping[str, str]] = {
     "secret": "a string of at least 16 characters",
     "password": "a non-empty string",
 }
 """Settings whose values are never displayed, each with a description of its valid values."""
 
 
-_REDIS_NAMES: Final[Mapping[str, str]] = {
+REDIS_NAMES: Final[Mapping[str, str]] = {
     extra["redis"]: name
     for name, field in Settings.model_fields.items()
     if (extra := cast(dict[str, str], field.json_schema_extra)) and extra["redis"]
 }
 """Redis-style aliases that the TOML file accepts, mapped to setting names."""
-
-
-class _TomlSource(TomlConfigSettingsSource):
-    """Settings source for the TOML file.
-
-    If a setting appears under both its name and its Redis alias, the alias is rejected as unknown.
-    Relative paths are resolved against the TOML file's directory.
-    """
-
-    def __call__(self) -> dict[str, Any]:
-        values = super().__call__()
-        directory = Path(str(self.toml_file_path)).parent
-        canonical = {name: _REDIS_NAMES.get(name, name) for name in values}
-        for name, value in values.items():
-            is_path = canonical[name].endswith(("_file", "data_dir", "audit_log"))
-            if is_path and value and isinstance(value, str):
-                values[name] = str(directory / value)
-        return {
-            name if canonical[name] in values else canonical[name]: values[name] for name in values
-        }
 
 
 class SettingsError(Exception):
@@ -110,6 +92,7 @@ def load(
     problems = [f"{name}: {_INTERNAL}" for name in values if name in internal]
     problems += (f"tuning: unknown parameter {x!r}" for x in overrides if x not in internal)
     values = {name: value for name, value in values.items() if name not in internal}
+    problems += _unit_problems(values)
     values |= {name: value for name, value in overrides.items() if name in internal}
     try:
         settings = Settings(**{**(defaults or {}), **values})
@@ -121,13 +104,40 @@ def load(
 
 
 def _read_file(config: Path) -> dict[str, Any]:
+    """Return the settings in the TOML file, with paths resolved against its directory.
+
+    If a setting appears under both its name and its Redis alias, the alias is rejected as unknown.
+    """
     try:
-        config.open("rb").close()
-        return _TomlSource(Settings, toml_file=config)()
+        values = read_config(config)
     except OSError as error:
         raise SettingsError([f"config: {config}: {error.strerror}"]) from None
     except ValueError as error:
         raise SettingsError([f"config: {config} is not valid TOML: {error}"]) from None
+    canonical = {name: REDIS_NAMES.get(name, name) for name in values}
+    for name, value in values.items():
+        is_path = canonical[name].endswith(("_file", "data_dir", "audit_log"))
+        if is_path and value and isinstance(value, str):
+            values[name] = str(config.parent / value)
+    return {name if canonical[name] in values else canonical[name]: values[name] for name in values}
+
+
+def _unit_problems(values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield an error for each duration without a unit that is evidently in milliseconds.
+
+    That is an integer of at least 100 times the default. For a default of a second or more, it must
+    also be a multiple of 500, so that 3600 and 86400 remain an hour and a day.
+    """
+    for name, field in Settings.model_fields.items():
+        text = str(values.get(name))
+        if syntax_of(field) is not DURATION or not text.isdecimal():
+            continue
+        typical_s = field.default or _TYPICAL_IDLE_TIMEOUT_S
+        if float(text) >= 100 * typical_s and (typical_s < 1 or float(text) % 500 == 0):
+            yield (
+                f"{name}: {text} would be in seconds, but looks like milliseconds; add the unit, as"
+                f' in "{text}ms"'
+            )
 
 
 def validation_errors(values: Mapping[str, Any]) -> list[str]:
@@ -146,7 +156,7 @@ def permission_warning(config: Path) -> str | None:
     """
     status = config.stat()
     mode, others = (0o640, 0o004) if status.st_uid == 0 else (0o600, 0o044)
-    secrets = sorted(_SECRET_SETTINGS.keys() & tomllib.loads(config.read_text()).keys())
+    secrets = sorted(SECRET_SETTINGS.keys() & read_config(config).keys())
     if not secrets or not status.st_mode & others:
         return None
     return (
@@ -163,7 +173,7 @@ def _problems(error: ValidationError) -> list[str]:
     for detail in details:
         if not detail["loc"]:
             lines.extend(str(detail["ctx"]["error"]).split("\n"))
-        elif isinstance(cause := detail.get("ctx", {}).get("error"), TooLargeError):
+        elif isinstance(cause := detail.get("ctx", {}).get("error"), ExplainedError):
             lines.append(f"{_problem(detail['loc'], detail['type'], detail['input'])}; {cause}")
         elif detail["loc"] not in inner and detail["type"] != "default_factory_not_called":
             lines.append(_problem(detail["loc"], detail["type"], detail["input"]))
@@ -172,8 +182,8 @@ def _problems(error: ValidationError) -> list[str]:
 
 def _problem(path: tuple[int | str, ...], code: str, value: object) -> str:
     name = ".".join(str(part + 1) if isinstance(part, int) else part for part in path)
-    if code == "extra_forbidden" and name in _REDIS_NAMES:
-        return f"{name}: alias of {_REDIS_NAMES[name]}, which is also set"
+    if code == "extra_forbidden" and name in REDIS_NAMES:
+        return f"{name}: alias of {REDIS_NAMES[name]}, which is also set"
     if code == "extra_forbidden" and len(path) > 1 and path[-1] in Settings.model_fields:
         if path[-1] in Tuning.model_fields:
             return f"{path[-1]}: {_INTERNAL}"
@@ -182,9 +192,14 @@ def _problem(path: tuple[int | str, ...], code: str, value: object) -> str:
         return f"{name}: unknown setting"
     if code == "missing":
         return f"{name}: required; expected {describe_expected(path)}"
-    has_password = "@" in str(value).partition("://")[2]
-    shown = "(hidden)" if str(path[0]) in _SECRET_SETTINGS or has_password else repr(value)
+    # The settings that follow a misplaced ``[table]`` line become its value.
+    may_have_password = "@" in str(value).partition("://")[2] or _has_table(value)
+    shown = "(hidden)" if str(path[0]) in SECRET_SETTINGS or may_have_password else repr(value)
     return f"{name}: invalid value {shown}; expected {describe_expected(path)}"
+
+
+def _has_table(value: object) -> bool:
+    return any(isinstance(each, dict) for each in (value if isinstance(value, list) else [value]))
 
 
 def describe_expected(path: Sequence[int | str]) -> str:
@@ -193,8 +208,8 @@ def describe_expected(path: Sequence[int | str]) -> str:
     field = model.model_fields.get(str(path[-1]))
     if field is None or path == ("members",):
         return MEMBERS.expected
-    if str(path[0]) in _SECRET_SETTINGS:
-        return _SECRET_SETTINGS[str(path[0])]
+    if str(path[0]) in SECRET_SETTINGS:
+        return SECRET_SETTINGS[str(path[0])]
     if choices := choices_of(field):
         return "one of " + ", ".join(choices)
     kind = syntax_of(field)

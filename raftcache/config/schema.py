@@ -106,7 +106,8 @@ class SettingsSchema(BaseSettings, Limits):
         "Cluster",
         "Patterns of key prefixes whose keys share a group, which speeds up job queues. The first"
         " match applies, unless the key has a hash tag. `*` matches up to the next character of"
-        " the pattern or, at its end, the rest of the key. Changes after bootstrap are ignored.",
+        " the pattern. `jobs:*` is the same as `jobs:`, unless a shorter pattern follows, from"
+        " which it then exempts its keys. Changes after bootstrap are ignored.",
         default=DEFAULT_COLOCATE_PREFIXES,
         shown_default=f"`{','.join(DEFAULT_COLOCATE_PREFIXES)}`",
     )
@@ -259,6 +260,7 @@ class SettingsSchema(BaseSettings, Limits):
         " Any excess over the default is added to the other timeouts between nodes.",
         default=DEFAULT_ELECTION_TIMEOUT_S,
         gt=0,
+        le=60,
     )
     leader_placement: LeaderPlacement = setting(
         "Raft",
@@ -360,8 +362,8 @@ class SettingsSchema(BaseSettings, Limits):
     )
     secret_file: File = setting(
         "Security",
-        "File to use instead of `secret`. The node authenticates with the first line and accepts"
-        " peers that use any line, which allows rotation without downtime.",
+        "File to use instead of `secret`. The node authenticates with the first secret in it and"
+        " accepts peers that use any, which allows rotation without downtime.",
         default=None,
     )
     password: Annotated[str | None, credentials_of(1)] = setting(
@@ -376,8 +378,8 @@ class SettingsSchema(BaseSettings, Limits):
     )
     password_file: File = setting(
         "Security",
-        "File to use instead of `password`. Every line is a valid password, which allows rotation"
-        " without downtime.",
+        "File to use instead of `password`. Every line except a comment is a valid password, which"
+        " allows rotation without downtime.",
         default=None,
     )
     users_file: File = setting(

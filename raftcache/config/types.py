@@ -12,7 +12,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
 from pydantic.fields import FieldInfo
 from pydantic_settings import NoDecode
 
-from raftcache.common.credential_format import parse_credentials
+from raftcache.common.credential_format import CredentialError, is_comment, parse_credentials
 from raftcache.common.units import format_duration, format_size, parse_duration, parse_size
 
 MAX_DURATION_S: Final = 36_500 * 86_400
@@ -94,6 +94,8 @@ def _mode(value: object) -> object:
     """Validate octal file permissions, which TOML may give as a number."""
     if not re.fullmatch(r"0?[0-7]{3}", text := _text(value)):
         raise ValueError("invalid permissions")
+    if text[-3] in "145":  # TOML's 0o660 and YAML's 0660 both arrive as 432
+        raise ExplainedError("the owner could not connect; write the octal digits in quotes")
     return text
 
 
@@ -112,14 +114,20 @@ def _size(value: object) -> object:
     return value if type(value) is int else parse_size(_text(value))
 
 
-class TooLargeError(ValueError):
-    """A value exceeds the bound of its type."""
+def _integer(value: object) -> object:
+    if isinstance(value, bool):
+        raise ValueError("expected a number")
+    return value
+
+
+class ExplainedError(ValueError):
+    """A value is invalid for a reason that the description of its type does not give."""
 
 
 def _at_most(maximum: int, kind: ValueSyntax | None = None) -> AfterValidator:
     def check(value: float) -> float:
         if value > maximum:
-            raise TooLargeError(f"no setting can exceed {format_value(kind, maximum)}")
+            raise ExplainedError(f"no setting can exceed {format_value(kind, maximum)}")
         return value
 
     return AfterValidator(check)
@@ -129,8 +137,16 @@ def credentials_of(min_length: int) -> AfterValidator:
     """Require at least one credential, and ``min_length`` bytes in each."""
 
     def check(value: str | None) -> str | None:
-        if value is not None and min(map(len, parse_credentials(value)), default=0) < min_length:
+        if value is None:
+            return None
+        try:
+            found = parse_credentials(value, "value")
+        except CredentialError as error:
+            raise ExplainedError(str(error).replace("value:", "line ", 1)) from None
+        if min(map(len, found), default=0) < min_length:
             raise ValueError("too short")
+        if is_comment(found[0].decode(errors="replace")):
+            raise ExplainedError("the value is a comment; use one that does not start with #")
         return value
 
     return AfterValidator(check)
@@ -172,8 +188,11 @@ def _parts(value: object) -> tuple[object, ...]:
 
 
 def _path(value: object) -> object:
-    """Reject a null byte, and an empty path, which ``Path`` treats as the current directory."""
-    if value == "" or "\0" in str(value):
+    """Reject an empty path, which ``Path`` treats as the current directory, and control characters.
+
+    An environment file with CRLF line endings would otherwise select another directory.
+    """
+    if value == "" or re.search(r"[\0-\x1f]", str(value)):
         raise ValueError("invalid path")
     return value
 
@@ -193,23 +212,57 @@ def _names(value: object) -> object:
     return names
 
 
-def _prefixes(value: object) -> tuple[str, ...]:
-    """Parse a list of key prefixes. The empty prefix is rejected because it matches every key."""
-    parts = _parts(value)
-    prefixes = [part.strip() for part in parts if isinstance(part, str)]
-    if "" in prefixes or len(prefixes) < len(parts) or len(parts) > MAX_PREFIXES:
+def _prefix_list(value: object) -> tuple[str, ...]:
+    """Split a list of prefixes or patterns, and reject items that are evidently list syntax."""
+    parts = () if value == "" else _parts(value)
+    items = [part.strip() for part in parts if isinstance(part, str)]
+    if "" in items or len(items) < len(parts) or len(parts) > MAX_PREFIXES:
         raise ValueError("invalid prefixes")
-    return tuple(dict.fromkeys(prefixes))
+    if isinstance(value, str) and re.fullmatch(r"\s*\[.*\]\s*", value, re.DOTALL):
+        raise ExplainedError("omit the brackets, except around a TOML array")
+    # In an array, a separator may be part of a prefix, as in "my app:", but not after a delimiter.
+    separator = r"[\s;].|[\W_][|\uff0c]" if isinstance(value, str) else r"[\W_][\s,;|\uff0c]"
+    for item in items:
+        if item[0] in _QUOTES or item[-1] in _QUOTES:
+            raise ExplainedError(f"remove the quotes from {item!r}")
+        if re.search(separator, item):
+            raise ExplainedError(
+                f'{item!r} looks like several prefixes; write a:,b: or ["a:", "b:"]'
+            )
+        if not item.isprintable():
+            raise ExplainedError(f"{item!r} has an invisible character")
+    return tuple(dict.fromkeys(items))
+
+
+def _prefixes(value: object) -> tuple[str, ...]:
+    """Parse a list of key prefixes, each with an optional trailing ``*``."""
+    items = _prefix_list(value)
+    for item in items:
+        if item == "*":
+            raise ExplainedError("* is the empty prefix, which matches every key")
+        if re.search(r"\*.|^\^|:\.\*$|(^~|\?|\[).*\*$", item):
+            raise ExplainedError(f"{item!r} is a pattern; only a trailing * is supported")
+    return tuple(dict.fromkeys(item.removesuffix("*") for item in items))
 
 
 def _patterns(value: object) -> tuple[str, ...]:
-    """Parse ``colocate_prefixes``. ``ColocationRules`` defines what the patterns match."""
-    patterns = () if value == "" else _prefixes(value)
-    if not all(re.fullmatch(r"[^*\0]{2,}(\*[^*\0]+)*\*?", each) for each in patterns):
+    """Parse ``colocate_prefixes``. ``ColocationRules`` defines what the patterns match.
+
+    To those rules, which clusters store, a trailing ``*`` means that keys are not colocated. That
+    has an effect only as an exception to a later, shorter pattern. Any other marks a prefix, and is
+    removed here.
+    """
+    patterns = _prefix_list(value)
+    if not all(re.fullmatch(r"[^*]{2,}(\*[^*]+)*\*?", each) for each in patterns):
         raise ValueError("invalid pattern")
     if any(len(each) > MAX_PATTERN_LENGTH for each in patterns):
         raise ValueError("pattern too long")
-    return patterns
+    heads = [each.partition("*")[0] for each in patterns]
+    rules = []
+    for index, pattern in enumerate(patterns):
+        is_exception = heads[index][:-1].startswith(tuple(heads[index + 1 :]))
+        rules.append(pattern if is_exception else pattern.removesuffix("*"))
+    return tuple(dict.fromkeys(rules))
 
 
 POLICY_ALIASES: Final = {
@@ -242,6 +295,7 @@ def event_flags(value: object) -> str:
     return "".join(x for x in f"{_ALL_EVENTS}nKE" if x in letters).replace(_ALL_EVENTS, "A")
 
 
+_QUOTES: Final = "\"'`\u2018\u2019\u201c\u201d"
 _ALL_EVENTS: Final = "g$lshzxetd"
 MAX_PREFIXES: Final = 64
 LOCK_PREFIX: Final = "lock:"
@@ -303,7 +357,9 @@ Duration = Annotated[
 """A duration in seconds."""
 Size = Annotated[int, BeforeValidator(_size), _at_most(MAX_SIZE, SIZE), SIZE]
 """A size in bytes."""
-Integer = Annotated[int, _at_most(MAX_INTEGER), ValueSyntax("N", "an integer")]
+Integer = Annotated[
+    int, BeforeValidator(_integer), _at_most(MAX_INTEGER), ValueSyntax("N", "an integer")
+]
 Events = Annotated[
     str,
     BeforeValidator(event_flags),
@@ -312,7 +368,7 @@ Events = Annotated[
 Boolean = Annotated[bool, ValueSyntax("", "true or false")]
 Url = Annotated[
     str | None,
-    Field(pattern="^https?://[^@]+$"),
+    Field(pattern="^https?://[^@\\s]+$"),
     ValueSyntax("URL", "a URL such as http://localhost:4318"),
 ]
 Directory = Annotated[Path | None, BeforeValidator(_path), ValueSyntax("DIR", "a directory")]

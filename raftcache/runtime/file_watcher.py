@@ -17,7 +17,7 @@ from typing import Any, Final, Literal
 
 import structlog
 
-from raftcache.common.credential_format import parse_credentials
+from raftcache.common.credential_format import credentials_in_file
 from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.runtime.threads import resolve
 
@@ -201,23 +201,23 @@ class WatchedFiles[T]:
             timer.cancel()
 
 
-def lines(content: bytes) -> list[bytes]:
-    """Return the non-blank lines of a file. Raises ``ValueError`` if there are none."""
-    found = parse_credentials(content)
+def read_credentials(path: Path | None, content: bytes) -> list[bytes]:
+    """Return the credentials in a file. Raises ``ValueError`` if it has none or is ambiguous."""
+    found = credentials_in_file(content, path)
     if not found:
-        raise ValueError("the file is empty")
+        raise ValueError(f"{path}: the file is empty, or has only comments")
     return found
 
 
-def check_last_line(before: Contents, after: Contents) -> None:
-    """Raise ``ValueError`` if the first file has become empty or its last line may be truncated.
+def check_last_line(path: Path | None, before: Contents, after: Contents) -> None:
+    """Raise ``ValueError`` if the first file has become invalid or its last line may be truncated.
 
     Kubernetes secrets often lack a final newline, so that alone does not indicate truncation.
     """
     old, new = before[0], after[0]
     if old is None or new is None or old == new:
         return
-    last = lines(new)[-1]
-    shortened = any(line != last and line.startswith(last) for line in lines(old))
+    last = read_credentials(path, new)[-1]
+    shortened = any(line != last and line.startswith(last) for line in read_credentials(path, old))
     if not new.endswith(b"\n") and (shortened or old.endswith(b"\n")):
-        raise ValueError(NO_FINAL_NEWLINE)
+        raise ValueError(f"{path}: {NO_FINAL_NEWLINE}")

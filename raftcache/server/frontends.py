@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any
 from raftcache.cluster.service import Service
 from raftcache.config import Settings
 from raftcache.config.load import blame
-from raftcache.runtime.file_watcher import WatchedFiles, check_last_line, lines
+from raftcache.runtime.file_watcher import WatchedFiles
 from raftcache.runtime.output import LogFile
-from raftcache.server.acl import Access
+from raftcache.server.acl import Access, User
 from raftcache.server.acl.audit import Audit
-from raftcache.server.acl.file import watch_users
+from raftcache.server.acl.file import watch_passwords, watch_users
+from raftcache.server.acl.rules import describe
 from raftcache.server.http import AllowedHosts, HttpServer
 from raftcache.server.metrics import Metrics
 from raftcache.server.net.context import ServerContext
@@ -32,11 +33,15 @@ class FrontEnds:
         """Create the servers without binding any address. ``native`` enables the fast path."""
         self._settings = settings
         access = Access(settings.password, metrics.auth_failures)
+        self._access = access
         access.attach(service, from_log=settings.users_file is None)
         self._warnings = warnings = service.warnings
         self._watched: list[WatchedFiles[Any]] = []
         if settings.users_file is not None:
-            self._watched.append(watch_users(service.runtime, settings, access, warnings))
+            users = watch_users(service.runtime, settings, self._on_users)
+            self._on_users(users.value)
+            access.reload = users.check
+            self._watched.append(users)
         else:
             warnings.fingerprints["users_file"] = b""
         memory = ClientMemoryBudget(settings.max_memory_clients)
@@ -70,17 +75,7 @@ class FrontEnds:
             warnings.sources.append(self._tls.problems)
             self._watched.append(self._tls.watched)
         if settings.password_file is not None:
-            file = settings.password_file
-            interval_s = settings.reload_interval
-            watched = WatchedFiles(
-                service.runtime,
-                "password_file",
-                [file],
-                lines,
-                self._on_passwords,
-                interval_s,
-                check_change=check_last_line,
-            )
+            watched = watch_passwords(service.runtime, settings, self._on_passwords)
             access.set_passwords(watched.value)
             self._watched.append(watched)
         warnings.sources += (each.problems for each in self._watched)
@@ -90,9 +85,13 @@ class FrontEnds:
         if mode == "yes":
             warnings.fingerprints["tls_only"] = b"true" if settings.tls_only else b""
 
+    def _on_users(self, users: dict[bytes, User]) -> None:
+        self._access.set_users(users)
+        self._warnings.compare_confidential("users_file", map(describe, users.values()))
+
     def _on_passwords(self, passwords: list[bytes]) -> None:
-        self.context.access.set_passwords(passwords)
-        self._warnings.compare_confidential("the password", self.context.access.configured)
+        self._access.set_passwords(passwords)
+        self._warnings.compare_confidential("the password", self._access.configured)
 
     def _on_tls_files(self, files: TlsFiles) -> None:
         self._hosts.certificate_names = files.dns_names

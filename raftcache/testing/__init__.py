@@ -4,6 +4,7 @@
 - ``cluster``: ``Cluster``, the fixture's local cluster with fault injection.
 - ``local_cluster``: manages local node processes; also used by ``raftcache demo``.
 - ``launcher``: starts and signals one server process; also used by the fault-injection harness.
+- ``login``: the credentials and TLS files that a cluster's settings require.
 - ``ports``: allocates free ports.
 - ``relay``: TCP relays that implement network partitions and the load balancer.
 - ``containers``: a single-node container for Testcontainers.

@@ -20,9 +20,10 @@ from cachetools import LRUCache
 
 from raftcache.client import Client
 from raftcache.client.options import Options
-from raftcache.common.credential_format import first_credential
+from raftcache.config.load import REDIS_NAMES
 from raftcache.testing import local_cluster
 from raftcache.testing.launcher import log_tail
+from raftcache.testing.login import find_login
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.testing.relay import RelayProcess
 from raftcache.tools import http_client
@@ -72,7 +73,8 @@ class Cluster:
         tls: Whether the client ports use TLS, with a new CA in the subdirectory ``certs``.
         **settings: Settings for every node, such as ``max_memory="64mb"``. See
             docs/reference/configuration.md. ``max_memory`` defaults to 512 MB, or to a share of
-            a container that is too small for that.
+            a container that is too small for that. The cluster's URLs and clients use the first
+            password, or else an administrator with a plaintext password in ``users_file``.
 
     Attributes:
         redis_url: Redis URL of the load balancer, including the password if one is set.
@@ -83,7 +85,8 @@ class Cluster:
     Raises:
         RuntimeError: A node failed to start. The message includes the end of its log.
         TimeoutError: A method waited longer than ``WAIT_TIMEOUT_S``.
-        ValueError: A node number or the number of nodes is out of range.
+        ValueError: A node number or the number of nodes is out of range, or a file with
+            credentials is invalid.
     """
 
     def __init__(
@@ -97,9 +100,16 @@ class Cluster:
         if nodes < 1:
             raise ValueError(f"nodes must be at least 1, got {nodes}")
         self._numbers = range(1, nodes + 1)
-        self._password = first_credential(str(settings.get("password") or "")) or ""
-        token = base64.b64encode(f"default:{self._password}".encode()).decode()
+        settings = {REDIS_NAMES.get(name, name): value for name, value in settings.items()}
+        for name, value in settings.items():
+            if value and (name.endswith("_file") or isinstance(value, os.PathLike)):
+                settings[name] = os.path.abspath(str(value))
+        if tls and any(name.startswith("tls_") and name.endswith("_file") for name in settings):
+            raise ValueError("tls=True generates the tls_*_file settings; omit it to use your own")
+        self._user, self._password = find_login(settings)
+        token = base64.b64encode(os.fsencode(f"{self._user}:{self._password}")).decode()
         self._headers = {"Authorization": f"Basic {token}"}
+        self._is_secure = tls or bool(settings.get("tls_cert_file"))
         self._has_near_keys = bool(settings.get("near_cache_prefixes"))
         self._first_node_leads = not settings.keys() & {"leader_placement", "replication"}
         self._balancer = free_ports(3)
@@ -144,7 +154,8 @@ class Cluster:
             self._local.keep_directory = False
             self.heal()
             if self._first_node_leads:
-                self._lead_from_first_node()
+                with contextlib.suppress(PermissionError):  # the test knows its users' passwords
+                    self._lead_from_first_node()
             self._exit_stack = stack.pop_all()
         return self
 
@@ -159,6 +170,8 @@ class Cluster:
                 a near cache if the cluster has ``near_cache_prefixes``.
         """
         if "token" not in options:
+            if self._user != "default" and "password" not in options:
+                options.setdefault("user", self._user)
             options.setdefault("password", self._password)
         if not options.keys() & {"ca_file", "cert_file"}:
             options.setdefault("tls", self._local.context)
@@ -185,7 +198,8 @@ class Cluster:
     @property
     def environment(self) -> dict[str, str]:
         """The environment variables that give a client the password and the TLS files."""
-        return {"RAFTCACHE_PASSWORD": self._password, **self._local.tls_environment}
+        user = {} if self._user == "default" else {"RAFTCACHE_USER": self._user}
+        return {**user, "RAFTCACHE_PASSWORD": self._password, **self._local.tls_environment}
 
     def log(self, number: int) -> str:
         """Return the log of node ``number`` so far, including output from before any restart."""
@@ -199,6 +213,7 @@ class Cluster:
 
         Raises:
             TimeoutError: A group has no leader after 60 seconds, for example without a majority.
+            PermissionError: The settings contain no valid password of an administrator.
         """
         found: list[int] = []
 
@@ -370,8 +385,19 @@ class Cluster:
 
     def _leaders(self) -> list[int]:
         """Return the node number of each group's leader, or 0 for a group without one."""
-        response = self._get((self._available_nodes() or [1])[0], "/v1/cluster")
-        groups = [] if response is None else response.json["placement"]
+        url = self._process((self._available_nodes() or [1])[0]).url
+        try:
+            response = http_client.request_node(
+                url, "GET", "/v1/cluster", None, self._headers, 2, self._local.context
+            )
+        except http_client.UnavailableError, http_client.OutcomeUnknownError:
+            return []
+        if response.status in (401, 403):
+            raise PermissionError(
+                f"cannot read the leaders as the user {self._user}; give an administrator in"
+                " users_file a plaintext password, and keep that password valid"
+            )
+        groups = response.json["placement"] if response.status == 200 else []
         return [int((group["leader"] or "n0")[1:]) for group in groups]
 
     # -- network
@@ -406,8 +432,9 @@ class Cluster:
         return [_port(node.resp), _port(node.url), _port(node.memcached)]
 
     def _addresses(self, resp: int, http: int, memcached: int) -> NodeAddresses:
-        user = f"default:{quote(self._password, safe='')}@" if self._password else ""
-        secure = "s" if self._local.certs else ""
+        name, password = (quote(os.fsencode(x), safe="") for x in (self._user, self._password))
+        user = f"{name}:{password}@" if password else ""
+        secure = "s" if self._is_secure else ""
         return NodeAddresses(
             f"redis{secure}://{user}{HOST}:{resp}",
             f"http{secure}://{HOST}:{http}",

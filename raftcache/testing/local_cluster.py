@@ -29,6 +29,7 @@ from raftcache.config import Settings
 from raftcache.config.memory import MB, MIN_BOUND_BYTES
 from raftcache.config.tuning import Tuning
 from raftcache.runtime.process import cgroup_limit_bytes
+from raftcache.testing import login
 from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
 from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
@@ -226,7 +227,7 @@ class LocalCluster:
             **({"memory": True} if self.memory else {}),
             "groups": groups,
             "max_memory": f"{memory_share(count) // MB}mb",
-            "secret": secrets.token_urlsafe(32),
+            "secret": None if self._spec.settings.get("secret_file") else secrets.token_hex(32),
             **self._make_certificates(),
             **self._inherited_settings(),
             **self._spec.settings,
@@ -253,6 +254,8 @@ class LocalCluster:
     def _make_certificates(self) -> dict[str, object]:
         """Issue certificates and return the TLS settings. All nodes share one certificate."""
         if self.certs is None:
+            if environment := self.tls_environment:
+                self.context = login.tls_context(environment)
             return {}
         from raftcache.runtime import tls
 
@@ -269,7 +272,9 @@ class LocalCluster:
     @property
     def tls_environment(self) -> dict[str, str]:
         """Environment variables that configure the ``raftcache`` CLI for TLS to this cluster."""
-        return {} if self.certs is None else self.certs.client_environment("client")
+        if self.certs is None:
+            return login.tls_environment(self._spec.settings)
+        return self.certs.client_environment("client")
 
     def add_node(
         self, settings: Mapping[str, object] | None = None, *, name: str | None = None
@@ -318,7 +323,7 @@ class LocalCluster:
         ]
         write_private(config, settings_toml(settings, members))
         http, resp, memcached = addresses
-        url = f"{'https' if self.certs else 'http'}://{http}"
+        url = f"{'https' if self.context else 'http'}://{http}"
         self.nodes.append(self._launch(name, url, resp, memcached, config))
         return self.nodes[-1]
 

@@ -19,14 +19,14 @@ import json
 import os
 import socket
 import ssl
-import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from raftcache.common.credential_format import first_credential
+from raftcache.common.config_file import read_config
+from raftcache.common.credential_format import first_credential, first_credential_in_file
 from raftcache.common.network_errors import (
     describe_address_error,
     describe_tls_failure,
@@ -114,13 +114,15 @@ def _read_env_file(variable: str) -> bytes | None:
 
 def configured_user() -> str | None:
     """Return the user name for CLI commands, or None for the ``default`` user."""
-    return first_credential(_getenv("USER"))
+    return first_credential(_getenv("USER"), "RAFTCACHE_USER")
 
 
 def configured_password() -> str | None:
     """Return the first password in ``RAFTCACHE_PASSWORD`` or ``RAFTCACHE_PASSWORD_FILE``."""
-    password = first_credential(_getenv("PASSWORD"))
-    return password or first_credential(_read_env_file("PASSWORD_FILE"))
+    if password := first_credential(_getenv("PASSWORD"), "RAFTCACHE_PASSWORD"):
+        return password
+    content = _read_env_file("PASSWORD_FILE") or b""
+    return first_credential_in_file(content, _getenv("PASSWORD_FILE"))
 
 
 def describe_auth_failure() -> str:
@@ -128,7 +130,7 @@ def describe_auth_failure() -> str:
     path = _getenv("PASSWORD_FILE")
     user = configured_user()
     if configured_password() is None:
-        cause = f"{path} is empty; correct it, or " if path else ""
+        cause = f"{path} is empty, or has only comments; correct it, or " if path else ""
         return f"authentication required: {cause}set RAFTCACHE_PASSWORD"
     source = "RAFTCACHE_PASSWORD" if _getenv("PASSWORD") else f"password in {path}"
     return f"authentication failed: invalid {source}" + (f" for user {user}" if user else "")
@@ -240,7 +242,7 @@ def resolve_urls(protocol: str, addresses: Sequence[str], default: str) -> list[
 
 def _read_settings(path: Path) -> dict[str, Any]:
     """Read a node's configuration file and resolve file paths relative to its directory."""
-    settings = tomllib.loads(path.read_text())
+    settings = read_config(path)
     files = [name for name in settings if name.endswith(("_file", "-file"))]
     return settings | {name: str(path.parent / settings[name]) for name in files}
 

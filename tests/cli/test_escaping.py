@@ -50,3 +50,14 @@ def test_status_escapes_cells_and_messages(capsys: pytest.CaptureFixture[str]) -
     views = {"n1": view, "n2": None, "n3": None}
     print_status(view, views, problems_of(view, views, {"n2": OSError(HOSTILE + "\ud800")}))
     assert capsys.readouterr().out.count(ESCAPED) == 5
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    ["set k @{}", "{}", "--{} get", "get --{}", "get k {}", "serve --check --config {}"],
+)
+def test_usage_error_is_escaped(arguments: str) -> None:
+    result = invoke(*arguments.format(HOSTILE).split())
+    assert result.exit_code == 2
+    assert r"ü\x1b]0;" in result.stderr
+    assert result.stderr.replace("\n", "").isprintable()

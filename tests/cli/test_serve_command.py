@@ -95,7 +95,7 @@ def test_version_flag_prints_version() -> None:
         ("address", "a..b:80/{free}", "address: invalid value"),
         ("audit_log", "/no/file", "audit_log: cannot open /no/file: No such file"),
         ("users_file", "/", "users_file: /: Is a directory"),
-        ("password_file", "/dev/null", "password_file: the file is empty"),
+        ("password_file", "/dev/null", "password_file: /dev/null: the file is empty"),
         ("secret_file", "/no/file", "secret_file: /no/file"),
     ],
 )

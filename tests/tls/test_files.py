@@ -28,7 +28,7 @@ from raftcache.native import ENABLED
 from raftcache.node import Node
 from raftcache.runtime import certificates, tls
 from raftcache.runtime.effects import AsyncioRuntime
-from raftcache.runtime.file_watcher import UnusableFileError, WatchedFiles, lines
+from raftcache.runtime.file_watcher import UnusableFileError, WatchedFiles, read_credentials
 from raftcache.server.frontends import FrontEnds
 from raftcache.server.net.connection import ClientConnection
 from raftcache.testing.ports import HOST, free_ports
@@ -189,6 +189,10 @@ async def runtime() -> AsyncIterator[AsyncioRuntime]:
         yield instance
 
 
+def lines(content: bytes) -> list[bytes]:
+    return read_credentials(Path("p"), content)
+
+
 async def test_watched_file_follows_kubernetes_symlink_swap(tmp_path: Path, runtime: Any) -> None:
     def publish(version: str) -> None:
         (tmp_path / version).mkdir()
@@ -227,7 +231,11 @@ async def test_watched_file_ignores_partial_or_invalid_content(
         await wait_until(lambda: changes)
         watched.stop()
     assert changes == [[b"new", b"newer"]]
-    assert [line.get("reason") for line in logged] == ["the file is empty", "p: No such file", None]
+    assert [line.get("reason") for line in logged] == [
+        "p: the file is empty, or has only comments",
+        "p: No such file",
+        None,
+    ]
 
 
 async def test_watched_file_missing_at_startup_is_an_error(runtime: Any) -> None:

@@ -9,7 +9,11 @@ from typing import TYPE_CHECKING
 from raftcache.client.errors import log_warning
 from raftcache.client.options import Options, getenv
 from raftcache.client.transport.drivers import propagate_interruption
-from raftcache.common.credential_format import first_credential
+from raftcache.common.credential_format import (
+    CredentialError,
+    first_credential,
+    first_credential_in_file,
+)
 
 if TYPE_CHECKING:
     import ssl
@@ -23,12 +27,12 @@ class Credentials:
         password = options.get("password")
         files: dict[str, str | os.PathLike[str] | None] = {}
         if (token := options.get("token")) is not None:
-            token = first_credential(token) or ""
+            token = first_credential(token, "token") or ""
             if not token.isprintable():
                 raise ValueError("token must not contain control characters.")
         elif password is None:
             self._user = self._user or getenv("USER")
-            password = first_credential(getenv("PASSWORD"))
+            password = first_credential(getenv("PASSWORD"), "RAFTCACHE_PASSWORD")
             files["password"] = None if password else getenv("PASSWORD_FILE")
         self.authorization = self._basic(password) if token is None else b"Bearer " + token.encode()
         self.tls = options.get("tls")
@@ -53,7 +57,7 @@ class Credentials:
         try:
             self._load()
             self._reload_error = ""
-        except OSError as error:
+        except (OSError, CredentialError) as error:
             propagate_interruption(error)
             if self._reload_error != str(error):
                 self._reload_error = str(error)
@@ -65,15 +69,15 @@ class Credentials:
             return
         if path := self._files.get("password"):
             with open(path, "rb") as file:
-                if password := first_credential(file.read()):
+                if password := first_credential_in_file(file.read(), path):
                     self.authorization = self._basic(password)
         if self._creates_context:
             self.tls = self._create_context()
         self._loaded = state
 
     def _basic(self, password: str | None) -> bytes:
-        user = first_credential(self._user)
-        password = first_credential(password)
+        user = first_credential(self._user, "user")
+        password = first_credential(password, "password")
         if not user and not password:
             return b""
         pair = f"{user or 'default'}:{password or ''}".encode("utf-8", "surrogateescape")

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftcache.common.credential_format import parse_credentials
+from raftcache.common.credential_format import parse_credentials, significant_lines
 from raftcache.config import Settings
 from raftcache.config.schema import MIN_SECRET_LENGTH
 from raftcache.runtime.effects import Runtime
-from raftcache.runtime.file_watcher import Problem, WatchedFiles, check_last_line, lines
+from raftcache.runtime.file_watcher import Problem, WatchedFiles, check_last_line, read_credentials
 from raftcache.runtime.mutual_tls import Credentials, Tls
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class NodeCredentials:
             self._load,
             lambda loaded: on_change(loaded.tls),
             settings.reload_interval,
-            check_change=check_last_line,
+            check_change=partial(check_last_line, settings.secret_file),
             check_value=self._check,
             parts=((4,), (0,), (3,), (1, 2)),
         )
@@ -91,9 +92,15 @@ class NodeCredentials:
     def _load(self, secret_file: bytes | None, *peer_files: bytes | None) -> _Loaded:
         if b"" in peer_files:
             raise ValueError(f"{FILE_SETTINGS[1 + peer_files.index(b'')]} is empty")
-        secrets = self._secrets if secret_file is None else tuple(lines(secret_file))
-        if any(len(each) < MIN_SECRET_LENGTH for each in secrets):
-            raise ValueError(f"each secret must have at least {MIN_SECRET_LENGTH} characters")
+        secrets = self._secrets
+        if secret_file is not None:
+            path = self._settings.secret_file
+            secrets = tuple(read_credentials(path, secret_file))
+            for place, line in significant_lines(secret_file, path):
+                if len(line.encode()) < MIN_SECRET_LENGTH:
+                    raise ValueError(
+                        f"{place}: each secret must have at least {MIN_SECRET_LENGTH} characters"
+                    )
         credentials = Credentials(secrets, *(each or b"" for each in peer_files))
         tls = self._runtime.tls(credentials, self._settings.cluster, self._settings.node)
         if not credentials.cert:

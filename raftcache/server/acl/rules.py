@@ -91,15 +91,27 @@ def check_name(name: bytes) -> None:
         raise RuleError(f"Usernames must be 1 to {MAX_NAME_BYTES} bytes long")
 
 
-def with_rules(user: User, rules: Sequence[bytes], hasher: PasswordHasher | None = None) -> User:
-    """Return a copy of ``user`` with ``rules`` applied, or raise ``RuleError``."""
+def with_rules(
+    user: User,
+    rules: Sequence[bytes],
+    hasher: PasswordHasher | None = None,
+    *,
+    confidential: bool = False,
+) -> User:
+    """Return a copy of ``user`` with ``rules`` applied, or raise ``RuleError``.
+
+    With ``confidential``, errors quote only permissions. Any other invalid rule may be a password
+    that lacks its ``>``, or the rest of one that contains a space.
+    """
     hasher = hasher or PasswordHasher()
     if len(b" ".join(rules).split(None, MAX_RULES)) > MAX_RULES:
         raise RuleError(f"At most {MAX_RULES} rules can be applied to a user at a time")
-    for rule in _merge_selectors(rules):
+    for number, rule in enumerate(_merge_selectors(rules), 1):
         try:
             user = _with_rule(user, rule, hasher)
         except RuleError as error:
+            if confidential and rule[:1] not in b"+-~%&(":
+                raise RuleError(f"Error in rule {number} of the user: {error}") from None
             redacted = rule[:1] + b"..." if rule[:1] in b"><" else _redact(rule)
             raise RuleError(
                 f"Error in ACL SETUSER modifier '{redacted.decode(errors='replace')}': {error}"
@@ -333,7 +345,7 @@ def parse_file(
             check_name(args[1])
             if args[1] in users:
                 raise RuleError(f"Duplicate user '{args[1].decode(errors='replace')}' found")
-            users[args[1]] = with_rules(User(args[1]), args[2:])
+            users[args[1]] = with_rules(User(args[1]), args[2:], confidential=True)
         except RuleError as error:
             reason = str(error).replace("ACL SETUSER modifier", "rule")
             raise RuleError(f"{path}:{number}: {reason}") from None

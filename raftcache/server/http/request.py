@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
 import contextlib
 import re
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -245,6 +246,7 @@ async def read_json(request: web.Request, query: TimeoutQuery, commands: Iterabl
     body = await read_body(
         request, server.limits.max_batch_bytes, ProblemType.BATCH_TOO_LARGE, query
     )
+    body = body.removeprefix(codecs.BOM_UTF8)  # RFC 8259, section 8.1
     if len(body) > SMALL_BYTES:
         await server.service.tick.pause()
         await check_structure(body, server.service.tick)

@@ -70,6 +70,8 @@ def describe_json_error(error: Exception, body: bytes, item: str) -> str:
     """Explain a decoding error in a clause. ``item`` is the noun for a list element."""
     text = shorten(str(error), _MAX_REASON)
     if not isinstance(error, msgspec.ValidationError):
+        if b"\0" in body[:4] or isinstance(error, UnicodeDecodeError):
+            return "the body is not UTF-8 text. Save or encode it as UTF-8"
         # msgspec reports truncation if fewer than 6 bytes follow a high surrogate.
         if isinstance(error, msgspec.DecodeError) and (
             "surrogate" in text

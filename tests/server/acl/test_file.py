@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any
-from unittest.mock import MagicMock
 
 import pytest
 from redis.asyncio import Redis
@@ -20,7 +19,6 @@ from raftcache.config import Member, Settings
 from raftcache.node import Node
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.runtime.file_watcher import UnusableFileError
-from raftcache.server.acl import Access
 from raftcache.server.acl.file import watch_users
 from raftcache.server.acl.rules import parse_file
 from raftcache.server.frontends import FrontEnds
@@ -242,4 +240,4 @@ async def test_users_file_saved_by_redis_does_not_expose_node(
         if overrides
         else pytest.raises(UnusableFileError, match="set allow_unauthenticated = true")
     ):
-        watch_users(AsyncioRuntime(), settings, Access(), MagicMock())
+        watch_users(AsyncioRuntime(), settings, print)

@@ -233,6 +233,14 @@ async def test_batch_omits_values_beyond_response_limit(http: RunningServer) -> 
     assert outcomes == [("ok", 200)] * 3 + [("response_too_large", 413)] * 2
 
 
+async def test_batch_accepts_byte_order_mark_but_not_utf_16(http: RunningServer) -> None:
+    text = '[{"op": "get", "key": "a"}]\r\n'
+    assert (await post_raw(http, text.encode("utf-8-sig"))).code == 200
+    response = await post_raw(http, text.encode("utf-16"))
+    assert response.code == 400
+    assert b"not UTF-8" in response.body
+
+
 async def test_batch_with_oversized_body_is_413(http: RunningServer) -> None:
     response = await post_raw(http, b" " * (SMALL.max_batch_bytes + 1))
     assert (response.code, response.problem) == (413, "batch-too-large")
