@@ -35,7 +35,9 @@ from raftcache.client import (
     WrongType,
 )
 from raftcache.client.api.codecs import COMPRESSED, compress, decompress
+from raftcache.client.api.tags import TAGGED, Tag, Tagged, Tags, declared, inherit, read_tokens
 from raftcache.client.errors import log_warning
+from raftcache.client.transport.drivers import run
 
 # Nodes protect these prefixes from eviction. A ``KEY_PREFIX`` has its ``@`` percent-encoded.
 _SESSIONS: Final = "@session:"
@@ -60,12 +62,17 @@ class _Codec:
     def dumps(self, value: Any) -> bytes:
         if type(value) is int and value.bit_length() <= 64:
             return b"%d" % value
+        if type(value) is Tagged:
+            return value.pack()
         data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
         return compress(data) if self._compresses else data
 
     def loads(self, data: bytes) -> Any:
+        """Return a result with tags as ``Tagged``, because the caller must check its tokens."""
         if data.startswith(pickle.PROTO):
             return pickle.loads(data)
+        if data.startswith(TAGGED) and (stored := Tagged.unpack(data)):
+            return stored
         return pickle.loads(decompress(data)) if data.startswith(COMPRESSED) else int(data)
 
 
@@ -103,7 +110,9 @@ class Cache(BaseCache):  # type: ignore[misc]
     - `add`, `incr` and `incr_version` are atomic. Incrementing a missing key is a `ValueError`.
     - `incr_version`, and `incr` beyond 64-bit integers, can raise `Conflict` like
       `Namespace.update`.
-    - `get_or_set` has the guarantees of `Namespace.get_or_compute`, with the default lease.
+    - `get_or_set` has the guarantees of `Namespace.get_or_compute`, with the default lease. It
+      also takes `tags`, and `add_tags` and `invalidate_tags` are those of `Namespace`. After an
+      invalidation by tag, reading the value is a miss, but its key exists until it is replaced.
     - `set_many` is not atomic. If only some of the values cannot be stored, it deletes and returns
       their keys.
     - `clear` deletes the keys with this cache's `KEY_PREFIX`, in all versions, except for sessions
@@ -140,14 +149,14 @@ class Cache(BaseCache):  # type: ignore[misc]
         for name in ("MAX_ENTRIES", "CULL_FREQUENCY"):  # the cluster's eviction policy applies
             options.pop(name, None)
         self._ignores_failed_fills = options.pop("ignore_failed_fills", False)
-        codec = _Codec(options.pop("compress", False))
+        self._codec = _Codec(options.pop("compress", False))
         # The representation of a ``cachetools`` cache changes with its contents.
         near = options.pop("near", None)
         identity = repr((urls, options, near if isinstance(near, int) else id(near)))
         if identity not in _clients:
             _create_client(identity, urls, near, options)
         self.client = _clients[identity]
-        self.namespace = self.client.namespace("django:", codec=codec)
+        self.namespace = self.client.namespace("django:", codec=self._codec)
         self._optional = Namespace(self.namespace._keys._optional())
         self._custom_key_func = None if self.key_func is default_key_func else self.key_func
         self.key_func = self._scoped_key
@@ -201,6 +210,19 @@ class Cache(BaseCache):  # type: ignore[misc]
         with contextlib.suppress(*ignored):
             self.namespace.delete_many(names)
 
+    def _current(self, values: dict[str, Any]) -> dict[str, Any]:
+        """Omit the values that were invalidated by tag, and decode the others that have tags."""
+        tagged = {name: value for name, value in values.items() if type(value) is Tagged}
+        if tags := {tag for stored in tagged.values() for tag in stored.tokens}:
+            tokens = run(read_tokens(self._for_read(*tagged)._keys, tags))
+            for name, stored in tagged.items():
+                if stored.matches(tokens):
+                    inherit(stored.tokens)
+                    values[name] = self._codec.loads(stored.data)
+                else:
+                    del values[name]
+        return values
+
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float:
         """Return the TTL in seconds. It is infinite for None, and 0 if the key expires at once."""
         timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
@@ -209,21 +231,40 @@ class Cache(BaseCache):  # type: ignore[misc]
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         name = self._key(key, version)
         try:
-            return self._for_read(name).get(name, default)
+            value = self._for_read(name).get(name, default)
+            if type(value) is Tagged:
+                return self._current({name: value}).get(name, default)
+            return value
         except Unavailable:
             if _has_session(name):
                 raise
             return default
 
     def get_or_set(
-        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        key: Any,
+        default: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        tags: Tags = (),
     ) -> Any:
         name = self._key(key, version)
         ttl = self.get_backend_timeout(timeout)
-        if not ttl or _has_session(name):
+        tags = declared(tags() if callable(tags) else tags)
+        if not tags and (not ttl or _has_session(name)):
             return super().get_or_set(key, default, timeout, version)
         function = default if callable(default) else lambda: default
-        return self._for_read(name).get_or_compute(name, function, ttl=ttl)
+        if not ttl:
+            self.add_tags(*tags)
+            return function()
+        return self._for_read(name).get_or_compute(name, function, ttl=ttl, tags=tags)
+
+    def add_tags(self, *tags: Tag) -> None:
+        self.namespace.add_tags(*tags)
+
+    def invalidate_tags(self, *tags: Tag) -> None:
+        self.namespace.invalidate_tags(*tags)
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -281,11 +322,14 @@ class Cache(BaseCache):  # type: ignore[misc]
             pass  # a float, or a result with more than 64 bits
 
         def add(value: Any) -> Any:
-            if value is _MISSING:
+            if (current := self._current({name: value}).get(name, _MISSING)) is _MISSING:
                 raise ValueError(f"Key '{key}' not found.")
+            if type(value) is Tagged:
+                return Tagged(value.tokens, self._codec.dumps(current + delta))
             return value + delta
 
-        return self.namespace.update(name, add, default=_MISSING)
+        result = self.namespace.update(name, add, default=_MISSING)
+        return self._codec.loads(result.data) if type(result) is Tagged else result
 
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         version = self.version if version is None else version
@@ -309,7 +353,8 @@ class Cache(BaseCache):  # type: ignore[misc]
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
         try:
-            return {names[x]: value for x, value in self._for_read(*names).get_many(names).items()}
+            values = self._current(self._for_read(*names).get_many(names))
+            return {names[name]: value for name, value in values.items()}
         except Unavailable:
             if _has_session(*names):
                 raise
@@ -344,6 +389,8 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     # ``BaseCache`` composes these of other operations, instead of calling the methods above.
     aget_or_set = _in_thread("get_or_set")
+    aadd_tags = _in_thread("add_tags")
+    ainvalidate_tags = _in_thread("invalidate_tags")
     ahas_key = _in_thread("has_key")
     aincr = _in_thread("incr")
     aincr_version = _in_thread("incr_version")

@@ -16,7 +16,7 @@ __all__ = ["dead_url", "stub"]
 @pytest.fixture(scope="package")
 def running_cluster() -> Iterator[Cluster]:
     with secure_cluster(
-        groups=2, memory=True, near_cache_prefixes="near:,django::1:near:"
+        groups=2, memory=True, near_cache_prefixes="near:,django::1:near:,raftcache:tag:near:"
     ) as cluster:
         yield cluster
 

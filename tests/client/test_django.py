@@ -285,3 +285,40 @@ async def test_async_methods_pickle_outside_event_loop(cache: Cache) -> None:
     await cache.aget_or_set("d", Lazy)
     assert len(await cache.aget_many("abcd")) == 4
     assert isinstance(await cache.aget("a", version=await cache.aincr_version("a")), Lazy)
+
+
+@pytest.mark.parametrize("timeout", [None, 60])
+def test_reads_check_tags_of_get_or_set(cache: Cache, method: Any, timeout: Any) -> None:
+    tag = cache.key_prefix
+
+    def page() -> list[str]:
+        cache.add_tags(tag + "discovered")
+        return [cache.get_or_set("part", lambda: "part", timeout, tags=[tag])]
+
+    for invalidated in tag, tag + "discovered":
+        assert method("get_or_set")("page", page, timeout, tags=[tag + "own"]) == ["part"]
+        assert method("get_or_set")("page", list, timeout) == method("get")("page") == ["part"]
+        assert method("get_many")(["page", "part"]) == {"page": ["part"], "part": "part"}
+        method("invalidate_tags")(invalidated)
+        assert method("get")("page", "miss") == "miss"
+        assert method("get_many")(["page"]) == {}
+
+
+@pytest.mark.parametrize("timeout", [0, 60])
+def test_get_or_set_inherits_tags_of_other_calls(cache: Cache, timeout: int) -> None:
+    tag = cache.key_prefix
+    cache.get_or_set("part", "old", tags=[tag])
+    cache.get_or_set("read", lambda: cache.get("part"))
+    cache.get_or_set("computed", lambda: cache.get_or_set("k", "old", timeout, tags=[tag]))
+    assert cache.get_many(["read", "computed"]) == {"read": "old", "computed": "old"}
+    cache.invalidate_tags(tag)
+    assert cache.get_many(["read", "computed"]) == {}
+
+
+def test_incr_and_incr_version_keep_tags(cache: Cache) -> None:
+    cache.get_or_set("n", lambda: 1, tags=[cache.key_prefix])
+    assert (cache.incr("n"), cache.incr_version("n"), cache.get("n", version=2)) == (2, 2, 2)
+    cache.invalidate_tags(cache.key_prefix)
+    assert cache.get("n", version=2) is None
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr("n", version=2)

@@ -3,7 +3,7 @@
 - ``blocking``: ``Client`` and ``Namespace``.
 - ``asynchronous``: ``AsyncClient`` and ``AsyncNamespace``.
 - ``caching``: ``get_or_compute`` and ``cached``. ``key_format``: the keys of a cached function.
-  ``introspection``: its annotations, arguments and results.
+  ``introspection``: its annotations, arguments and results. ``tags``: invalidation by tag.
 - ``transactions``: optimistic transactions.
 - ``locks``: locks with fencing tokens.
 - ``watch``: streams of key changes.

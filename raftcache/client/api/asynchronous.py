@@ -8,10 +8,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from typing import Any, Concatenate, Self, Unpack, overload
 
 from raftcache.client.api import caching
+from raftcache.client.api import tags as tagging
 from raftcache.client.api.caching import CachedFunction
 from raftcache.client.api.codecs import CodecLike, to_bytes
 from raftcache.client.api.locks import AsyncLock
 from raftcache.client.api.operations import Key, Operations, json_request, to_base64
+from raftcache.client.api.tags import Tag, Tags
 from raftcache.client.api.transactions import AsyncTransaction, position_of_transaction, transact
 from raftcache.client.api.watch import AsyncWatch
 from raftcache.client.errors import InvalidRequest
@@ -84,6 +86,7 @@ class AsyncNamespace[V](Operations[V]):
         function: Callable[[], Any],
         *,
         ttl: Duration | None = None,
+        tags: Tags = (),
         refresh: Duration | None = None,
         lease: Duration | None = None,
         codec: CodecLike[Any] | None = None,
@@ -100,6 +103,9 @@ class AsyncNamespace[V](Operations[V]):
             function: Takes no arguments. With `AsyncClient`, it may be a coroutine function. It
                 can return `Uncached(value)` to prevent storing.
             ttl: Time to live. Defaults to that of the namespace.
+            tags: Tags for `invalidate_tags`, or a function without arguments that returns them. A
+                stored value that lacks one of them is a miss. The value also receives the tags of
+                `add_tags`, and those of the cached functions that `function` calls.
             refresh: Recompute the value when it expires within this time. If the function then
                 raises an exception, it is logged, and the old value is returned if it still exists.
             lease: Maximum time for the computation. After that, another client takes over, and the
@@ -113,18 +119,20 @@ class AsyncNamespace[V](Operations[V]):
             becomes `bytes`, as with `set` and `get`.
 
         Raises:
-            InvalidRequest: `refresh` is not shorter than the TTL.
+            InvalidRequest: `refresh` is not shorter than the TTL, or there are over 500 `tags`.
             WrongType: The key holds a collection.
         """
         keys: Operations[Any] = Operations(self._dispatcher, self._driver)
         keys._narrow(self, "", codec, ttl, compress)
-        return await caching.Recaching(keys, refresh, lease).get(key, function)
+        texts = tagging.declared(tags() if callable(tags) else tags)
+        return await caching.Recaching(keys, refresh, lease).get(key, function, texts)
 
     def cached[**P, R](
         self,
         key: str | Callable[..., Key],
         *,
         ttl: Duration | None = None,
+        tags: Tags = (),
         refresh: Duration | None = None,
         lease: Duration | None = None,
         codec: CodecLike[Any] | None = None,
@@ -143,15 +151,48 @@ class AsyncNamespace[V](Operations[V]):
                 or a function that takes the same parameters and returns the key. It receives all
                 arguments, including defaults, by position where possible. In a format string,
                 different values give different keys. A key function must ensure that itself.
+            tags: Format strings with the function's parameters, such as `["product:{id}"]`, or a
+                function that is called like a key function and returns the tags. A field has the
+                same text as in an f-string.
             codec: Defaults to the codec of the namespace, and then to one for the function's return
                 annotation. `json` and `msgspec` also use the annotation to restore models.
 
         Raises:
-            TypeError: A field of `key` is not a parameter of the decorated function.
+            TypeError: A field of `key` or `tags` is not a parameter of the decorated function.
+            InvalidRequest: There are more than 500 `tags`.
         """
         keys: Operations[Any] = Operations(self._dispatcher, self._driver)
         keys._narrow(self, "", codec, ttl, compress)
-        return caching.decorator(keys, key, refresh, lease)
+        return caching.decorator(keys, key, refresh, lease, tags)
+
+    async def add_tags(self, *tags: Tag) -> None:
+        """Add tags to the result that is being computed. Call it before reading their data.
+
+        The tags also apply to the cached functions that have called the current one. Outside of a
+        computation, it does nothing. If the cluster is unavailable or full, or the result has more
+        than 500 tags, the result is not stored.
+
+        Raises:
+            TypeError: A tag is not `str`, `bytes`, `int` or `UUID`.
+        """
+        await tagging.add(self, tags)
+
+    async def invalidate_tags(self, *tags: Tag) -> None:
+        """Invalidate all results with any of these tags, in all namespaces.
+
+        A call that starts afterward never receives a result that read its source before. Sends one
+        `POST /v1/batch` for every 1,000 tags, which deletes the keys `raftcache:tag:TAG`.
+
+        Args:
+            tags: Plain text, so `7` and `"7"` are the same tag.
+
+        Raises:
+            TypeError: A tag is not `str`, `bytes`, `int` or `UUID`.
+            NotApplied: No tag was invalidated.
+            PartiallyApplied: Only some of the tags were invalidated. Repeat the call.
+            OutcomeUnknown: Any of the tags may have been invalidated. Repeat the call.
+        """
+        await tagging.invalidate(self, tags)
 
     def lock(self, key: Key, *, ttl: Duration = 30, timeout: Duration | None = None) -> AsyncLock:
         """Return a lock, which is not acquired yet. Durations are seconds or a `timedelta`.

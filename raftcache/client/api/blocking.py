@@ -22,6 +22,7 @@ from raftcache.client.api.operations import (
     key_target,
     version_of,
 )
+from raftcache.client.api.tags import Tag, Tags
 from raftcache.client.api.transactions import Transaction, position_of_transaction, transact
 from raftcache.client.api.watch import Watch
 from raftcache.client.options import Duration, Options
@@ -188,6 +189,7 @@ class Namespace[V]:
         function: Callable[[], Any],
         *,
         ttl: Duration | None = None,
+        tags: Tags = (),
         refresh: Duration | None = None,
         lease: Duration | None = None,
         codec: CodecLike[Any] | None = None,
@@ -196,7 +198,14 @@ class Namespace[V]:
         keys = self._keys
         return run(
             keys.get_or_compute(
-                key, function, ttl=ttl, refresh=refresh, lease=lease, codec=codec, compress=compress
+                key,
+                function,
+                ttl=ttl,
+                tags=tags,
+                refresh=refresh,
+                lease=lease,
+                codec=codec,
+                compress=compress,
             )
         )
 
@@ -205,14 +214,21 @@ class Namespace[V]:
         key: str | Callable[..., Key],
         *,
         ttl: Duration | None = None,
+        tags: Tags = (),
         refresh: Duration | None = None,
         lease: Duration | None = None,
         codec: CodecLike[Any] | None = None,
         compress: bool | None = None,
     ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
         return self._keys.cached(
-            key, ttl=ttl, refresh=refresh, lease=lease, codec=codec, compress=compress
+            key, ttl=ttl, tags=tags, refresh=refresh, lease=lease, codec=codec, compress=compress
         )
+
+    def add_tags(self, *tags: Tag) -> None:
+        run(self._keys.add_tags(*tags))
+
+    def invalidate_tags(self, *tags: Tag) -> None:
+        run(self._keys.invalidate_tags(*tags))
 
     def lock(self, key: Key, *, ttl: Duration = 30, timeout: Duration | None = None) -> Lock:
         return Lock(self._keys, key, ttl, timeout)

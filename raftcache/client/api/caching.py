@@ -8,6 +8,9 @@ Two rules ensure that a call never returns a value that was invalidated before t
 - A result is stored only with the token of a lease that was granted before the function started.
 - A result reaches another caller only through the cluster.
 
+An invalidation by tag does not end a lease. Every stored result is therefore checked (see ``tags``)
+before it is returned. One that is not current is deleted, so that its callers compete for a lease.
+
 A caller that cannot obtain the lease, or has waited long enough, computes a value for itself.
 
 Each caller requests and releases the lease under its own random number, the *owner*. A repeated
@@ -19,7 +22,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -29,8 +32,10 @@ from typing import (
     overload,
 )
 
+from raftcache.client.api import tags as tagging
 from raftcache.client.api.codecs import Declared
 from raftcache.client.api.operations import Entry, Key, Operations, entry_of, key_target
+from raftcache.client.api.tags import Computation, Tagged, Tags, Tokens
 from raftcache.client.errors import (
     Conflict,
     Error,
@@ -65,6 +70,7 @@ MAX_POLL_INTERVAL_S: Final = 0.25
 """Time after which a waiting process checks whether the refresh lease has ended."""
 _UNDECODABLE: Final = object()
 _NO_KEY: Final = "the key has no stable text; use a field such as {user.id}"
+_NO_TAGS: Final = f"the tags cannot be computed, or there are more than {tagging.MAX_TAGS}"
 
 
 class Uncached[R]:
@@ -108,7 +114,7 @@ class Recaching:
         # A node grants a lease only on a value that expires within the lease's duration.
         self._lease_ms = lease_ms or max(DEFAULT_LEASE_MS, self._refresh_ms)
 
-    def _is_fresh(self, entry: Entry[bytes]) -> bool:
+    def _is_fresh(self, entry: Entry[Any]) -> bool:
         return entry.ttl is None or entry.ttl * 1000 >= self._refresh_ms
 
     def warn(
@@ -122,7 +128,7 @@ class Recaching:
             cause = "" if error is None else f" error={type(error).__name__}"
             log_warning("%s: function=%s reason=%s%s", event, name, reason, cause)
 
-    async def get(self, key: Key | None, function: Callable[[], Any]) -> Any:
+    async def get(self, key: Key | None, function: Callable[[], Any], tags: Sequence[str]) -> Any:
         """Return the stored value of ``key``, or compute it. Without a key, nothing is stored."""
         keys = self.keys
         near = self.keys._near
@@ -133,14 +139,23 @@ class Recaching:
                 copy.ttl is None
                 or (copy.read_at + copy.ttl - near.now()) * 1000 >= self._refresh_ms
             )
-            if is_fresh and (value := self._decode(copy.value, function)) is not _UNDECODABLE:
+            stored = Tagged.unpack(copy.value, tags) if is_fresh else None
+            is_current = stored and (not stored.tokens or stored.matches_copies(near))
+            if stored and is_current and (value := self._use(stored, function)) is not _UNDECODABLE:
                 keys._counters.near_hits += 1
                 return value
         if tracer := keys._dispatcher.tracer():
-            return await self._get_in_span(tracer, name, function)
-        return await self._get(name, function)
+            return await self._get_in_span(tracer, name, function, tags)
+        return await self._get(name, function, tags)
 
-    async def _get_in_span(self, tracer: Tracer, name: bytes, function: Callable[[], Any]) -> Any:
+    async def bypass(self, function: Callable[[], Any]) -> Any:
+        """Compute a result whose tags are unknown. Nothing that depends on it is stored."""
+        tagging.forgo()
+        return await self.get(None, function, ())
+
+    async def _get_in_span(
+        self, tracer: Tracer, name: bytes, function: Callable[[], Any], tags: Sequence[str]
+    ) -> Any:
         outcome = {"raftcache.hit": True}
 
         def compute() -> Any:
@@ -148,30 +163,34 @@ class Recaching:
             return function()
 
         compute.__qualname__ = _name_of(function)
-        return await tracer.call(self.span_name, lambda: self._get(name, compute), outcome.copy)
+        steps = functools.partial(self._get, name, compute, tags)
+        return await tracer.call(self.span_name, steps, outcome.copy)
 
-    async def _get(self, name: bytes, function: Callable[[], Any]) -> Any:
+    async def _get(self, name: bytes, function: Callable[[], Any], tags: Sequence[str]) -> Any:
         keys = self.keys
         driver = self.keys._driver
         if not name:
             keys._counters.misses += 1
-            result = await driver.call(function)
+            result = await self._compute(function, tags)
             return result.value if isinstance(result, Uncached) else result
         claims = keys._dispatcher.process().computations
         entry = None
         for waits_left in range(MAX_WAITS, -1, -1):
             try:
-                entry = await keys._read(name, counts=waits_left == MAX_WAITS)
+                entry = await self._read(name, tags)
             except (Unavailable, TooLarge) as error:
                 if isinstance(error, TooLarge):
-                    self.warn("result not stored", function, "the key is too long")
+                    self.warn("result not stored", function, "the key or a tag is too long")
+                elif tags:
+                    tagging.forgo()  # instead of waiting for the cluster again
                 keys._counters.misses += waits_left == MAX_WAITS
                 break
+            if waits_left == MAX_WAITS:
+                keys._counters.count_reads(1, entry is not None)
             if entry is not None and self._is_fresh(entry):
-                if (value := self._decode(entry.value, function)) is not _UNDECODABLE:
+                if (value := self._use(entry.value, function)) is not _UNDECODABLE:
                     return value
-                with contextlib.suppress(Error):  # a node grants no lease on a fresh value
-                    await keys.delete(name[len(keys._prefix) :], if_version=entry.version)
+                await self._discard(name, entry.version)
                 entry = None
             own = _Claim(driver, self._lease_ms / 1000)
             slot = (driver.scope(), name)
@@ -180,9 +199,12 @@ class Recaching:
                 if other is own or other.until <= driver.monotonic():
                     claims[slot] = own
                     with contextlib.suppress(Unavailable, OutcomeUnknown):
-                        entry = await self._acquire(own, name, waits_left)
+                        found = await self._acquire(own, name, waits_left)
+                        entry = await self._if_current(found, tags, {})
+                        if found and not (entry or own.token):
+                            continue  # the other caller's result was invalidated
                     if own.token and not (entry and self._is_fresh(entry)):
-                        return await self._fill(own, name, function, entry is not None)
+                        return await self._fill(own, name, function, tags, entry is not None)
                     break
             finally:
                 if claims.get(slot) is own:
@@ -195,16 +217,49 @@ class Recaching:
                 break
             remaining_s = min(own.until, other.until) - driver.monotonic()
             await driver.wait_for_event(other.done, max(0.0, remaining_s))
-        if entry and (value := self._decode(entry.value, function)) is not _UNDECODABLE:
+        if entry and (value := self._use(entry.value, function)) is not _UNDECODABLE:
             return value
-        return self._encode(await driver.call(function), function)[0]
+        return self._encode(await self._compute(function, tags), function)[0]
 
-    def _decode(self, data: bytes, function: Callable[[], Any]) -> Any:
+    async def _read(self, name: bytes, tags: Sequence[str]) -> Entry[Tagged] | None:
+        """Return the stored result if it is current. Otherwise, delete it."""
+        seen: Tokens = {}
+        if tags:
+            found, seen = await tagging.read_with_tokens(self.keys, name, tags)
+        else:
+            found = await self.keys._read(name, counts=False)
+        entry = await self._if_current(found, tags, seen)
+        if found and not entry:
+            await self._discard(name, found.version)
+        return entry
+
+    async def _if_current(
+        self, entry: Entry[bytes] | None, tags: Sequence[str], seen: Tokens
+    ) -> Entry[Tagged] | None:
+        if entry is None or (stored := Tagged.unpack(entry.value, tags)) is None:
+            return None
+        is_current = not stored.tokens or await stored.is_current(self.keys, seen)
+        return Entry(stored, entry.version, entry.ttl) if is_current else None
+
+    async def _discard(self, name: bytes, version: int) -> None:
+        """Delete an unusable result, because a node grants no lease on a fresh value."""
+        with contextlib.suppress(Error):
+            await self.keys.delete(name[len(self.keys._prefix) :], if_version=version)
+
+    def _use(self, stored: Tagged, function: Callable[[], Any]) -> Any:
+        """Decode a current result, and pass its tokens to the computations around the caller."""
+        if stored.tokens:
+            tagging.inherit(stored.tokens)
         try:
-            return self.keys._decode(data)
+            return self.keys._decode(stored.data)
         except Exception as error:
             self.warn("stored value ignored", function, "the codec cannot decode it", error)
             return _UNDECODABLE
+
+    async def _compute(self, function: Callable[[], Any], tags: Sequence[str]) -> Any:
+        if tags:
+            await tagging.add(self.keys, tags)
+        return await self.keys._driver.call(function)
 
     def _encode(self, result: Any, function: Callable[[], Any]) -> tuple[Any, bytes | None]:
         """Return the value for the caller, and the data to store if the result survives."""
@@ -273,12 +328,18 @@ class Recaching:
             self._release_in_background(claim, name)
 
     async def _fill(
-        self, claim: _Claim, name: bytes, function: Callable[[], Any], is_refresh: bool
+        self,
+        claim: _Claim,
+        name: bytes,
+        function: Callable[[], Any],
+        tags: Sequence[str],
+        is_refresh: bool,
     ) -> Any:
         """Return the result of ``function``, and store it with the claim's lease if possible."""
-        keys = self.keys
+        computation = Computation(self.keys, self._lease_ms)
         try:
-            result, data = self._encode(await keys._driver.call(function), function)
+            with computation:
+                result, data = self._encode(await self._compute(function, tags), function)
         except Exception as error:
             await self._abandon(claim, name)
             propagate_interruption(error)
@@ -286,12 +347,14 @@ class Recaching:
                 raise
             with contextlib.suppress(Error):
                 # The old value may have been invalidated or have expired since it was read.
-                entry = await keys._read(name, counts=False)
-                if entry and (value := self._decode(entry.value, function)) is not _UNDECODABLE:
+                entry = await self._read(name, tags)
+                if entry and (value := self._use(entry.value, function)) is not _UNDECODABLE:
                     log_warning("refresh failed: key=%r", name, exc_info=error)
                     return value
             raise
-        if data is None:
+        if computation.problem:
+            self.warn("result not stored", function, computation.problem)
+        if data is None or (data := await computation.finish(data)) is None:
             await self._abandon(claim, name)
         else:
             await self._store(claim, name, data)
@@ -366,12 +429,14 @@ class CachedFunction[**P, R]:
         function: Callable[P, R],
         recaching: Recaching,
         key_format: KeyFormat,
+        format_tags: Callable[[Any, Any], list[str]] | None,
         bound: tuple[Any, ...] = (),
     ) -> None:
         functools.update_wrapper(self, function.__get__(*bound) if bound else function, updated=())
         self._function: Any = function
         self._recaching = recaching
         self._key_format = key_format
+        self._format_tags = format_tags
         self._bound = bound
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -383,7 +448,12 @@ class CachedFunction[**P, R]:
         except Exception as error:
             key = None
             recaching.warn("result not stored", call, "the key cannot be computed", error)
-        return recaching.keys._driver.expose(recaching.get(key, call))  # type: ignore[no-any-return]
+        try:
+            tags = self._format_tags(self._bound + args, kwargs) if self._format_tags else []
+        except Exception as error:
+            recaching.warn("result not stored", call, _NO_TAGS, error)
+            return recaching.keys._driver.expose(recaching.bypass(call))  # type: ignore[no-any-return]
+        return recaching.keys._driver.expose(recaching.get(key, call, tags))  # type: ignore[no-any-return]
 
     def key(self, *args: P.args, **kwargs: P.kwargs) -> Key | None:
         """Return the key of the result for these arguments, without the namespace's prefix.
@@ -417,7 +487,9 @@ class CachedFunction[**P, R]:
     def __get__(self, instance: object, owner: Any = None) -> Any:
         if instance is None or self._bound:
             return self
-        return CachedFunction(self._function, self._recaching, self._key_format, (instance,))
+        return CachedFunction(
+            self._function, self._recaching, self._key_format, self._format_tags, (instance,)
+        )
 
     def __getattr__(self, name: str) -> Any:
         # With ``__code__`` and similar attributes, ``inspect`` recognizes a coroutine function.
@@ -457,12 +529,15 @@ def decorator[**P, R](
     key: str | Callable[..., Key],
     refresh: Duration | None,
     lease: Duration | None,
+    tags: Tags,
 ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
     """Return the decorator for ``AsyncNamespace.cached``."""
     import inspect
 
     from raftcache.client.api.introspection import alternatives, result_type_of
     from raftcache.client.api.key_format import KeyFormat
+
+    tags = tags if callable(tags) else tagging.declared(tags)  # an iterator can be read only once
 
     def decorate(*args: Any, **kwargs: Any) -> CachedFunction[P, R]:
         # After ``@cached`` without a key, this receives the arguments of the user's function.
@@ -481,6 +556,6 @@ def decorator[**P, R](
         recaching = Recaching(keys._using(driver)._narrow(keys, codec=codec), refresh, lease)
         recaching.span_name = f"cached {_name_of(function)}"
         recaching.warnings = set()
-        return CachedFunction(function, recaching, key_format)
+        return CachedFunction(function, recaching, key_format, tagging.tag_format(tags, key_format))
 
     return decorate

@@ -288,7 +288,18 @@ class KeyFormat:
         if self._fields:
             self._fields[-1].is_last = True
 
-    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def has_field(self, field: str) -> bool:
+        """Return whether a replacement field, such as ``user.id``, starts with a parameter."""
+        return _string.formatter_field_name_split(field)[0] in self._names
+
+    def call(
+        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        """Call ``function`` with all arguments, including defaults, by position where possible."""
+        bound = inspect.BoundArguments(self._signature, self.bind(args, kwargs))
+        return function(*bound.args, **bound.kwargs)
+
+    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the arguments by name, regardless of how they were passed."""
         if self._is_simple:  # ``Signature.bind`` takes longer than the rest of a near cache hit
             passed = dict(zip(self._names, args, strict=False), **kwargs)
@@ -301,15 +312,14 @@ class KeyFormat:
 
     def key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key | None:
         """Return the key of a call, or None if it has no stable text."""
-        arguments = self._bind(args, kwargs)
+        arguments = self.bind(args, kwargs) if self._function is None else {}
         key: Any = self._prefix
         for field in self._fields:
             if (text := field.format(field.value(arguments))) is None:
                 return None
             key += text
         if self._function is not None:
-            bound = inspect.BoundArguments(self._signature, arguments)
-            key = self._function(*bound.args, **bound.kwargs)
+            key = self.call(self._function, args, kwargs)
             if _has_address(to_bytes(key, "key").decode("latin-1")):
                 return None
         return _shorten(key)
@@ -318,6 +328,6 @@ class KeyFormat:
         """Return the keys to invalidate, starting with that of the call."""
         if self._function is not None:
             return [] if (key := self.key(args, kwargs)) is None else [key]
-        arguments = self._bind(args, kwargs)
+        arguments = self.bind(args, kwargs)
         texts = itertools.product(*(x.variants(x.value(arguments)) for x in self._fields))
         return [_shorten(self._prefix + "".join(x)) for x in itertools.islice(texts, MAX_VARIANTS)]

@@ -528,9 +528,16 @@ class Operations[V]:
             WrongType: A key holds a collection.
         """
         wanted = _key_list(keys)
-        found = dict[bytes, bytes]()
         names = [*map(self._name, wanted)]
-        unread = distinct = [*dict.fromkeys(names)]
+        distinct = [*dict.fromkeys(names)]
+        found, near_hits = await self._read_many(distinct)
+        self._counters.count_reads(len(distinct), len(found), near_hits)
+        pairs = zip(wanted, names, strict=True)
+        return {key: self._decode(found[name]) for key, name in pairs if name in found}
+
+    async def _read_many(self, unread: list[bytes]) -> tuple[dict[bytes, bytes], int]:
+        """Return the values of the keys that exist, and how many came from the near cache."""
+        found = dict[bytes, bytes]()
         if (listener := self._dispatcher.near) is not None:
             self._dispatcher.process()  # detects a fork
             copies = {name: listener.cache.get(name) for name in unread}
@@ -544,9 +551,7 @@ class Operations[V]:
             unread = []
             for batch in batches:
                 unread += await self._read_batch(batch, found)
-        self._counters.count_reads(len(distinct), len(found), near_hits)
-        pairs = zip(wanted, names, strict=True)
-        return {key: self._decode(found[name]) for key, name in pairs if name in found}
+        return found, near_hits
 
     async def _read_batch(self, names: list[bytes], found: dict[bytes, bytes]) -> list[bytes]:
         """Add values to ``found``, and return the keys that did not fit into the response."""
