@@ -174,7 +174,7 @@ class Declared:
 
     def __init__(self, codec: Any, types: Callable[[], list[Any]]) -> None:
         # A cached function compares the result itself.
-        self._codec = codec.codec if type(codec) is _Checked else codec
+        self._codec: Any = codec.codec if type(codec) is _Checked else codec
         self._types = types
 
     @functools.cached_property
