@@ -61,7 +61,7 @@ services:
     environment:
       <<: *environment
       RAFTCACHE_NODE: n1
-      RAFTCACHE_HTTP_BIND: 0.0.0.0:8000,0.0.0.0:${RAFTCACHE_HTTP_PORTS:-800}1
+      RAFTCACHE_HTTP_BIND: "[::]:8000,[::]:${RAFTCACHE_HTTP_PORTS:-800}1"
     ports:
       - "127.0.0.1:${RAFTCACHE_HTTP_PORTS:-800}1:8000"
       - "127.0.0.1:${RAFTCACHE_RESP_PORTS:-638}1:6379"
@@ -73,7 +73,7 @@ services:
     environment:
       <<: *environment
       RAFTCACHE_NODE: n2
-      RAFTCACHE_HTTP_BIND: 0.0.0.0:8000,0.0.0.0:${RAFTCACHE_HTTP_PORTS:-800}2
+      RAFTCACHE_HTTP_BIND: "[::]:8000,[::]:${RAFTCACHE_HTTP_PORTS:-800}2"
     ports:
       - "127.0.0.1:${RAFTCACHE_HTTP_PORTS:-800}2:8000"
       - "127.0.0.1:${RAFTCACHE_RESP_PORTS:-638}2:6379"
@@ -85,7 +85,7 @@ services:
     environment:
       <<: *environment
       RAFTCACHE_NODE: n3
-      RAFTCACHE_HTTP_BIND: 0.0.0.0:8000,0.0.0.0:${RAFTCACHE_HTTP_PORTS:-800}3
+      RAFTCACHE_HTTP_BIND: "[::]:8000,[::]:${RAFTCACHE_HTTP_PORTS:-800}3"
     ports:
       - "127.0.0.1:${RAFTCACHE_HTTP_PORTS:-800}3:8000"
       - "127.0.0.1:${RAFTCACHE_RESP_PORTS:-638}3:6379"
@@ -97,7 +97,7 @@ services:
     environment:
       <<: *environment
       RAFTCACHE_NODE: n4
-      RAFTCACHE_HTTP_BIND: 0.0.0.0:8000,0.0.0.0:${RAFTCACHE_HTTP_PORTS:-800}4
+      RAFTCACHE_HTTP_BIND: "[::]:8000,[::]:${RAFTCACHE_HTTP_PORTS:-800}4"
     ports:
       - "127.0.0.1:${RAFTCACHE_HTTP_PORTS:-800}4:8000"
       - "127.0.0.1:${RAFTCACHE_RESP_PORTS:-638}4:6379"
@@ -109,7 +109,7 @@ services:
     environment:
       <<: *environment
       RAFTCACHE_NODE: n5
-      RAFTCACHE_HTTP_BIND: 0.0.0.0:8000,0.0.0.0:${RAFTCACHE_HTTP_PORTS:-800}5
+      RAFTCACHE_HTTP_BIND: "[::]:8000,[::]:${RAFTCACHE_HTTP_PORTS:-800}5"
     ports:
       - "127.0.0.1:${RAFTCACHE_HTTP_PORTS:-800}5:8000"
       - "127.0.0.1:${RAFTCACHE_RESP_PORTS:-638}5:6379"

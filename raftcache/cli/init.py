@@ -100,7 +100,7 @@ class ClusterLayout:
             found["allowed_hosts"] = [*self.names]
         if node.has_hostname and not self.is_local:
             # On the host itself, its name may resolve to 127.0.1.1.
-            found |= {f"{name}_bind": f"0.0.0.0:{port}" for name, port in node.ports.items()}
+            found |= {f"{name}_bind": f"[::]:{port}" for name, port in node.ports.items()}
         if not self.tls:
             return found | {"secret_file": "secret"}
         files = {"cert": f"{node.id}.crt", "key": f"{node.id}.key", "ca": "ca.crt", "crl": "ca.crl"}

@@ -80,7 +80,7 @@ def _probe(settings: _Settings, path: str) -> tuple[bool, str]:
     """Request ``path`` and return whether the status is 200, along with a message."""
     address, tls = settings.listener()
     host, _, port = address.rpartition(":")
-    host = {"0.0.0.0": "127.0.0.1", "[::]": "::1"}.get(host, host.strip("[]"))
+    host = "127.0.0.1" if host in ("0.0.0.0", "[::]") else host.strip("[]")  # both include IPv4
     try:
         with (
             socket.create_connection((host, int(port)), TIMEOUT_S) as plain,

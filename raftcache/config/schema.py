@@ -288,7 +288,8 @@ class SettingsSchema(BaseSettings, Limits):
 
     peer_bind: OptionalAddress = setting(
         "Network",
-        "Address on which to listen for connections from other nodes.",
+        "Address on which to listen for connections from other nodes. The host `[::]` means all"
+        " interfaces, with IPv4 and IPv6, and `0.0.0.0` only IPv4.",
         default=None,
         shown_default="this node's advertised peer address",
     )
@@ -297,7 +298,7 @@ class SettingsSchema(BaseSettings, Limits):
         "Addresses on which to listen for HTTP clients, separated by commas. `HOST:PORT` replaces"
         " the default listener, and uses TLS if `tls_cert_file` is set. `plain://HOST:PORT`,"
         " `tls://HOST:PORT` and `unix:/PATH` add listeners, and replace the default one only if"
-        " they use its port.",
+        " they use its port. For all interfaces, see `peer_bind`.",
         default=None,
         shown_default="this node's advertised HTTP address",
     )

@@ -54,7 +54,7 @@ def test_init_uses_given_node_ids_and_hosts(tmp_path: Path) -> None:
         "cache.example.com:7001",
         "[fd00::3]:7001",
     ]
-    assert (n1.peer_listen, b.peer_listen) == (("10.0.0.1", 7001), ("0.0.0.0", 7001))
+    assert (n1.peer_listen, b.peer_listen) == (("10.0.0.1", 7001), ("::", 7001))
     assert (n3.data_dir, n3.max_memory, n3.allowed_hosts) == (
         init.DATA_DIR / "n3",
         2**30,

@@ -28,6 +28,7 @@ def run_check(capsys: pytest.CaptureFixture[str], **options: object) -> tuple[ob
     "settings",
     [
         'http_bind = "0.0.0.0:PORT"',
+        'http_bind = "[::]:PORT"',
         'tls_cert_file = "a"\nhttp_bind = ["unix:/a", "0.0.0.0:1", "plain://127.0.0.1:PORT"]',
         'address = "127.0.0.1:1/127.0.0.1:PORT"',
         'node = "b"\nmembers = "a=a:1/a:2, b=b:1/127.0.0.1:PORT/b:3"',

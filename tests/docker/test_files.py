@@ -45,7 +45,7 @@ def test_compose_settings_are_valid(service: str, monkeypatch: pytest.MonkeyPatc
     assert settings.member_ids == NODES
     assert (settings.groups, settings.replication) == (4, 3)
     published = 8001 + NODES.index(service)
-    assert settings.binds("http") == [("plain", "0.0.0.0", port) for port in (published, 8000)]
+    assert settings.binds("http") == [("plain", "::", port) for port in (published, 8000)]
     assert settings.me.http == f"{service}.localhost:{published}"
     assert tally.PREFIX in settings.no_evict_prefixes
     assert settings.secret
