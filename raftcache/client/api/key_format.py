@@ -91,7 +91,8 @@ def _beyond_text(value: Any) -> str:
 
 def _beyond_state(value: Any, state: Any) -> dict[str, Any]:
     """Return the public attributes that ``pickle`` omits from ``state``."""
-    drops_attributes = type(value).__getstate__ is not object.__getstate__ and type(state) is dict
+    kind: Any = type(value)
+    drops_attributes = kind.__getstate__ is not object.__getstate__ and type(state) is dict
     if drops_attributes or isinstance(value, date | time | timedelta | Decimal):
         return {name: x for name, x in public_attributes_of(value).items() if name not in state}
     return {}
