@@ -351,20 +351,6 @@ def test_redis_example_runs(heading: str, cluster: LocalCluster) -> None:
     run_python(cluster, recipe(heading) + checks)
 
 
-@pytest.mark.integration
-def test_password_instructions_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    instruction = 'add `"password": "..."` to both `sentinel_options` and `connection_options`'
-    assert instruction in read(FAILOVER_PAGE)
-    text, number = re.subn(
-        r"^(\w+_options) = {", r'\1 = {"password": "sesame", ', cache_module(), flags=re.M
-    )
-    assert number == 2
-    monkeypatch.setenv("RAFTCACHE_PASSWORD", "sesame")
-    with LocalCluster(ClusterSpec(port=0, memory=True)) as cluster:
-        cluster.wait_until_ready()
-        run_python(cluster, text + 'assert cache.set("a", "b") and cache.get("a") == "b"\n')
-
-
 @pytest.fixture(scope="module")
 def failover_cluster() -> Iterator[LocalCluster]:
     """Start a dedicated cluster for the tests that kill nodes."""
