@@ -7,7 +7,16 @@ from typing import Any, Final
 
 import typer
 
-from docs.generate.markdown import codes, join, paragraphs, prose, table
+from docs.generate.markdown import (
+    Row,
+    codes,
+    join,
+    paragraphs,
+    prose,
+    shared_rows,
+    table,
+    table_without,
+)
 from docs.generate.missing import require
 from raftcache.cli import build
 
@@ -27,10 +36,16 @@ _CONNECTION: Final = """
 Commands that connect to a cluster accept these options. The password has no option, because
 command lines are visible to all local users. Set it in `RAFTCACHE_PASSWORD`.
 """
+_SHARED: Final = """
+## Shared options
+
+Each command names the options of this table that it accepts.
+"""
 _SERVE: Final = """
 `--config FILE` or `RAFTCACHE_CONFIG` specifies the TOML file.
 [Configuration](configuration.md) lists the flags of all settings.
 """
+_EXIT_STATUS: Final = "\n\nExit status: "
 _HEADER: Final = ("Option", "Description")
 
 
@@ -40,14 +55,28 @@ def render() -> str:
         (f"[`{name.partition(' ')[2]}`](#{name.replace(' ', '-')})", _summary(command))
         for name, command in commands.items()
     )
-    shared = filter(_is_connection_option, commands["raftcache status"].params)
-    return join(
+    connection = [
+        each for each in commands["raftcache status"].params if _is_connection_option(each)
+    ]
+    shared = shared_rows(row for command in commands.values() for row in _options(command))
+    page = [
         _INTRODUCTION,
         table(("Command", "Description"), summaries),
         _CONNECTION,
-        table(_HEADER, map(_parameter, shared)),
-        *(_command(name, command) for name, command in commands.items()),
-    )
+        table(_HEADER, map(_parameter, connection)),
+        _SHARED,
+        table(_HEADER, shared),
+    ]
+    first_commands: dict[str, str] = {}  # by the description of their exit status
+    for name, command in commands.items():
+        page += [_command(name, command, shared), _connection_options(command, connection)]
+        if exit_status := command.help.partition(_EXIT_STATUS)[2]:
+            first = first_commands.setdefault(exit_status, name)
+            if first == name:
+                page += paragraphs(f"Exit status: {exit_status}")
+            else:
+                page.append(f"Exit status: as for [`{first}`](#{first.replace(' ', '-')}).")
+    return join(*page)
 
 
 def _commands(group: Any, prefix: str) -> Iterator[tuple[str, Any]]:
@@ -72,24 +101,37 @@ def _is_connection_option(parameter: Any) -> bool:
     return "--url" in parameter.opts or parameter.rich_help_panel == "Connection options"
 
 
-def _command(name: str, command: Any) -> str:
-    visible = [each for each in command.params if not each.hidden]
-    arguments = [each for each in visible if each.param_type_name == "argument"]
-    shared = [each for each in visible if _is_connection_option(each)]
-    options = [each for each in visible if each not in arguments and each not in shared]
+def _options(command: Any) -> list[Row]:
+    """Return the rows of a command's options, apart from the connection options."""
+    return [
+        _parameter(each)
+        for each in command.params
+        if not each.hidden
+        and each.param_type_name != "argument"
+        and not _is_connection_option(each)
+    ]
+
+
+def _connection_options(command: Any, connection: list[Any]) -> str:
+    accepted = {each.opts[0] for each in command.params if _is_connection_option(each)}
+    if not accepted:
+        return ""
+    missing = codes(each.opts[0] for each in connection if each.opts[0] not in accepted)
+    exception = f", except {missing}" if missing else ""
+    return f"Accepts the [connection options](#connection-options){exception}."
+
+
+def _command(name: str, command: Any, shared: list[Row]) -> str:
+    arguments = [each for each in command.params if each.param_type_name == "argument"]
     usage = " ".join([name, "[OPTIONS]", *map(_argument_name, arguments)])
-    text, _, exit_status = command.help.partition("\n\nExit status: ")
+    text = command.help.partition(_EXIT_STATUS)[0]
     return join(
         f"## `{name}`",
         f"```text\n{usage}\n```",
         *map(_help_paragraph, text.split("\n\n")),
         _SERVE if name == "raftcache serve" else "",
         table(("Argument", "Description"), map(_parameter, arguments)),
-        table(_HEADER, map(_parameter, options)),
-        f"[Connection options](#connection-options): {codes(x.opts[0] for x in shared)}."
-        if shared
-        else "",
-        *paragraphs(exit_status and f"Exit status: {exit_status}"),
+        table_without(shared, "[Shared options](#shared-options)", _HEADER, _options(command)),
     )
 
 

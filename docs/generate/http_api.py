@@ -7,12 +7,22 @@ import importlib
 import inspect
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import Final
 
 import raftcache.compat.install  # noqa: F401  (declares /v1/commands)
-from docs.generate.markdown import codes, join, paragraphs, prose, table, wrap
+from docs.generate.markdown import (
+    Row,
+    codes,
+    join,
+    paragraphs,
+    prose,
+    shared_rows,
+    table,
+    table_without,
+    wrap,
+)
 from docs.generate.missing import require
 from raftcache.common.units import DURATION_PATTERN
 from raftcache.config.limits import Limits
@@ -113,6 +123,19 @@ $ curl --json '["HSET","user:1","name","Ann"]' http://127.0.0.1:8001/v1/commands
 """,
 }
 """Examples by operation ID. These operations come first, in this order."""
+_ERROR_GROUPS: Final = {
+    "cluster errors": ("unavailable", "storage-full", "outcome-unknown"),
+    "idempotency errors": (
+        "idempotency-time-superseded",
+        "idempotency-time-rejected",
+        "idempotency-key-reused",
+        "too-many-idempotency-keys",
+    ),
+}
+"""Errors that occur together. An endpoint that has all errors of a group names only the group."""
+_PARAMETER_COLUMNS: Final = ("Parameter", "In", "Type", "Description")
+_HEADER_COLUMNS: Final = ("Response header", "Description")
+_FIELD_COLUMNS: Final = ("Field", "Type", "Description")
 _INT64: Final = 2**63 - 1
 
 
@@ -126,38 +149,52 @@ def render() -> str:
             f"the example {name} has no endpoint",
             "Update _EXAMPLES in docs/generate/http_api.py",
         )
+    operations: list[tuple[str, Endpoint, Json]] = []
+    for endpoint in sorted(ENDPOINTS, key=lambda each: order.index(each.operation_id)):
+        if path := document["paths"].get(endpoint.path):
+            route = f"{endpoint.method} {endpoint.path}"
+            operation = path[endpoint.method.lower()]
+            _check_documented(route, operation)
+            operations.append((route, endpoint, operation))
+    parameters = shared_rows(row for *_, operation in operations for row in _parameters(operation))
+    headers = shared_rows(row for *_, operation in operations for row in _headers(operation))
     sections: dict[str, list[str]] = {tag: [] for tag in _SECTIONS}
     index: dict[str, list[tuple[str, str]]] = {tag: [] for tag in _SECTIONS}
-    for endpoint in sorted(ENDPOINTS, key=lambda each: order.index(each.operation_id)):
-        if (path := document["paths"].get(endpoint.path)) is None:
-            continue
-        operation = path[endpoint.method.lower()]
-        route = f"{endpoint.method} {endpoint.path}"
+    for route, endpoint, operation in operations:
         (tag,) = operation["tags"]
-        _check_documented(route, tag, operation)
         anchor = re.sub(r"[^\w -]", "", operation["summary"]).lower().replace(" ", "-")
         index[tag].append((f"[`{route}`](#{anchor})", operation["summary"]))
-        sections[tag].append(_operation(route, endpoint, operation))
-    common = [each.type for each in REQUEST_PROBLEMS]
-    schemas = document["components"]["schemas"]
-    docstrings = dict(_attribute_docstrings())
+        sections[tag].append(_operation(route, endpoint, operation, parameters, headers))
     page = join(
         _INTRODUCTION,
+        "## Endpoints",
+        table(("Endpoint", "Description"), (row for rows in index.values() for row in rows)),
+        "## Shared parameters",
+        "Each endpoint names the parameters and response headers of these tables that it supports.",
+        table(_PARAMETER_COLUMNS, parameters),
+        table(_HEADER_COLUMNS, headers),
+        _shared_errors(),
+        *(join(f"## {_SECTIONS[x]}", *paragraphs(TAGS[x]), *sections[x]) for x in sections),
+        _schemas(document["components"]["schemas"]),
+    )
+    return re.sub(r"\b(\d{7,})\sbytes", lambda size: f"{int(size[1]) / 1024**2:g} MB", page)
+
+
+def _shared_errors() -> str:
+    common = [each.type for each in REQUEST_PROBLEMS]
+    return join(
+        "## Shared errors",
         wrap(
             f"In addition to the errors listed for an endpoint, any request can fail with"
             f" {_problems(common)}. If authentication is required, a request can also fail with"
             f" {_problems(['unauthorized', 'forbidden', 'unavailable'])}."
         ),
-        "## Endpoints",
-        table(("Endpoint", "Description"), (row for rows in index.values() for row in rows)),
-        *(join(f"## {_SECTIONS[x]}", *paragraphs(TAGS[x]), *sections[x]) for x in sections),
-        "## Schemas",
-        *(_schema(name, schemas[name], docstrings) for name in sorted(schemas)),
+        *(wrap(f"The *{name}* are {_problems(types)}.") for name, types in _ERROR_GROUPS.items()),
     )
-    return re.sub(r"\b(\d{7,})\sbytes", lambda size: f"{int(size[1]) / 1024**2:g} MB", page)
 
 
-def _check_documented(route: str, tag: str, operation: Json) -> None:
+def _check_documented(route: str, operation: Json) -> None:
+    (tag,) = operation["tags"]
     require(
         tag in _SECTIONS and tag in TAGS,
         f"{route} has no section",
@@ -173,58 +210,96 @@ def _check_documented(route: str, tag: str, operation: Json) -> None:
         )
 
 
-def _operation(route: str, endpoint: Endpoint, operation: Json) -> str:
+def _operation(
+    route: str,
+    endpoint: Endpoint,
+    operation: Json,
+    shared_parameters: list[Row],
+    shared_headers: list[Row],
+) -> str:
     acl = endpoint.acl_command
-    parameters = (
-        (
-            f"`{x['name']}`",
-            x["in"],
-            _type(x["schema"]),
-            _describe(x, x["schema"], x.get("required")),
-        )
-        for x in operation["parameters"]
-    )
     rule = {None: "No ACL rule is required.", "": "Each operation needs its own ACL rule."}
     if route == "GET /":
         rule[""] = rule[None]
     body = operation.get("requestBody")
-    responses = operation["responses"]
-    headers = {
-        name: (f"`{name}`", _describe(header, header["schema"]))
-        for status, response in responses.items()
-        for name, header in response["headers"].items()
-        if int(status) < 400 and "description" in header
-    }
     example = _EXAMPLES.get(operation["operationId"])
     return join(
         f"### {operation['summary']}",
         f"```text\n{route}\n```",
         *paragraphs(operation["description"]),
         f"ACL rule: `+{acl}`." if acl else rule[acl],
-        table(("Parameter", "In", "Type", "Description"), parameters),
+        table_without(
+            shared_parameters,
+            "[Shared parameters](#shared-parameters)",
+            _PARAMETER_COLUMNS,
+            _parameters(operation),
+        ),
         wrap(f"**Request body:** {_content(body)}. {prose(body['description'])}") if body else "",
-        table(("Status", "Response"), _responses(endpoint, operation)),
-        table(("Response header", "Description"), headers.values()),
+        *_responses(operation),
+        table_without(
+            shared_headers,
+            "[Shared response headers](#shared-parameters)",
+            _HEADER_COLUMNS,
+            _headers(operation),
+        ),
+        _errors(endpoint, operation),
         f"```console{example}```" if example else "",
     )
 
 
-def _responses(endpoint: Endpoint, operation: Json) -> Iterator[tuple[str, str]]:
-    own = {each.type for each in endpoint.problems if each not in REQUEST_PROBLEMS}
-    for status, response in operation["responses"].items():
-        if types := response.get("x-problem-types"):
-            if specific := [each for each in types if each in own]:
-                yield status, _problems(specific)
-            continue
-        text = response["description"]
-        text = "Success" if text == operation["summary"] else prose(text)
-        yield (
-            status,
-            f"{text}. Body: {_content(response)}." if "content" in response else f"{text}.",
+def _parameters(operation: Json) -> list[Row]:
+    return [
+        (
+            f"`{parameter['name']}`",
+            parameter["in"],
+            _type(parameter["schema"]),
+            _describe(parameter, parameter["schema"], parameter.get("required")),
         )
+        for parameter in operation["parameters"]
+    ]
 
 
-def _problems(types: list[str]) -> str:
+def _headers(operation: Json) -> list[Row]:
+    descriptions = {
+        f"`{name}`": _describe(header, header["schema"])
+        for status, response in operation["responses"].items()
+        for name, header in response["headers"].items()
+        if int(status) < 400 and "description" in header
+    }
+    return list(descriptions.items())
+
+
+def _responses(operation: Json) -> Iterator[str]:
+    """Describe each response that is not a problem document."""
+    for status, response in operation["responses"].items():
+        if not response.get("x-problem-types"):
+            text = response["description"]
+            text = "Success" if text == operation["summary"] else prose(text)
+            body = f" Body: {_content(response)}." if "content" in response else ""
+            yield wrap(f"**{status}:** {text}.{body}")
+
+
+def _errors(endpoint: Endpoint, operation: Json) -> str:
+    """List the errors of an endpoint, apart from those that any request can have."""
+    own = {each.type for each in endpoint.problems if each not in REQUEST_PROBLEMS}
+    statuses = {
+        problem.removeprefix(TYPE_PREFIX): status
+        for status, response in operation["responses"].items()
+        for problem in response.get("x-problem-types", ())
+        if problem in own
+    }
+    groups = [name for name, types in _ERROR_GROUPS.items() if statuses.keys() >= {*types}]
+    grouped = {problem for name in groups for problem in _ERROR_GROUPS[name]}
+    errors = [
+        f"{_problems([problem])} ({status})"
+        for problem, status in statuses.items()
+        if problem not in grouped
+    ]
+    errors += [f"the [{name}](#shared-errors)" for name in groups]
+    return wrap(f"**Errors:** {', '.join(errors)}.") if errors else ""
+
+
+def _problems(types: Iterable[str]) -> str:
     names = [each.removeprefix(TYPE_PREFIX) for each in types]
     return ", ".join(f"[`{name}`](errors.md#{name})" for name in names)
 
@@ -275,14 +350,32 @@ def _describe(described: Json, schema: Json, required: bool | None = False) -> s
     return " ".join(parts)
 
 
-def _schema(name: str, schema: Json, docstrings: dict[tuple[str, str], str]) -> str:
-    require(schema.get("description"), f"the class {name} has no description", "Add a docstring")
-    if "oneOf" in schema:
-        choices = ", ".join(map(_type, schema["oneOf"]))
-        return join(f"### {name}", wrap(f"{schema['description']} One of {choices}."))
-    is_request = not schema["additionalProperties"]
-    fields = []
-    for field, declared in schema["properties"].items():
+def _schemas(schemas: Json) -> str:
+    docstrings = dict(_attribute_docstrings())
+    fields = {name: _fields(name, schema, docstrings) for name, schema in schemas.items()}
+    operations = [each["$ref"].rpartition("/")[2] for each in schemas["BatchOperation"]["oneOf"]]
+    shared = shared_rows(row for name in operations for row in fields[name])
+    link = "[Shared fields](#batchoperation)"
+    blocks = ["## Schemas"]
+    for name, schema in sorted(schemas.items()):
+        require(
+            schema.get("description"), f"the class {name} has no description", "Add a docstring"
+        )
+        blocks += [f"### {name}", *paragraphs(schema["description"])]
+        if "oneOf" in schema:
+            blocks.append(wrap(f"One of {', '.join(map(_type, schema['oneOf']))}."))
+        if name == "BatchOperation":
+            blocks += ["Several of them share these fields:", table(_FIELD_COLUMNS, shared)]
+        elif name in operations:
+            blocks.append(table_without(shared, link, _FIELD_COLUMNS, fields[name]))
+        else:
+            blocks.append(table(_FIELD_COLUMNS, fields[name]))
+    return join(*blocks)
+
+
+def _fields(name: str, schema: Json, docstrings: dict[tuple[str, str], str]) -> list[Row]:
+    rows: list[Row] = []
+    for field, declared in schema.get("properties", {}).items():
         if field == "op":
             declared["description"] = f"`{declared['enum'][0]}`."
         elif "description" not in declared:
@@ -292,13 +385,9 @@ def _schema(name: str, schema: Json, docstrings: dict[tuple[str, str], str]) -> 
                 "Add an attribute docstring, and list the module in _SCHEMA_MODULES in"
                 " docs/generate/http_api.py",
             )
-        required = is_request and field in schema["required"]
-        fields.append((f"`{field}`", _type(declared), _describe(declared, declared, required)))
-    return join(
-        f"### {name}",
-        *paragraphs(schema["description"]),
-        table(("Field", "Type", "Description"), fields),
-    )
+        required = not schema["additionalProperties"] and field in schema["required"]
+        rows.append((f"`{field}`", _type(declared), _describe(declared, declared, required)))
+    return rows
 
 
 def _attribute_docstrings() -> Iterator[tuple[tuple[str, str], str]]:

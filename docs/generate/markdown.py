@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import re
 import textwrap
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
+
+type Row = tuple[str, ...]
 
 _LITERAL: Final = re.compile(
     r"""
@@ -48,6 +51,24 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a table, or an empty string if there are no rows."""
     body = ["| " + " | ".join(row) + " |" for row in rows]
     return "\n".join([f"| {' | '.join(header)} |", "|---" * len(header) + "|", *body] * bool(body))
+
+
+def shared_rows(rows: Iterable[Row]) -> list[Row]:
+    """Return the rows that occur 3 or more times, and for each name only the most frequent."""
+    by_name: dict[str, Row] = {}
+    for row, count in Counter(rows).most_common():
+        if count > 2:
+            by_name.setdefault(row[0], row)
+    return sorted(by_name.values(), key=lambda row: row[0].strip("`").lower())
+
+
+def table_without(shared: Sequence[Row], link: str, header: Row, rows: Sequence[Row]) -> str:
+    """Return a table of the rows that are not shared, then ``link`` and the others' names."""
+    names = ", ".join(row[0] for row in rows if row in shared)
+    return join(
+        table(header, (row for row in rows if row not in shared)),
+        wrap(f"{link}: {names}.") if names else "",
+    )
 
 
 def codes(names: Iterable[object], separator: str = ", ") -> str:
