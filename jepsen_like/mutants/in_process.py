@@ -33,7 +33,7 @@ def _methods(source: str) -> dict[tuple[str, str], str]:
         for owner in ast.parse(source).body
         if isinstance(owner, ast.ClassDef)
         for method in owner.body
-        if isinstance(method, ast.FunctionDef)
+        if isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef)
     }
 
 

@@ -16,7 +16,7 @@ from jepsen_like.clients.workloads import TYPES
 from jepsen_like.faults.schedule import MEMBERSHIP_FAMILIES, MIN_DURATION_S, Fault, expand
 from jepsen_like.simulation.cluster import MAX_VALUE_BYTES
 from jepsen_like.simulation.commands.testers import HttpTester, MemcachedTester, RedisTester
-from jepsen_like.simulation.workloads import near, watch
+from jepsen_like.simulation.workloads import near, tags, watch
 from jepsen_like.simulation.workloads.applications import ApplicationWorkload
 from jepsen_like.simulation.workloads.backups import SimBackupWorkload
 from jepsen_like.simulation.workloads.notifications import NotificationWorkload
@@ -60,6 +60,8 @@ class Focus:
     """Minimum duration of fault injection, in simulated seconds."""
     clients: Callable[[SimRun], Iterable[Any]] = lambda run: ()
     """Factory for the ``FeatureWorkload`` clients that test this feature."""
+    fills_memory: bool = False
+    """Whether every run has so little memory that all groups but the first evict."""
     rate: float = 30.0
     """Approximate CPU cost of the clients, in worker operations per second."""
 
@@ -298,10 +300,18 @@ SPECIAL: Final[Mapping[str, Focus]] = {
         options={"groups": (1, 2, 3)},
         min_seconds=3.5,
     ),
-    # Selected only by ``--focus``, because its cost would crowd out the other testers.
+    # Selected only by ``--focus``, because their cost would crowd out the other testers.
     "surge": Focus(faults=("pause", "delay", "partition-leader"), options={"clients": (0,)}),
+    "tags": Focus(
+        clients=lambda run: [tags.TagWorkload(run)],
+        code=("cache.engine.sessions", "cluster.replica.near_leases"),
+        faults=(*_FAILOVER, *_LINKS, "crash-all", "split-plain"),
+        options={"groups": (2, 3), "clients": (1,)},
+        settings=tags.SETTINGS,
+        fills_memory=True,
+    ),
 }
-"""Test conditions for a single node, no workers, partial replication, splits and client surges."""
+"""Test conditions that are neither a tester of the rotation nor a topic."""
 _FORWARDED: Final = frozenset(("pubsub", "observers"))
 """The testers whose feature takes another code path on a node without a replica."""
 

@@ -51,6 +51,7 @@ from jepsen_like.simulation.faults.process import LIMIT_RATES
 from jepsen_like.simulation.focus import (
     COLLECTIONS,
     FOCUSES,
+    SPECIAL,
     TESTERS,
     code_of,
     focus_faults,
@@ -218,6 +219,9 @@ class SimRun:
             replication=options.replication or None,
             settings=settings,
         )
+        if any(FOCUSES[name].fills_memory for name in options.focus):
+            self.cluster.small_memory = options.groups > 1
+            self.cluster.first_filled_group = 1
         self.cluster.slow_hardware(options.slowness)
         self.cluster.tick_overruns = scheduler.make_rng("ticks").choice(TICK_OVERRUNS)
         if self.cluster.durable_mode:
@@ -261,6 +265,8 @@ class SimRun:
             return
         testers = dict.fromkeys(x for name in options.testers for x in TESTERS[name].clients(self))
         self.participants += testers
+        specials = (SPECIAL[name] for name in options.focus if name in SPECIAL)
+        self.participants += [each for focus in specials for each in focus.clients(self)]
         self.strict += [each for each in testers if hasattr(each, "expect_success")]
         if small:
             self.fillers = [Filler(self.target), Backlog(self.target)]

@@ -31,7 +31,7 @@ def covered_by(seed: int) -> set[str]:
     ("seeds", "expected"),
     [
         (CYCLE, {*TESTERS, *TOPICS, "splits", "alone"}),
-        (3 * CYCLE, {*FOCUSES, *DISASTERS, *LASTING_FAULTS} - {"surge"}),
+        (3 * CYCLE, {*FOCUSES, *DISASTERS, *LASTING_FAULTS} - {"surge", "tags"}),
     ],
 )
 def test_consecutive_seeds_cover_every_focus_with_its_faults(

@@ -155,6 +155,11 @@ class NearWorkload:
             self._target.spawn(self._listen(holder), sends_requests=False)
             self._target.spawn(self._use(holder))
 
+    def listen(self) -> None:
+        """Start the holders without readers, for a workload that attaches its own clients."""
+        for holder in self.holders:
+            self._target.spawn(self._listen(holder), sends_requests=False)
+
     def stop(self) -> None:
         """Stop the clients, and check that reads were served from a near cache."""
         self._stopped = True
