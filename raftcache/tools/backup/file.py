@@ -24,7 +24,7 @@ except ImportError:
     import zlib  # type: ignore[no-redef]
 
 MAGIC: Final = b"raftcache-backup\n"
-_EARLY_MAGIC: Final = b"raftcache backup\n"
+EARLY_MAGIC: Final = b"raftcache backup\n"
 """Written by some builds before release 0.1."""
 VERSION: Final = 1
 HEADER, PAGE, TRAILER = range(1, 4)
@@ -125,7 +125,7 @@ class BackupReader:
         self._digest = hashlib.sha256()
         self.keys = self.bytes = 0
         """Number of keys and bytes read so far."""
-        if self._read_bytes(len(MAGIC), exactly=False) not in (MAGIC, _EARLY_MAGIC):
+        if self._read_bytes(len(MAGIC), exactly=False) not in (MAGIC, EARLY_MAGIC):
             raise BackupError(f"{name} is not a raftcache backup")
         (version,) = _version.unpack(self._read_bytes(_version.size))
         if version != VERSION:

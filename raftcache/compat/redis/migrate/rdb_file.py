@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import re
 import shutil
 import signal
 import socket
@@ -20,10 +21,17 @@ from typing import Final
 
 from raftcache.compat.redis.migrate.servers import MAX_DATABASES, MigrationError, RedisAddress
 from raftcache.runtime.process import child_environment
-from raftcache.tools.backup.file import MAGIC
+from raftcache.tools.backup.file import EARLY_MAGIC, MAGIC
 
 PROGRAMS: Final = ("redis-server", "valkey-server")
 _PR_SET_PDEATHSIG: Final = 1
+_HEADER_BYTES: Final = 512
+_AOF_FIELD: Final = re.compile(rb"\xfa(?:\x08aof-base|\x0caof-preamble)\xc0(.)", re.DOTALL)
+"""The auxiliary field in the header of an RDB file. It is 1 in the RDB part of an AOF."""
+_AOF_TEXT: Final = re.compile(rb"\*\d+\r\n\$|#TS:\d|file .* seq \d")
+"""The start of an AOF's commands or of its manifest."""
+_AOF_NAME: Final = re.compile(r".*\.(aof|\d+\.base\.rdb)")
+"""A replica can reuse the RDB file of a full sync as its base file, so the field is not enough."""
 
 
 @contextlib.contextmanager
@@ -34,9 +42,7 @@ def serve_rdb(file: Path, program: str | None) -> Iterator[RedisAddress]:
     load the file. It has persistence disabled and listens only on a Unix socket in a private
     directory.
     """
-    with contextlib.suppress(OSError), file.open("rb") as opened:
-        if opened.read(len(MAGIC)) == MAGIC:
-            raise MigrationError("the file is a raftcache backup; use `raftcache restore` instead")
+    check_kind(file)
     names = [program] if program else PROGRAMS
     installed = [path for name in names if (path := shutil.which(name))]
     if not installed:
@@ -61,6 +67,27 @@ def serve_rdb(file: Path, program: str | None) -> Iterator[RedisAddress]:
     raise MigrationError(
         "\n".join([*failures, "use --server to specify the server that wrote the file"])
     )
+
+
+def check_kind(file: Path) -> None:
+    """Raise ``MigrationError`` for a file that is known not to be a complete RDB snapshot."""
+    start = b""
+    with contextlib.suppress(OSError), file.open("rb") as opened:
+        start = opened.read(_HEADER_BYTES)
+    if start.startswith((MAGIC, EARLY_MAGIC)):
+        raise MigrationError("the file is a raftcache backup; use `raftcache restore` instead")
+    field = _AOF_FIELD.search(start)
+    if (
+        (field is not None and field[1] != b"\0")
+        or _AOF_TEXT.match(start)
+        or _AOF_NAME.fullmatch(file.resolve().name)
+        or any(file.glob("*.manifest"))
+    ):
+        raise MigrationError(
+            f"{file} belongs to an append-only file (AOF), whose RDB part lacks all writes since"
+            " the last rewrite. Nothing was imported. Start Redis or Valkey with `--appendonly yes`"
+            " on a copy of the whole data directory, and run `raftcache import redis://HOST:PORT`"
+        )
 
 
 @contextlib.contextmanager

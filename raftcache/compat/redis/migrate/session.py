@@ -157,6 +157,8 @@ def _is_file(text: str) -> bool:
         return False
     if os.path.isfile(text) and os.access(text, os.R_OK):
         return True
+    if os.path.isdir(text):
+        rdb_file.check_kind(Path(text))
     label = "the source" if "@" in text else text
     raise typer.BadParameter(
         f"{label} is neither a readable file nor a URL such as redis://HOST:6379"

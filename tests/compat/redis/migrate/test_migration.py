@@ -324,6 +324,20 @@ def test_import_rdb_file_uses_compatible_server_and_keeps_file(
 
 
 @pytest.mark.nightly
+def test_import_of_aof_fails_and_deletes_nothing(cluster: LocalCluster, tmp_path: Path) -> None:
+    execute(port_of(cluster), "SET", "kept", "1")
+    copy = tmp_path / "dump.rdb"
+    with running("--appendonly", "yes", server=valkey.server_program()) as source:
+        source.execute("SET", "later", "1")
+        (base,) = source.folder.rglob("*.rdb")
+        copy.write_bytes(base.read_bytes())
+        for path in (copy, base.parent):
+            status, output = run(cluster, "import", path, "--replace")
+            assert (status, "append-only file" in output) == (2, True), output
+    assert execute(port_of(cluster), "EXISTS", "kept") == 1
+
+
+@pytest.mark.nightly
 def test_import_supports_tls_and_passwords_on_both_sides(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
