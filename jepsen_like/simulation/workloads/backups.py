@@ -2,8 +2,9 @@
 them.
 
 The type, contents, flags and expiration time of every key must equal those in the timeline
-at one position between the request and the response. Some keys of each backup are then restored
-under new names, and must equal the originals.
+at one position between the request and the response. Only an entry that was condemned when its
+group paused may be missing. Some keys of each backup are then restored under new names, and must
+equal the originals.
 """
 
 from __future__ import annotations
@@ -60,6 +61,8 @@ class SimBackupWorkload(BackupWorkload):
         self._marks = marks
         self._origins: dict[Arc, set[int]] = {}
         """Each arc's ``clock_origin_ms`` values during the backup, logged or not."""
+        self._condemned: set[tuple[bytes, int]] = set()
+        """The keys and versions of the entries that were condemned during the backup."""
         self._unrestored: dict[bytes, list[Record]] = {}
         self._names = (x for n in count() if not target.evicts(x := f"restored{n}"))
         self._sessions = count()
@@ -72,6 +75,10 @@ class SimBackupWorkload(BackupWorkload):
                     self._origins.setdefault(replica.arc, set()).add(
                         replica.proposer.clock_origin_ms
                     )
+                    table = replica.machine.cache.table
+                    for key, _ in table.condemned(len(table)):
+                        if (entry := table.find(key)) is not None:
+                            self._condemned.add((key, entry.version))
 
     def _extra_writes(self, rng: random.Random, account: str) -> list[dict[str, object]]:
         # Transfers are often prepared during a backup, so they also create and delete keys.
@@ -85,6 +92,7 @@ class SimBackupWorkload(BackupWorkload):
     async def _back_up(self, rng: random.Random) -> None:
         self._marks.boosted |= BOOSTED_POINTS
         self._origins = {}
+        self._condemned = set()
         await super()._back_up(rng)
         values, self._unrestored = self._unrestored, {}
         if values and self._accounts and not self._stopped:
@@ -99,6 +107,8 @@ class SimBackupWorkload(BackupWorkload):
             records = values.get(key)
             if entry is None:
                 return records is None
+            if records is None and (key, entry.version) in self._condemned:
+                return True
             if records is None:  # a write may expire before its second phase
                 return state.voted and 0 < entry.deadline <= timeline.time_ms(key)
             times = {entry.deadline and entry.date}

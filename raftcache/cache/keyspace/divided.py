@@ -265,7 +265,7 @@ def _free(table: AnyTable, size: int, spared: tuple[bytes, ...]) -> None:
 
 
 class _Frozen:
-    """A point-in-time view of both tables, for backups."""
+    """A point-in-time view of both tables."""
 
     def __init__(self, table: DividedTable) -> None:
         self._kept = table.kept.freeze()

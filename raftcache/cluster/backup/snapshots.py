@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 import structlog
 
 from raftcache.cache.engine.records import StoredKey, pages
-from raftcache.cache.keyspace.table import Entry, rows_in
+from raftcache.cache.keyspace.table import AnyFrozen, Entry, rows_in
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep, YesVote
 from raftcache.cluster.replica.replica import Replica
@@ -40,7 +40,7 @@ class FrozenGroup:
         machine = replica.machine
         log = replica.raft.log
         self.position = log.term, log.last_index
-        self._rows = rows_in(machine.cache.table.freeze())
+        self._rows = chain(*(_rows_to_keep(table.freeze()) for table in machine.cache.tables))
         self._time_ms = machine.time_ms
         self._clock_origin_ms = replica.proposer.clock_origin_ms
         self._prepared = dict(machine.participant.prepared)
@@ -71,8 +71,16 @@ class FrozenGroup:
         return self._page
 
 
+def _rows_to_keep(frozen: AnyFrozen) -> Iterator[tuple[bytes, Entry | None]]:
+    """Yield the rows, with None for condemned entries, with which the backup would not fit."""
+    rows = rows_in(frozen)
+    yield from islice(rows, frozen.unclassified)
+    yield from ((key, None) for key, _ in islice(rows, frozen.condemned))
+    yield from rows
+
+
 def _iter_keys(
-    rows: Iterable[tuple[bytes, Entry]],
+    rows: Iterable[tuple[bytes, Entry | None]],
     changes: Mapping[bytes, Entry | None],
     time_ms: int,
     clock_origin_ms: int,

@@ -321,7 +321,8 @@ class _Policy:
         reachable = targets[group] + self._available(group, floors)
         self._take(group, max(demand.needed, (demand.needed + reachable) // 2), floors)
         headroom = self._headroom(group)
-        if demand.needed > targets[group]:
+        # Only a write justifies evictions. Otherwise each donor would take from the next older one.
+        if demand.needed > max(targets[group], demand.used):
             floors.append(partial(self._recently_used, demand.age_s))
             self._take(group, demand.needed + headroom, floors)
         if demand.required > targets[group]:

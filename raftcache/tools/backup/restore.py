@@ -3,9 +3,9 @@
 A restore reads the backup twice. The first pass verifies the file and checks that the cluster has
 enough capacity. The second pass stores each page exactly once.
 
-A page evicts no keys, except at the end of the backup of a full cache. That can hold slightly more
-than a cluster with the same settings keeps: with read leases or near cache keys, it includes the
-keys that were about to be evicted from the headroom (see ``cluster.replica.near_eviction``).
+A page evicts no keys, unless the backup has filled the cluster. That happens if it fits into the
+capacity, but not beside the headroom of read leases or near cache keys (``Cache.headroom``). The
+backup of a full cache of release 0.1 is an example, because it includes condemned keys.
 """
 
 from __future__ import annotations
@@ -15,12 +15,19 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from itertools import batched
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from raftcache.cache.databases import name_of
-from raftcache.cache.engine.records import Record, StringRecord, is_first, longest_value
+from raftcache.cache.engine.records import (
+    Record,
+    StringRecord,
+    encode_page,
+    is_first,
+    longest_value,
+)
 from raftcache.cache.keyspace.ring import POINTS, parent_of
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cluster.control.budget_planner import UNITS_PER_SHARE
@@ -37,6 +44,7 @@ from raftcache.tools.http_client import HttpResponse
 _PAGE_TYPE: Final = "application/vnd.msgpack"
 _FULL: Final = 7 / 8
 """Fraction of a node's capacity that a backup must have filled before it may evict its own keys."""
+_PARTS: Final = 32
 
 
 class RestoreOptions(NamedTuple):
@@ -119,7 +127,7 @@ def restore(
         lines.append(
             f"Skipped {pluralize(len(reader.header.users), 'user')}; use --users to restore users."
         )
-    if restorer.has_evicted:
+    if restorer.evict:
         reason = "" if options.evict else "The cache is full, so some keys may have been evicted. "
         lines.append(f"{reason}The cluster now has {pluralize(key_count, 'key')}.")
     _report_unsupported(reader, progress)
@@ -240,19 +248,16 @@ class RestoreRequirements:
 class Restorer:
     """A writer that stores the pages of a backup in a cluster, in order.
 
-    With ``evict``, any page may evict keys. With ``target``, a page that is rejected may do so once
-    the backup has filled that cluster.
+    With ``target``, it sets ``evict`` once the backup has filled that cluster.
     """
 
     def __init__(
         self, nodes: FailoverClient, evict: bool, target: Mapping[str, Any] | None
     ) -> None:
         self._nodes = nodes
-        self._evict = evict
+        self.evict = evict
         self._target = target
         self._written = None if target is None else RestoreRequirements(target)
-        self.has_evicted = evict
-        """Whether any page was allowed to evict keys."""
         self._session = secrets.token_hex(16)
         self._date_us = 0
         self._clock_offset_us: int | None = None
@@ -262,35 +267,47 @@ class Restorer:
         """Store the next page, or raise ``BackupError``."""
         if self._written is not None:
             self._written.add(page, records)
-        response = self._send(page, self._evict)
-        if response.status == 507 and not self._evict and self._is_full():
-            self.has_evicted = True
-            response = self._send(page, evict=True)  # storing a page twice changes nothing
-        if response.status == 507:
-            hint = (
-                "No more keys can be evicted."
-                if self.has_evicted
-                else "Alternatively, use --evict."
-            )
-            raise BackupError(f"the backup does not fit: {response.detail} {hint}")
-        if check_response(response).json["lost"] and not self.has_evicted:
-            raise BackupError("a large key was changed or evicted while it was being restored")
+        response = self._send(page)
+        if response.status == 507 and not self.evict and self._is_full():
+            self._store_in_parts(records)
+        else:
+            self._check(response)
 
     def _is_full(self) -> bool:
         return bool(self._written and self._target and self._written.fills(self._target))
 
-    def _send(self, page: bytes, evict: bool) -> HttpResponse:
+    def _store_in_parts(self, records: Sequence[Record]) -> None:
+        """Store as much as fits before evicting, because a large write evicts more than it needs.
+
+        Some groups may already have stored their records. Repeating those changes nothing.
+        """
+        for part in batched(records, len(records) // _PARTS + 1, strict=False):
+            page = encode_page(part)
+            response = self._send(page)
+            if response.status == 507 and not self.evict:
+                self.evict = True
+                response = self._send(page)
+            self._check(response)
+
+    def _check(self, response: HttpResponse) -> None:
+        if response.status == 507:
+            hint = "No more keys can be evicted." if self.evict else "Alternatively, use --evict."
+            raise BackupError(f"the backup does not fit: {response.detail} {hint}")
+        if check_response(response).json["lost"] and not self.evict:
+            raise BackupError("a large key was changed or evicted while it was being restored")
+
+    def _send(self, page: bytes) -> HttpResponse:
         if self._clock_offset_us is not None:
             self._date_us = max(
                 self._date_us + 1, self._clock_offset_us + time.monotonic_ns() // 1000
             )
-        query = f"session={self._session}&time={self._date_us}&evict={evict}".lower()
+        query = f"session={self._session}&time={self._date_us}&evict={self.evict}".lower()
         if len(page) > MIN_BYTES_PER_S:
             query += f"&timeout={min(60, 5 + len(page) // MIN_BYTES_PER_S)}"
         response = self._nodes.request("POST", f"/v1/restore?{query}", page, _PAGE_TYPE)
         if response.status == 409 and self._clock_offset_us is None:  # every group rejects date 0
             self._clock_offset_us = response.json["time_us"] - time.monotonic_ns() // 1000
-            return self._send(page, evict)
+            return self._send(page)
         return response
 
 

@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
+from jepsen_like.simulation.cluster import SMALL_MEMORY
 from raftcache.cache.engine.records import StringRecord, decode_page
+from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Atomic, Clear, Decide, Delete, Prepare, Set, Status
 from raftcache.cluster.backup import coordinator
 from raftcache.cluster.backup.coordinator import (
@@ -184,3 +186,19 @@ def test_backup_count_is_limited_by_max_backups() -> None:
         begin(stage)
     stage.node().backups.broadcast_step(first.backup, BackupStep.DROP)
     begin(stage)
+
+
+def test_backup_omits_exactly_the_condemned_keys() -> None:
+    stage = Stage(groups=1, durable=False, max_memory=SMALL_MEMORY, reads="lease")
+    table = stage.node().replicas[0].machine.cache.table
+    value = bytes(table.budget // 200)
+    for number in count():
+        stage.set(b"%d" % number, value)
+        if table.condemned_bytes:
+            break
+    stage.wait(1)
+    point = begin(stage)
+    condemned = {key for key, _ in table.condemned(len(table))}
+    saved = {record.key for record in decode_page(page(stage, point, 0, 0) or b"")}
+    assert condemned and page(stage, point, 0, 1) is None
+    assert saved == {key for key, _ in rows(table)} - condemned

@@ -222,3 +222,13 @@ def test_hit_ratio_of_skewed_groups_matches_one_lru_without_oscillation() -> Non
         hits, changes = grouped_hits(trace, groups, capacity)
         assert hits > expected - len(trace.requests) // 100, name
         assert changes < 50, name
+
+
+@pytest.mark.parametrize("waiting", [0, 1])
+def test_group_makes_older_one_evict_only_for_a_write(waiting: int) -> None:
+    """The younger group has grown since the report from which its grant was computed."""
+    older = Demand(1600, 0, 1600, 0, 1600, 100.0, (100.0,) * 4)
+    younger = Demand(1601, 0, 1601 + waiting, waiting, 1601, 1.0, (1.0,) * 4)
+    views = [GroupView(("a",), demand, 1600, 0, {}) for demand in (older, younger)]
+    grants = next_allocation(Allocation(), {"a": 3200}, views).grants
+    assert (grants[0].target < 1600) == bool(waiting)

@@ -23,7 +23,6 @@ from raftcache.cache.databases import DATABASES, name_of
 from raftcache.cache.engine.records import Record, decode_page, encode_page, longest_value
 from raftcache.cache.engine.sessions import RESTORE_PREFIX
 from raftcache.cache.keyspace.ring import Arc
-from raftcache.cache.keyspace.store import HEADROOM_DIVISOR
 from raftcache.cache.memory_errors import group_name
 from raftcache.cache.ops import (
     ARC_SPLIT,
@@ -180,7 +179,7 @@ class NodeCapacity(msgspec.Struct):
     id: str
     """Node ID."""
     capacity_bytes: int
-    """Memory that the groups share, in bytes, less the part that eviction keeps free."""
+    """Memory that the groups share, in bytes."""
     groups: list[int]
     """IDs of the groups that have a replica on the node."""
 
@@ -471,11 +470,6 @@ async def restore_target(request: web.Request, query: TimeoutQuery) -> web.Respo
             raise BackupUnavailableError("this node has not received the membership list yet")
     results = await _in_all_groups(request, query, *map(Count, range(DATABASES)))
     placement = service.topology.placement[: service.topology.slots.groups]
-    settings = service.agreement.settings_for(None)
-    usable = 1.0
-    evicts_ahead = settings.lease_reads or settings.near_cache_prefixes
-    if evicts_ahead and service.reporter.status().policy != "noeviction":
-        usable -= 1 / (HEADROOM_DIVISOR + 1)  # ``Cache.headroom`` if no key is protected
     target = RestoreTarget(
         sum(result.number for result in results),
         int(service.wall() * 1000),
@@ -483,7 +477,7 @@ async def restore_target(request: web.Request, query: TimeoutQuery) -> web.Respo
         [
             NodeCapacity(
                 node,
-                int(service.budgets.capacity(node) * usable),
+                service.budgets.capacity(node),
                 [group for group, nodes in enumerate(placement) if node in nodes],
             )
             for node in hosted(placement)
