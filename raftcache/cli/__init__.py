@@ -1,6 +1,6 @@
 """The ``raftcache`` command: argument parsing and output.
 
-- ``serve``: runs one node, using ``process``, ``defragmentation`` and ``systemd``.
+- ``serve``: runs one node, using ``process``, ``loading``, ``defragmentation`` and ``systemd``.
   ``check``: its option ``--check``.
 - ``demo``: runs a local cluster, which ``demo_screen`` shows.
 - ``init``: writes the configuration and the systemd unit of a new cluster.

@@ -17,6 +17,7 @@ import structlog
 
 from raftcache.cli import signals
 from raftcache.cli.defragmentation import Defragmenter
+from raftcache.cli.loading import responding_to_peers
 from raftcache.cli.systemd import SystemdNotifier
 from raftcache.common.network_errors import describe_address_error
 from raftcache.config import Settings
@@ -106,12 +107,13 @@ async def _run(
     settings: Settings, install: Callable[[Node, FrontEnds], object], received: list[int]
 ) -> None:
     runtime = AsyncioRuntime(writer=core.BlockWriter() if ENABLED else None)
-    node = Node(settings, runtime)
-    node.memory_pressure.resident = ResidentMemory(settings, node).measure
-    front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
-    install(node, front_ends)
-    with blame("data_dir", f"load {settings.data_dir}"):
-        node.open()
+    with responding_to_peers(settings):
+        node = Node(settings, runtime)
+        node.memory_pressure.resident = ResidentMemory(settings, node).measure
+        front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
+        install(node, front_ends)
+        with blame("data_dir", f"load {settings.data_dir}"):
+            node.open()
     huge_pages = HugePages(runtime)
     systemd = SystemdNotifier(runtime, node.not_ready_reason, node.reporter.can_become_ready)
     stop = asyncio.Event()

@@ -173,7 +173,8 @@ class SettingsSchema(BaseSettings, Limits):
         "Storage",
         "Maximum time that a restarted node waits for an unreachable replica before it trusts its"
         " own disk, which may be damaged or outdated. A group that needs the node for a majority"
-        " is unavailable meanwhile. 0 disables the check.",
+        " is unavailable meanwhile. The time does not count while that replica is loading its data."
+        " 0 disables the check.",
         default=10.0,
         ge=0,
     )

@@ -72,6 +72,10 @@ class Network(Protocol):
 
     def connected(self, node: str) -> bool: ...
 
+    def is_loading(self, node: str) -> bool:
+        """Return whether the last attempt to connect to ``node`` found it loading its data."""
+        ...
+
     def incarnation_of(self, node: str) -> int:
         """Return the incarnation of ``node``, or 0 if it is not connected."""
         ...

@@ -57,6 +57,35 @@ def test_restarted_replica_waits_for_late_holder(names: str, holders: str) -> No
     assert_waits_for(c, holders[-1])
 
 
+@pytest.mark.parametrize("responded", [False, True])
+def test_wait_excludes_time_in_which_holder_is_loading(responded: bool) -> None:
+    c, copy = started()
+    forget(c, copy, "a")
+    c.start("b")
+    if responded:
+        c.start("a")
+        run_without(c, "a", wire.PreVote, 0.1 * WAIT_S)
+        c.crash("a")
+    c.loading.add("a")
+    c.run_for(5 * WAIT_S)
+    assert "waits for a to finish loading" in str(c["b"].group.restart_check.pending_reason)
+    c.loading.clear()
+    assert_waits_for(c, "a")
+
+
+def test_wait_expires_if_holder_keeps_crashing_as_it_loads() -> None:
+    c, copy = started()
+    forget(c, copy, "a")
+    c.allow_violations = True
+    c.start("b")
+    for _ in range(4):
+        c.loading.add("a")
+        c.run_for(WAIT_S)
+        c.loading.clear()
+        c.run_for(0.4 * WAIT_S)
+    assert c.leader is not None
+
+
 def test_outdated_log_is_not_elected_while_holder_responds() -> None:
     """The holder cannot campaign for longer than the wait, during which b restarts again."""
     c, copy = started()

@@ -27,7 +27,9 @@ Liveness: rule 3 counts only the logs of replicas that may campaign, and the bes
 every voter. An absent peer may never return, so rules 1 and 3 disregard one that has been silent
 for ``restart_wait``. This is the only unsafe step, and it is logged. Time counts only while this
 process runs and is connected to another voter, so a slow start or a late network does not use it
-up. A loss for which there is evidence starts a ``recovery`` instead, which has no time limit.
+up. Nor does it count while an awaited peer is loading its data (see ``transport.loading``). It is
+paused and not reset, so that a peer that keeps crashing as it loads is eventually disregarded. A
+loss for which there is evidence starts a ``recovery`` instead, which has no time limit.
 """
 
 from __future__ import annotations
@@ -93,6 +95,8 @@ class RestartCheck:
     @property
     def pending_reason(self) -> str | None:
         """What the check waits for, without a subject, or None if it waits for no peer."""
+        if loading := ", ".join(self._loading()):
+            return f"waits for {loading} to finish loading, which may have newer writes"
         limit = f"restart_wait ({self._group.options.restart_wait_s:g} s)"
         if self.waiting and (missing := ", ".join(self._missing())):
             first = (
@@ -107,6 +111,11 @@ class RestartCheck:
     def _is_counting(self) -> bool:
         voters = self._other_voters()
         return not voters or any(map(self._network.connected, voters))
+
+    def _loading(self) -> list[str]:
+        """Return the awaited peers that are loading their data."""
+        awaited = {*self._ahead(), *(self._missing() if self.waiting else ())}
+        return sorted(filter(self._network.is_loading, awaited))
 
     def _ahead_of(self, last_term: int, last_index: int) -> list[str]:
         return [node for node, end in self._logs.items() if end > (last_term, last_index)]
@@ -156,7 +165,7 @@ class RestartCheck:
         options = self._group.options
         voters = self._other_voters()
         before_s = self._elapsed_s
-        if self._is_counting:
+        if self._is_counting and not self._loading():
             self._elapsed_s += min(now - self._ticked_at, options.election_timeout_s)
         if before_s < LOG_AFTER_S <= self._elapsed_s and self.waiting:
             _logger.info(

@@ -3,6 +3,7 @@
 - ``peers``: one connection per peer, shared by all groups.
 - ``link``: the framing and the handshake phases of one connection.
 - ``handshake``: the checks that decide whether an authenticated peer may connect.
+- ``loading``: the reply of a node that is still loading its data.
 - ``addresses``: known nodes and their addresses.
 - ``conflicts``: detection of another cluster that lists this node as a member.
 - ``secure_stream``: mutual TLS and peer authentication.

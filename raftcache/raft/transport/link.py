@@ -27,6 +27,9 @@ ATTACHMENT_BYTES: Final = 16 * 1024
 """Minimum size of data that is sent directly, instead of being copied into a frame."""
 
 NOT_CONNECTED_REASON: Final = "peer has not connected to this node"
+LOADING_REASON: Final = "peer is loading its data"
+LOADING: Final = b"loading"
+"""The frame that a node sends instead of its introduction (see ``loading``)."""
 
 _LENGTH: Final = struct.Struct("<I")
 _logger = structlog.get_logger()
@@ -248,6 +251,10 @@ class PeerLink(asyncio.Protocol):
         self._introduced_at = self.last_sent
 
     def _on_introduction(self, body: wire.Bytes) -> None:
+        if body == LOADING:
+            self.reason = LOADING_REASON
+            self.finish()
+            return
         introduction = wire.decode_introduction(body)
         self.incarnation = introduction.incarnation
         assert self.node is not None

@@ -27,7 +27,12 @@ from raftcache.raft.replication.batching import DispatchWindow
 from raftcache.raft.transport.addresses import AddressBook
 from raftcache.raft.transport.handshake import Handshake
 from raftcache.raft.transport.identity import Membership, MembershipState
-from raftcache.raft.transport.link import HANDSHAKE_TIMEOUT_S, NOT_CONNECTED_REASON, PeerLink
+from raftcache.raft.transport.link import (
+    HANDSHAKE_TIMEOUT_S,
+    LOADING_REASON,
+    NOT_CONNECTED_REASON,
+    PeerLink,
+)
 from raftcache.raft.transport.secure_stream import PeerAuthError
 from raftcache.runtime import cluster_version
 from raftcache.runtime.buggify import buggify, mark
@@ -262,6 +267,9 @@ class Peers:
 
     def connected(self, node: str) -> bool:
         return node in self._links
+
+    def is_loading(self, node: str) -> bool:
+        return self.disconnect_reason(node) == LOADING_REASON
 
     def congested(self, node: str) -> bool:
         """Return whether ``node`` is connected and the connection's send buffer is full."""

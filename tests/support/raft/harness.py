@@ -248,6 +248,9 @@ class Member:
     def connected(self, node: str) -> bool:
         return self.cluster.is_connected(self.name, node)
 
+    def is_loading(self, node: str) -> bool:
+        return node in self.cluster.loading
+
     def incarnation_of(self, node: str) -> int:
         return self.cluster.members[node].incarnation if self.connected(node) else 0
 
@@ -365,6 +368,8 @@ class RaftCluster:
         self.queues: dict[tuple[str, str], deque[wire.Message]] = {
             (x, y): deque() for x in names for y in names if x != y
         }
+        self.loading: set[str] = set()
+        """The stopped nodes that report that they are loading their data."""
         self.held: set[tuple[str, str]] = set()
         """(source, target) directions in which ``run_for`` holds messages back."""
         self.sent: list[tuple[str, str, wire.Message]] = []
