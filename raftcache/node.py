@@ -190,6 +190,7 @@ class Node:
             self._replica_options().configure,
             settings.dead_node_timeout,
             self._disk_writable,
+            self._disk_error,
             self._spare_bytes,
         )
         self.reports = Reports(
@@ -452,6 +453,12 @@ class Node:
         if self.data is None:
             return True
         return self.data.wal.disk_writable and self.data.wal.write_age_s() < HUNG_WRITE_S
+
+    def _disk_error(self) -> str:
+        if self.data is None:
+            return ""
+        is_hung = self.data.wal.write_age_s() >= HUNG_WRITE_S
+        return "a write does not complete" if is_hung else self.data.wal.disk_error
 
     def _spare_bytes(self) -> tuple[int | None, int | None]:
         resident, bound = self.memory_pressure.resident()

@@ -158,7 +158,7 @@ RESP_CODES: Final = {
     " repeat a command that is not idempotent, it may be applied twice.",
     "TRYAGAIN": "Concurrent replies are too large, or too many authentication"
     " attempts are pending. Retry.",
-    "MISCONF": "The disks of the group are full. Free disk space. Writes resume automatically.",
+    "MISCONF": "The disks of the group are full or failing. Writes resume once they work again.",
     "OOM": "The group is full of keys that cannot be evicted, or the value exceeds the budget of"
     " the group. Delete keys, [add memory](../operate/change-settings.md#add-memory) or change the"
     " policy.",

@@ -339,6 +339,8 @@ def _format_state(view: ClusterView | None) -> str:
     if view is None:
         return "[red]unreachable[/red]"
     own_codes = {x.get("code") for x in view.get("problems", ()) if x.get("node") == view["node"]}
+    if "disk-failing" in own_codes:
+        return "[red]disk failing[/red]"
     if "disk-full" in own_codes or not all(group["disk_writable"] for group in view["groups"]):
         return "[red]disk full[/red]"
     return "[green]ready[/green]" if view["ready"] else "[yellow]not ready[/yellow]"

@@ -57,6 +57,7 @@ KINDS: Final = {
     "disk-full": _fault(
         "critical", "Free disk space, but delete nothing in the data directory", unsafe=True
     ),
+    "disk-failing": _fault("critical", "Check the disk and the file system", unsafe=True),
     "writes-rejected": _fault("critical", REMEDY.removesuffix(".")),
     "releases-differ": _fault("critical", "Stop the upgrade, and roll back the upgraded nodes"),
     "diverged": _fault("critical", "Repair the group manually"),
@@ -87,6 +88,7 @@ KINDS: Final = {
 }
 """The kinds of problems by code, in the order in which they are listed."""
 _RANKS: Final = {code: rank for rank, code in enumerate(KINDS)}
+_UNWRITABLE: Final = ("disk-full", "disk-failing")
 _PUBLIC_CODES: Final = ("broken-link", "no-leader", "under-replicated", "too-few-members")
 """The problems whose message a caller without credentials may see, in order of preference."""
 
@@ -152,7 +154,7 @@ class Problems:
         # A write quorum that is lost to full disks must not block the restarts that free them.
         faulty = {each.node for each in faults if each.code != "no-write-quorum"}
         if len(faulty) > 1:
-            if faulty != {each.node for each in faults if each.code == "disk-full"}:
+            if faulty != {each.node for each in faults if each.code in _UNWRITABLE}:
                 return ()
             # A full disk may still accept writes, and then be needed for a majority.
             reports = self._node.reports.nodes
@@ -231,8 +233,11 @@ class Problems:
             message = f"The disk of {node} is unresponsive"
             problem = self._problem("disk-unresponsive", message, node)
             yield replace(problem, unsafe_to_stop=not self._has_usable_disk(node))
+        elif (report := self._node.reports.nodes.get(node)) and report.disk_error:
+            message = f"The disk of {node} is failing: {report.disk_error}"
+            yield self._problem("disk-failing", message, node)
         elif self._has_full_disk(node):
-            yield self._problem("disk-full", f"The disk of {node} is full or failing", node)
+            yield self._problem("disk-full", f"The disk of {node} is full", node)
         if load.degraded == STARVED:
             yield self._problem("starved", f"{node} is starved of CPU", node)
         if load.slow:

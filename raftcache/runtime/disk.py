@@ -4,20 +4,43 @@
 failures, and directory entries that a power failure would undo. This code also runs in the
 simulator, which replaces only ``SystemCalls``. ``OperatingSystem`` provides the real calls and
 contains no logic.
+
+A file system may lack any call except those that read, write, resize, sync and rename files.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import mmap
 import os
 from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
+import structlog
+
 TRUNCATE_STEP_BYTES: Final = 16 * 1024 * 1024
 """On ext4, freeing 300 MB at once stalls all syncs for 0.1-0.2 s, and this much for 0.03 s."""
+UNLIMITED_BYTES: Final = 2**62
+"""The free space of a file system that does not report it."""
 _ZEROS: Final = bytes(1024 * 1024)
+_UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL, errno.ENOLCK)
+
+
+def is_out_of_space(error: BaseException) -> bool:
+    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+def _if_supported[*Ts](call: Callable[[*Ts], object], *arguments: *Ts) -> bool:
+    """Make a system call, and return whether the file system supports it."""
+    try:
+        call(*arguments)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+        return False
+    return True
 
 
 class SystemCalls(Protocol):
@@ -118,7 +141,8 @@ class OperatingSystem:
 
     def available_bytes(self, path: str, /) -> int:
         usage = os.statvfs(path)
-        return usage.f_bavail * usage.f_frsize
+        # FUSE reports a size of 0 if the file system does not implement the call.
+        return usage.f_bavail * usage.f_frsize if usage.f_blocks else UNLIMITED_BYTES
 
     def listdir(self, path: str, /) -> list[str]:
         return os.listdir(path)
@@ -138,8 +162,7 @@ class OperatingSystem:
         descriptor = self.open(path, os.O_RDWR | os.O_CREAT)
         try:
             # A store to a page without allocated space raises SIGBUS when the disk is full.
-            self.posix_fallocate(descriptor, 0, size)
-            self.ftruncate(descriptor, size)
+            DataFile(self, descriptor).resize(size)
             return memoryview(mmap.mmap(descriptor, size))
         finally:
             self.close(descriptor)
@@ -171,12 +194,24 @@ class DataFile:
             offset += count
 
     def sync(self) -> None:
-        self._calls.fdatasync(self._descriptor)
+        if not _if_supported(self._calls.fdatasync, self._descriptor):
+            raise OSError(
+                errno.EOPNOTSUPP,
+                "the file system cannot sync files, so no write would be durable; use another"
+                " one, or set memory = true",
+            )
 
     def resize(self, size: int) -> None:
         """Set the file's size and allocate disk space for all of it."""
-        self._calls.posix_fallocate(self._descriptor, 0, size)
-        self._calls.ftruncate(self._descriptor, size)
+        calls = self._calls
+        if not _if_supported(calls.posix_fallocate, self._descriptor, 0, size):
+            self.write_zeros(calls.size(self._descriptor), size)
+        if calls.size(self._descriptor) != size:
+            calls.ftruncate(self._descriptor, size)
+
+    def write_zeros(self, start: int, end: int) -> None:
+        for offset in range(start, end, len(_ZEROS)):
+            self.write(_ZEROS[: end - offset], offset)
 
     def truncate_gradually(self) -> None:
         for size in range(self._calls.size(self._descriptor), 0, -TRUNCATE_STEP_BYTES):
@@ -230,7 +265,12 @@ class Disk:
 
     def available_bytes(self, path: str) -> int:
         """Return the free space of the file system that contains ``path``."""
-        return self._calls.available_bytes(path)
+        try:
+            return self._calls.available_bytes(path)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+            return UNLIMITED_BYTES
 
     def size(self, path: str) -> int:
         with contextlib.closing(self.open(path)) as file:
@@ -245,7 +285,7 @@ class Disk:
 
     def open(self, path: str) -> DataFile:
         """Open an existing file for writing."""
-        return self._open(path, os.O_WRONLY)
+        return self._open(path, os.O_RDWR)  # glibc's emulation of posix_fallocate reads the file
 
     def create(self, path: str) -> DataFile:
         """Create an empty file, replacing any existing one. A failure leaves no file behind."""
@@ -277,8 +317,7 @@ class Disk:
             # converts unwritten extents costs as much as one after an append.
             file.resize(size)
             if write_zeros or new is None:
-                for offset in range(0, size, len(_ZEROS)):
-                    file.write(_ZEROS[: size - offset], offset)
+                file.write_zeros(0, size)
             file.sync()
         return file
 
@@ -320,7 +359,7 @@ class Disk:
         with contextlib.suppress(FileNotFoundError):
             file = self.open(path)
             try:
-                file.truncate_gradually()
+                _if_supported(file.truncate_gradually)
             finally:
                 file.close()
             self._calls.unlink(path)
@@ -333,7 +372,11 @@ class Disk:
         """
         file = self._open(path, os.O_RDWR | os.O_CREAT)
         with self._cleanup_on_error(file, None):
-            file.lock()
+            if not _if_supported(file.lock):
+                structlog.get_logger().warning(
+                    "file system has no locks: never start two processes on this directory",
+                    file=path,
+                )
         return file.close
 
     def _open(self, path: str, flags: int) -> DataFile:
@@ -362,6 +405,6 @@ class Disk:
     def _sync_directory(self, path: str) -> None:
         descriptor = self._calls.open(path, os.O_RDONLY)
         try:
-            self._calls.fsync(descriptor)
+            _if_supported(self._calls.fsync, descriptor)  # SMB, for example, has no such call
         finally:
             self._calls.close(descriptor)

@@ -13,7 +13,7 @@ Segments are therefore zero-filled in advance (6 ms for 8 MiB) and recycled. Whi
 large, a new segment is only reserved with fallocate, because the zeros would double the bytes
 written to save about 40 microseconds per block.
 
-Preallocation also detects a full disk before a write fails. ``full`` is set when another segment
+Preallocation also detects a full disk before a write fails. ``error`` is set when another segment
 cannot be allocated. Accepted entries that do not fit into the last segment then stay in memory,
 until space is freed or an election drops them (see ``raft.leadership.election``). The end of that
 segment is reserved for the records that groups need to elect a leader.
@@ -101,7 +101,8 @@ class Segments:
         self.next_number = 1
         self._failed_number = 0
         """Number of the latest segment that is allocated again because its first write failed."""
-        self.full = False
+        self.error: BaseException | None = None
+        """Why the last allocation has failed, unless one has succeeded since."""
         """Whether the last allocation failed."""
         self.damaged_number = 0
         """Number of the newest segment that could not be read. Those up to it are not recycled."""
@@ -142,9 +143,9 @@ class Segments:
                 self._allocating = False
                 self._add_spare(Segment(path, number, size, future.result()))
             elif not self._closed:
-                if not self.full:
+                if self.error is None:
                     _log.error("failed to allocate WAL segment", error=str(error), file=path)
-                self.full = True
+                self.error = error.with_traceback(None)
                 self._runtime.call_later(RETRY_S, self._retry_prepare, block_bytes)
             if not self._closed:
                 self._on_change()
@@ -174,12 +175,12 @@ class Segments:
         if self._closed:
             segment.close()
             return
-        if self.full:
+        if self.error is not None:
             _log.info(
                 "WAL segment allocation succeeded, disk is writable again",
                 directory=self._directory,
             )
-        self.full = False
+        self.error = None
         self.spares.append(segment)
         self.next_number = segment.number + 1
 
@@ -276,7 +277,7 @@ class Segments:
                 self._reusable.append((self._runtime.now(), segment.path))
             else:
                 paths.append(segment.path)
-        return paths + self._take_surplus(urgent=low_on_space or self.full)
+        return paths + self._take_surplus(urgent=low_on_space or self.error is not None)
 
     @property
     def has_surplus(self) -> bool:

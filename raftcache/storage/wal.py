@@ -36,6 +36,7 @@ import structlog
 from raftcache.raft.log.log_entries import Entry
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.counters import SECONDS, Histogram
+from raftcache.runtime.disk import is_out_of_space
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.fatal import aborts_on_error
 from raftcache.runtime.fifo_lock import FifoLock
@@ -156,6 +157,7 @@ class WriteAheadLog:
         self._has_history = False
         self._failures = 0
         """Number of consecutive failed writes."""
+        self._write_error: BaseException | None = None
         self._may_have_obsolete = True
         """Whether the previous process may have left obsolete segment files."""
 
@@ -238,7 +240,15 @@ class WriteAheadLog:
     @property
     def disk_writable(self) -> bool:
         """Whether new entries can be persisted, that is, the disk is neither full nor failing."""
-        return not self.segments.full and self._failures == 0
+        return self.segments.error is None and self._failures == 0
+
+    @property
+    def disk_error(self) -> str:
+        """Why the disk is not writable, or an empty string if it is, or only lacks space."""
+        error = self._write_error if self._failures else self.segments.error
+        if error is None or is_out_of_space(error):
+            return ""
+        return getattr(error, "strerror", None) or type(error).__name__
 
     def write_age_s(self) -> float:
         """Return the age of the write in progress, including any wait for a segment, or 0."""
@@ -408,6 +418,7 @@ class WriteAheadLog:
         for record in block.records:
             self.request_write(self._groups[record.group])
         self._failures += 1
+        self._write_error = error.with_traceback(None)
         if self._failures > 1:
             self._backing_off = True
             self._runtime.call_later(RETRY_S, self._end_backoff)
@@ -461,7 +472,8 @@ class WriteAheadLog:
         needed = snapshot_bytes + MIN_FREE_SEGMENTS * self.segments.segment_bytes
         try:
             return (
-                self.segments.full or self._runtime.disk.available_bytes(self._directory) < needed
+                self.segments.error is not None
+                or self._runtime.disk.available_bytes(self._directory) < needed
             )
         except OSError:
             return True

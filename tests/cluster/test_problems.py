@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import re
 
 import pytest
@@ -55,6 +57,25 @@ def test_guide_lists_every_kind_with_its_verdicts() -> None:
 
 def test_healthy_cluster_permits_any_stop(stage: Stage) -> None:
     assert stage.node().problems.stop_verdict() == (None, EVERYONE)
+
+
+@pytest.mark.parametrize(
+    ("number", "code"),
+    [(errno.ENOSPC, "disk-full"), (errno.EDQUOT, "disk-full"), (errno.EROFS, "disk-failing")],
+)
+def test_disk_is_full_only_if_it_lacks_space(
+    number: int, code: str, stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(stage.node("n2").runtime.disk._calls, "pwrite", fail)
+    stage.set(b"key", b"value")
+    stage.until(lambda: (code, "n2") in listed(stage, "n1"))
+    (problem,) = (x for x in stage.node("n1").status().problems if x.code.startswith("disk"))
+    cause = "full" if code == "disk-full" else f"failing: {os.strerror(number)}"
+    assert problem.message == f"The disk of n2 is {cause}"
+    assert stage.node("n1").problems.stop_verdict().stoppable == ("n2",)
 
 
 def test_full_disk_permits_only_its_own_stop(stage: Stage) -> None:

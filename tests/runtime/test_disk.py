@@ -15,7 +15,7 @@ import pytest
 from jepsen_like.simulation.env.disk import SimDisk, SimSystemCalls
 from jepsen_like.simulation.env.process import Process
 from jepsen_like.simulation.env.scheduler import Scheduler
-from raftcache.runtime.disk import DataFile, Disk, OperatingSystem
+from raftcache.runtime.disk import UNLIMITED_BYTES, DataFile, Disk, OperatingSystem
 
 Operation = Callable[[Disk, str], Any]
 NEW = b"new content"
@@ -104,6 +104,59 @@ class FaultyCalls:
             return result
 
         return call
+
+
+def without(*names: str, number: int = errno.EOPNOTSUPP) -> Disk:
+    """Return a disk whose file system lacks these calls."""
+
+    def reject(*_: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    calls = OperatingSystem()
+    vars(calls).update(dict.fromkeys(names, reject))
+    return Disk(calls)
+
+
+@pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL])
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_operation_works_without_optional_calls(name: str, number: int, tmp_path: Path) -> None:
+    operation, after = OPERATIONS[name]
+    (tmp_path / "old").write_bytes(OLD)
+    disk = without("posix_fallocate", "ftruncate", "fsync", "flock", number=number)
+    result = operation(disk, str(tmp_path))
+    if isinstance(result, DataFile):
+        result.close()
+    elif name == "lock":
+        result()
+    assert files_in(tmp_path) == after
+
+
+def test_space_is_reserved_without_fallocate(tmp_path: Path) -> None:
+    disk = without("posix_fallocate")
+    disk.allocate(f"{tmp_path}/segment", 2**20, write_zeros=False).close()
+    (tmp_path / "mapped").write_bytes(OLD)
+    assert disk.map(f"{tmp_path}/mapped", 2**20) == OLD.ljust(2**20, b"\0")
+    for path in tmp_path.iterdir():
+        with path.open("rb") as file:
+            assert os.lseek(file.fileno(), 0, os.SEEK_HOLE) == 2**20
+
+
+def test_existing_file_is_readable_for_the_emulation_of_fallocate(tmp_path: Path) -> None:
+    (tmp_path / "old").write_bytes(OLD)
+    file = without().open(f"{tmp_path}/old")
+    assert os.pread(file.descriptor, 10, 0) == OLD
+    file.close()
+
+
+def test_unknown_free_space_is_not_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert without("available_bytes").available_bytes("/") == UNLIMITED_BYTES
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result([0] * 10))
+    assert without().available_bytes("/") == UNLIMITED_BYTES
+
+
+def test_file_system_that_cannot_sync_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(OSError, match="no write would be durable"):
+        without("fdatasync").replace(f"{tmp_path}/file", NEW)
 
 
 def files_in(directory: Path) -> dict[str, bytes]:

@@ -53,6 +53,7 @@ class LocalState(NamedTuple):
     settings: Configure
     dead_node_timeout_s: float
     disk_writable: Callable[[], bool]
+    disk_error: Callable[[], str]
     spare_bytes: Callable[[], tuple[int | None, int | None]]
 
 
@@ -83,6 +84,7 @@ class Reports:
         self.settings = local.settings
         self.dead_node_timeout_s = local.dead_node_timeout_s
         self._disk_writable = local.disk_writable
+        self._disk_error = local.disk_error
         self._spare_bytes = local.spare_bytes
         self.nodes: dict[str, NodeReport] = {}
         """The latest status report of this node and of each connected peer."""
@@ -254,6 +256,7 @@ class Reports:
             spare_bytes=self._spare_bytes(),
             compared=self.compared,
             differing_releases=self.differing_releases,
+            disk_error=self._disk_error(),
         )
 
     @handles(NodeEvent.PEER_UP)

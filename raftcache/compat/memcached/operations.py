@@ -62,8 +62,8 @@ _ERRORS: Final = {
     Status.UNKNOWN: (
         "SERVER_ERROR outcome unknown: the command may have been applied, or may be applied later"
     ),
-    Status.STORAGE_FULL: "SERVER_ERROR the disks of the key's group are full; the command was not"
-    " applied",
+    Status.STORAGE_FULL: "SERVER_ERROR the disks of the key's group are full or failing; the"
+    " command was not applied",
     Status.NOT_AN_INTEGER: NOT_A_NUMBER,
     Status.OVERFLOW: f"SERVER_ERROR increment would overflow: the maximum is {INT64_MAX}",
     Status.TOO_LARGE: TOO_LARGE,

@@ -105,8 +105,8 @@ ERRORS: Final = {
     Status.UNAVAILABLE: UNAVAILABLE,
     Status.UNKNOWN: "UNCERTAIN The outcome is unknown: the command may have been applied or may"
     " still be applied",
-    Status.STORAGE_FULL: "MISCONF The replicas of the key's group are out of disk space; the"
-    " command was not applied",
+    Status.STORAGE_FULL: "MISCONF The replicas of the key's group cannot write to their disks;"
+    " the command was not applied. `raftcache status` shows the cause",
     Status.NOT_AN_INTEGER: "ERR value is not an integer or out of range",
     Status.OVERFLOW: "ERR increment or decrement would overflow",
     Status.TOO_LARGE: OUT_OF_MEMORY,

@@ -218,6 +218,7 @@ function renderNodes({node: localId, nodes, groups, problems = []}) {
     const setField = (name, text) => setText(cells.get(`${node.id} ${name}`), text);
     const [status, className] = !node.connected ? ["unreachable", "down"]
       : problems.some(each => each.node === node.id && each.code === "disk-full") ? ["disk full", "down"]
+      : problems.some(each => each.node === node.id && each.code === "disk-failing") ? ["disk failing", "down"]
       : node.degraded ? ["degraded", "degraded"]
       : node.leaving ? ["leaving", "degraded"]
       : node.not_ready_reason ? ["not ready", "degraded"] : [node.slow ? "up, slow" : "up", "up"];
