@@ -11,7 +11,7 @@ from raftcache.tools.backup.file import BackupReader
 from raftcache.tools.backup.nodes import FailoverClient
 from raftcache.tools.backup.progress import BackupProgress
 from raftcache.tools.backup.restore import RestoreOptions, restore, verify
-from tests.tools.backup.contents import connect, read_contents
+from tests.support.backups import connect, read_contents
 
 DATA = Path(__file__).with_name("data")
 WITH_FIELD_TTLS = ("a4c3a18b", "830e3e3e")

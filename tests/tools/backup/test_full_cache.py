@@ -10,7 +10,7 @@ from raftcache.tools.backup.create import create_backup
 from raftcache.tools.backup.nodes import FailoverClient
 from raftcache.tools.backup.progress import BackupProgress
 from raftcache.tools.backup.restore import RestoreOptions, restore
-from tests.tools.backup.contents import connect
+from tests.support.backups import connect
 
 pytestmark = pytest.mark.integration
 QUIET = BackupProgress(quiet=True)

@@ -1,7 +1,7 @@
 """The contents of the backups of earlier builds.
 
-``data/COMMIT.backup`` is the backup of a node of that commit after ``fill``. ``data/COMMIT.json``
-is what ``read_contents`` returned for that node, once the brief TTLs had ended.
+In ``tests/tools/backup/data``, ``COMMIT.backup`` is the backup of a node of that commit after
+``fill``. ``COMMIT.json`` is what ``read_contents`` returned for it once the brief TTLs had ended.
 """
 
 import contextlib
