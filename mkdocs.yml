@@ -102,10 +102,7 @@ nav:
       - HTTP API: reference/http-api.md
       - Python client API: reference/python-client.md
       - Redis commands: reference/redis-commands.md
-      - Redis compatibility: reference/redis-compatibility.md
-      - Redis data types: reference/redis-data-types.md
-      - Lua scripts: reference/redis-scripting.md
-      - Pub/Sub and notifications: reference/redis-pubsub.md
+      - Differences from Redis: reference/redis-compatibility.md
       - memcached protocol: reference/memcached.md
       - Configuration: reference/configuration.md
       - Command line: reference/cli.md

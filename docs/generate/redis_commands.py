@@ -16,28 +16,28 @@ _INTRODUCTION: Final = (
     "This page lists the {count} Redis commands that raftcache implements, with their subcommands,"
     " options and ACL categories. For their syntax, see the command references of"
     " [Redis](https://redis.io/docs/latest/commands/) and [Valkey](https://valkey.io/commands/)."
-    " For guarantees and limits, see [Redis compatibility](redis-compatibility.md)."
+    " For guarantees and limits, see [Differences from Redis](redis-compatibility.md)."
 )
 _GROUPS: Final = {
-    "string": ("String", "redis-data-types.md#strings-and-bitmaps"),
-    "bitmap": ("Bitmap", "redis-data-types.md#strings-and-bitmaps"),
-    "hash": ("Hash", "redis-data-types.md#hashes-and-sets"),
-    "list": ("List", "redis-data-types.md#lists"),
-    "set": ("Set", "redis-data-types.md#hashes-and-sets"),
-    "sorted-set": ("Sorted set", "redis-data-types.md#sorted-sets"),
-    "stream": ("Stream", "redis-data-types.md#streams"),
-    "geo": ("Geospatial", "redis-data-types.md#geospatial-indexes"),
-    "hyperloglog": ("HyperLogLog", "redis-data-types.md#hyperloglog"),
-    "generic": ("Keyspace", "redis-compatibility.md#consistency"),
-    "transactions": ("Transactions", "redis-compatibility.md#transactions"),
-    "scripting": ("Scripting", "redis-scripting.md"),
-    "pubsub": ("Pub/Sub", "redis-pubsub.md"),
-    "connection": ("Connection", "redis-compatibility.md#client-types"),
-    "server": ("Server", "redis-compatibility.md#monitoring-commands"),
-    "cluster": ("Cluster", "redis-compatibility.md#cluster-clients"),
-    "sentinel": ("Sentinel", "redis-compatibility.md#sentinel-clients"),
+    "string": ("String", "strings-bitmaps-and-hyperloglogs"),
+    "bitmap": ("Bitmap", "strings-bitmaps-and-hyperloglogs"),
+    "hash": ("Hash", "hashes-and-sets"),
+    "list": ("List", "lists"),
+    "set": ("Set", "hashes-and-sets"),
+    "sorted-set": ("Sorted set", "sorted-sets"),
+    "stream": ("Stream", "streams"),
+    "geo": ("Geospatial", "sorted-sets"),
+    "hyperloglog": ("HyperLogLog", "strings-bitmaps-and-hyperloglogs"),
+    "generic": ("Keyspace", "consistency"),
+    "transactions": ("Transactions", "transactions"),
+    "scripting": ("Scripting", "lua-scripts"),
+    "pubsub": ("Pub/Sub", "pubsub"),
+    "connection": ("Connection", "client-types"),
+    "server": ("Server", "monitoring-commands"),
+    "cluster": ("Cluster", "cluster-clients"),
+    "sentinel": ("Sentinel", "sentinel-clients"),
 }
-"""The title of each command group and the section that describes it, in page order."""
+"""The title of each command group and its anchor in ``redis-compatibility.md``, in page order."""
 _REJECTED: Final = ("config|rewrite", "module|load", "module|loadex", "module|unload")
 """Subcommands that are declared only so that they can return a specific error."""
 _REJECTED_COMMANDS: Final = ("shutdown",)
@@ -63,10 +63,10 @@ def render() -> str:
     sections = (
         join(
             f"## {title}",
-            f"See also the [differences from Redis]({link}).",
+            f"See also the [differences from Redis](redis-compatibility.md#{anchor}).",
             table(("Command", "Summary", "Subcommands and options", "ACL categories"), rows[group]),
         )
-        for group, (title, link) in _GROUPS.items()
+        for group, (title, anchor) in _GROUPS.items()
     )
     introduction = wrap(_INTRODUCTION.format(count=len(commands)))
     return join("# Redis commands", introduction, *sections, _unsupported())

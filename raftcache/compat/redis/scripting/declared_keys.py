@@ -3,6 +3,17 @@
 A pipeline's commands for different groups run concurrently. A script may run concurrently only if
 it is certain not to need a key of another group (see ``OpsPlan.confined``). The check is lexical
 and conservative: a script that fails it only runs with less concurrency.
+
+A script is known to use only declared keys if it meets all of these conditions:
+
+- It calls ``redis.call`` and ``redis.pcall`` directly, with the command name as a string literal.
+- Each key is ``KEYS[n]``, ``unpack(KEYS)``, a loop variable of ``ipairs(KEYS)``, or a variable to
+  which only ``KEYS[n]`` is assigned.
+- It uses no command on the whole keyspace, such as ``SCAN``, and none with the ``movablekeys``
+  flag, such as ``SORT``.
+- It does not modify ``KEYS`` or pass it to another function, and does not use ``_G``, ``load``,
+  ``loadstring``, ``getfenv``, ``setfenv`` or ``getmetatable``.
+- It has at most 32 KB and 4,096 Lua tokens.
 """
 
 from __future__ import annotations

@@ -10,6 +10,35 @@ interpreter or worker, so a long script does not delay the scripts of other grou
 A running script reports its Lua memory, which counts toward the pool like that of its commands.
 Only one interpreter and one worker start with a high limit, which bounds the growth between two
 reports. The limit of the other interpreters rises with each report.
+
+A script moves to a worker if it needs one of the following:
+
+- ``load``, ``loadstring``, ``collectgarbage``, ``gcinfo``, ``newproxy`` or ``coroutine``.
+- More than 32 MB of memory, a string of more than 4 MB, an array of more than 262,144 elements, or
+  a table with more than 4,096 other keys.
+- A pattern that could take more than about 50 ms on a string of the given length, or
+  ``cjson.decode`` of more than 256 KB.
+- A command whose reply has more than 8 MB.
+- ``cjson.encode`` or ``cmsgpack.pack`` of more than about 100,000 values.
+- More than 10,000 nested function calls, or more than 100 nested calls through functions such as
+  ``pcall``.
+- More than 64 calls of ``setmetatable``, or more than 32 strings as the results of one
+  ``struct.unpack`` or ``cmsgpack.unpack``.
+- More than 1,024 arguments of ``string.format``, or a ``string.gsub`` that could insert more than
+  1,024 captures.
+- About 1,000 strings with the same hash, or fewer if they are long. Lua hashes only 32 bytes of a
+  long string.
+- A variadic function with more than three named parameters.
+
+If a script repeatedly needs a worker, most of its calls go there directly.
+
+A node runs one script per 24 MB of ``max_memory_clients`` at a time in its own process, and at most
+8. A script that starts while another one is running there moves to a worker if it allocates over 8
+MB within a few milliseconds.
+
+The node starts a worker on first use. While long scripts occupy the existing ones, it starts up to
+one per 48 MB of ``max_memory_clients``, and at most 8. A script that needs more than 16 MB is
+rolled back and waits for the first worker. A worker exits after 30 s without a script.
 """
 
 from __future__ import annotations
