@@ -74,7 +74,11 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "cluster.packing": {"CHUNK_ITEMS": 2, "CHUNK_BYTES": 50, "_MAX_COPIED_BYTES": 4},
     "cluster.prefix_deletion": {"SCAN_KEYS": 1, "MAX_CHUNK_KEYS": 1, "MAX_CHUNK_BYTES": 20},
     "compat.redis.pubsub.channels": {"WINDOW_BYTES": 1},
-    "cluster.routing.client_memory": {"LARGE_BATCH_BYTES": 200, "MIN_WAITING_BYTES": 100},
+    "cluster.routing.client_memory": {
+        "LARGE_BATCH_BYTES": 200,
+        "MIN_WAITING_BYTES": 100,
+        "MIN_BACKLOG_BYTES": 50,
+    },
     "cluster.routing.large_writes": {
         "LARGE_BYTES": 200,  # they take turns, so small writes would overload the cluster
         "POOL_DIVISOR": 2**30,
@@ -115,12 +119,13 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     "raft.replication.thrifty": {"LARGE_BYTES": 100},
     "runtime.disk": {"TRUNCATE_STEP_BYTES": 500},
     "server.net.accept_queue": {"BATCH": 2, "MAX_WAIT_S": 0},
-    "server.net.limits": {
+    "server.net.limits": {"MIN_DEPARTURES": 1},
+    "server.net.memory_budget": {
         "ACCOUNTING_BYTES": 1,
-        "MIN_DEPARTURES": 1,
         "LARGE_BYTES": 20,
-        "WINDOW_DIVISOR": 2**30,
-        "MEDIUM_WINDOW_DIVISOR": 2**30,
+        "QUEUE_SHARE": 0,
+        "CROWDED_DIVISOR": 2**30,
+        "SHARE_DIVISOR": 2**30,
         "READ_BYTES": 2**30,
         "MIN_PIPELINE_READS": 2,
     },

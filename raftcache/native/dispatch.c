@@ -20,7 +20,7 @@ _Static_assert(MAX_RESP_COMMANDS + MAX_STATUS < MAX_COUNTERS && MEMCACHED_COUNTE
 /* The lowest possible ``max_command_bytes``. A longer command or transaction seems incomplete, and goes to Python. */
 #define MAX_REDIS_INPUT_BYTES (512 * 1024)
 
-/* Must match ``server.net.limits``. */
+/* Must match ``server.net.memory_budget``. */
 #define MIN_PIPELINE_READS 16
 #define PIPELINE_DIVISOR 4
 
@@ -466,7 +466,7 @@ static PyObject *pass_to_python(Client *client, PyObject *data)
         PyBytes_Concat(&input, data);
     if (input != NULL && (!client->timeout_started || record_arrival(client)))
         result = PyObject_CallMethod((PyObject *)client, "receive", "O", input);
-    /* Not earlier, or the client would lose its place in its ``RequestQueue``. */
+    /* Not earlier, or the client would lose its place in its ``MemoryQueue``. */
     if (result != NULL && !account_unparsed(client))
         Py_CLEAR(result);
     Py_XDECREF(input);
@@ -685,7 +685,7 @@ static bool write_output(FastPath *fastpath, const Client *client, Output *outpu
     PyObject *data, *write = client->write;
     if (write == NULL || write == Py_None)
         return true; /* the client has disconnected */
-    if (output->chunks != NULL) {
+    if (output->chunks != NULL || output->text.used >= NOTICE_BYTES) {
         data = flush_text(output) ? Py_NewRef(output->chunks) : NULL;
         write = client->writelines; /* updates the byte counter itself */
     } else {

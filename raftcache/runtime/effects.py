@@ -165,6 +165,10 @@ class Runtime(Protocol):
 
     def unread_bytes(self, sock: socket.socket) -> int: ...
 
+    def unsent_bytes(self, sock: socket.socket) -> int:
+        """Return the output that the kernel holds until it is acknowledged, or 0 if unknown."""
+        ...
+
     def silence_s(self, sock: socket.socket) -> float:
         """Return the time since ``sock`` was established or last sent data, or 0 if unknown."""
         ...
@@ -325,6 +329,12 @@ class AsyncioRuntime:
 
     def unread_bytes(self, sock: socket.socket) -> int:
         return int.from_bytes(fcntl.ioctl(sock, termios.FIONREAD, bytes(4)), sys.byteorder)
+
+    def unsent_bytes(self, sock: socket.socket) -> int:
+        try:
+            return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+        except OSError, ValueError:  # not Linux, or the socket is closed
+            return 0
 
     def silence_s(self, sock: socket.socket) -> float:
         return _tcp_info(sock, _TCPI_LAST_DATA_SENT) / 1000

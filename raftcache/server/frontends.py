@@ -17,7 +17,8 @@ from raftcache.server.acl.rules import describe
 from raftcache.server.http import AllowedHosts, HttpServer
 from raftcache.server.metrics import Metrics
 from raftcache.server.net.context import ServerContext
-from raftcache.server.net.limits import ClientMemoryBudget, ConnectionLimiter
+from raftcache.server.net.limits import ConnectionLimiter
+from raftcache.server.net.memory_budget import ClientMemoryBudget
 from raftcache.server.net.tls import TlsManager
 
 if TYPE_CHECKING:

@@ -23,6 +23,7 @@ from jepsen_like.live.large.uses import (
     USES,
     Command,
     Connection,
+    Exchange,
     Use,
     UseError,
     encode,
@@ -34,7 +35,7 @@ from raftcache.testing.launcher import ServerProcess
 from raftcache.testing.local_cluster import PYTHON, serve_command
 
 USE_STEPS: Final = ("single", "parallel", "copy")
-CGROUP_STEPS: Final = ("backup", "restart", "wipe", "connect", "burst", *USE_STEPS)
+CGROUP_STEPS: Final = ("backup", "restart", "wipe", "stall", "connect", "burst", *USE_STEPS)
 MIN_MARGIN: Final = 0.03
 MIN_FILL: Final = 0.98
 SAMPLE_S: Final = 0.02
@@ -44,6 +45,9 @@ MAX_HANDSHAKES: Final = 200
 """1,000 at once can block this process for over 5 s, after which a node aborts them."""
 BURSTS: Final = ((200_000, 1), (20_000, 3))
 """The value size and the number of writes in each pipeline."""
+STALLED_READS: Final = ((1, 200_000), (50, 4000))
+"""The number and size of the values in the reply to each stalled reader."""
+STALL_S: Final = 5.0
 BURST_TIMEOUT_S: Final = 30.0
 """The steady pipelines are medium requests too, and take their turn behind 600 MB of writes."""
 DRAIN_TIMEOUT_S: Final = 20.0
@@ -129,6 +133,7 @@ class ContainedRun(LargeRun):
 
     def _steps(self) -> dict[str, Callable[[], Awaitable[None]]]:
         steps = super()._steps()
+        steps["stall"] = self._stall
         steps["connect"] = self._connect
         steps["burst"] = self._burst
         for step in USE_STEPS:
@@ -153,6 +158,25 @@ class ContainedRun(LargeRun):
             for node in self.system.nodes:
                 self.system.run_beside(node, "ready", "-m", "raftcache", "ready")
             await asyncio.sleep(HEALTH_CHECK_S)
+
+    async def _stall(self) -> None:
+        """Request 200 KB on many connections of each node, and never read it."""
+        for values, size in STALLED_READS:
+            keys = [f"{PREFIX}stall:{n}" for n in range(values)]
+            await self._run(("SET", key, os.urandom(size)) for key in keys)
+            for node in self.system.nodes:
+                address = self.system.address(node, "resp")
+                connections = self._connections.setdefault(node, [])
+                for _ in range(TLS_CONNECTIONS):
+                    connections.append(await Connection.open(address))
+            request = encode([("MGET", *keys)])
+            for connections in self._connections.values():
+                for connection in connections:
+                    connection.stall(request)
+            await asyncio.sleep(STALL_S)
+            for node in self.system.nodes:
+                self._disconnect(node)
+            await self._run(("DEL", key) for key in keys)
 
     async def _connect(self) -> None:
         """Read 20 KB on each TLS connection of each node. The connections stay open."""
@@ -194,9 +218,9 @@ class ContainedRun(LargeRun):
             if use is uses[leader] or use.keys != uses[leader].keys:
                 await self._run(use.setup)
         requests = [
-            partial(self._send, node, use, encode(pipeline), len(pipeline))
+            partial(self._send, node, use, exchange)
             for node, use in uses.items()
-            for pipeline in use.clients
+            for exchange in use.exchanges()
         ]
         await self._refill()
         if step == "copy":
@@ -244,10 +268,10 @@ class ContainedRun(LargeRun):
 
         await self._succeed([run()])
 
-    async def _send(self, node: str, use: Use, request: bytes, replies: int) -> None:
-        connection = await Connection.open(self.system.address(node, "resp"))
+    async def _send(self, node: str, use: Use, exchange: Exchange) -> None:
+        connection = await Connection.open(self.system.address(node, use.protocol))
         with contextlib.closing(connection):
-            found = use.count(await connection.exchange(request, replies))
+            found = use.count(await exchange(connection))
         if found != use.expected:
             raise UseError(f"{node} returned {found}, not {use.expected}")
 

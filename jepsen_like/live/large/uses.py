@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+import json
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import socket
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final
+from operator import methodcaller
+from typing import Any, Final, NamedTuple, cast
 
 import hiredis
 
 Command = tuple[bytes | str | int, ...]
+type Exchange = Callable[[Connection], Awaitable[Any]]
 
 PREFIX: Final = "use:"
 """Starts the keys that are deleted after a use."""
@@ -34,6 +39,11 @@ class UseError(Exception):
     """A request failed, or had an unexpected reply."""
 
 
+class RawReply(NamedTuple):
+    start: bytes
+    size: int
+
+
 @dataclass(frozen=True)
 class Use:
     clients: Sequence[Sequence[Command]]
@@ -42,6 +52,16 @@ class Use:
     """Measures the last reply of each pipeline, so that evicted data cannot ease the test."""
     expected: Any
     setup: Sequence[Command] = ()
+    protocol: str = "resp"
+    requests: Sequence[bytes] = ()
+    """Replaces ``clients`` for another protocol, whose replies are measured as a ``RawReply``."""
+
+    def exchanges(self) -> list[Exchange]:
+        """Return the exchange of each client, with its request already encoded."""
+        return [
+            *(methodcaller("exchange", encode(each), len(each)) for each in self.clients),
+            *(methodcaller("exchange_raw", request) for request in self.requests),
+        ]
 
     @cached_property
     def keys(self) -> set[str]:
@@ -75,6 +95,22 @@ class Connection:
                 if isinstance(part, hiredis.ReplyError):
                     raise UseError(str(part))
         return reply
+
+    async def exchange_raw(self, request: bytes) -> RawReply:
+        """Send a request after which the node closes the connection."""
+        self._writer.write(request)
+        start = await self._reader.read(2**20)
+        size = len(start)
+        while data := await self._reader.read(2**20):
+            size += len(data)
+        return RawReply(start[:200], size)
+
+    def stall(self, request: bytes) -> None:
+        """Send ``request`` and read no more, like a client behind a broken link."""
+        transport = cast(asyncio.Transport, self._writer.transport)
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
+        transport.pause_reading()
+        transport.write(request)
 
     async def run(self, commands: Iterable[Command]) -> None:
         """Send ``commands`` in small pipelines."""
@@ -173,6 +209,67 @@ def _writes(clients: int, size: int) -> Use:
     return Use([[("SET", f"{PREFIX}{n % 4}", value)] for n in range(clients)], bytes, b"OK")
 
 
+def _values(count: int, size: int) -> tuple[list[str], list[Command]]:
+    """Return keys, and the commands that store them."""
+    keys = [f"{PREFIX}{n}" for n in range(count)]
+    value = os.urandom(size)
+    return keys, [("SET", key, value) for key in keys]
+
+
+def _raw(
+    protocol: str, requests: list[bytes], setup: list[Command], start: bytes, min_bytes: int = 0
+) -> Use:
+    def check(reply: RawReply) -> object:
+        return "ok" if reply.start.startswith(start) and reply.size >= min_bytes else reply
+
+    return Use((), check, "ok", setup, protocol, requests)
+
+
+def _http(target: str, body: bytes) -> bytes:
+    head = f"{target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
+    head += f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
+    return head.encode() + body
+
+
+def _http_reads(path: str, clients: int, describe: Callable[[list[str]], object]) -> Use:
+    keys, setup = _values(1000, 16_000)
+    request = _http(f"POST {path}", json.dumps(describe(keys)).encode())
+    return _raw("http", [request] * clients, setup, b"HTTP/1.1 200", 16_000_000)
+
+
+def _http_get_many(_node: str) -> Use:
+    """The spaces of ``json.dumps`` keep the request off the fast path."""
+
+    def describe(keys: list[str]) -> object:
+        return {"keys_base64": [base64.b64encode(key.encode()).decode() for key in keys]}
+
+    return _http_reads("/v1/batch/get", 40, describe)
+
+
+def _http_batch(_node: str) -> Use:
+    return _http_reads("/v1/batch", 20, lambda keys: [{"op": "get", "key": key} for key in keys])
+
+
+def _http_writes(_node: str) -> Use:
+    keys, setup = _values(4, 1)
+    requests = [_http(f"PUT /v1/keys/{key}", os.urandom(8_000_000)) for key in keys]
+    return _raw("http", requests * 4, setup, b"HTTP/1.1 20")
+
+
+def _memcached_reads(_node: str) -> Use:
+    keys, setup = _values(1000, 16_000)
+    request = f"get {' '.join(keys)}\r\nquit\r\n".encode()
+    return _raw("memcached", [request] * 40, setup, b"VALUE", 16_000_000)
+
+
+def _memcached_writes(_node: str) -> Use:
+    keys, setup = _values(4, 1)
+    value = os.urandom(1_000_000)
+    template = b"set %b 0 0 %d\r\n%b\r\nquit\r\n"
+    requests = [template % (key.encode(), len(value), value) for key in keys]
+    return _raw("memcached", requests * 25, setup, b"STORED")
+
+
 USES: Final[dict[str, Callable[[str], Use]]] = {
     "workers": _workers,
     "multi": _transaction,
@@ -186,5 +283,10 @@ USES: Final[dict[str, Callable[[str], Use]]] = {
     "zunionstore": _zunionstore,
     "set-8mb": lambda _: _writes(16, 8_000_000),
     "set-1mb": lambda _: _writes(100, 1_000_000),
+    "http-get": _http_get_many,
+    "http-batch": _http_batch,
+    "http-put": _http_writes,
+    "mc-get": _memcached_reads,
+    "mc-set": _memcached_writes,
 }
 """Creates the use that a node receives. Nodes share the data that no use changes."""

@@ -229,6 +229,9 @@ class SimRuntime:
     def unread_bytes(self, sock: Any) -> int:
         return int(sock.unread)
 
+    def unsent_bytes(self, sock: Any) -> int:
+        return 0  # simulated output waits in the transport
+
     def silence_s(self, sock: Any) -> float:
         return 0.0
 

@@ -1,6 +1,6 @@
 """Accounting of the memory that a node uses for clients in addition to connection buffers.
 
-This memory counts toward ``max_memory_clients`` (see ``server.net.limits``) and has two parts:
+It counts toward ``max_memory_clients`` (see ``server.net.memory_budget``) and has two parts:
 
 - *State* that several clients share, such as watch queues. Each component limits the size of its
   own state, and registers a function that reports the size.
@@ -15,6 +15,10 @@ the result is discarded and the read is repeated later. Results of writes are ne
 If no replies are being sent, the copies belong to partially completed requests, which could wait
 for each other forever. To prevent that deadlock, copies may then use all of ``max_memory_clients``,
 and one request at a time may exceed the limit.
+
+Short values are too many to count one by one. A request that *gathers* many of them is charged for
+its estimated total with its first results, or waits before it holds any. Its client then does not
+wait for that memory again until it has its reply.
 """
 
 from __future__ import annotations
@@ -39,6 +43,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import FOLLOWER_KINDS, MUTATING_KINDS, Batch, ClientRequest
 from raftcache.cluster.messages import BatchKind
+from raftcache.cluster.request_context import Caller
 from raftcache.runtime.buggify import buggify, mark
 
 MIN_COPY_BYTES: Final = 4096
@@ -48,8 +53,12 @@ LARGE_BATCH_BYTES: Final = 4 * 1024 * 1024
 """A batch's results count if they exceed this in total, or ``LARGE_RESULT_BYTES`` on average."""
 MIN_WAITING_BYTES: Final = 256 * 1024
 """Smaller results do not wait for memory, except for the pages of a scan."""
+MIN_BACKLOG_BYTES: Final = 8 * 1024
+"""Replaces that for the copies of one pipeline while unread replies take most of the limit."""
+GATHERING_DIVISOR: Final = 6
+"""Gathered values get this fraction of the limit, because they are copied several times."""
 STALL_S: Final = 0.5
-"""Time without progress after which slow clients are disconnected and one read resumes."""
+"""Time without progress after which stalled clients are disconnected and one read resumes."""
 MAX_AGE_S: Final = 30.0
 """Maximum time for which a copy counts, because a command may have stored it in the cache."""
 
@@ -58,6 +67,11 @@ class _Waiter(NamedTuple):
     batch: Batch
     size: int
     retry: Callable[[Batch], object]
+
+
+class _Gathered(NamedTuple):
+    size: int
+    since: float
 
 
 class ClientMemory:
@@ -84,14 +98,18 @@ class ClientMemory:
         """Callback that returns whether any client has unread replies."""
         self.has_unread_backlog: Callable[[], bool] = lambda: False
         """Callback that returns whether unread replies take most of the limit."""
-        self.evict_slow_clients: Callable[[], None] = lambda: None
+        self.evict_slow_clients: Callable[[], bool] = lambda: False
+        """Callback that evicts stalled clients, and returns whether others drain a backlog."""
+        self.is_oldest: Callable[[object], bool] = lambda _: False
+        """Callback that identifies the client for which others may be waiting while they gather."""
         self.has_unsent_replies: Callable[[], bool] = lambda: False
         """Callback that returns whether replies to other nodes are waiting to be sent."""
-        self.is_encoding = False
-        """Whether a large response has its turn to be encoded, after which it frees its values."""
         self._copies: dict[int, tuple[bytes, float]] = {}
         """Each copy and the time at which it was first counted, by ``id(value)``."""
         self._copied_bytes = 0
+        self.gathering: dict[Caller, _Gathered] = {}
+        """The clients that gather short values. A connection removes itself when it replies."""
+        self._waiting_to_gather: dict[Batch, _Waiter] = {}
         self._waiting: OrderedDict[Batch, _Waiter] = OrderedDict()
         self._reserved: dict[Batch, int] = {}
         """The bytes reserved for each batch that is being retried."""
@@ -139,6 +157,11 @@ class ClientMemory:
         Return None if a read batch must wait. ``retry`` is then called once memory is available.
         """
         reserved = self._reserved.pop(batch, None) is not None
+        if batch.kind in FOLLOWER_KINDS and results.size >= MIN_BACKLOG_BYTES:
+            gathered = self._gather(batch, results, retry)
+            if gathered is None:
+                return None
+            results = gathered
         if self.is_exempt(results):
             return results
         may_wait = not reserved and batch.kind not in MUTATING_KINDS
@@ -154,17 +177,69 @@ class ClientMemory:
         self.track(copies)
         return results
 
+    def _gather(
+        self, batch: Batch, results: Results, retry: Callable[[Batch], object]
+    ) -> Results | None:
+        """Like ``admit``, for the requests in ``batch`` that gather many short values."""
+        postponed: list[slice] = []
+        postponed_bytes = 0
+        for request, indexes, span in () if results.locked else batch.parts:
+            caller = request.context.caller
+            if caller is None or request.count * LARGE_RESULT_BYTES < MIN_WAITING_BYTES:
+                continue
+            size = total_value_bytes(results[span]) * request.count // len(indexes)
+            if not MIN_WAITING_BYTES <= size <= request.count * LARGE_RESULT_BYTES:
+                continue
+            if (earlier := self.gathering.get(caller)) is not None:
+                if not request.has_partial_results:
+                    self.gathering[caller] = earlier._replace(size=earlier.size + size)
+            elif self._gathering_space() > 0 or self.is_oldest(caller):
+                self.gathering[caller] = _Gathered(size, self._now())
+            else:
+                postponed.append(span)
+                postponed_bytes += size
+        if not postponed:
+            return results
+        if len(postponed) == len(batch.parts):
+            self._waiting_to_gather[batch] = _Waiter(batch, postponed_bytes, retry)
+            return None
+        separated = [*results]
+        for span in postponed:
+            separated[span] = [POSTPONED] * (span.stop - span.start)
+        return Results(separated)
+
+    def _gathering_space(self) -> int:
+        return self.limit // GATHERING_DIVISOR - sum(x.size for x in self.gathering.values())
+
+    def _resume_gathering(self, now: float) -> None:
+        for caller, gathered in [*self.gathering.items()]:
+            if now - gathered.since > (STALL_S if caller.disconnected else MAX_AGE_S):
+                del self.gathering[caller]
+        free_bytes = self._gathering_space()
+        for batch, size, retry in [*self._waiting_to_gather.values()]:
+            callers = [request.context.caller for request, _, _ in batch.parts]
+            has_begun = any(x in self.gathering or self.is_oldest(x) for x in callers)
+            if batch.is_canceled(now):
+                del self._waiting_to_gather[batch]
+            elif has_begun or free_bytes > 0:
+                free_bytes -= 0 if has_begun else size
+                del self._waiting_to_gather[batch]
+                retry(batch)
+
     def is_exempt(self, results: Results) -> bool:
         """Return whether ``results`` neither count as copies nor wait."""
         size = results.size
-        if size < MIN_WAITING_BYTES:
-            return size <= LARGE_RESULT_BYTES * len(results)
+        if size < MIN_BACKLOG_BYTES:
+            return True
         return _has_short_values(results) and not self.has_unread_backlog()
 
     def postpone(self, batch: Batch, size: int, retry: Callable[[Batch], object]) -> bool:
         """Queue ``batch`` for ``retry`` and return True if its results must wait for memory."""
         requests = [request for request, _, _ in batch.parts]
-        is_small = size < MIN_WAITING_BYTES and batch.kind is not BatchKind.SCAN
+        min_bytes = MIN_WAITING_BYTES
+        if self.has_unread_backlog():
+            min_bytes = min(min_bytes, MIN_BACKLOG_BYTES * len(_pipeline_lengths(batch)))
+        is_small = size < min_bytes and batch.kind is not BatchKind.SCAN
         if is_small or self._favored in requests:
             return False
         if self._available_bytes() > 0 and not buggify("no memory for large results"):
@@ -190,9 +265,10 @@ class ClientMemory:
         free_bytes = 0 if is_full else self.limit // 4
         separated = [*results]
         start = postponed = 0
-        for length in batch.pipeline_lengths() or [1] * len(results):
+        min_bytes = MIN_BACKLOG_BYTES if self.has_unread_backlog() else MIN_WAITING_BYTES
+        for length in _pipeline_lengths(batch):
             size = total_value_bytes(separated[start : start + length])
-            if size >= MIN_WAITING_BYTES and free_bytes <= 0:
+            if size >= min_bytes and free_bytes <= 0:
                 separated[start : start + length] = [POSTPONED] * length
                 postponed += length
             free_bytes -= size
@@ -207,7 +283,7 @@ class ClientMemory:
         return self._draining and self.copied_bytes > self.limit // 4
 
     def is_waiting(self, batch: Batch) -> bool:
-        return batch in self._waiting
+        return batch in self._waiting or batch in self._waiting_to_gather
 
     def _available_bytes(self) -> int:
         if self.has_unread_backlog():
@@ -218,12 +294,14 @@ class ClientMemory:
     @property
     def _draining(self) -> bool:
         """Whether replies are still being sent, so that waiting is likely to free memory."""
-        return self.is_encoding or self.has_slow_clients() or self.has_unsent_replies()
+        return self.has_slow_clients() or self.has_unsent_replies()
 
     def on_timer(self) -> None:
         """Resume the batches that wait for memory."""
         now = self._now()
         self.recent_state_bytes = self.state_bytes
+        if self.gathering or self._waiting_to_gather:
+            self._resume_gathering(now)
         if not (self._reserved or self._waiting or self._favored or self._copies):
             return
         self._reserved = {x: size for x, size in self._reserved.items() if not x.is_canceled(now)}
@@ -233,10 +311,12 @@ class ClientMemory:
             self._favored = None
         while self._available_bytes() > 0 and self._waiting:
             self._resume(self._waiting.popitem(last=False)[1])
-        if not self._waiting or self.is_encoding:
+        if not self._waiting:
             return
         if now - self._progress_at >= STALL_S:
-            self.evict_slow_clients()
+            if self.evict_slow_clients():
+                self._progress_at = now
+                return
         elif self._favored or self._reserved or self._draining:
             return
         _, waiter = self._waiting.popitem(last=False)
@@ -247,6 +327,10 @@ class ClientMemory:
         self._progress_at = self._now()
         self._reserved[waiter.batch] = waiter.size
         waiter.retry(waiter.batch)
+
+
+def _pipeline_lengths(batch: Batch) -> Sequence[int]:
+    return batch.pipeline_lengths() or [1] * len(batch.ops)
 
 
 def _has_short_values(results: Results) -> bool:

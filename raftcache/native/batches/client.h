@@ -10,7 +10,7 @@ enum { REDIS, HTTP, MEMCACHED };
 
 /* Limit per pipeline. Some commands, such as ``EXEC``, produce no operation. */
 #define MAX_COMMANDS (2 * MAX_OPERATIONS)
-/* Smaller unparsed input does not count toward a client's memory (see ``limits.ACCOUNTING_BYTES``). */
+/* Smaller input and output do not count toward a client's memory (see ``memory_budget.ACCOUNTING_BYTES``). */
 #define NOTICE_BYTES (8 * 1024)
 
 typedef struct {

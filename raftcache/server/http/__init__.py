@@ -14,7 +14,7 @@ Modules, in the order of the request path:
 - ``api``: the endpoints.
 - ``request``, ``query``, ``conditions``: access to the parts of a request.
 - ``responses``: response helpers. ``problems``: errors as problem documents.
-- ``encoding``: the order in which JSON responses are encoded.
+- ``results``: executes operations, and bounds the memory of the responses.
 - ``validation``: error messages for invalid parameters and JSON bodies.
 - ``json_limits``: limits on a JSON body before it is decoded.
 - ``origins``: protection against cross-site requests and DNS rebinding.

@@ -82,6 +82,8 @@ class Endpoint:
     """
     audited: bool = False
     """Whether requests are written to the audit log, and so are never canceled."""
+    shares_body: bool = False
+    """Whether the body exists without the request, like a cache value, and so needs no memory."""
     native: str = ""
     """The shortcuts that usually run instead of the handler (see ``raftcache.native``)."""
     query: type[Query] = field(init=False)

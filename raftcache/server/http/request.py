@@ -6,16 +6,14 @@ import asyncio
 import codecs
 import contextlib
 import re
-from collections.abc import AsyncIterator, Iterable, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Iterable
 from typing import TYPE_CHECKING, Final
 
 from aiohttp import StreamReader, web
 
 from raftcache.cache.engine.sessions import CLIENT_PREFIX
-from raftcache.cache.ops import INT64_MAX, POOL_FULL, REVOKED, Read, Result, Status, Write
+from raftcache.cache.ops import INT64_MAX, POOL_FULL, REVOKED, Result, Status
 from raftcache.cluster.request_context import RequestContext
-from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import DEFAULT, denial_message
 from raftcache.server.http.endpoint import ENDPOINT
@@ -37,8 +35,6 @@ if TYPE_CHECKING:
     from raftcache.server.http.server import HttpServer
     from raftcache.server.http.transport.connection import HttpConnection
 
-_RESPONSE_COST_S: Final = 0.0002
-"""Estimated time to build and queue the response to a single operation."""
 _NO_BODY: Final = (
     "This endpoint takes no body, so nothing was applied. Pass parameters in the query string."
 )
@@ -173,18 +169,6 @@ def context_of(request: web.Request, query: TimeoutQuery) -> RequestContext:
         context.extensible = False
         context.deadline = handler.received_at + context.timeout_s
     return context
-
-
-async def execute(request: web.Request, context: RequestContext, operation: Read | Write) -> Result:
-    """Execute ``operation``. It is dropped if the client disconnects while no leader is known."""
-    service = server_of(request).service
-    future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
-    service.submit(context, (operation,), partial(set_result_if_pending, future))
-    result = (await future)[0]
-    # Many clients may get results in one tick; defer some of them to later ticks.
-    if service.tick.exhausted:
-        await service.tick.pause(_RESPONSE_COST_S)
-    return result
 
 
 async def read_body(

@@ -11,8 +11,6 @@ import msgspec
 from aiohttp import web
 
 JSON_HEADERS: Final = {"Content-Type": "application/json"}
-SHARED_BODY: Final = web.ResponseKey("shared_body", bool)
-"""Marks a body that is the cache's own value, so that a large one is sent without a copy."""
 
 _encode: Final = msgspec.json.Encoder().encode
 

@@ -42,8 +42,7 @@ class HttpServer(Server[HttpConnection]):
         self.limits = context.limits
         self.counters = counters
         self.encode_lock = FifoLock()
-        self.large_encode_lock = FifoLock()
-        """Both bound the memory of the responses being encoded (see ``encoding``)."""
+        """Small responses are encoded as JSON one at a time (see ``results``)."""
         self.deletions = 0
         """Number of prefix deletions in progress."""
         self.idle_handlers = 0

@@ -5,8 +5,9 @@
 - ``tls``: the server certificate, handshakes, and the encrypting transport.
 - ``connection``: the base class of client connections: reading, fairness, memory and closing.
 - ``output_buffer``: writes replies no faster than the client reads them.
-- ``limits``: limits on the number of clients and on their memory.
-- ``request_queue``: the order in which requests wait for that memory.
+- ``limits``: the limit on the number of clients.
+- ``memory_budget``: the limit on their memory.
+- ``memory_queue``: the order in which requests and replies wait for that memory.
 - ``fastpath``: batches common commands from all connections of a listener in C.
 - ``scan``: paginates key scans so that cursors reveal nothing about keys hidden by ACLs.
 - ``arrival``: the arrival times of commands, from which deadlines are measured.

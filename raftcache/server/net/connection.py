@@ -5,7 +5,7 @@ receives input, and ``begin`` starts the complete requests. The subclass calls `
 these requests have replies, after which ``begin`` is called again. Input that arrives meanwhile is
 buffered, and no request starts while the client is not reading its replies. Read-ahead is limited
 to ``MAX_BACKLOG_BYTES`` unless the client is still writing its pipeline. All buffers count toward
-the shared client memory budget (``limits.ClientMemoryBudget``).
+the shared client memory budget (``memory_budget``).
 
 - **Users**: the protocol checks each request against ``user`` before it creates an operation. Lower
   layers do not know the user. If the user loses a permission or the client's credentials,
@@ -39,7 +39,7 @@ from raftcache.server.acl.passwords import digest_of
 from raftcache.server.acl.user import Selector
 from raftcache.server.net.arrival import ArrivalTracker
 from raftcache.server.net.fastpath import Client
-from raftcache.server.net.limits import ACCOUNTING_BYTES, SMALL_BYTES
+from raftcache.server.net.memory_budget import ACCOUNTING_BYTES
 from raftcache.server.net.output_buffer import CHUNK_BYTES, LazyReply, Rendered, ReplyWriter
 
 if TYPE_CHECKING:
@@ -84,6 +84,7 @@ class ClientConnection(Client):
         self.now = context.service.now
         self._tick = context.service.tick
         self._memory = context.clients.memory
+        self._gathering = context.service.client_memory.gathering
         self.receive_buffer = self._memory.receive_buffer
         self.transport: asyncio.Transport | None = None
         """The transport, or None before the client connects and after it disconnects."""
@@ -128,17 +129,21 @@ class ClientConnection(Client):
         self.memory_bytes = 0
         """The memory use last reported to ``ClientMemoryBudget``."""
         self.unencoded_bytes = 0
-        """The size of the values of a complete reply that waits to be encoded."""
+        """The size of the values of an HTTP response that has yet to be built."""
         self._reply_bytes = 0
         """The size of the unwritten replies that was last reported."""
         self._uncounted = 0
         """Bytes of input and push messages that were added since memory use was last reported."""
         self._unsent = 0
-        """Size of the transport's write buffer in bytes when ``check_timeouts`` last ran."""
+        """``output_bytes`` when ``check_timeouts`` last ran."""
         self._read_at = 0.0
-        """Monotonic time of the last observed change in the write buffer's size."""
-        self._unread = False
-        """Whether the cache values in unread replies count as the client's memory."""
+        """Monotonic time of the last observed change in ``output_bytes``."""
+        self.output_bytes = 0
+        """The output in the write buffer and in the kernel when ``measure_output`` last ran."""
+        self._measure_at = ACCOUNTING_BYTES
+        """The writer's ``sent_bytes`` at which ``measure_output`` runs again."""
+        self.body_bytes = 0
+        """The size of the HTTP bodies that were built for this client and are not yet sent."""
         self.received_bytes = 0
         """Total input, except for that of the fast path."""
         self._throttled_at: float | None = None
@@ -254,8 +259,10 @@ class ClientConnection(Client):
         self._writer.clear()
         self._messages = None
         self._message_bytes = 0
-        self._memory.record_reading(self, True)
+        self.output_bytes = 0
+        self._memory.slow.pop(self, None)
         self.account_memory()
+        self._memory.forget(self)
         self.server.unregister(self)
 
     def eof_received(self) -> bool:
@@ -276,16 +283,14 @@ class ClientConnection(Client):
     def pause_writing(self) -> None:
         self._writer.writable = False
         self.fastpath_eligible = False
-        self._memory.record_reading(self, False)
+        self._memory.slow[self] = None
         self._pause_or_resume()
-        asyncio.get_running_loop().call_soon(self.account_memory)  # a write is in progress
+        asyncio.get_running_loop().call_soon(self.measure_output)  # a write is in progress
 
     def resume_writing(self) -> None:
         self._writer.resume()
-        self._unread = False
-        self._memory.record_reading(self, True)
-        if self.memory_bytes or self._reply_bytes:
-            self.account_memory()
+        self._memory.slow.pop(self, None)
+        self.measure_output()
         self.resume_processing()
 
     # -- authentication
@@ -388,9 +393,10 @@ class ClientConnection(Client):
         return self.backlog + self.fastpath_bytes + self.missing_bytes
 
     @property
-    def progress(self) -> int:
-        """Grows with the input of the current request."""
-        return self.received_bytes + self.fastpath_bytes
+    def progress(self) -> object:
+        """Changes whenever the client sends or reads."""
+        sent_bytes = self._writer.sent_bytes
+        return self.received_bytes, self.fastpath_bytes, sent_bytes - self.output_bytes
 
     @property
     def _share_bytes(self) -> int:
@@ -399,7 +405,7 @@ class ClientConnection(Client):
     def limited_buffer(self) -> memoryview:
         if not self._memory.crowded:
             return self.receive_buffer
-        return self.receive_buffer[: max(self._share_bytes, self._memory.admitted_bytes(self))]
+        return self.receive_buffer[: self._memory.readable_bytes(self, self._share_bytes)]
 
     def receive(self, data: bytes) -> None:
         """Buffer and process input that the fast path did not handle."""
@@ -441,7 +447,7 @@ class ClientConnection(Client):
         """
         backlog = self.backlog + len(self.unparsed or b"")
         blocked = self.busy or self.pending_operations or self._resume_scheduled
-        limit = SMALL_BYTES if self._memory.tight else MAX_BACKLOG_BYTES
+        limit = MAX_BACKLOG_BYTES
         if self._memory.crowded:
             limit = min(limit, self._share_bytes - 1)
         return bool(blocked) and self._writer.writable and backlog > limit
@@ -499,6 +505,8 @@ class ClientConnection(Client):
         transport = self.transport
         writer = self._writer
         if transport is None or not writer.writable:
+            return
+        if self._memory.output.held and not self._may_write():
             return
         if self.busy:
             self._write_messages()
@@ -574,6 +582,8 @@ class ClientConnection(Client):
             self._write_messages()
         self.busy = False
         self._abandonable = None
+        if self._gathering:
+            self._gathering.pop(self, None)
         if self.memory_bytes and not self.in_transaction:
             self._memory.on_request_end(self)
         self._writer.add(replies)
@@ -650,9 +660,9 @@ class ClientConnection(Client):
         ]
         if not (lazy_indexes or self._writer) and self.transport is not None:
             size = sum(map(len, chunks))
-            if size <= CHUNK_BYTES:
-                self.server.traffic.sent_bytes += size
+            if size <= CHUNK_BYTES and self._may_write(size):
                 self.transport.writelines(chunks)
+                self._count_output(size)
                 return
         self.fastpath_eligible = False
         start = 0
@@ -671,10 +681,45 @@ class ClientConnection(Client):
         except Exception:
             _log.exception("failed to write replies")
             self.abort()
+        if self._writer.sent_bytes >= self._measure_at:
+            self.measure_output()
         if self.memory_bytes or self._reply_bytes or not self._writer.writable:
             self.account_memory()
 
+    def _may_write(self, size: int = 0) -> bool:
+        """Return whether ``size`` bytes and the queued output fit. If not, the client waits."""
+        output = self._memory.output
+        if output.held_bytes <= output.limit // 2:
+            return True
+        size = min(size + self._writer.queued_bytes + self._message_bytes, CHUNK_BYTES)
+        return size < ACCOUNTING_BYTES or self._memory.admit_reply(output, self, size)
+
+    def _count_output(self, size: int) -> None:
+        """Count bytes that were written past the writer."""
+        self.server.traffic.sent_bytes += size
+        self._writer.sent_bytes += size
+        if self._writer.sent_bytes >= self._measure_at:
+            self.measure_output()
+
     # -- memory and connection slots
+
+    def measure_output(self) -> None:
+        """Report the output that the client has yet to receive, which a cgroup is charged for."""
+        transport = self.transport
+        if transport is None:
+            return
+        self._measure_at = self._writer.sent_bytes + ACCOUNTING_BYTES
+        sock = transport.get_extra_info("socket")
+        kernel_bytes = 0 if sock is None else self.server.context.service.runtime.unsent_bytes(sock)
+        previous = self.output_bytes
+        self.output_bytes = kernel_bytes + transport.get_write_buffer_size()
+        if self.output_bytes != previous:
+            self.account_memory()
+        elif previous or self not in self._memory.output.held:
+            return
+        # A larger copy has waited for memory before it was made.
+        copied_bytes = min(self._writer.memory_bytes(transport, unread=False), CHUNK_BYTES)
+        self._memory.update_output(self, kernel_bytes + copied_bytes)
 
     def account_memory(self) -> None:
         """Report the connection's memory use to ``ClientMemoryBudget``."""
@@ -691,7 +736,12 @@ class ClientConnection(Client):
         size = 0
         if self.transport is not None:
             size = self.input_bytes + self.fastpath_bytes + self._message_bytes
-            size += self._writer.memory_bytes(self.transport, self._unread)
+            # A reply shares its values with the cache, but retains them after they are overwritten.
+            unread = self._memory.has_stalled(self)
+            output_bytes = writer.memory_bytes(self.transport, unread)
+            if not unread and self in self._memory.output.waiting:
+                output_bytes += writer.rendered_bytes
+            size += max(self.body_bytes, output_bytes)
         if 0 < size < ACCOUNTING_BYTES and size + self.missing_bytes < ACCOUNTING_BYTES:
             size = 0
         if size or self.memory_bytes:
@@ -703,8 +753,10 @@ class ClientConnection(Client):
         The pause extends the timeout, by up to ``max_extension_s``. It does not if a large write
         has timed out meanwhile, because the timeouts must not add up during an outage.
         """
-        now = self.now()
         since = self._throttled_at
+        if paused == (since is not None):
+            return
+        now = self.now()
         self._throttled_at = now if paused else None
         if since is not None:
             self.last_active_at = now
@@ -739,18 +791,13 @@ class ClientConnection(Client):
             self.fastpath_eligible = False  # only Python counts the pause toward the timeout
             self.arrival.record_pause(paused_s - extension_s)
 
-    def account_unread(self) -> None:
-        """Count the cache values in unread replies until the write buffer has drained."""
-        self._unread = True
-        self.account_memory()
-
     def evict(self) -> None:
         """Disconnect the client to free memory.
 
         An error message is sent first only if no request is in flight and no output is pending.
         Otherwise the client could mistake the message for the reply to one of its requests.
         """
-        unsent = self._writer or self._messages or self.unsent
+        unsent = self._writer or self._messages or self.unsent or self.output_bytes
         if self.input_stopped or self.busy or self.pending_operations or unsent:
             self.abort()
         else:
@@ -786,7 +833,8 @@ class ClientConnection(Client):
     def check_timeouts(self) -> None:
         """Close the connection if it has been idle, stalled or lingering for too long."""
         now = self.now()
-        unsent = self.unsent
+        self.measure_output()
+        unsent = self.output_bytes
         lingering_since = self._lingering_since
         self.sync_activity()
         if unsent != self._unsent:
@@ -854,7 +902,8 @@ class ClientConnection(Client):
         """Close immediately, discarding pending output."""
         if self.transport is None:
             return
-        if self.unsent and (sock := self.transport.get_extra_info("socket")) is not None:
+        is_stuck = self.unsent or (self.output_bytes and self._memory.has_stalled(self))
+        if is_stuck and (sock := self.transport.get_extra_info("socket")) is not None:
             # The kernel would keep a full socket until the client reads, and charge the cgroup.
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final, Protocol
 
+from raftcache.cluster.routing.client_memory import MIN_COPY_BYTES
 from raftcache.runtime.counters import Traffic
 from raftcache.runtime.tick import Tick
 
@@ -27,11 +28,11 @@ Rendered = bytes | tuple[bytes, ...] | list[bytes]
 
 
 def join_chunks(chunks: Iterable[bytes]) -> Rendered:
-    """Concatenate ``chunks``, keeping those above ``ZERO_COPY_BYTES`` separate."""
+    """Concatenate ``chunks``, except for those that the cache may share."""
     result: list[bytes] = []
     small: list[bytes] = []
     for chunk in chunks:
-        if len(chunk) > ZERO_COPY_BYTES:
+        if len(chunk) > MIN_COPY_BYTES:
             result += b"".join(small), chunk
             small = []
         else:
@@ -65,13 +66,15 @@ class LazyReply(Protocol):
 class ReplyWriter:
     """The queue of unwritten replies of one connection."""
 
-    __slots__ = ("_queue", "_traffic", "_uncopied", "writable")
+    __slots__ = ("_queue", "_traffic", "_uncopied", "sent_bytes", "writable")
 
     def __init__(self, traffic: Traffic) -> None:
         self._traffic = traffic
         self._queue: deque[Rendered | LazyReply] = deque()
         self.writable = True
         """Whether the transport accepts more data."""
+        self.sent_bytes = 0
+        """Total output, except for the small writes of the fast path."""
         self._uncopied = 0
         """Bytes in the transport's write buffer that are shared with the cache."""
 
@@ -140,6 +143,7 @@ class ReplyWriter:
         self, transport: asyncio.Transport, chunks: list[bytes], size: int, uncopied: int
     ) -> None:
         self._traffic.sent_bytes += size
+        self.sent_bytes += size
         if uncopied:
             self._uncopied += uncopied
             transport.writelines(chunks)
@@ -150,6 +154,12 @@ class ReplyWriter:
     def queued_bytes(self) -> int:
         """Size of the queued replies, including the values that they share with the cache."""
         return sum(map(_weight, self._queue)) if self._queue else 0
+
+    @property
+    def rendered_bytes(self) -> int:
+        """Size of the copies among the queued replies."""
+        rendered = (each for each in self._queue if isinstance(each, (bytes, tuple, list)))
+        return sum(_weight(each if isinstance(each, bytes) else each[::2]) for each in rendered)
 
     def memory_bytes(self, transport: asyncio.Transport, unread: bool) -> int:
         """Return the size of the copied output, or of all pending output if ``unread``."""

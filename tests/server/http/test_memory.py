@@ -11,7 +11,8 @@ import pytest
 from raftcache.config.limits import Limits
 from raftcache.server.http.api.operations import parse
 from raftcache.server.http.problems import ProblemError
-from raftcache.server.net.limits import ClientMemoryBudget, ConnectionLimiter
+from raftcache.server.net.limits import ConnectionLimiter
+from raftcache.server.net.memory_budget import ClientMemoryBudget
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import RunningServer, http_server, listening
 from tests.support.http.wire import request

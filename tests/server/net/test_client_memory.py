@@ -17,8 +17,7 @@ import raftcache
 from jepsen_like.simulation import cluster
 from raftcache.cluster.usage.traffic import Traffic
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
-from raftcache.server.net import limits as net_limits
-from raftcache.server.net.limits import ACCOUNTING_BYTES, ClientMemoryBudget
+from raftcache.server.net.memory_budget import ACCOUNTING_BYTES, ClientMemoryBudget
 from tests.support.acl.simulated_client import OK, Client
 from tests.support.cluster.stage import Stage
 
@@ -249,10 +248,7 @@ def test_large_read_is_not_starved_by_small_replies_beside_unread_ones() -> None
     assert large.received > len(VALUE)
 
 
-def test_reading_clients_are_not_evicted_for_a_waiting_read(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(net_limits, "MIN_READ_BYTES_PER_S", 50_000)
+def test_reading_clients_are_not_evicted_for_a_waiting_read() -> None:
     stage = small_budget(size=1)
     Client(stage).call(f"HSET hash more {VALUE}")
     readers = [Reader(stage) for _ in range(4)]

@@ -1,7 +1,8 @@
-"""Large requests wait in their sockets while the pool is tight, and pipelines are shortened."""
+"""Large requests wait in their sockets until they fit in the pool, and pipelines are shortened."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from typing import Any, Final
 from unittest.mock import patch
@@ -11,8 +12,8 @@ import pytest
 from jepsen_like.simulation import cluster
 from jepsen_like.simulation.cluster import HTTP_PORT, REQUEST_TIMEOUT_S, RESP_PORT
 from raftcache.runtime.callbacks import for_each
-from raftcache.server.net.limits import SMALL_BYTES, TICK_S
-from raftcache.server.net.request_queue import STALL_TICKS
+from raftcache.server.net.limits import SMALL_BYTES
+from raftcache.server.net.memory_budget import STALL_TICKS, TICK_S
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 from tests.support.resp.wire import command
@@ -46,8 +47,9 @@ class Sender(NodeConnection):
 
     def step(self) -> None:
         if self.unsent and not self.paused:
-            chunk = self.unsent[:SMALL_BYTES]
-            self.unsent = self.unsent[SMALL_BYTES:]
+            size = min(SMALL_BYTES, len(self._connection.get_buffer(-1)))
+            chunk = self.unsent[:size]
+            self.unsent = self.unsent[size:]
             self.send(chunk)
 
     def read_socket(self) -> None:
@@ -95,18 +97,37 @@ def test_large_writes_beyond_the_pool_succeed_in_order(server: ServedNode, port:
 
 
 @pytest.mark.parametrize("port", WRITE)
+def test_slow_sender_delays_no_request_that_fits(server: ServedNode, port: int) -> None:
+    slow = start(server, RESP_PORT, WRITE[RESP_PORT](VALUE))
+    while len(slow.unsent) > 2 * SMALL_BYTES:
+        slow.step()
+    for size in (20_000, 300_000, 600_000):
+        client = start(server, port, WRITE[port](bytes(size)))
+        while client.unsent:
+            assert not client.paused
+            client.step()
+        server.wait(0.1)
+        assert client.data.startswith(SUCCESS[port])
+    assert not slow.data
+
+
+@pytest.mark.parametrize("port", WRITE)
 def test_wait_behind_a_slow_sender_extends_the_timeout(server: ServedNode, port: int) -> None:
     slow = start(server, RESP_PORT, WRITE[RESP_PORT](VALUE))
-    others = [start(server, port, WRITE[port](VALUE)) for _ in range(9)]
-    for _ in range(int(2 * REQUEST_TIMEOUT_S / TICK_S) + 1):
+    while len(slow.unsent) > 2 * SMALL_BYTES:
         slow.step()
+    others = [start(server, port, WRITE[port](VALUE)) for _ in range(5)]
+    for _ in range(int(2 * REQUEST_TIMEOUT_S / TICK_S) + 1):
+        slow.send(slow.unsent[:1])
+        slow.unsent = slow.unsent[1:]
         server.wait(TICK_S)
     assert all(client.paused and not client.data for client in others)
-    small = [start(server, each, WRITE[each](bytes(200_000))) for each in WRITE]
-    assert finish(server, small) and not slow.data
+    medium = [start(server, each, WRITE[each](bytes(200_000))) for each in WRITE]
+    assert finish(server, medium) and not slow.data
     finish(server, [slow, *others])
+    assert slow.data == b"+OK\r\n"
     assert all(client.data.startswith(SUCCESS[port]) for client in others)
-    assert all(x.data.startswith(SUCCESS[each]) for x, each in zip(small, WRITE, strict=True))
+    assert all(x.data.startswith(SUCCESS[each]) for x, each in zip(medium, WRITE, strict=True))
 
 
 def connect(server: ServedNode, port: int, count: int, native: bool = True) -> list[Sender]:
@@ -145,23 +166,52 @@ def test_burst_of_medium_writes_beyond_the_pool_succeeds(
 
 
 @pytest.mark.parametrize("port", WRITE)
-def test_small_write_passes_medium_ones_which_pass_stalled_ones(
+def test_announced_bytes_delay_nobody(server: ServedNode, port: int) -> None:
+    *slow, client = connect(server, port, 100)
+    for each in slow:
+        each.unsent = WRITE[port](bytes(200_000))[:5000]
+    client.unsent = WRITE[port](bytes(200_000))
+    read_sockets(server, [*slow, client])
+    server.wait(0.1)
+    assert client.data.startswith(SUCCESS[port])
+
+
+@pytest.mark.parametrize("port", WRITE)
+def test_small_write_never_waits_and_medium_one_outlasts_stalled_ones(
     server: ServedNode, port: int
 ) -> None:
-    stalled = connect(server, RESP_PORT, 4)
+    stalled = connect(server, RESP_PORT, 10)
     medium, small = connect(server, port, 2)
     for client in stalled:
-        client.unsent = WRITE[RESP_PORT](bytes(200_000))[:100]
+        client.unsent = WRITE[RESP_PORT](bytes(200_000))[:-10]
     medium.unsent = WRITE[port](bytes(200_000))
     small.unsent = WRITE[port](bytes(6000))
     read_sockets(server, [*stalled, medium, small])
     server.wait(0.1)
     assert small.data.startswith(SUCCESS[port])
     assert medium.paused and not medium.data
-    for _ in range(3):
+    for _ in range(2):
         server.wait(STALL_S)
         read_sockets(server, [medium])
     assert medium.data.startswith(SUCCESS[port])
+
+
+@pytest.mark.parametrize("port", WRITE)
+def test_burst_beyond_the_pool_passes_a_slow_sender(server: ServedNode, port: int) -> None:
+    slow = start(server, RESP_PORT, WRITE[RESP_PORT](VALUE))
+    clients = connect(server, port, 60)
+    requests = {client: WRITE[port](bytes(100_000)) for client in clients}
+    for _ in range(1000):
+        slow.send(b"\0")
+        for client in clients:
+            if not client.unsent:  # the socket's buffer is small
+                client.unsent = requests[client][:8000]
+                requests[client] = requests[client][8000:]
+        read_sockets(server, clients)
+        if all(client.data for client in clients):
+            break
+    assert all(client.data.startswith(SUCCESS[port]) for client in clients)
+    assert not slow.data
 
 
 def test_read_ahead_resumes_after_a_short_pipeline_in_a_crowded_node(server: ServedNode) -> None:
@@ -199,6 +249,7 @@ def post(path: bytes, body: bytes) -> bytes:
 
 JSON_READS: Final = {
     "batch": post(b"/v1/batch", b'[{"op": "get", "key": "k"}]'),
+    "get": post(b"/v1/batch/get", b'{ "keys_base64": ["aw=="] }'),
     "commands": post(b"/v1/commands", b'["GET", "k"]'),
     "listing": b"GET /v1/keys?values=true HTTP/1.1\r\nHost: a\r\n\r\n",
 }
@@ -220,7 +271,22 @@ def test_large_json_responses_wait_until_earlier_ones_are_read(
         assert sum(client.get_write_buffer_size() for client in clients) <= POOL * 3 // 4
         for client in clients:
             client.catch_up()
-    assert all(len(client.data) > len(VALUE) and not client.closed for client in clients)
+    assert all(len(client.data) > 900_000 and not client.closed for client in clients)
+
+
+@pytest.mark.parametrize("endpoint", JSON_READS)
+def test_slow_readers_of_json_responses_stay_connected(server: ServedNode, endpoint: str) -> None:
+    server.connect(RESP_PORT, WRITE[RESP_PORT](VALUE[:900_000]))
+    clients = [server.connect(HTTP_PORT) for _ in range(5)]
+    for client in clients:
+        client.reads = False
+        client.send(JSON_READS[endpoint])
+    for _ in range(40):
+        server.wait(TICK_S)
+        assert sum(client.get_write_buffer_size() for client in clients) <= POOL * 3 // 4
+        for client in clients:
+            client._unread = max(0, client._unread - 100)
+    assert not any(client.closed for client in clients)
 
 
 def test_own_http_timeout_during_the_wait_names_the_limit(server: ServedNode) -> None:
@@ -279,10 +345,10 @@ def test_pipelines_of_slow_readers_are_shortened(
         connection: Any = client._connection
         connection.fastpath = connection.fastpath if native else None
         client.send(request * 500)
-    server.wait(STALL_S)
+    server.wait(TICK_S)
     assert not any(client.closed for client in clients)
     counts = [client.data.count(reply) for client in clients]
-    assert min(counts) > 0
+    assert min(counts[:6]) > 0  # the others may wait for their turn
     assert sum(counts) * 4000 < POOL
 
 
@@ -298,3 +364,24 @@ def test_long_pipeline_does_not_wait_for_reads_that_are_stuck() -> None:
         assert 8_000 < stage.node().router.operations < 10_000
         assert stuck.pipeline(*[("GET", stage.key_of(1))] * 1000) == [b"$-1\r\n"] * 1000
         assert not any(client.unread for client in clients)
+
+
+@pytest.mark.parametrize("port", [MEMCACHED_PORT, HTTP_PORT])
+def test_reads_of_many_short_values_across_groups_take_turns(port: int) -> None:
+    sizes = dict.fromkeys(("max_batch_bytes", "max_response_bytes"), len(VALUE))
+    server = ServedNode(groups=4, max_memory_clients=POOL, **sizes)
+    keys = [b"k%d" % n for n in range(200)]
+    server.exchange(RESP_PORT, *(command("SET", key, bytes(4000)) for key in keys))
+    request = {
+        MEMCACHED_PORT: b"get %b\r\n" % b" ".join(keys),
+        HTTP_PORT: post(
+            b"/v1/batch", json.dumps([{"op": "get", "key": x.decode()} for x in keys]).encode()
+        ),
+    }[port]
+    clients = connect(server, port, 12, native=False)
+    for client in clients:
+        client.unsent = request
+    read_sockets(server, clients)
+    server.wait(5)
+    assert min(len(client.data) for client in clients) > 800_000, clients[-1].data[:300]
+    assert not any(client.closed for client in clients)

@@ -308,7 +308,10 @@ def test_copied_replies_count_toward_budget_immediately(port: int) -> None:
         hogs.append(server.connect(port))
         hogs[-1].reads = False
         hogs[-1].send(COPIED[port])
-    assert 0 < sum(hog.closed for hog in hogs) < len(hogs)
+    assert 0 < sum(hog.get_write_buffer_size() for hog in hogs) < TIGHT["max_memory_clients"]
+    assert not any(hog.closed for hog in hogs)
+    server.wait(2)
+    assert any(hog.closed for hog in hogs)
 
 
 @pytest.mark.parametrize("port", READ)

@@ -88,8 +88,8 @@ from raftcache.server.acl import RequiredPermissions, User
 from raftcache.server.acl.user import Selector
 from raftcache.server.net.connection import ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
-from raftcache.server.net.limits import ACCOUNTING_BYTES, EVICTION_MESSAGE
 from raftcache.server.net.listener import Server
+from raftcache.server.net.memory_budget import ACCOUNTING_BYTES, EVICTION_MESSAGE
 from raftcache.server.net.output_buffer import LazyReply
 
 MAX_BATCH_OPERATIONS: Final = 4096

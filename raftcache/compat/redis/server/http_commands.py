@@ -27,7 +27,6 @@ from raftcache.server.http.api.batch import (
     grows_in_json,
 )
 from raftcache.server.http.api.operations import Base64
-from raftcache.server.http.encoding import encoding_turn
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
@@ -46,6 +45,7 @@ from raftcache.server.http.request import (
     server_of,
 )
 from raftcache.server.http.responses import JSON_HEADERS
+from raftcache.server.http.results import encoding_turn
 from raftcache.server.http.transport.protocol import handler_of
 from raftcache.server.http.validation import describe_json_error
 from raftcache.server.net.limits import SMALL_BYTES

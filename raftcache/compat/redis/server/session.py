@@ -20,7 +20,7 @@ from raftcache.compat.redis.server.plans import ANONYMOUS_USER, Plan
 from raftcache.runtime.coroutines import Reply
 from raftcache.server.acl import User
 from raftcache.server.acl.user import DEFAULT_USER
-from raftcache.server.net.limits import ACCOUNTING_BYTES
+from raftcache.server.net.memory_budget import ACCOUNTING_BYTES
 
 if TYPE_CHECKING:
     from raftcache.compat.redis.scripting.outcomes import Outcome

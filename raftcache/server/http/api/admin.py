@@ -415,7 +415,11 @@ async def ready(request: web.Request, query: ReadyQuery) -> web.Response:
 
 
 @endpoint(
-    "getMetrics", "GET /metrics", acl_command="metrics", responses={200: Content("text/plain")}
+    "getMetrics",
+    "GET /metrics",
+    acl_command="metrics",
+    responses={200: Content("text/plain")},
+    shares_body=True,
 )
 async def metrics(request: web.Request, query: AnyQuery) -> web.Response:
     """Get Prometheus metrics.

@@ -39,7 +39,6 @@ from raftcache.server.http.api.operations import (
     make_idempotent,
     parse,
 )
-from raftcache.server.http.encoding import encoding_turn, retain_results
 from raftcache.server.http.endpoint import AUTHORIZED_BY_HANDLER, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
@@ -61,6 +60,7 @@ from raftcache.server.http.request import (
     user_of,
 )
 from raftcache.server.http.responses import JSON_HEADERS
+from raftcache.server.http.results import encoding_turn, execute_batch
 from raftcache.server.http.transport.connection import disconnect_problem
 from raftcache.server.http.transport.protocol import handler_of
 from raftcache.server.net.connection import DisconnectReason
@@ -253,13 +253,13 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     if connection_of(request).reserved and not all(map(_renews_lock, ops)):
         raise disconnect_problem(DisconnectReason.TOO_MANY_CLIENTS)
     if atomic and ops:
-        results = await service.batch(context_of(request, query), ops, atomic=True)
-        retain_results(request, results)
+        context = context_of(request, query)
+        results = await execute_batch(request, context, ops, atomic=True, is_step=True)
     else:
         async for chunk in _chunks(len(ops), service.tick, step):
             # A chunk reaches all of its groups even after a disconnect. A reset ends this loop.
-            chunk_results = await service.batch(context_of(request, query).shielded(), ops[chunk])
-            retain_results(request, chunk_results)
+            context = context_of(request, query).shielded()
+            chunk_results = await execute_batch(request, context, ops[chunk], is_step=True)
             results += chunk_results
             if session is not None and any(each.status in _RETRYABLE for each in chunk_results):
                 # The client will retry the whole batch; stop here to preserve the order.

@@ -148,6 +148,7 @@ async def docs(request: web.Request, query: AnyQuery) -> web.Response:
     f"GET /docs/{_SCRIPT}",
     acl_command="command|docs",
     responses={200: Content("text/javascript")},
+    shares_body=True,
 )
 async def docs_script(request: web.Request, query: AnyQuery) -> web.Response:
     """Get the script of the API reference."""
@@ -160,6 +161,7 @@ async def docs_script(request: web.Request, query: AnyQuery) -> web.Response:
     f"GET /docs/{_STYLE}",
     acl_command="command|docs",
     responses={200: Content("text/css")},
+    shares_body=True,
 )
 async def docs_style(request: web.Request, query: AnyQuery) -> web.Response:
     """Get the style sheet of the API reference."""

@@ -57,14 +57,14 @@ from raftcache.server.http.query import (
 from raftcache.server.http.request import (
     context_of,
     date_of,
-    execute,
     key_of,
     read_body,
     require_on_keys,
     server_of,
     session_of,
 )
-from raftcache.server.http.responses import SHARED_BODY, json_response
+from raftcache.server.http.responses import json_response
+from raftcache.server.http.results import execute
 from raftcache.server.recaching import MAX_FLAGS, flags_of, is_stale
 
 _VALUE_HEADERS: Final = {
@@ -324,6 +324,7 @@ class ReleaseQuery(TimeoutQuery, frozen=True, kw_only=True):
 @endpoint(
     "getKey",
     "GET /v1/keys/{key}",
+    shares_body=True,
     native="parse_http put_http_reply",
     acl_command="get",
     request_headers=CONDITION_HEADERS,
@@ -394,9 +395,7 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         entry_headers["Raftcache-TTL-Ms"] = str(result.ttl_ms)
     if flags := flags_of(result):
         entry_headers["Raftcache-Flags"] = str(flags)
-    response = web.Response(headers=entry_headers | headers, body=result.value or b"")
-    response[SHARED_BODY] = True
-    return response
+    return web.Response(headers=entry_headers | headers, body=result.value or b"")
 
 
 @endpoint(

@@ -32,7 +32,6 @@ from raftcache.cluster.service import results_from_arcs
 from raftcache.server.acl import WRITE, RequiredPermissions
 from raftcache.server.http.api.batch import BatchQuery, text_or_binary
 from raftcache.server.http.api.operations import Base64
-from raftcache.server.http.encoding import encoding_turn, retain_results
 from raftcache.server.http.endpoint import CACHE_CONTROL, EXAMPLE_KEY, Content, endpoint
 from raftcache.server.http.problems import (
     OPERATION_PROBLEMS,
@@ -51,6 +50,7 @@ from raftcache.server.http.request import (
     user_of,
 )
 from raftcache.server.http.responses import json_response
+from raftcache.server.http.results import encoding_turn, execute_batch
 from raftcache.server.permissions import permissions_for_keys
 from raftcache.server.recaching import flags_of
 
@@ -233,7 +233,6 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
             keys += await reader.read(taken) if query.has_entries else taken
         more = bool(found or reader.is_full or (keys and merged.prefixes and merged.is_slow))
     cursor = urlsafe_b64encode(keys[-1] + b"\0").decode().rstrip("=") if more else None
-    retain_results(request, reader.results)
     async with encoding_turn(request):
         if service.tick.exhausted:
             await service.tick.pause()
@@ -342,7 +341,7 @@ class _ValueReader:
         server = server_of(self._request)
         context = context_of(self._request, self._query)
         ops = [Peek(key) if self._query.metadata else Get(key, is_access=False) for key in keys]
-        results = await server.service.batch(context.shielded(), ops)
+        results = await execute_batch(self._request, context.shielded(), ops, is_step=True)
         found: list[bytes] = []
         for key, result in zip(keys, results, strict=True):
             if result.status is Status.NOT_FOUND:

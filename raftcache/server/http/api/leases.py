@@ -24,7 +24,8 @@ from raftcache.server.acl import READ, RequiredPermissions
 from raftcache.server.http.endpoint import Content, Json, endpoint
 from raftcache.server.http.problems import RETRY_AFTER_S, ProblemError, ProblemType, bad_request
 from raftcache.server.http.query import Query
-from raftcache.server.http.request import connection_of, execute, long_lived, server_of, user_of
+from raftcache.server.http.request import connection_of, long_lived, server_of, user_of
+from raftcache.server.http.results import execute
 
 PING_INTERVAL_S: Final = 4.0
 """Idle time after which the node sends a ping. The client must reply in half that time."""

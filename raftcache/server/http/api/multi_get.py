@@ -32,6 +32,7 @@ from raftcache.server.http.request import (
     require_on_keys,
     server_of,
 )
+from raftcache.server.http.results import execute_batch
 from raftcache.server.http.validation import describe_json_error
 
 MAX_KEYS: Final = 1024
@@ -101,7 +102,7 @@ async def get_many(request: web.Request, query: GetManyQuery) -> web.Response:
         await server.service.tick.pause()
     require_on_keys(request, "get", keys)
     ops = lease_requests(request, keys, query.holder) if query.holder else [*map(Get, keys)]
-    results = await server.service.batch(context_of(request, query), ops)
+    results = await execute_batch(request, context_of(request, query), ops)
     if server.service.tick.exhausted:
         await server.service.tick.pause()
     reject_if_revoked(request)

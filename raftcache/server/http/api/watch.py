@@ -34,13 +34,13 @@ from raftcache.server.http.request import (
     caller_of,
     connection_of,
     context_of,
-    execute,
     long_lived,
     require,
     require_on_keys,
     server_of,
     timeout_of,
 )
+from raftcache.server.http.results import execute
 
 _STREAM_HEADERS: Final = {
     "Content-Type": "text/event-stream",

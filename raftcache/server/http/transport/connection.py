@@ -7,6 +7,7 @@ the connection open.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from raftcache.cluster.request_context import is_near_deadline
 from raftcache.cluster.routing.large_writes import LARGE_BYTES
 from raftcache.runtime.buggify import buggify
+from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.server.http.problems import ProblemError, ProblemType
 from raftcache.server.http.request import session_scope
 from raftcache.server.http.responses import encode_response
@@ -23,7 +25,7 @@ from raftcache.server.http.transport.protocol import SMALL_REQUEST_BYTES, Single
 from raftcache.server.net.connection import MAX_BACKLOG_BYTES, ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
 from raftcache.server.net.fastpath import HTTP
-from raftcache.server.net.limits import ACCOUNTING_BYTES, EVICTION_MESSAGE
+from raftcache.server.net.memory_budget import ACCOUNTING_BYTES, EVICTION_MESSAGE
 from raftcache.server.net.output_buffer import Rendered
 
 if TYPE_CHECKING:
@@ -77,8 +79,10 @@ class HttpConnection(ClientConnection):
         """The client's address, saved when the connection is lost."""
         self._close_after_request = self._has_responded = False
         self._charged_bytes = 0
-        self.retained_bytes = 0
-        """The size of the values that the current response will contain."""
+        self._reserved_bytes = 0
+        """The memory for the body of the current response, from its turn until it is built."""
+        self._turn: asyncio.Future[None] | None = None
+        """Set while the response waits for memory."""
 
     # -- authentication
 
@@ -172,12 +176,44 @@ class HttpConnection(ClientConnection):
                 self.account_memory()
 
     def retain(self, size: int, shared_bytes: int) -> None:
-        """Add to ``retained_bytes``, and charge for all but ``shared_bytes``.
+        """Add to ``unencoded_bytes``, and charge for all but ``shared_bytes``.
 
         Those are values that the cache shares, or copies that ``ClientMemory`` has admitted.
         """
-        self.retained_bytes += size
-        self.charge(size - shared_bytes)
+        if self.busy:
+            self.unencoded_bytes += size
+            self._charged_bytes += size - shared_bytes
+            if self.unencoded_bytes >= ACCOUNTING_BYTES:
+                self.account_memory()
+
+    async def take_turn(self) -> None:
+        """Wait until a body of ``unencoded_bytes`` fits in the pool, and reserve its memory."""
+        if self.transport is None:
+            return
+        self._reserved_bytes = 0
+        turn = self._turn = asyncio.get_running_loop().create_future()
+        self.account_memory()
+        if self._memory.admit_reply(self._memory.responses, self, self.unencoded_bytes):
+            self.grant_turn()
+        await turn
+
+    def grant_turn(self) -> None:
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            set_result_if_pending(turn, None)
+            self._reserved_bytes = self.unencoded_bytes
+            self.account_memory()
+
+    def account_memory(self) -> None:
+        if not (self._writer or self.unsent):
+            self.body_bytes = 0
+        responses = self._memory.responses
+        size = self.body_bytes + self._reserved_bytes
+        if self.transport is not None and (size or self._turn):
+            responses.hold(self, size)
+        else:
+            responses.remove(self)
+        super().account_memory()
 
     def discard_input(self) -> None:
         handler = self._handler
@@ -309,6 +345,7 @@ class HttpConnection(ClientConnection):
         if self.busy:
             self._last_address = self.address
         super().connection_lost(exc)
+        self.grant_turn()  # an audited handler is not canceled
 
     @property
     def address(self) -> str:
@@ -332,11 +369,16 @@ class HttpConnection(ClientConnection):
             or self.server.draining
         )
 
-    def finish_request(self, output: Rendered, status: int, *, keep_alive: bool) -> None:
-        """Queue the unsent ``output`` of the current response, and start the next request."""
+    def finish_request(
+        self, output: Rendered, status: int, *, built_bytes: int, keep_alive: bool
+    ) -> None:
+        """Queue the unsent ``output`` of the current response, and start the next request.
+
+        The client is charged for ``built_bytes`` until all of ``output`` is sent.
+        """
         handler = self._handler
         assert handler is not None
-        self._charged_bytes = self.retained_bytes = self.unencoded_bytes = 0
+        self._charged_bytes = self._reserved_bytes = self.unencoded_bytes = 0
         self._has_responded = True
         # A stream may have begun before the node started to drain.
         self._close_after_request |= not keep_alive or self.server.draining
@@ -344,7 +386,12 @@ class HttpConnection(ClientConnection):
             self.arrival.reset()
         if handler.complete:
             self._release_handler(handler)
+        self._turn = None
+        if built_bytes >= ACCOUNTING_BYTES:
+            self.body_bytes += built_bytes
         self.reply((output,))
+        if self.body_bytes or self._reply_bytes or self in self._memory.responses.held:
+            self.account_memory()
 
     def _timed_out(self, handler: SingleRequestHandler) -> bool:
         """Return whether a request used up its timeout although its status code does not show it.
@@ -366,8 +413,8 @@ class HttpConnection(ClientConnection):
         if self.revoked and self._handler is not None and self._handler.wait is not None:
             return  # ``end_wait`` takes effect only in a later tick
         assert self.transport is not None
-        self.server.traffic.sent_bytes += len(data)
         self.transport.write(data)
+        self._count_output(len(data))
         if self.memory_bytes or not self.keeps_up:
             self.account_memory()
 

@@ -25,9 +25,9 @@ from multidict import CIMultiDictProxy
 from yarl import URL
 
 from raftcache.cluster.request_context import RequestContext
+from raftcache.server.http.endpoint import ENDPOINT
 from raftcache.server.http.problems import ProblemError, malformed
 from raftcache.server.http.query import split_target
-from raftcache.server.http.responses import SHARED_BODY
 from raftcache.server.http.transport import framing
 from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 
@@ -349,12 +349,12 @@ class SingleRequestHandler(web.RequestHandler):
     ) -> tuple[web.StreamResponse, bool]:
         """Send the rest of the response, and report its end to the connection."""
         output: list[bytes] = []
-        shared = False
+        size = 0
         if isinstance(resp, web.Response) and isinstance(resp.body, bytes | None):
             self._output = output
             self._buffered = True
-            shared = len(resp.body or b"") > ZERO_COPY_BYTES and SHARED_BODY in resp
-        if shared:
+            size = len(resp.body or b"")
+        if size > ZERO_COPY_BYTES:
             with contextlib.suppress(ConnectionError):
                 await resp.prepare(request)
                 request.writer.send_headers()  # otherwise aiohttp may copy the body to join them
@@ -366,8 +366,14 @@ class SingleRequestHandler(web.RequestHandler):
             # count toward ``max_memory_clients``.
             resp.body = None
         if not (reset or self.detached):
-            reply = output if shared else b"".join(output)
-            self.connection.finish_request(reply, resp.status, keep_alive=bool(resp.keep_alive))
+            is_large = size > ZERO_COPY_BYTES
+            is_shared = is_large and ENDPOINT in request and request[ENDPOINT].shares_body
+            self.connection.finish_request(
+                output if is_large else b"".join(output),
+                resp.status,
+                built_bytes=0 if is_shared else size,
+                keep_alive=bool(resp.keep_alive),
+            )
         return resp, reset
 
     # -- ending

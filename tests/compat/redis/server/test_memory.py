@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.compat.redis.server.session import Session
 from raftcache.server.net.connection import ClientConnection
-from raftcache.server.net.limits import ClientMemoryBudget
+from raftcache.server.net.memory_budget import ClientMemoryBudget
 from tests.support.resp.server import Served
 from tests.support.resp.wire import command
 
