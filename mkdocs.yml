@@ -116,17 +116,7 @@ nav:
   - Contributing:
       - Contributing: development/contributing.md
       - Code layout: development/code-layout.md
-      - Write and read paths: development/request-paths.md
-      - Read leases: development/read-leases.md
       - C shortcuts: development/shortcuts.md
-      - PySyncObj integration: development/pysyncobj.md
-      - Style guide: development/style.md
-      - Lua in the node's process: development/lua.md
-      - Fuzzers and sweeps: development/fuzzers-and-sweeps.md
       - Simulator: development/simulator.md
-      - Protocol specification: development/specification.md
       - Benchmarking: development/benchmarking.md
-      - Test results: development/test-results.md
-      - Soak test report: development/soak.md
-      - Formats and compatibility: development/formats.md
-      - Releasing: development/releasing.md
+      - Formats and releases: development/formats.md

@@ -2,6 +2,36 @@
 
 The workers of a ``LiveRun`` record the history. *Probes* measure the service: each repeats one kind
 of request on one node, and never retries.
+
+Each fault gets a durable cluster with TLS and default settings, except for a ``max_memory`` of 128
+MB and a ``dead_node_timeout`` of 10 s. The command fills the cache, and keeps writing during the
+fault.
+
+- ``dead-node``: 4 nodes. Kills a leader.
+- ``dead-zone``: 6 nodes. Kills both nodes in a leader's zone, and removes them once the cluster
+  reports the blocked repair.
+- ``link``, ``one-way-link``: 3 nodes. Drops the traffic between the leader and a follower, in both
+  directions or in one.
+- ``delay``: 3 nodes. Delays all traffic between nodes by 200 ms in each direction, with an
+  ``election_timeout`` of 2 s.
+- ``distant-node``: 3 nodes. Delays a leader's traffic with its peers by 100 ms in each direction.
+- ``slow-node``: 3 nodes. Pauses a leader for 90 ms of every 100 ms.
+- ``pauses``: 3 nodes. Pauses a leader for 250 ms of every 750 ms.
+- ``full-disk``: 3 nodes. Fills a leader's disk. Time is measured from the first failed disk write.
+  Requires root.
+
+The command probes every group through every running node, and passes if all of the following hold:
+
+- Service resumes within 15 s. Only the paused node or the one with the full disk may fail, and only
+  while it is unready.
+- From then on, 90% of the probes take at most 100 ms, apart from those of a distant or paused node.
+  The limit is 1 s with dead nodes or ``--soak``, and 5 s with ``delay``.
+- The replicas of dead nodes are rebuilt within 90 s.
+- The history of the other clients is linearizable.
+
+In a soak test, an application with aiohttp's connection pool sends another ``--rate`` requests per
+second for values that never change. It closes a connection after a timeout of 1 s, and tries up to
+three nodes. From 15 s after each fault starts, 95% of its requests must succeed.
 """
 
 from __future__ import annotations

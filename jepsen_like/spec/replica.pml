@@ -1,5 +1,5 @@
 /* One Raft group with recovery, the restart check, ReadIndex and single-server changes.
- * docs/development/specification.md lists the properties and the omissions.
+ * docs/development/simulator.md lists the properties, and __init__.py the omissions.
  *
  * Each d_step is one atomic step, "guard -> effect", of node n, which may send a request to node m.
  * A request is handled in the step that sends it. The sender keeps the reply and acts on it in a

@@ -22,7 +22,6 @@ DEDICATED_TESTS = {
     "docs/development/code-layout.md": "tests/docs/test_code_layout.py",
     "docs/development/fault-injection.md": "tests/docs/test_harness_pages.py",
     "docs/development/simulator.md": "tests/docs/test_harness_pages.py",
-    "docs/development/test-results.md": "tests/docs/test_harness_pages.py",
     "docs/development/benchmarking.md": "tests/docs/test_harness_pages.py",
     "docs/getting-started/docker-tutorial.md": "tests/docker/test_tutorial.py",
     "docs/getting-started/installation.md": "tests/packages/test_service.py",

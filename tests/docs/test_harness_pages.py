@@ -31,7 +31,6 @@ from tests.support.paths import ROOT
 
 SIMULATOR: Final = "docs/development/simulator.md"
 HARNESS: Final = "docs/development/fault-injection.md"
-RESULTS: Final = "docs/development/test-results.md"
 BENCHMARKS: Final = "docs/development/benchmarking.md"
 PRINT_USAGES: Final = """
 import contextlib, runpy, sys
@@ -54,7 +53,7 @@ def test_harness_commands_have_valid_flags() -> None:
         "mutants": mutants_command,
         "spec": spec_command,
     }
-    lines = [*shell_lines(SIMULATOR), *shell_lines(HARNESS), *shell_lines(RESULTS)]
+    lines = [*shell_lines(SIMULATOR), *shell_lines(HARNESS)]
     lines += re.findall(r"`(python -m jepsen_like .*?)`", read("jepsen_like/README.md"))
     for line in lines:
         command = line.removeprefix("python -m tests.support.deploy ")

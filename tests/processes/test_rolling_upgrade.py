@@ -329,7 +329,7 @@ async def test_baseline_is_upgraded_and_rolled_back(
             steps = [*itertools.product((NEW, OLD, NEW), range(2)), (NEW, 2)]
         for release, position in steps:
             code, output = operator.install(position, release)
-            assert code == 0, f"{output}\nSee docs/development/releasing.md."
+            assert code == 0, f"{output}\nSee docs/development/formats.md."
             assert all(group["verified_index"] for group in operator.status(position)["groups"])
             assert missing(cluster.urls[position], operator.written) == []
             operator.assert_no_mismatch()

@@ -36,7 +36,7 @@ def test_conditions_agree_between_model_and_catalog() -> None:
 
 
 def test_scenarios_fit_the_encodings_and_are_documented() -> None:
-    page = read("docs/development/specification.md")
+    page = read("docs/development/simulator.md")
     for name, each in SCENARIOS.items():
         assert 3 <= each.nodes <= 5
         assert each.terms <= 7

@@ -1,4 +1,4 @@
-"""Generation of ``soak.md`` and ``soak.svg``, a report of a soak test that can be published."""
+"""Generation of ``soak.md`` and ``soak.svg``, the report in the directory of a soak test."""
 
 from __future__ import annotations
 

@@ -7,6 +7,8 @@ A node sends the reads of a remote group to one replica, its *read replica*, so 
 batches. It prefers a healthy one, then a near one, and otherwise takes turns with the other nodes.
 The read replica confirms these reads like those of its own clients, so any choice is safe. If it
 rejects a batch or stalls, that batch goes to the leader, as do the group's reads for a while.
+
+A batch that has fallen back to the leader never returns to the read replica, so it cannot loop.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@
  * - The hook reads a coarse clock, and calls the hook that was set with ``debug.sethook`` whenever
  *   the clock has advanced, a number of instructions have run, or a limit has been exceeded.
  *
- * docs/development/lua.md derives the longest stall from these limits.
+ * compat/redis/scripting/lua.py derives the longest stall from these limits.
  *
  * There is no Python equivalent. Without the C extension, all scripts run in worker processes. The
  * Lua functions are looked up in the ``lupa`` extension module, which contains the interpreter. */

@@ -3,11 +3,24 @@
 The subclass has the same name as its base class, so Python mangles ``self.__name`` to PySyncObj's
 own private name. Do not rename it. Other modules use the alias ``Engine``.
 
-Each override and correction names the defect that it addresses. ``docs/development/pysyncobj.md``
+Each override and correction names the defect that it addresses. ``jepsen_like/guards/catalog.py``
 describes the defects, and ``tests/raft/test_engine.py`` reproduces them in the base class.
 
 The engine performs no I/O and is deterministic. PySyncObj reads the system clock, but none of its
 timeouts can expire. It keeps nodes in sets, but no result depends on their iteration order.
+
+Rules for changing the engine:
+
+- Only ``apply_next`` may apply entries. Elections and commits run a tick, and can be called from a
+  proposal's callback.
+- ``advance_commit`` raises the library's commit index for the duration of one tick. A tick must
+  therefore neither apply entries nor send messages.
+- The library may truncate the log only through ``Journal.add``. The journal's deletion methods
+  raise an exception.
+- The engine keeps its own commit index and applied index. Call ``on_snapshot`` to update them after
+  the group has installed a snapshot.
+- Do not call ``getStatus``, ``hasQuorum``, ``transferLeadership`` or ``addNodeToCluster``. They do
+  not account for the extra voter that never responds.
 """
 
 # ruff: noqa: N802

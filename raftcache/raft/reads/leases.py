@@ -16,8 +16,99 @@ do not affect (see ``cluster.replica.unapplied``). Bodega (Hu et al., 2025) work
 6. No follower gets a lease during a change of configuration, and a voter is removed only after its
    promise has expired. A leader thus has to wait only for its own voters.
 
-``docs/development/read-leases.md`` has the safety argument. The remaining rules limit the delay of
-writes: only a replica with recent reads requests a lease, and one that lags is denied it.
+The remaining rules limit the delay of writes: only a replica with recent reads requests a lease,
+and one that lags is denied it. The safety argument follows.
+
+Assumption
+----------
+
+No node's monotonic clock runs faster than a holder's clock by more than ``max_clock_drift``. The
+holder uses ``CLOCK_BOOTTIME``, which counts a suspend. A promise uses the ordinary monotonic clock.
+If that stops, the promise only lasts longer.
+
+Every promise starts after the holder has read its clock, and lasts the whole duration. The holder
+deducts the drift. A promise therefore outlasts its lease, even if checks and votes pass it on and
+several clocks each measure a part of it.
+
+A holder has every committed entry
+----------------------------------
+
+Suppose that H holds a lease of term T, and that a leader commits an entry. H has the entry,
+whichever leader that is:
+
+- A leader of an earlier term: The granting leader had committed an entry in T, and H has applied
+  the grant's index.
+- The leader of T, before its promise: The grant's index covers the entry.
+- The leader of T, after its promise: The commit has waited for H's acknowledgment.
+- A later leader: It has the promise, and H cannot acknowledge its entries without leaving T.
+
+The last case needs the promise to reach every later leader. A quorum was still in T after the
+promise was made, and each member other than H has recorded it. With a quorum of two, a follower's
+request is enough: the quorum is the leader and H. The quorum that elects a later leader includes
+one of these members:
+
+- If that member is H, it has left T, which ends the lease.
+- If it has restarted or is a new replica, its vote reports the longest lease, ``MAX_LEASE_S``, for
+  all nodes.
+- Otherwise, its vote reports the promise.
+
+Only the replicas that bootstrap a group start without promises. The keys that a split moves to such
+a group are safe, because every holder of the old group has its ``Detach``.
+
+A leadership transfer is an election like any other. Its new leader commits as soon as the holders
+have acknowledged.
+
+Membership changes
+------------------
+
+The two quorums overlap only if their configurations differ by at most one voter. A second change
+requires the first to be committed, so H has appended it, which ends the lease and voids H's
+requests. A follower gets no lease while a change is pending, because a leader of the previous
+configuration would not wait for a new voter. Likewise, a voter is removed only after its promise
+has expired.
+
+A holder returns the latest value
+---------------------------------
+
+A client can observe only committed entries. H has them all, but does not know how much of its log
+is committed. It therefore serves a read only if no unapplied entry may affect the result, which is
+then the same at every later index of its log. Other reads take a ReadIndex round. A leader knows
+its commit index, and ignores later entries.
+
+The check follows the arrival of the read, so a pause at any point is harmless. Each kind of
+unapplied entry affects these reads:
+
+- A write, or a script's effects: The keys that it changes.
+- ``Prepare``: The keys that it changes. Once it is applied, they stay locked until ``Decide``.
+- ``Evict``: Its victims.
+- Any command: Those of the whole keyspace, such as ``DBSIZE``.
+- A timestamp that is ahead of H's group clock: All, because it may have expired a key.
+- A flush, staged effects, ``Detach``, ``Adopt``, ``Skip``, or an unknown operation: All.
+- ``Configure`` that turns leases off: All.
+
+Eviction
+--------
+
+Normally, a write evicts keys without naming them. A leader could then report a key as missing while
+a holder still returns it. Reads are not the only way to see that: listings, ``DBSIZE``,
+notifications, watches, scripts and backups are others.
+
+In lease mode, the table therefore only condemns a victim, as it does for near caches. The key stays
+readable until an ``Evict`` entry names it. No reader needs a rule of its own.
+
+This changes the state machine, so the mode is a replicated setting, ``Configure.lease_reads``. A
+replica uses a lease only if its applied state has that setting and its own node has it too. Nodes
+that disagree thus fall back to rounds. Every replica keeps promises and honors them, whatever its
+setting.
+
+What does not use a lease
+-------------------------
+
+Near cache grants, ACL confirmations, watches, listings, backups and the sequencer's leadership
+check always take a ReadIndex round. They rely on leadership or on a complete state, and a former
+leader's lease can outlast its term.
+
+The mutants in ``jepsen_like/mutants/patches/leases/`` remove the rules one at a time.
 """
 
 from __future__ import annotations

@@ -9,10 +9,39 @@ A read joins the next round, obtains a read index, and waits until that index is
 
 A round also completes the group's earlier rounds, whose reads began before it. Nothing is therefore
 resent: if replies are late, the group joins another round, in which a leader checks all voters.
-``docs/development/request-paths.md`` has the safety argument.
 
 Checks also carry the leader's promises, so a round makes them known to a quorum (see ``leases``).
 Times are on the ``boottime`` clock, because a replica's staleness includes a suspend.
+
+A read is linearizable if its read index covers every entry that was committed before the read
+began. For the leader of term T, that follows from three conditions, none of which involves a clock:
+
+1. The leader has committed an entry in T, and takes its commit index after the read began. That
+   covers all terms up to T.
+2. Each member of a quorum was still in T at some time after the read began. A later leader needs
+   the vote of one of them, so none had been elected. A read thus never joins a round that has
+   started, and a reply counts only for its own group and term, and for its own round and earlier
+   ones. A change of term or leader fails all pending reads.
+3. The serving replica has applied the read index.
+
+The conditions also hold in these situations:
+
+- **Membership changes.** Only the leader counts a quorum. It uses its latest configuration at the
+  time of counting, so learners and removed voters do not count, and a follower's outdated
+  configuration is irrelevant. The first later leader is elected in that configuration or the
+  previous one, and their quorums overlap.
+- **Splits.** A round confirms a group's log, not its keys, so the arc is checked again at the
+  lookup. The child accepts writes only after ``Detach`` is committed. If such a write precedes the
+  read, the parent's read index includes ``Detach``, and the read is rerouted. The child needs a
+  confirmation of its own.
+- **Restarts.** Condition 2 requires that a voter's term never decreases. A replica in recovery or
+  in the restart wait may have forgotten a term, so it confirms no check and sends its requests
+  without a term. A restarted node reuses round IDs, so a reply is sent only on the connection of
+  its request. A recreated replica cannot reuse an ID, because the node assigns them.
+- **Forced recoveries.** A peer that has not reported the group's recovery term confirms nothing and
+  receives no read index.
+
+The mutants in ``jepsen_like/mutants/patches/reads/`` remove these conditions one at a time.
 """
 
 from __future__ import annotations

@@ -2,6 +2,13 @@
 
 Its clients run inside every node, so they bypass ACLs and restart with the node. They check their
 own results, and the simulator's invariants check the nodes.
+
+A test that creates a ``Stage`` gets a busy run with ``@also_busy`` or ``@also_busy_nightly``, and a
+sweep with ``@sweep(busy=[...])``. A test that sets ``max_memory`` fills the cache itself.
+
+``PYTEST_FLAGS='-k busy]'`` selects these runs by the end of their IDs. A simulated second costs
+about 0.4 CPU seconds. Give no busy run to a test that counts all keys or log entries, mocks a part
+of a node, or loses a majority's data.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 -- watchdog cannot interrupt. They apply only in the node's process. Loaded by lua.py.
 --
 -- A call that may be slow, or that fails, moves the script to a worker process. The script then
--- gets the result or error of the unmodified function. docs/development/lua.md lists the bound of
+-- gets the result or error of the unmodified function. The docstring of lua.py lists the bound of
 -- each function.
 
 local load, pcall, select, setmetatable, tonumber, type =

@@ -11,6 +11,104 @@ An ``Interpreter`` runs in one of two places (see ``runner``):
 - A worker process runs this file, and communicates with its node over a single socket (see
   ``runtime.subprocess_worker``). Before the first script arrives, a seccomp filter blocks access to
   everything else. This limits the damage from a vulnerability in Lua, such as CVE-2025-49844.
+
+No script may crash the node's process or keep its event loop busy for more than 200 ms. Extend the
+following argument whenever you add a function that scripts can call.
+
+Mechanism
+---------
+
+Lua calls a hook at every function call and after every 8 instructions, or after every instruction
+while the script has a string or a table's hash part of 128 KB or more. The hook suspends the script
+if its time slice has ended. The event loop is therefore blocked for at most one *step* beyond the
+time slice: up to 8 instructions, or one call of a function that is not written in Lua.
+
+The watchdog (``raftcache/native/compat/lua_watchdog.h``) is the memory allocator of the Lua
+interpreter. It limits every data structure that a step can traverse:
+
+- Heap: 32 MB per script. An atomic phase of the garbage collector takes up to about 40 ms.
+- String or array: 4 MB. A comparison takes up to about 40 ms, and any other pass less.
+- Hash part of a table: 4,096 keys, which may all collide. A *table access* takes up to about 15 µs,
+  and a rehash about 25 ms.
+- Hash chain of strings: 1,024 strings, or 1 MB. A *string lookup*, which precedes the creation of
+  any string, takes up to about 30 µs.
+- Arguments of a call: 16,384 values, and 8 MB. Converting all of them takes up to about 40 ms.
+- Values that a library function passes to Python: 8 MB, at 64 bytes or more per value. Freeing them
+  takes up to about 50 ms.
+
+The watchdog also ends a step that is still allocating memory after 25 ms. A script that reaches any
+of these limits is rolled back and runs again in a worker, which the node can kill.
+
+The remaining risk is a step that repeats an operation without allocating memory. Such a step must
+be limited to a few passes over a string or array, a few thousand table accesses, and 1,024 string
+lookups.
+
+Bounds
+------
+
+- Arithmetic, comparison, ``#``, ``for``: At most 3 passes over a string.
+- Indexing: One table access for each of at most 100 metatables, and one rehash.
+- ``..``: 250 string lookups and one pass.
+- Calls, varargs, table constructors: Linear in the arguments.
+- Garbage collection: Incremental, except for the atomic phase. It searches the ``__mode`` string of
+  every table with a metatable, so ``setmetatable`` is limited to 64 calls.
+- Compiler: The hook runs after every 256 bytes of source.
+- ``assert``, ``error``, ``getmetatable``, ``ipairs``, ``rawequal``, ``rawget``, ``rawset``,
+  ``select``, ``tonumber``, ``tostring``, ``type``, ``math.*``: Linear in the arguments.
+- ``next``, ``pairs``, ``table.getn``, ``table.maxn``: One pass over the array, and one table access
+  per hash key.
+- ``unpack``: 8,000 table accesses, for integers that fall into different chains.
+- ``pcall``, ``xpcall``, ``table.foreach``, ``table.foreachi``, ``table.sort``: The hook runs at
+  each call. ``table.sort`` always gets a comparison function.
+- ``table.insert``, ``table.remove``: 262,144 moved elements.
+- ``table.concat``: Runs in steps of 1,024 elements.
+- ``string.byte``, ``char``, ``dump``, ``len``, ``lower``, ``reverse``, ``sub``, ``upper``: One
+  pass, and one string lookup per 8 KB.
+- ``string.rep``: 4 million repetitions.
+- ``string.format``: 1,024 arguments.
+- ``string.find``, ``match``, ``gmatch``, ``gsub``: 10 million comparisons, which ``guards.lua``
+  derives from the pattern and the length of the subject. Patterns have at most 256 bytes, and
+  ``gsub`` inserts at most 1,024 captures.
+- ``cjson``, ``cmsgpack``, ``struct``, ``bit``, ``redis.*``, ``KEYS``, ``ARGV`` and replies: Each
+  loop polls after a fixed number of values, and strings are passed to Lua 32 at a time.
+  ``cjson.decode`` parses at most 256 KB. Commands are metered like those of clients.
+
+Scripts cannot reach ``os``, ``io``, ``debug``, ``package`` or any Python object. ``load``,
+``loadstring``, ``collectgarbage``, ``gcinfo``, ``newproxy`` and ``coroutine`` exist only in a
+worker.
+
+Several scripts
+---------------
+
+- If a script is suspended and the event-loop iteration has used up its time budget, no other script
+  starts in that iteration. Delays from different scripts, pipelines and groups therefore do not
+  accumulate.
+- Scripts share only read-only tables and compiled code. If earlier scripts have left more than 4 MB
+  of garbage or a long hash chain, it is collected incrementally before the next one starts.
+- A message from a worker is no larger than a client's request, and a command in it has at most
+  65,536 arguments. The node checks both before it decodes the message.
+
+Crashes
+-------
+
+- The watchdog limits nested C calls to 100, which need about 1 MB of the thread's stack. The
+  pattern matcher recurses once per item of a pattern, and nested tables are converted to a depth of
+  60.
+- Lua must not raise an error while Python code is on top of the stack, because its ``longjmp`` must
+  not cross that code. The watchdog therefore never fails an allocation while Python code runs. The
+  garbage collector may also call a finalizer at such a time. To keep that call from failing, the
+  sandbox keeps userdata alive, and the watchdog keeps the call depth well below Lua's own limits.
+- ``tests/support/lua/hostile.py`` has a trigger for each published vulnerability of Lua 5.1 and of
+  Redis's libraries. They do not work in the node's process, because they need bytecode, finalizers,
+  a chosen chunk name, C libraries that raftcache does not use, or arguments that ``sandbox.lua``
+  checks. A function that could trigger CVE-2014-5461 runs only in a worker.
+
+The watchdog and the guards do not apply in a worker. A script can crash one, for example with a
+deeply recursive pattern. Only that script fails, and the node starts another worker.
+
+``python -m tests.support.lua.stalls`` reports the longest steps, in CPU time, of the known hostile
+scripts. With the arguments ``0 30000``, it runs the generated scripts of that range of seeds
+instead, which takes about 5 minutes.
 """
 
 # To minimize the attack surface, the worker loads only ``lua_libraries`` and the C extension.
