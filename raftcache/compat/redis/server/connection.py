@@ -90,7 +90,6 @@ from raftcache.server.net.connection import ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
 from raftcache.server.net.listener import Server
 from raftcache.server.net.memory_budget import ACCOUNTING_BYTES, EVICTION_MESSAGE
-from raftcache.server.net.output_buffer import LazyReply
 
 MAX_BATCH_OPERATIONS: Final = 4096
 """Number of operations at which a batch of pipelined commands is considered full."""
@@ -330,6 +329,7 @@ class Connection(ClientConnection):
         self.allowance: ReplyAllowance | None = None
         self._muted = False
         """Whether ``CLIENT REPLY`` suppresses the reply to the most recently dispatched command."""
+        self._fastpath_activity = 0
         self._withheld = 0
         """Number of ``QUEUED`` replies that are kept for ``remind`` while more input waits."""
 
@@ -503,6 +503,7 @@ class Connection(ClientConnection):
         # ``plan`` sets the name of a command that C does not implement.
         if self.received_commands and self.last_command < len(core.REDIS_COMMANDS):
             self.session.last_command = core.REDIS_COMMANDS[self.last_command]
+        self._fastpath_activity += self.received_commands
         super().sync_activity()
 
     # -- slow requests (see ``slow_requests``)
@@ -511,7 +512,7 @@ class Connection(ClientConnection):
     def activity(self) -> object:
         """A value that changes when the client sends input, and when a batch starts."""
         self.sync_activity()
-        return self.last_active_at, self.fastpath_bytes, self._started_at
+        return self.received_bytes, self._fastpath_activity, self.fastpath_bytes, self._started_at
 
     def remind(self, notification: bytes) -> None:
         """Restart the client's timeout with ``notification``, or else with a withheld reply."""
@@ -520,10 +521,10 @@ class Connection(ClientConnection):
         if self._withheld:
             self._withheld -= 1
             notification += QUEUED
-        self.server.traffic.sent_bytes += len(notification)
         self.transport.write(notification)
+        self._count_output(len(notification))
 
-    def reply(self, replies: Iterable[Rendered | LazyReply]) -> None:
+    def reply(self, replies: Iterable[Any]) -> None:
         # Planning ``EXEC`` ends the transaction, before the preceding batch has replied.
         may_withhold = (self.in_transaction or self._first_plan) and self.backlog
         if self._withheld or may_withhold:
