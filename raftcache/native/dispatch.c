@@ -899,6 +899,7 @@ static PyMemberDef client_members[] = {
     {"received_commands", T_BOOL, offsetof(Client, received_commands), 0, NULL},
     {"resp3", T_BOOL, offsetof(Client, resp3), 0, NULL},
     {"cluster_aware", T_BOOL, offsetof(Client, cluster_aware), 0, NULL},
+    {"has_stored", T_BOOL, offsetof(Client, has_stored), 0, NULL},
     {"read_only", T_BOOL, offsetof(Client, read_only), 0, NULL},
     {"database", T_UBYTE, offsetof(Client, database), 0, NULL},
     {"attempts", T_UBYTE, offsetof(Client, attempts), READONLY, NULL},

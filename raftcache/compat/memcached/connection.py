@@ -34,7 +34,6 @@ from raftcache.compat.memcached.operations import (
 from raftcache.compat.memcached.parser import (
     MAX_LINE_BYTES,
     MAX_UNAUTHENTICATED_BYTES,
-    Frame,
     MemcachedCommand,
     MemcachedParser,
     ProtocolError,
@@ -66,6 +65,8 @@ _UNSUPPORTED_WITH_NOREPLY: Final = ([b"cache_memlimit"], [b"slabs"])
 _UNAUTHENTICATED: Final = b"CLIENT_ERROR unauthenticated\r\n"
 _AUTH_FAILED: Final = b"CLIENT_ERROR authentication failure\r\n"
 _BUSY: Final = "SERVER_ERROR too many pending authentication attempts; try again"
+LOGIN_KEY: Final = b"login"
+"""Any ``set`` of this key may be a login. Of other keys, only a connection's first may."""
 
 _log: Any = structlog.get_logger("raftcache.compat.memcached")
 
@@ -218,6 +219,8 @@ class MemcachedConnection(ClientConnection):
         """A command that could not join the current batch and will start the next batch."""
         self._started = 0.0
         """Time at which the current batch started, on the monotonic clock."""
+        self._not_a_login: MemcachedCommand | None = None
+        """The deferred ``set``, if its value has a user's name but not the password."""
 
     def revoke(self) -> None:
         super().revoke()
@@ -276,8 +279,23 @@ class MemcachedConnection(ClientConnection):
             since = self.arrival.begin(self._started)
             self._submit(self.begin_request(since, self._backend.limits.default_timeout))
 
+    def _resembles_login(self, command: MemcachedCommand) -> bool:
+        """Return whether a command of an authenticated client may be a text login."""
+        if command.args[:1] != [b"set"] or command.frame or not self.access.current:
+            return False
+        has_login_key = command.args[1:2] == [LOGIN_KEY]
+        if command is self._not_a_login or (self.has_stored and not has_login_key):
+            return False
+        name, space, _ = command.value.partition(b" ")
+        user = self.access.users.get(name)
+        # For a user that takes any password, a value such as "default theme" would be lost.
+        if user is not None and space and (has_login_key or not user.no_password):
+            return True
+        self.has_stored = True
+        return False
+
     def _login(self, command: MemcachedCommand) -> None:
-        """Handle a SASL request, or any command from an unauthenticated client.
+        """Handle a possible login, or any command from an unauthenticated client.
 
         A text client authenticates with a ``set`` whose value is the user name and password.
         """
@@ -291,20 +309,27 @@ class MemcachedConnection(ClientConnection):
         else:
             credentials = None
         if credentials is not None:
-            self.access.log_in(*credentials, self, partial(self._finish_login, frame, *credentials))
+            finish = partial(self._finish_login, command, *credentials)
+            self.access.log_in(*credentials, self, finish)
         else:
             self._send_reply(binary.auth_reply(frame, False) if frame else (_UNAUTHENTICATED,))
 
     def _finish_login(
-        self, frame: Frame | None, name: bytes, password: bytes, outcome: User | LoginFailure
+        self, command: MemcachedCommand, name: bytes, password: bytes, outcome: User | LoginFailure
     ) -> None:
+        frame = command.frame
         if isinstance(outcome, User):
             self.log_in(outcome, password)
             self._backend.context.audit.login(self, name)
             self._send_reply(binary.auth_reply(frame, True) if frame else (b"STORED\r\n",))
         elif outcome is LoginFailure.INVALID_CREDENTIALS:
             self.record_auth_failure(name)
-            self._send_reply(binary.auth_reply(frame, False) if frame else (_AUTH_FAILED,))
+            if frame is None and self.authenticated:
+                self.has_stored = True
+                self._deferred = self._not_a_login = command
+                self._send_reply(())
+            else:
+                self._send_reply(binary.auth_reply(frame, False) if frame else (_AUTH_FAILED,))
         else:
             error = _BUSY if outcome is LoginFailure.BUSY else UNAVAILABLE
             self._send_reply(
@@ -386,7 +411,9 @@ class MemcachedConnection(ClientConnection):
         """Return False if ``command`` was deferred or handled as a login attempt."""
         access = self.access
         is_login = not self.authenticated or binary.is_sasl(command.frame)
+        is_login = is_login or self._resembles_login(command)
         if access.current and not is_login:
+            self._not_a_login = None
             return True
         accesses_data = not is_login and command.args[:1] not in _KEYLESS_COMMANDS
         if self._calls or (not access.current and self._defer_for_acls(accesses_data)):

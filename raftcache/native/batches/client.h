@@ -76,6 +76,8 @@ typedef struct {
      * ``python_has_input``: Python received input meanwhile and must be resumed after the replies.
      * ``received_commands``: commands have arrived since Python last cleared this flag. */
     bool resp3, cluster_aware, read_only, python_has_input, received_commands, disconnected;
+    /* memcached: whether a ``set`` has been taken as a write. Until then, one may be a login. */
+    bool has_stored;
     /* ``database`` is the one chosen by ``SELECT``. ``last_command`` is an index in the command table. */
     uint8_t protocol, database, last_command;
     /* See ``Pipeline.snapshot_read``. ``attempts`` counts consecutive snapshot reads that conflicted with a write. */
@@ -140,7 +142,7 @@ PyObject *results_of(const Client *client, const Command *command);
 
 /* The commands of one pipeline that have been parsed so far, and their operations. */
 typedef struct {
-    const Client *client;
+    Client *client;
     uint32_t command_count, operation_count;
     /* Number of operations of the complete commands that may return a value. */
     uint32_t reads;

@@ -111,6 +111,18 @@ static ParseOutcome parse_write(const FastPath *fastpath, Input *input, Input *l
     return input->pos[-2] == '\r' && input->pos[-1] == '\n' ? PARSED : FALLBACK;
 }
 
+/* Return whether Python must decide if ``op`` is a login, whose value has a space (see ``_resembles_login``). */
+static bool may_be_login(Client *client, const Operation *op)
+{
+    if (op->code != SET || op->condition != ALWAYS)
+        return false;
+    bool is_candidate = !client->has_stored || same_spans(op->key, text_span("login"));
+    if (is_candidate && memchr(op->value.data, ' ', op->value.length) != NULL)
+        return true;
+    client->has_stored = true;
+    return false;
+}
+
 ParseOutcome parse_memcached(const FastPath *fastpath, Input *input, Pipeline *pipeline)
 {
     const uint8_t *begin = input->pos, *end = memchr(begin, '\n', (size_t)(input->end - begin));
@@ -131,6 +143,8 @@ ParseOutcome parse_memcached(const FastPath *fastpath, Input *input, Pipeline *p
     Operation op = {.code = VERBS[kind].code, .condition = VERBS[kind].condition};
     ParseOutcome outcome = op.code == GET ? parse_get_keys(fastpath, &line, pipeline)
                                           : parse_write(fastpath, input, &line, &op, &noreply);
+    if (outcome == PARSED && may_be_login(pipeline->client, &op))
+        return FALLBACK;
     if (outcome == PARSED && op.code != GET)
         outcome = add_operation(fastpath, pipeline, &op);
     if (outcome == PARSED && (outcome = add_command(pipeline, kind, begin, first)) == PARSED)

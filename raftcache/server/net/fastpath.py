@@ -86,6 +86,7 @@ class PythonClient:
     resp3 = False
     cluster_aware = False
     """Whether the client routes commands to the leaders itself."""
+    has_stored = False
     read_only = False
     """Whether a Redis client has sent ``READONLY``."""
     database = 0

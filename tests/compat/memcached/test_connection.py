@@ -12,6 +12,8 @@ from raftcache.cache.keyspace.ring import Arc, owner_of
 from raftcache.cache.ops import Clear, Result, Status
 from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.memcached.parser import MAX_LINE_BYTES
+from raftcache.server.acl import User
+from raftcache.server.acl.rules import with_rules
 from tests.support.memcached.server import MemcachedFixture
 
 
@@ -161,3 +163,34 @@ async def test_flush_of_only_some_groups_is_outcome_unknown(
     monkeypatch.setattr(served.node, "submit", submit)
     reply = await served.exchange("flush_all\r\n")
     assert reply.startswith(b"SERVER_ERROR outcome unknown")
+
+
+def set_command(key, value):
+    return f"set {key} 0 0 {len(value)}\r\n{value}\r\n"
+
+
+@pytest.mark.parametrize(
+    ("earlier", "key", "value", "is_login"),
+    [
+        ("", "any", "billing sesame", True),
+        ("get a\r\n", "any", "billing sesame", True),
+        (set_command("a", "1"), "login", "billing sesame", True),
+        (set_command("a", "billing sesame"), "any", "billing sesame", True),
+        ("", "login", "default sesame", True),
+        ("", "any", "billing address", False),
+        ("", "login", "billing address", False),
+        ("", "any", "default theme", False),
+        ("", "login", "nobody sesame", False),
+    ],
+)
+async def test_login_of_authenticated_client_is_not_stored(served, earlier, key, value, is_login):
+    billing = with_rules(User(b"billing"), [b"on", b">sesame", b"~*", b"+@all"])
+    served.server.context.access.set_users({b"billing": billing})
+    wire = await served.connect()
+    await wire.exchange(earlier)
+    wire.writer.write(set_command(key, value).encode())
+    assert await wire.reader.readline() == b"STORED\r\n"
+    stored = f"VALUE {key} 0 {len(value)}\r\n{value}\r\nEND\r\n".encode()
+    assert await wire.exchange(f"get {key}\r\n") == (b"END\r\n" if is_login else stored)
+    (connection,) = served.server.connections
+    assert connection.user.name == (value.split()[0].encode() if is_login else b"default")

@@ -9,6 +9,7 @@ The commands of a pipeline are submitted together, as one batch per group.
 - ``dispatch``: validates a command and returns its plan (its reply, or the work that produces it).
 - ``plans``: the return types of command handlers.
 - ``session``: per-client state.
+- ``slow_requests``: keeps a client from resending a slow request.
 - ``permissions``: the permissions that each command requires.
 - ``backend``: the node interface that command handlers use.
 - ``http_commands``: ``POST /v1/commands``, which runs them through ``internal_client``.
