@@ -136,12 +136,34 @@ def _load(config: Path | None, tuning: list[str], flags: dict[str, str | bool | 
     from raftcache.config import SettingsError, load
 
     try:
-        return load(flags, config, tuning, _memory_defaults())
+        settings = load(flags, config, tuning, _memory_defaults())
     except SettingsError as error:
         lines = [*error.problems]
         if any(problem.startswith("members: required") for problem in lines):
             lines.append("to run a local cluster without any configuration, use `raftcache demo`")
         raise CommandError("\n".join(lines), EXIT_USAGE) from None
+    _check_files_in_memory(settings)
+    return settings
+
+
+def _check_files_in_memory(settings: Settings) -> None:
+    """Reject a data directory on a tmpfs that the cgroup cannot hold beside the node."""
+    from raftcache.config.memory import MB, file_bytes
+    from raftcache.runtime import process
+
+    limit = process.cgroup_limit_bytes(hard=True)
+    if settings.data_dir is None or limit is None:
+        return
+    size = process.memory_file_system_bytes(settings.data_dir)
+    files = min(size, file_bytes(settings.capacity_bytes))
+    if files and settings.max_memory + files > limit:
+        raise CommandError(
+            f"data_dir: {settings.data_dir} is on a tmpfs, whose files count as memory. The limit"
+            f" of {limit // MB} MB cannot hold max_memory ({settings.max_memory // MB} MB) and up"
+            f" to {files // MB:.0f} MB of files. Replace data_dir with `memory = true`, put it on a"
+            " disk, or lower max_memory",
+            EXIT_USAGE,
+        )
 
 
 def _check(config: Path | None, tuning: list[str], flags: dict[str, str | bool | None]) -> None:
@@ -169,8 +191,10 @@ def _serve(
         libc.mallopt(_M_MMAP_THRESHOLD, MALLOC_THRESHOLD_BYTES)
         libc.mallopt(_M_TRIM_THRESHOLD, MALLOC_THRESHOLD_BYTES)
     from raftcache.config import permission_warning
+    from raftcache.runtime.huge_pages import forbid_huge_pages
     from raftcache.runtime.output import unblock_standard_streams
 
+    forbid_huge_pages()
     unblock_standard_streams()
     settings = _load(config, tuning, flags)
     if until_stdin_closes:

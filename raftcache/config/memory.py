@@ -129,3 +129,8 @@ def history_bytes(capacity: int) -> int:
     The WAL of a full node reaches this size between two snapshots anyway.
     """
     return max(2 * capacity, MIN_HISTORY_BYTES)
+
+
+def file_bytes(capacity: int) -> int:
+    """Return the size of a full node's files: two snapshots and the WAL."""
+    return 2 * capacity + history_bytes(capacity)

@@ -21,6 +21,7 @@ from raftcache.config.memory import (
     POOL_PER_REQUEST,
     TLS_CLIENT_BYTES,
     capacity_bytes,
+    TINY_CAPACITY_BYTES,
     default_connection_bytes,
     default_max_clients,
     default_pool_bytes,
@@ -86,7 +87,7 @@ class Settings(SettingsSchema):
     @property
     def capacity_bytes(self) -> int:
         """The part of ``max_memory`` for cache entries."""
-        return self._capacity_of(self.max_memory)
+        return self._capacity_of(self.max_memory, self.cgroup_limit)
 
     @property
     def client_bytes(self) -> int:
@@ -101,15 +102,17 @@ class Settings(SettingsSchema):
     @property
     def max_capacity_bytes(self) -> int:
         """The highest capacity that fits in ``cgroup_limit``, or 0 without that limit."""
-        if not self.cgroup_limit:
-            return 0
-        return max(self._capacity_of(self.cgroup_limit), self.capacity_bytes)
+        return self.cgroup_limit and self.capacity_within(self.cgroup_limit)
 
-    def _capacity_of(self, max_memory: int) -> int:
+    def capacity_within(self, limit: int) -> int:
+        """Return the highest capacity that fits in a cgroup with ``limit``."""
+        if limit < self.max_memory:  # it was lowered, but the pool keeps its size
+            return max(self._capacity_of(limit, limit), TINY_CAPACITY_BYTES)
+        return max(self._capacity_of(limit, limit), self._capacity_of(self.max_memory, limit))
+
+    def _capacity_of(self, max_memory: int, limit: int) -> int:
         capacity = capacity_bytes(max_memory, self.max_memory_clients, self.connection_bytes)
-        if not self.cgroup_limit:
-            return capacity
-        return min(capacity, spare_container_bytes(self.cgroup_limit))
+        return min(capacity, spare_container_bytes(limit)) if limit else capacity
 
     @property
     def excessive_max_memory(self) -> int | None:

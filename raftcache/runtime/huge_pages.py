@@ -7,7 +7,11 @@ milliseconds when all cores are busy. It runs in a thread, but counts as backgro
 blocks other threads that touch those 2 MB or map memory.
 
 Only regions that are almost fully resident are collapsed, so the process barely grows. If the
-kernel lacks support or huge pages are disabled, this module does nothing.
+kernel lacks support or huge pages are disabled, nothing is collapsed.
+
+With ``transparent_hugepage=always``, the kernel would collapse every region that has one resident
+page, and so refill the memory that a node has released. The process therefore forbids huge pages,
+except during its own requests.
 """
 
 from __future__ import annotations
@@ -29,11 +33,18 @@ MOSTLY_USED: Final = 0.95
 """Fraction of a region that must be resident before it is collapsed."""
 
 _MADV_COLLAPSE: Final = 25
+_PR_SET_THP_DISABLE: Final = 41
+_prctl: Final = getattr(ctypes.CDLL(None), "prctl", lambda *args: 0)
 _ENABLED: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 _ANONYMOUS_MAPPING: Final = re.compile(
     r"^([0-9a-f]+)-([0-9a-f]+) rw-p 0+ 00:00 0\s*(?:\[heap\])?$", re.M
 )
 """Matches private anonymous mappings in ``/proc/self/maps``."""
+
+
+def forbid_huge_pages(forbidden: bool = True) -> None:
+    """Keep the kernel from creating huge pages in this process and its children."""
+    _prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (forbidden, 0, 0, 0)))
 
 
 class HugePages:
@@ -95,9 +106,11 @@ class HugePages:
 
     def _collapse(self, address: int, length: int) -> int:
         """Call ``madvise(MADV_COLLAPSE)`` and return 0 or an ``errno``."""
+        forbid_huge_pages(False)
         status = self._libc.madvise(
             ctypes.c_void_p(address), ctypes.c_size_t(length), _MADV_COLLAPSE
         )
+        forbid_huge_pages()
         return 0 if status == 0 else ctypes.get_errno()
 
     def _mostly_used(self, address: int) -> bool:

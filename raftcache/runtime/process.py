@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 import resource
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ OTHER_OPEN_FILES: Final = 1_000
 """Number of file descriptors reserved for listeners, peers, logs and snapshots."""
 _LIBRARY_PATHS: Final = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
 """Environment variables that a child process may need to find its shared libraries."""
+_INHERITED_LIMIT: Final = "hierarchical_memory_limit"
 _malloc_trim: Final = getattr(ctypes.CDLL(None), "malloc_trim", lambda padding: 0)
 
 
@@ -45,34 +47,52 @@ def system_bytes() -> int | None:
         return None
 
 
-def cgroup_limit_bytes(root: Path = Path("/")) -> int | None:
-    """Return the lowest memory limit of this process's cgroup and its ancestors, if any."""
-    return min(filter(None, _memory_limits(root)), default=None)
+def cgroup_limit_bytes(root: Path = Path("/"), *, hard: bool = False) -> int | None:
+    """Return the lowest memory limit of this process's cgroup and its ancestors, if any.
+
+    ``hard`` ignores ``memory.high``, above which the kernel throttles a process but never kills it.
+    """
+    limits = []
+    for directory in _cgroups(root, "memory"):
+        limits += _memory_limits(directory, hard=hard)
+        # In version 1, this includes the ancestors that a container does not mount.
+        statistics = _words(directory / "memory.stat")
+        if _INHERITED_LIMIT in statistics:
+            limits += _reachable([statistics[statistics.index(_INHERITED_LIMIT) + 1]])
+    return min(limits, default=None)
 
 
 def has_own_memory_limit(root: Path = Path("/")) -> bool:
     """Return whether this process's cgroup has a limit, rather than only an ancestor."""
-    return next(_memory_limits(root), None) is not None
+    directory = next(_cgroups(root, "memory"), None)
+    return directory is not None and bool(_memory_limits(directory, hard=False))
 
 
-def _memory_limits(root: Path) -> Iterator[int | None]:
-    """Yield the limits, innermost first. One that the host's memory cannot reach is None."""
-    for numbers in _cgroup_limits(root, "memory", "limit_in_bytes"):
-        is_limited = numbers and numbers[0] < (system_bytes() or 0)
-        yield numbers[0] if is_limited else None
+def _memory_limits(directory: Path, *, hard: bool) -> list[int]:
+    names = ("limit_in_bytes", "max") if hard else ("limit_in_bytes", "max", "high")
+    return _reachable([word for name in names for word in _words(directory / f"memory.{name}")])
+
+
+def _reachable(limits: list[str]) -> list[int]:
+    """Return the limits other than "max" and those above the host's memory."""
+    return [int(each) for each in limits if each.isdigit() and int(each) < (system_bytes() or 0)]
 
 
 def cpu_quota(root: Path = Path("/")) -> float:
     """Return the share of a core that this process's cgroups allow it, at most 1."""
-    limits = filter(None, _cgroup_limits(root, "cpu", "cfs_quota_us", "cfs_period_us"))
-    return min([1.0, *(quota / period for quota, period in limits if quota > 0)])
+    shares = [1.0]
+    for directory in _cgroups(root, "cpu"):
+        names = "max", "cfs_quota_us", "cfs_period_us"
+        words = [word for name in names for word in _words(directory / f"cpu.{name}")]
+        if len(words) == 2 and words[0].isdigit():
+            shares.append(int(words[0]) / int(words[1]))
+    return min(shares)
 
 
-def _cgroup_limits(root: Path, controller: str, *v1_names: str) -> Iterator[list[int]]:
-    """Yield the numbers in the limit files of this process's cgroup and of each ancestor.
+def _cgroups(root: Path, controller: str) -> Iterator[Path]:
+    """Yield the directories of this process's cgroup and of its ancestors, innermost first.
 
-    A cgroup without a limit yields an empty list. A container may have its own cgroup mounted as
-    the root, so missing directories are skipped.
+    A container may have its own cgroup mounted as the root, so missing directories are skipped.
     """
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
@@ -80,22 +100,36 @@ def _cgroup_limits(root: Path, controller: str, *v1_names: str) -> Iterator[list
         return
     for _, controllers, path in (line.split(":", 2) for line in lines):
         if controller in controllers.split(","):
-            mount = f"sys/fs/cgroup/{controller}"
-            names = v1_names
+            mount = root / "sys/fs/cgroup" / controller
         elif not controllers:
-            mount = "sys/fs/cgroup"
-            names = ("max",)
+            mount = root / "sys/fs/cgroup"
         else:
             continue
         cgroup = Path(path.lstrip("/"))
-        for directory in (root / mount / each for each in (cgroup, *cgroup.parents)):
-            if not directory.is_dir():
-                continue
-            files = (directory / f"{controller}.{name}" for name in names)
-            try:
-                yield [int(word) for file in files for word in file.read_text().split()]
-            except OSError, ValueError:  # the controller is disabled, or the limit is "max"
-                yield []
+        yield from filter(Path.is_dir, (mount / each for each in (cgroup, *cgroup.parents)))
+
+
+def _words(file: Path) -> list[str]:
+    try:
+        return file.read_text().split()
+    except OSError:  # the controller is disabled, or has the other version
+        return []
+
+
+def memory_file_system_bytes(path: Path) -> float:
+    """Return the size of the file system of ``path`` if its files count as memory, or else 0."""
+    try:
+        existing = next(filter(Path.exists, (path, *path.absolute().parents)))
+        device = existing.stat().st_dev
+        usage = os.statvfs(existing)
+        mounts = Path("/proc/self/mountinfo").read_bytes().splitlines()
+    except OSError:
+        return 0
+    number = b"%d:%d" % (os.major(device), os.minor(device))
+    for fields in map(bytes.split, mounts):
+        if fields[2] == number and fields[fields.index(b"-") + 1] in (b"tmpfs", b"ramfs"):
+            return usage.f_blocks * usage.f_frsize or math.inf
+    return 0
 
 
 def allow_clients(count: int) -> int:

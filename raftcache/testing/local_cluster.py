@@ -28,7 +28,7 @@ from typing import Any, Final
 from raftcache.config import Settings
 from raftcache.config.memory import MB, MIN_BOUND_BYTES
 from raftcache.config.tuning import Tuning
-from raftcache.runtime.process import cgroup_limit_bytes
+from raftcache.runtime.process import cgroup_limit_bytes, memory_file_system_bytes
 from raftcache.testing import login
 from raftcache.testing.launcher import STOP_TIMEOUT_S, ServerProcess, log_tail
 from raftcache.testing.ports import HOST, free_ports
@@ -216,6 +216,7 @@ class LocalCluster:
         resp_ports = self._resp_ports(count)
         memcached_ports = self._preferred_ports(MEMCACHED_PORT, count)
         peer_ports = free_ports(count)
+        files_in_memory = not self.memory and memory_file_system_bytes(self.directory) > 0
         (self.directory / "demo.toml").write_text(f"nodes = {count}\ngroups = {groups}\n")
         self._members = [
             (f"n{i + 1}", *(f"{HOST}:{port}" for port in ports))
@@ -226,7 +227,7 @@ class LocalCluster:
         self._settings = {
             **({"memory": True} if self.memory else {}),
             "groups": groups,
-            "max_memory": f"{memory_share(count) // MB}mb",
+            "max_memory": f"{memory_share(count, files_in_memory) // MB}mb",
             "secret": None if self._spec.settings.get("secret_file") else secrets.token_hex(32),
             **self._make_certificates(),
             **self._inherited_settings(),
@@ -533,15 +534,16 @@ class LocalCluster:
             node.process.wait()
 
 
-def memory_share(nodes: int) -> int:
+def memory_share(nodes: int, files_in_memory: bool) -> int:
     """Return the ``max_memory`` for each of ``nodes`` nodes that share this process's cgroup.
 
     By default, each would take the cgroup's whole limit. One share is left for their clients.
+    On a tmpfs, a node's files take up to twice as much again.
     """
     limit = cgroup_limit_bytes()
     if limit is None:
         return MIN_BOUND_BYTES
-    return min(limit // (nodes + 1), MIN_BOUND_BYTES)
+    return min(limit // (nodes + 1) // (3 if files_in_memory else 1), MIN_BOUND_BYTES)
 
 
 def _leaders(status: Mapping[str, Any]) -> tuple[str | None, ...]:

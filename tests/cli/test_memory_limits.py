@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import re
 import tomllib
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -21,11 +23,13 @@ from raftcache.config.memory import (
     capacity_bytes,
     default_connection_bytes,
     default_pool_bytes,
+    file_bytes,
     resident_bound,
 )
 from raftcache.runtime import process
 from raftcache.testing import local_cluster
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
+from raftcache.tools.errors import CommandError
 from tests.support.paths import ROOT
 
 MB = 1024**2
@@ -117,6 +121,7 @@ def test_local_cluster_gives_each_node_its_share(
     monkeypatch.delenv("RAFTCACHE_MAX_MEMORY", raising=False)
     monkeypatch.setattr(local_cluster, "cgroup_limit_bytes", lambda: limit_mb and limit_mb * MB)
     monkeypatch.setattr(local_cluster, "ServerProcess", Mock())
+    monkeypatch.setattr(local_cluster, "memory_file_system_bytes", lambda _: 0)
     cluster = LocalCluster(ClusterSpec(nodes, port=0, directory=tmp_path))
     cluster.start()
     cluster.add_node()
@@ -132,6 +137,15 @@ def test_local_cluster_gives_each_node_its_share(
         ("0::/a/b", {"a/b/cgroup.procs": "", "a/memory.max": "700"}, 700, False),
         ("0::/a/b", {"a/b/memory.max": "800", "a/memory.max": "700"}, 700, True),
         ("0::/a", {"a/memory.max": "max"}, None, False),
+        ("0::/a", {"a/memory.max": "800", "a/memory.high": "600"}, 600, True),
+        ("0::/a", {"a/memory.max": "max", "a/memory.high": "600"}, 600, True),
+        ("0::/a/b", {"a/b/memory.max": "800", "a/memory.high": "600"}, 600, True),
+        (
+            "4:memory:/a/b",
+            {"memory/memory.stat": "rss 1\nhierarchical_memory_limit 700"},
+            700,
+            False,
+        ),
         ("5:cpu:/x\n4:memory:/docker/1", {"memory/memory.limit_in_bytes": "900"}, 900, True),
         ("4:memory:/\n0::/", {"memory/memory.limit_in_bytes": str(2**63 - 4096)}, None, False),
     ],
@@ -145,6 +159,42 @@ def test_cgroup_limit_is_the_lowest_in_the_hierarchy(
         (tmp_path / name).write_text(f"{text}\n")
     assert process.cgroup_limit_bytes(tmp_path) == expected
     assert process.has_own_memory_limit(tmp_path) == is_own
+    hard = process.cgroup_limit_bytes(tmp_path, hard=True)
+    assert hard == expected if expected != 600 else hard in (800, None)
+
+
+@pytest.mark.parametrize(
+    ("limit_mb", "tmpfs_mb", "max_memory", "is_refused"),
+    [
+        (1024, 4096, "1gb", True),
+        (1024, math.inf, "512mb", True),
+        (1024, 512, "512mb", False),
+        (2048, 4096, "512mb", False),
+        (1024, 0, "1gb", False),
+        (None, 4096, "1gb", False),
+    ],
+)
+def test_tmpfs_is_refused_only_if_the_cgroup_cannot_hold_it(
+    monkeypatch, tmp_path, limit_mb, tmpfs_mb, max_memory, is_refused
+):
+    monkeypatch.setattr(process, "cgroup_limit_bytes", lambda **_: limit_mb and limit_mb * MB)
+    monkeypatch.setattr(process, "memory_file_system_bytes", lambda _: tmpfs_mb * MB)
+    flags = NODE | {"memory": None, "data_dir": str(tmp_path), "max_memory": max_memory}
+    with pytest.raises(CommandError, match="memory = true") if is_refused else nullcontext():
+        assert serve._load(None, [], flags).data_dir == tmp_path
+
+
+@pytest.mark.parametrize("nodes", [1, 3, 7])
+@pytest.mark.parametrize("limit_mb", [512, 1024, 4096])
+def test_local_cluster_on_tmpfs_fits_with_its_files(monkeypatch, limit_mb, nodes):
+    monkeypatch.setattr(local_cluster, "cgroup_limit_bytes", lambda: limit_mb * MB)
+    share = local_cluster.memory_share(nodes, files_in_memory=True)
+    assert share + file_bytes(capacity_bytes(share)) <= limit_mb * MB
+
+
+def test_tmpfs_is_recognized():
+    assert process.memory_file_system_bytes(Path("/dev/shm/absent/directory")) > 0
+    assert process.memory_file_system_bytes(Path("/proc/self")) == 0
 
 
 @pytest.mark.parametrize(

@@ -76,8 +76,6 @@ async def pages() -> AsyncIterator[HugePages]:
 
 @pytest.mark.slow
 async def test_only_mostly_resident_memory_is_collapsed(pages: HugePages) -> None:
-    if "[madvise]" not in Path("/sys/kernel/mm/transparent_hugepage/enabled").read_text():
-        pytest.skip("transparent huge pages are enabled for all memory")
     full = Memory(10)
     sparse = Memory(9)
     before = full.huge(), sparse.huge()
@@ -110,3 +108,10 @@ async def test_collapsing_repeats_until_stopped(
     done = passes
     await asyncio.sleep(0.02)
     assert passes == done
+
+
+async def test_kernel_cannot_refill_sparse_memory_between_collapses(pages):
+    sparse = Memory(1)
+    address = -(-sparse.start // HUGE_BYTES) * HUGE_BYTES
+    status = ctypes.CDLL(None).madvise(ctypes.c_void_p(address), ctypes.c_size_t(HUGE_BYTES), 25)
+    assert (status, sparse.huge()) == (-1, 0)
