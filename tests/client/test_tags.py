@@ -209,10 +209,14 @@ def test_result_without_a_tag_of_the_caller_is_a_miss(either, tag, number):
 def test_waiting_callers_reject_invalidated_fill(connect, keys, tag, number, separate):
     callers = [connect() if separate else keys for _ in range(6)]
 
+    def recompute():
+        time.sleep(0.05)
+        return number()
+
     def fill():
         keys.invalidate_tags(tag)
         waiting.extend(
-            pool.submit(each.get_or_compute, "k", number, tags=[tag], lease=LONG)
+            pool.submit(each.get_or_compute, "k", recompute, tags=[tag], lease=LONG)
             for each in callers
         )
         time.sleep(0.5)
@@ -495,3 +499,48 @@ def test_invalidated_result_counts_as_one_miss(raw, tag):
         raw.get_or_compute(tag, bytes, tags=[tag, tag + "b"])
         raw.invalidate_tags(*invalidated)
     assert raw.stats[:3] == (0, 1, 2)
+
+
+# -- faults
+
+
+@pytest.mark.slow
+def test_no_stale_page_through_two_leader_kills(shared, connect, tag):
+    prices = dict.fromkeys(range(3), 0)
+    invalidated = prices.copy()
+    stop = threading.Event()
+    writes = []
+
+    def read(keys):
+        price = keys.cached("price:{id}", ttl=60, tags=[tag + "{id}"])(lambda id: prices[id])
+        page = keys.cached("page", ttl=60)(lambda: [price(each) for each in prices])
+        while not stop.wait(0.002):
+            required = invalidated.copy()
+            shown = page()
+            assert all(shown[each] >= required[each] for each in prices)
+
+    def write(keys):
+        while not stop.wait(0.05):
+            product = len(writes) % len(prices)
+            prices[product] += 1
+            keys.invalidate_tags(f"{tag}{product}")
+            invalidated[product] = prices[product]
+            writes.append(product)
+
+    def await_writes():
+        count = len(writes) + 20
+        wait_until(lambda: len(writes) > count, "the writer continues")
+
+    with ThreadPoolExecutor() as pool:
+        users = [pool.submit(read, connect(near)) for near in (None, None, LRUCache(100))]
+        users.append(pool.submit(write, connect()))
+        try:
+            for _ in range(2):
+                await_writes()
+                shared.kill(shared.leader())
+                await_writes()
+                shared.heal()
+        finally:
+            stop.set()
+        for user in users:
+            user.result()

@@ -22,6 +22,7 @@ from jepsen_like.simulation.cluster import CLIENTS
 from jepsen_like.simulation.env.process import Process
 from jepsen_like.simulation.invariants.shadow import AppliedEntry
 from jepsen_like.simulation.workloads import near
+from jepsen_like.simulation.workloads.writes import NEAR_PREFIX
 from raftcache import AsyncClient
 from raftcache.client.api.tags import TAG_PREFIX
 
@@ -36,8 +37,8 @@ SETTINGS: Final = {
     **near.SETTINGS,
     "policy": ("cache-lru", "allkeys-lru", "cache-s3fifo"),  # S3-FIFO rarely evicts a tag
     "near_cache_prefixes": (
-        (near.NEAR_PREFIX, PREFIX),
-        *2 * [(near.NEAR_PREFIX, TAG_PREFIX.decode(), PREFIX)],
+        (NEAR_PREFIX, PREFIX),
+        *2 * [(NEAR_PREFIX, TAG_PREFIX.decode(), PREFIX)],
     ),
 }
 """Possible values of the node settings for a run with this workload. Nodes sort the prefixes."""

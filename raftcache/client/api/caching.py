@@ -201,7 +201,7 @@ class Recaching:
                     with contextlib.suppress(Unavailable, OutcomeUnknown):
                         found = await self._acquire(own, name, waits_left)
                         entry = await self._if_current(found, tags, {})
-                        if found and not (entry or own.token):
+                        if found and not entry:
                             continue  # the other caller's result was invalidated
                     if own.token and not (entry and self._is_fresh(entry)):
                         return await self._fill(own, name, function, tags, entry is not None)
@@ -301,7 +301,7 @@ class Recaching:
             if pending != awaited:
                 awaited = pending
                 since = driver.monotonic()
-                waits_left -= 1
+                waits_left -= pending != 0  # a deletion is not a computation
             if waits_left < 0 or sent_at - since > self._lease_ms / 1000:
                 return None
             interval = min(max(MIN_POLL_INTERVAL_S, sent_at - since), MAX_POLL_INTERVAL_S)
