@@ -35,13 +35,8 @@ MUTANTS_FLAGS ?= --jobs 2
 SPEC_FLAGS ?=
 CONSTRAINTS_FLAGS ?=
 
-ifeq ($(RAFTCACHE_PURE_PYTHON),1)
-PACKAGE := $(VENV)/package-pure
-else
-PACKAGE := $(VENV)/package
-endif
 # The prerequisites of a target that needs raftcache with the given extra.
-with = $(VENV)/extra-$(1) $(PACKAGE)
+with = $(VENV)/extra-$(1) $(VENV)/package
 
 # The tests start hundreds of processes. Without cached bytecode, each would recompile its imports.
 unexport PYTHONDONTWRITEBYTECODE
@@ -125,11 +120,9 @@ lint: $(call with,dev) ## Check style, types, compiler warnings, import rules an
 	@$(BIN)/ruff format --check .
 	@$(BIN)/clang-format --dry-run --Werror $(C_FILES)
 	@$(BIN)/mypy
-ifneq ($(RAFTCACHE_PURE_PYTHON),1)
 	@$(BIN)/python -m mypy.stubtest --mypy-config-file pyproject.toml raftcache.native._core
 	@$(BIN)/python .ci/check_layers.py
 	@$(call step,Compiling with -Werror,CPPFLAGS=-Werror RAFTCACHE_REQUIRE_EXTENSION=1 $(BIN)/python setup.py --quiet build_ext)
-endif
 	@$(BIN)/lint-imports --no-logo
 	@$(build_site)
 
@@ -187,7 +180,7 @@ $(VENV)/bin/python:
 	    rm -rf $(VENV); \
 	    echo '$(PYTHON) -m venv failed. Install its venv module, or $(GET_PYTHON)'; exit 1; }
 
-# The C extension needs a compiler and Python.h. RAFTCACHE_PURE_PYTHON=1 installs without it.
+# The C extension needs a compiler and Python.h.
 $(VENV)/compiler: | $(VENV)/bin/python
 	@$(BIN)/python -c 'import os, sys, sysconfig; \
 	    sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' || { \
@@ -200,9 +193,7 @@ $(VENV)/compiler: | $(VENV)/bin/python
 	        apt-get -qq -y install gcc libc6-dev >/dev/null; then :; \
 	else \
 	    echo 'Cannot build the C extension: a C compiler is missing. Install one:'; \
-	    echo '    sudo apt-get install gcc libc6-dev'; \
-	    echo 'Or use pure Python, which is several times slower:'; \
-	    echo '    make $(MAKECMDGOALS) RAFTCACHE_PURE_PYTHON=1'; exit 1; \
+	    echo '    sudo apt-get install gcc libc6-dev'; exit 1; \
 	fi
 	@touch $@
 
@@ -216,7 +207,7 @@ $(VENV)/extra-%: pyproject.toml $(VENV)/pip
 	@touch $@
 
 # In the default editable mode, a checkout named raftcache hides the package from its parent directory.
-$(VENV)/package $(VENV)/package-pure: pyproject.toml setup.py $(NATIVE) $(VENV)/pip
+$(VENV)/package: pyproject.toml setup.py $(NATIVE) $(VENV)/pip
 	@$(call step,Building raftcache,$(INSTALL) $(PINNED) --no-deps -C editable_mode=compat --editable .)
 	@touch $@
 

@@ -5,18 +5,14 @@ requests. Depends only on raftcache.
 """
 
 import json
-import sys
 import urllib.request
 from importlib import resources
 
 from cachetools import LRUCache
 
 from raftcache import Client
-from raftcache.native import ENABLED
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 
-if not ENABLED:
-    sys.exit("expected the C extension, but raftcache runs in pure Python")
 assert resources.files("raftcache.native").joinpath("_core.pyi").is_file()
 assert resources.files("raftcache").joinpath("py.typed").is_file()
 assert resources.files("raftcache.cli").joinpath("raftcache@.service").is_file()

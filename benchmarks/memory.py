@@ -41,7 +41,7 @@ from measuring.systems import start_valkey
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import Configure, LogCommand, Set, encode_command
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 from raftcache.tools.loadgen.protocols import resp_command
 
 CASES = [
@@ -56,7 +56,7 @@ CASES = [
 
 def resident_bytes() -> int:
     """Return the resident set size of this process in bytes, after releasing unused memory."""
-    while ENABLED and (core.release_huge() or core.release_extents(0)):
+    while core.release_huge() or core.release_extents(0):
         pass
     if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
         trim(0)

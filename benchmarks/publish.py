@@ -129,8 +129,6 @@ def measure(args: argparse.Namespace, path: Path) -> None:
     """Measure the requested sections, or else the outstanding ones, and save them to ``path``."""
     from measuring.sections import prepare
 
-    from raftcache.native import ENABLED
-
     if (head := git("rev-parse", "HEAD")).returncode:
         raise BenchmarkError(f"cannot determine the commit: {head.stderr.strip()}")
     results = load_results(path, args.quick)
@@ -152,7 +150,7 @@ def measure(args: argparse.Namespace, path: Path) -> None:
     for number, name in enumerate(names, 1):
         log(f"[{number}/{len(names)}] {name}")
         section = measure_section(name, args.quick)
-        sections[name] = {"commit": head.stdout.strip(), "c_extension": ENABLED, **section}
+        sections[name] = {"commit": head.stdout.strip(), **section}
         save_results(path, results)
         verdict = "; ".join(page.defects(sections[name])) or "ok"
         log(f"[{number}/{len(names)}] {name}: {section['seconds']:.0f} s, {verdict}")

@@ -12,8 +12,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from raftcache.native import ENABLED
-
 WORKING_TREE: Final = Path(__file__).resolve().parents[1]
 _EXTENSION: Final = f"raftcache/native/_core{sysconfig.get_config_var('EXT_SUFFIX')}"
 
@@ -35,7 +33,7 @@ def export(revision: str, repository: Path = WORKING_TREE) -> Path:
             _output(f"export {revision}", *git, "archive", "-0", "--output", archive, commit)
             shutil.unpack_archive(archive, Path(directory, "files"))
             Path(directory, "files").rename(tree)
-    if ENABLED and not (tree / _EXTENSION).exists():
+    if not (tree / _EXTENSION).exists():
         _add_extension(tree)
     return tree
 

@@ -20,7 +20,6 @@ import structlog
 from raftcache import __version__
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.keyspace.ring import Arc, owner_of
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Atomic,
     Configure,
@@ -89,7 +88,6 @@ from raftcache.config import Settings, split_address
 from raftcache.config.load import blame
 from raftcache.config.memory import are_similar, history_bytes, reserve_bytes
 from raftcache.config.types import LOCK_PREFIX
-from raftcache.native import ENABLED
 from raftcache.raft.log.log import Log
 from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError
 from raftcache.raft.member_list import BootstrapConfig, MemberList, NodeProfile
@@ -356,8 +354,8 @@ class Node:
 
     @property
     def native(self) -> bool:
-        """Whether the C extension is in use."""
-        return ENABLED
+        """Whether to use the fast path and the shortcuts. Otherwise, the Python handlers run."""
+        return True
 
     def _has_transactions(self) -> bool:
         return self.sequencer.busy and self.router.leaders.select_sequencer() is not None
@@ -843,7 +841,7 @@ def _replica_options(settings: Settings, hosted: int, *, native: bool) -> Replic
         raft,
         settings.touch_interval,
         settings.max_in_flight,
-        table_type=DEFAULT_TABLE if native else Table,
+        shortcuts=native,
         max_response_bytes=settings.max_response_bytes,
         max_frame=settings.max_frame,
         work=settings.work,

@@ -71,8 +71,6 @@ def defects(section: Json) -> list[str]:
         reasons.append("some requests or runs failed")
     if section["dirty"]:
         reasons.append("the tree had uncommitted changes")
-    if not section["c_extension"]:
-        reasons.append("the C extension was disabled")
     return [reason for reason in reasons if reason]
 
 

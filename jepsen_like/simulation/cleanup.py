@@ -13,7 +13,7 @@ from greenlet import getcurrent, greenlet
 from jepsen_like.simulation.cluster import trace_logs
 from jepsen_like.simulation.env.process import Process
 from raftcache.cache.engine.fiber import Fiber
-from raftcache.cache.types.btree import free_dropped
+from raftcache.native import core
 
 MAX_COLLECTIONS: Final = 10
 """A collection frees nothing if it closes a suspended generator that resurrects the run."""
@@ -60,5 +60,5 @@ def _collect() -> None:
         gc.collect()
         if not any(type(each) is Process for each in gc.get_objects()):
             break
-    while free_dropped(1000):
+    while core.free_dropped(1000):
         pass

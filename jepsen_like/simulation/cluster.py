@@ -445,7 +445,7 @@ class SimNode(Node):
 
     @property
     def native(self) -> bool:
-        return super().native and self.name not in self._sim.pure_python_nodes
+        return self.name not in self._sim.python_handler_nodes
 
     async def start(self) -> None:
         """Start the node and its HTTP, Redis and memcached servers."""
@@ -780,8 +780,8 @@ class Cluster:
         """Whether a short log drops the entries that a connected follower needs."""
         self.apply_entries = rng.randint(1, 40)
         """Maximum number of log entries that a group applies per event-loop iteration."""
-        self.pure_python_nodes = {name for name in self.names if rng.random() < 0.4}
-        """Nodes without the C extension. Both implementations must produce identical replicas."""
+        self.python_handler_nodes = {name for name in self.names if rng.random() < 0.4}
+        """Nodes without the fast path and the shortcuts. Their replicas must equal the others."""
         drift = rng.choice((0.0, 0.01))
         self._rates = {name: 1.0 + rng.uniform(-drift, drift) for name in self.names}
         self.max_clock_rate = max(1.0, *self._rates.values())
@@ -795,7 +795,7 @@ class Cluster:
         """Maximum entry bytes per AppendEntries message."""
         for name in machines[size:]:
             self._rates[name] = self._rates[other := rng.choice(self.names)]
-            self.pure_python_nodes |= {name} if other in self.pure_python_nodes else set()
+            self.python_handler_nodes |= {name} if other in self.python_handler_nodes else set()
         self._settings = settings
         self.setting_overrides: dict[str, dict[str, Any]] = {name: {} for name in machines}
         """Settings that have been changed since each node first started, by node."""

@@ -27,13 +27,11 @@ from raftcache.native import core
 
 KNOBS: Final[dict[str, dict[str, float]]] = {
     "cache.types.btree": {
-        "FANOUT": 4,
         "_MAX_CHUNK_ELEMENTS": 2,
         "_CHUNK_BYTES": 16,
         "_EAGER_ELEMENTS": 1,
     },
     "cache.types.collection": {"_PATCHED_SPLICES": 1, "_PACKED_ELEMENTS": 2, "_PACKED_BYTES": 16},
-    "cache.types.packed": {"INLINE_PART_BYTES": 24},
     "storage.paging": {"RESIDENT_BYTES": 0, "PAGE_BYTES": 300},
     "raft.compaction.log_reader": {"WINDOW_BYTES": 1_000},
     "raft.compaction.log_trimming": {"MAX_REQUIRED_BYTES": 500},
@@ -61,7 +59,6 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     },
     "client.routing.pool": {"UNROUTED_REQUESTS": 0},
     "cache.keyspace.store": {"SWEEP_KEYS": 1, "_CHANGE_BUCKETS": 4},
-    "cache.keyspace.table": {"_SLACK": 0},
     "cluster.control.leader_balancer": {"MAX_LAG_ENTRIES": 5, "MIN_OPERATIONS": 3},
     "cluster.batches": {"MAX_BATCH_OPERATIONS": 2},
     "compat.redis.blocking.wait_queues": {
@@ -160,7 +157,6 @@ RARELY_REACHED_MODULES: Final = (
     "cache.engine.staging",
     "cache.engine.state_machine",
     "cache.keyspace.scan",
-    "cache.types.packed",
     "compat.redis.scripting.script_cache",
     "cluster.metadata.clock",
     "cluster.packing",

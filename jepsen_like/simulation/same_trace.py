@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final
 
 from jepsen_like.checkouts import WORKING_TREE, CheckoutError, export, run_script
-from raftcache.native import ENABLED
 
 TRACER: Final = Path(__file__).with_name("tracer.py")
 CONTEXT_LINES: Final = 5
@@ -67,7 +66,7 @@ def _problem(base: Path, seed: int) -> str | None:
 
 
 def _cached_trace(tree: Path, seed: int) -> str:
-    inputs = zlib.crc32(f"{sys.version} {ENABLED}".encode() + TRACER.read_bytes())
+    inputs = zlib.crc32(sys.version.encode() + TRACER.read_bytes())
     path = tree / f"trace-{seed}-{inputs:08x}.txt"
     if not path.exists():
         unfinished = path.with_suffix(f".{os.getpid()}")

@@ -20,7 +20,8 @@ Shared modules:
 - ``databases``: Redis databases, implemented as key prefixes.
 - ``errors``: ``RedisError``.
 
-``raftcache.native`` implements the entry table, batches and common operations in C.
+``raftcache.native`` has the entry table, the containers, the batches and shortcuts for common
+operations.
 """
 
 from raftcache.cache.engine.snapshot import SnapshotError

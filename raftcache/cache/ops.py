@@ -1139,12 +1139,10 @@ class LogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 _encoder: Final = msgspec.msgpack.Encoder()
-_decoder: Final = msgspec.msgpack.Decoder(LogCommand)
 _keys_decoder: Final = msgspec.msgpack.Decoder(list[bytes])
 
 encode_command: Final[Callable[[LogCommand], bytes]] = _encoder.encode
 """Encode a MessagePack array of the fields. Each operation is an array with its tag first."""
-decode_command: Final[Callable[[bytes | memoryview], LogCommand]] = _decoder.decode
 """Decode the output of ``encode_command``. Raises ``msgspec.MsgspecError`` on malformed input."""
 encode_receipts: Final[Callable[[EntryReceipts], bytes]] = _encoder.encode
 decode_receipts: Final[Callable[[bytes], EntryReceipts]] = msgspec.msgpack.Decoder(

@@ -38,9 +38,8 @@ if TYPE_CHECKING:
 def _print_version(requested: bool) -> None:
     if requested:
         from raftcache import __version__
-        from raftcache.native import ENABLED
 
-        print(f"raftcache {__version__}{'' if ENABLED else ' (pure Python)'}")
+        print(f"raftcache {__version__}")
         sys.exit()
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from raftcache.cache.keyspace.table import AnyTable
+from raftcache.cache.keyspace.table import Table
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.config.memory import FIXED_BYTES, reserve_bytes
 from raftcache.native import core
@@ -43,7 +43,7 @@ class Defragmenter:
         self._runtime = node.runtime
         self._threshold = max(MIN_WASTE_BYTES, node.settings.max_memory // WASTE_DIVISOR)
         self._capacity = node.settings.capacity_bytes
-        self._pending: list[AnyTable] = []
+        self._pending: list[Table] = []
         """The key tables that the current defragmentation pass has yet to finish."""
         self._retry_at = self._check_at = self._trim_at = self._runtime.now()
         self._max_resident = self._capacity + FIXED_BYTES // 2

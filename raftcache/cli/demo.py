@@ -265,10 +265,10 @@ def _run_command(cluster: LocalCluster, command: str) -> int:
 
 def _print_banner(cluster: LocalCluster) -> None:
     """Print lines that can be pasted, and that leave room for the tally on a 24-line screen."""
-    from raftcache.testing.local_cluster import PYTHON, shell_line
+    from raftcache.testing.local_cluster import PYTHON
 
     script = cluster.directory / "add-node.sh"
-    join = shell_line([*PYTHON, "-m", "raftcache", *cluster.join_arguments()])
+    join = shlex.join([*PYTHON, "-m", "raftcache", *cluster.join_arguments()])
     script.write_text(f"exec {join}\n")
     tls = _tls_flags(cluster)
     curl = f"curl{tls}"

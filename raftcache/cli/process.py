@@ -24,7 +24,7 @@ from raftcache.config import Settings
 from raftcache.config.load import blame
 from raftcache.config.memory import resident_bound
 from raftcache.config.settings import PROTOCOLS
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 from raftcache.node import LayoutMismatchError, Node
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
 from raftcache.runtime.huge_pages import HugePages
@@ -106,7 +106,7 @@ async def run(settings: Settings, install: Callable[[Node, FrontEnds], object]) 
 async def _run(
     settings: Settings, install: Callable[[Node, FrontEnds], object], received: list[int]
 ) -> None:
-    runtime = AsyncioRuntime(writer=core.BlockWriter() if ENABLED else None)
+    runtime = AsyncioRuntime(writer=core.BlockWriter())
     with responding_to_peers(settings):
         node = Node(settings, runtime)
         node.memory_pressure.resident = ResidentMemory(settings, node).measure
@@ -140,15 +140,9 @@ async def _run(
             await node.start()
         await front_ends.start()
         _log.info("serving", http=settings.binds("http")[0].address, groups=sorted(node.replicas))
-        if not node.native:
-            _log.warning(
-                "C extension disabled: pure Python is several times slower",
-                remedy="unset RAFTCACHE_PURE_PYTHON",
-            )
         gc.freeze()
-        if node.native:
-            node.reserve.allocated_bytes = core.allocated_bytes
-            node.dispatcher.register(Defragmenter(node))
+        node.reserve.allocated_bytes = core.allocated_bytes
+        node.dispatcher.register(Defragmenter(node))
         if settings.huge_pages:
             huge_pages.start()
         systemd.start()

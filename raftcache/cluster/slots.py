@@ -8,7 +8,7 @@ from typing import Final
 
 from raftcache.cache.keyspace.hash_slots import SLOTS, ColocationRules
 from raftcache.cache.keyspace.ring import arc_of, parent_of, slot_table
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 
 
 class SlotMap:
@@ -26,28 +26,22 @@ class SlotMap:
         self.slot_of = colocation.slot_of
         self.table = slot_table(groups)
         """The group of each slot."""
-        self.native = _pack(self.table, colocation.patterns) if ENABLED else None
-        """The table in the format of ``native/storage/slots.c``, or None in pure Python."""
+        self.native = _pack(self.table, colocation.patterns)
+        """The table in the format of ``native/storage/slots.c``."""
 
     def group_of(self, key: bytes) -> int:
         """Return the group of ``key``. This is on the hot path of every operation."""
         if self.groups == 1:
             return 0
-        if self.native is None:
-            return self.table[self.slot_of(key)]
         return core.group_of(key, self.native)
 
     def membership_test(self, group: int) -> Callable[[bytes], bool]:
         """Return a fast test of whether a key belongs to ``group``."""
-        if self.native is None:
-            return lambda key: self.group_of(key) == group
         return partial(core.is_in_group, group, self.native)
 
     def groups_of(self, keys: Sequence[bytes]) -> list[int]:
         if self.groups == 1:
             return [0] * len(keys)
-        if self.native is None:
-            return [self.table[self.slot_of(key)] for key in keys]
         return core.groups_of(keys, self.native)
 
     def ranges(self) -> tuple[tuple[int, int, int], ...]:

@@ -1,11 +1,7 @@
-"""The C extension ``_core``, which implements the performance-critical paths of a node.
+"""The C extension ``_core``: the data structures, the codecs and the fast path of a node.
 
-Only this module chooses between C and Python. The extension is required unless
-``RAFTCACHE_PURE_PYTHON=1`` is set. ``ENABLED`` reports the choice.
-``core`` is the extension, typed by ``_core.pyi``, or ``_disabled`` in pure Python.
-
-The Python implementations define the behavior. They live in higher layers, where each module binds
-its public name once, at import time, according to ``ENABLED``.
+C stores and encodes, and Python decides. The server requires the extension, and the client never
+imports it. Only this module loads it, as ``core``. ``_core.pyi`` has the contracts of its types.
 
 A *shortcut* is a C function that replaces a Python rule only in common cases. The rule names its
 shortcuts, separated by spaces, in a ``native`` argument or comment (docs/development/shortcuts.md).
@@ -49,19 +45,15 @@ only those listed after it, which ``make lint`` checks.
 
 from __future__ import annotations
 
-import os
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from raftcache.common.installation import reinstall_advice
 from raftcache.native.checksum import source_checksum
 
-__all__ = ["ENABLED", "core"]
-
-ENABLED: Final = os.environ.get("RAFTCACHE_PURE_PYTHON") != "1"
-"""Whether this process uses the C extension."""
+__all__ = ["core"]
 
 
 def _load_extension() -> ModuleType:
@@ -76,15 +68,12 @@ def _load_extension() -> ModuleType:
         place = "the checkout " if in_checkout else ""
         raise ImportError(
             f"cannot load the C extension from {place}{root}: {error}.\n"
-            f"{reinstall_advice(editable=in_checkout)}\n"
-            "Or set RAFTCACHE_PURE_PYTHON=1 to run in pure Python, which is several times slower."
+            f"{reinstall_advice(editable=in_checkout)}"
         ) from error
     return extension
 
 
 if TYPE_CHECKING:
     from raftcache.native import _core as core  # noqa: TID251
-elif ENABLED:
-    core = _load_extension()
 else:
-    from raftcache.native import _disabled as core
+    core = _load_extension()

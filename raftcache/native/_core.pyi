@@ -1,7 +1,7 @@
-"""Type stubs for the C extension.
+"""The interface of the C extension, and the contracts of its data structures and codecs.
 
-The Python implementations document the behavior. `make lint` compares the names and attributes here
-with the built module. C functions have no signatures at run time, so update those by hand.
+`make lint` compares the names and attributes here with the built module. C functions have no
+signatures at run time, so update those by hand.
 
 The extension imports nothing from the layers above it. It receives their types at run time, through
 `set_operations` and `declare_collection`.
@@ -71,8 +71,12 @@ def call_command(
 def declare_collection(
     kind: type[Collection], number: int, queue: bool, slots: list[MemberDescriptorType], /
 ) -> None: ...
-def inline_form(collection: Collection, /) -> bytes | None: ...
-def from_inline_form(data: bytes, /) -> Collection: ...
+def inline_form(collection: Collection, /) -> bytes | None:
+    """Return the inline form (see ``storage/packed.h``), or None if a part is too large."""
+
+def from_inline_form(data: bytes, /) -> Collection:
+    """Return the collection with this inline form, or raise ``ValueError`` if there is none."""
+
 def set_knob(name: str, value: int, /) -> int: ...
 def count_blocks() -> int: ...
 def allocated_bytes() -> int: ...
@@ -84,34 +88,58 @@ def untracked(items: tuple[bytes, int, int], /) -> tuple[bytes, int, int]: ...
 def install_allocator() -> bool: ...
 def release_extents(spare: int, /) -> bool: ...
 def release_huge() -> bool: ...
-def free_dropped(limit: int, /) -> bool: ...
+def free_dropped(limit: int, /) -> bool:
+    """Free about ``limit`` entries of dropped trees and tables. Return whether any remain."""
 
 # -- keys and values
 
 def group_of(key: bytes, slot_map: bytes, /) -> int: ...
 def is_in_group(group: int, table: bytes, key: bytes, /) -> bool: ...
 def groups_of(keys: Iterable[bytes], slot_map: bytes, /) -> list[int]: ...
-def glob_matches(pattern: bytes, text: bytes, /) -> bool: ...
-def combine(name: bytes, values: list[bytes], /) -> bytes: ...
-def count_bits(value: bytes, begin: int, end: int, /) -> int: ...
-def hash_of(key: bytes, seed: int, /) -> int: ...
-def crc64(data: bytes, crc: int = 0, /) -> int: ...
-def expand(data: bytes, size: int, /) -> bytes | None: ...
+def glob_matches(pattern: bytes, text: bytes, /) -> bool:
+    """Return whether ``pattern`` matches all of ``text`` (see ``storage/glob.h``)."""
+
+def combine(name: bytes, values: list[bytes], /) -> bytes:
+    """Return the result of ``BITOP name``. Shorter values are padded with zeros."""
+
+def count_bits(value: bytes, begin: int, end: int, /) -> int:
+    """Return the number of set bits in ``value[begin:end]``."""
+
+def hash_of(key: bytes, seed: int, /) -> int:
+    """Return the SipHash-1-3 of ``key``."""
+
+def crc64(data: bytes, crc: int = 0, /) -> int:
+    """Return the reflected CRC-64/Jones of ``data``, continuing from the checksum ``crc``."""
+
+def expand(data: bytes, size: int, /) -> bytes | None:
+    """Decompress LZF ``data`` to exactly ``size`` bytes. Return None if the data is corrupt."""
 
 # -- operations and results
 # Both classes implement the sequence protocol, but not `index` and `count`.
 
 @final
 class CommandBatch(Sequence[Op]):
+    """An ordered list of operations, kept in encoded form."""
+
     def __new__(cls, ops: Iterable[Op] = ..., /) -> Self: ...
     def __len__(self) -> int: ...
     def __getitem__(self, index: int, /) -> Op: ...  # type: ignore[override]  # no slices
     @property
-    def size(self) -> int: ...
+    def size(self) -> int:
+        """Encoded size in bytes, without the operations that Python has added."""
+
     @property
-    def heavy(self) -> int: ...
+    def heavy(self) -> int:
+        """Number of operations whose type is not in ``LIGHT``.
+
+        Decoded reads and wrappers of ``LIGHT`` operations are exempt, and their parts count as
+        ``changes``. No result may depend on the difference.
+        """
+
     @property
-    def changes(self) -> int: ...
+    def changes(self) -> int:
+        """Number of ``LIGHT`` operations."""
+
     @property
     def writes(self) -> int: ...
     def extend(self, ops: Iterable[Op], /) -> None: ...
@@ -119,6 +147,8 @@ class CommandBatch(Sequence[Op]):
 
 @final
 class Results(Sequence[Result]):
+    """One result per operation of a batch, in order."""
+
     def __new__(cls, results: Iterable[Result] = ..., /) -> Self: ...
     def __len__(self) -> int: ...
     @overload
@@ -126,11 +156,17 @@ class Results(Sequence[Result]):
     @overload
     def __getitem__(self, index: slice, /) -> list[Result]: ...
     @property
-    def locked(self) -> int: ...
+    def locked(self) -> int:
+        """Number of operations that the router must resubmit."""
+
     @property
-    def has_memory_error(self) -> bool: ...
+    def has_memory_error(self) -> bool:
+        """Whether any result has the status ``OUT_OF_MEMORY`` or ``TOO_LARGE``."""
+
     @property
-    def size(self) -> int: ...
+    def size(self) -> int:
+        """Total size of the values in bytes."""
+
     def append(self, result: Result, /) -> None: ...
     def encode(self) -> bytes: ...
 
@@ -142,64 +178,130 @@ def encode_entry(
     min_version: int = 0,
     receipts: bytes = b"",
     /,
-) -> bytes: ...
+) -> bytes:
+    """Encode a log entry (``LogCommand``) that contains the operations of all ``batches``."""
+
 def decode_entry(
-    payload: bytes | memoryview, batches: list[CommandBatch] | None, /
-) -> tuple[int, tuple[bytes, ...], CommandBatch, int, int, bytes] | None: ...
-def decode_commands(data: bytes | memoryview, /) -> CommandBatch: ...
-def find_locked(commands: CommandBatch, locks: Mapping[Any, object], /) -> list[int]: ...
-def find_prefixed_writes(commands: CommandBatch, prefixes: tuple[bytes, ...], /) -> list[int]: ...
-def decode_results(data: bytes, /) -> Results: ...
+    payload: bytes | memoryview, batches: list[CommandBatch] | None = None, /
+) -> tuple[int, tuple[bytes, ...], CommandBatch, int, int, bytes]:
+    """Decode a log entry, or raise ``ValueError``. ``batches`` are its source."""
+
+def decode_commands(data: bytes | memoryview, /) -> CommandBatch:
+    """Decode the output of ``CommandBatch.encode``, or raise ``ValueError``."""
+
+def find_locked(commands: CommandBatch, locks: Mapping[Any, object], /) -> list[int]:
+    """Return the indexes of a superset of the operations that need one of ``locks``."""
+
+def find_prefixed_writes(commands: CommandBatch, prefixes: tuple[bytes, ...], /) -> list[int]:
+    """Return the indexes of a superset of the operations that write a key with such a prefix."""
+
+def decode_results(data: bytes, /) -> Results:
+    """Decode the output of ``Results.encode``, or raise ``ValueError``."""
 
 # -- the keyspace
 
 @final
 class Meter:
+    """A counter of steps and bytes, which enforces no limits until ``allow`` is called.
+
+    ``pause`` is called after every ``PAUSE_WORK``. It may suspend the command or raise, but must
+    not modify the command's containers.
+    """
+
     def __new__(cls, pause: Callable[[], object] | None = None, /) -> Self: ...
     @property
     def steps(self) -> int: ...
     @property
     def bytes(self) -> int: ...
     @property
-    def work(self) -> int: ...
-    def allow(self, steps: int, size: int, /) -> None: ...
-    def run[T](self, function: Callable[..., T], /, *args: Any) -> T: ...
+    def work(self) -> int:
+        """``STEP_WORK * steps + bytes``."""
 
-def charge(steps: int, size: int, /) -> None: ...
+    def allow(self, steps: int, size: int, /) -> None:
+        """Allow ``steps`` more steps and ``size`` more bytes, without resetting the totals."""
+
+    def run[T](self, function: Callable[..., T], /, *args: Any) -> T:
+        """Call ``function``, and charge its work to this meter instead of an enclosing one."""
+
+def charge(steps: int, size: int, /) -> None:
+    """Charge the active meter, if any. Beyond its limit, raise ``LimitError`` and add nothing."""
+
 def set_limit_error(factory: Callable[[int, bool], Exception], /) -> None: ...
 
 @final
 class Elements:
+    """An ordered sequence of (key, value) pairs of bytes (see ``cache.types.btree``).
+
+    Methods raise ``IndexError`` for a negative rank, or for a single rank that is out of range. A
+    range of ranks is clamped to the end. Access by key requires that the keys are sorted.
+    """
+
     changed: bool
+    """Whether this object has been modified since it was created."""
     def __new__(cls) -> Self: ...
     def __len__(self) -> int: ...
     @property
-    def size(self) -> int: ...
-    def copy(self) -> Elements: ...
+    def size(self) -> int:
+        """Total size of all keys and values in bytes."""
+
+    def copy(self) -> Elements:
+        """Return an independent copy in constant time."""
+
     @property
-    def origin(self) -> bytes | None: ...
-    def tracked(self, origin: bytes, /) -> Elements: ...
-    def splices(self, origin: bytes | None, /) -> bytes: ...
-    def patch(self, splices: bytes, offset: int = 0, limit: int = ..., /) -> int: ...
+    def origin(self) -> bytes | None:
+        """The key whose stored value the journal applies to, or None if untracked.
+
+        Tracking stops when the journal outgrows a replacement of all elements.
+        """
+
+    def tracked(self, origin: bytes, /) -> Elements:
+        """Return a tracked copy, whose own copies are tracked too."""
+
+    def splices(self, origin: bytes | None, /) -> bytes:
+        """Return the journal if it starts at ``origin``, or else a replacement of all elements."""
+
+    def patch(self, splices: bytes, offset: int = 0, limit: int = ..., /) -> int:
+        """Apply up to ``limit`` splices from the byte ``offset``, and return the next offset.
+
+        The work is not metered. A malformed splice raises ``ValueError`` after those before it.
+        """
+
     def get(self, key: bytes, /) -> bytes | None: ...
     def has(self, key: bytes, /) -> bool: ...
-    def rank(self, key: bytes, /) -> int: ...
-    def assign(self, key: bytes, value: bytes = b"", /) -> bool: ...
-    def discard(self, key: bytes, /) -> bool: ...
-    def size_between(self, start: int, stop: int, /) -> int: ...
-    def put(self, key: bytes, value: bytes = b"", /) -> bytes | None: ...
-    def remove(self, key: bytes, /) -> bytes | None: ...
+    def rank(self, key: bytes, /) -> int:
+        """Return the number of keys less than ``key``."""
+
+    def assign(self, key: bytes, value: bytes = b"", /) -> bool:
+        """Store an element without copying the old value. Return whether the key is new."""
+
+    def discard(self, key: bytes, /) -> bool:
+        """Remove an element without copying its value. Return whether the key existed."""
+
+    def size_between(self, start: int, stop: int, /) -> int:
+        """Return the total bytes of the elements ``start:stop``. The work is not metered."""
+
+    def put(self, key: bytes, value: bytes = b"", /) -> bytes | None:
+        """Insert or update an element. Return the old value, or None if the key is new."""
+
+    def remove(self, key: bytes, /) -> bytes | None:
+        """Remove the element with ``key``. Return its value, or None if the key is missing."""
+
     def at(self, rank: int, /) -> tuple[bytes, bytes]: ...
-    def insert(self, rank: int, key: bytes, value: bytes = b"", /) -> None: ...
+    def insert(self, rank: int, key: bytes, value: bytes = b"", /) -> None:
+        """Insert an element at ``rank``. A rank of ``len(self)`` appends it."""
+
     def replace(self, rank: int, key: bytes, value: bytes = b"", /) -> None: ...
     def extend(self, keys: Sequence[bytes], values: Sequence[bytes], /) -> None: ...
-    def delete(self, start: int, stop: int, /) -> None: ...
+    def delete(self, start: int, stop: int, /) -> None:
+        """Remove the elements ``start:stop``, in time independent of their number."""
+
     def items(self, start: int = 0, stop: int = ..., /) -> list[tuple[bytes, bytes]]: ...
     def keys(self, start: int = 0, stop: int = ..., /) -> list[bytes]: ...
     def values(self, start: int = 0, stop: int = ..., /) -> list[bytes]: ...
     def find(
         self, key: bytes, start: int = 0, stop: int = ..., reverse: bool = False, skip: int = 0
-    ) -> int: ...
+    ) -> int:
+        """Search linearly for ``key``, ignoring ``skip`` leading bytes. Return its rank or -1."""
 
 # A struct sequence with the fields of `table.Entry`. It is declared as a subclass so that callers
 # handle one type, but it has none of the named tuple's methods, such as `_replace`.
@@ -212,10 +314,20 @@ class Entry(table.Entry):
 @final
 @type_check_only
 class Frozen:
+    """A point-in-time view of a table, with separate cursors for evictable and pinned entries.
+
+    Each kind starts with its unclassified entries. Among the evictable ones, the ``condemned``
+    and then the ``older`` entries come next, followed by the policy's queues.
+    """
+
     @property
-    def small(self) -> int: ...
+    def small(self) -> int:
+        """The length of S3-FIFO's small queue."""
+
     @property
-    def entries(self) -> int: ...
+    def entries(self) -> int:
+        """Number of entries that are not pinned."""
+
     @property
     def pinned(self) -> int: ...
     @property
@@ -226,43 +338,83 @@ class Frozen:
     def older(self) -> int: ...
     @property
     def condemned(self) -> int: ...
-    def read(self, pinned: bool, entries: int, size: int, /) -> table.Columns: ...
+    def read(self, pinned: bool, entries: int, size: int, /) -> table.Columns:
+        """Return more entries, stopping once they number ``entries`` or total ``size`` bytes."""
 
 @final
 class Table:
+    """The entries of a group. ``policy`` is one of ``eviction.ORDERS``.
+
+    A *pinned* entry is not evictable. Without ``indexed``, ``walk`` and ``survey`` find nothing.
+
+    Changes to the policy or to the protected keys are applied lazily. Each existing entry is
+    *unclassified* until it is checked against the new settings, on its next access or by
+    ``classify``. The latter moves evictable entries to the *older* queue, in the old policy's
+    order. They are evicted before any that the new policy tracks.
+
+    A short write can evict any number of entries. Loops over stored entries therefore charge a step
+    per entry to the active meter, which may suspend them (see ``Machine.apply_entry``).
+    """
+
     time_ms: int
+    """The timestamp of the last applied log entry."""
     entry_bytes: int
+    """Memory overhead of an entry beyond its key and value."""
     budget: int
+    """Maximum memory for all entries, or 0 for no limit."""
     evictions: int
     evictions_early: int
+    """Number of entries that were evicted before their TTL elapsed."""
     expirations: int
     hits: int
     misses: int
     version: int
+    """The group's version counter, which is the version of the most recent change."""
     cleared: int
+    """The value of ``version`` when all keys were last deleted at once."""
     expected: int
+    """Number of entries that a snapshot has yet to ``add``.
+
+    Until it is 0, the ordered index is unsorted, so call only ``add`` and ``drop``.
+    """
     seed: int
+    """The hash seed. It can change only while the table is empty."""
     ghosts: Ghosts
     near_prefixes: tuple[bytes, ...]
+    """Prefixes of the victims that are condemned instead of removed (see ``table.CONDEMNED``)."""
     evicted: list[bytes] | None
+    """If not None, collects the keys of the policy's victims."""
     on_eviction: Callable[[bytes], int] | None
+    """Receives an evicted key, and returns how many evictions to skip before the next call."""
     unreported_evictions: int
     changed: list[bytes] | None
+    """If not None, collects the keys that are written or removed.
+
+    It is reset to None if appending to it or to ``events`` runs out of memory.
+    """
     events: list[tuple[str, bytes]] | None
+    """If not None, collects notifications. The table adds only ``expired`` and ``evicted``."""
     removals: dict[int, int]  # reading returns a copy
+    """Highest version of any removed entry, by key hash bucket (see ``missing_since``)."""
     def __new__(cls, policy: str, ghosts: Ghosts, indexed: bool = True) -> Self: ...
     def __len__(self) -> int: ...
     def __contains__(self, key: bytes, /) -> bool: ...
     @property
     def policy(self) -> str: ...
     @property
-    def creations(self) -> int: ...
+    def creations(self) -> int:
+        """Total number of entries ever created."""
+
     @property
-    def used(self) -> int: ...
+    def used(self) -> int:
+        """Bytes used by all entries that are not condemned."""
+
     @property
     def evictable(self) -> int: ...
     @property
-    def pinned(self) -> int: ...
+    def pinned(self) -> int:
+        """Number of entries that cannot be evicted at present, including unclassified ones."""
+
     @property
     def pinned_bytes(self) -> int: ...
     @property
@@ -278,51 +430,143 @@ class Table:
     @property
     def older_bytes(self) -> int: ...
     @property
-    def volatile(self) -> int: ...
+    def volatile(self) -> int:
+        """Number of entries with a TTL."""
+
     @property
-    def held_for_snapshots(self) -> int: ...
-    def databases(self) -> list[tuple[int, int, int]]: ...
-    def get(self, key: bytes, /) -> Entry | None: ...
-    def find(self, key: bytes, /) -> Entry | None: ...
-    def versions(self, keys: list[bytes], /) -> dict[bytes, int]: ...
-    def random_key(self, draw: int, /) -> bytes | None: ...
-    def walk(
-        self, hashed: bool, rank: int, start: bytes, count: int, /
-    ) -> list[table.IndexItem]: ...
+    def held_for_snapshots(self) -> int:
+        """Number of objects that are kept alive for snapshots."""
+
+    def databases(self) -> list[tuple[int, int, int]]:
+        """Return (database number, entries, expiring entries) for each non-empty database."""
+
+    def get(self, key: bytes, /) -> Entry | None:
+        """Return the entry of ``key``, or None if it is missing or expired."""
+
+    def find(self, key: bytes, /) -> Entry | None:
+        """Return the entry of ``key`` even if it has expired, or None if it is not in memory."""
+
+    def versions(self, keys: list[bytes], /) -> dict[bytes, int]:
+        """Return the version that ``find`` reports for each key, or 0, without copying values."""
+
+    def random_key(self, draw: int, /) -> bytes | None:
+        """Return an unexpired key selected by ``draw``. None does not prove that there is none."""
+
+    def walk(self, hashed: bool, rank: int, start: bytes, count: int, /) -> list[table.IndexItem]:
+        """Return up to ``count`` items from (``rank``, ``start``) on, including expired keys."""
+
     def survey(
         self, first: table.IndexItem, end: table.IndexItem, points: int, name_bytes: int, /
-    ) -> table.Survey: ...
-    def oldest(self) -> tuple[bytes, int] | None: ...
-    def store(
-        self, key: bytes, entry: table.Entry, pinned: bool, space_reserved: bool, /
-    ) -> bool: ...
-    def edit(self, key: bytes, edit: table.Edit, pinned: bool, space_reserved: bool, /) -> None: ...
-    def remove(self, key: bytes, /) -> bool: ...
-    def forget(self, key: bytes, /) -> None: ...
-    def copy_records(self, target: Any, /) -> None: ...
-    def remove_expired(self, key: bytes, /) -> None: ...
-    def remove_evicted(self, key: bytes, /) -> None: ...
-    def condemned(self, limit: int, /) -> list[tuple[bytes, int]]: ...
-    def missing_since(self, key: bytes, /) -> int: ...
-    def record_removal(self, key: bytes, version: int, /) -> None: ...
-    def drop(self, limit: int, /) -> bool | None: ...
-    def reclaim(self, limit: int, /) -> bool: ...
-    def shrink(self, limit: int, /) -> bool: ...
-    def defragment(self, work: int, /) -> bool: ...
-    def touch(self, keys: Iterable[bytes], /) -> None: ...
-    def record_access(self, key: bytes, generation: int, /) -> bool: ...
-    def evict_for(self, needed: int, spared: Iterable[bytes], /) -> None: ...
-    def evict(self, limit: int, /) -> None: ...
-    def evict_unclassified(self, size: int, /) -> None: ...
+    ) -> table.Survey:
+        """Measure a range in key order, and sample its ends and up to ``points`` other entries.
+
+        An entry's chance depends half on its cost, so the sample covers both the ranges with many
+        entries and those with many bytes. Names are truncated to ``name_bytes``.
+        """
+
+    def oldest(self) -> tuple[bytes, int] | None:
+        """Return the key and version of the LRU entry, in a table that has only used ``lru``."""
+
+    def store(self, key: bytes, entry: table.Entry, pinned: bool, space_reserved: bool, /) -> bool:
+        """Store an entry, evicting others unless ``space_reserved``. Return whether it is new."""
+
+    def edit(self, key: bytes, edit: table.Edit, pinned: bool, space_reserved: bool, /) -> None:
+        """Apply ``edit`` to an unexpired entry, evicting others unless ``space_reserved``."""
+
+    def remove(self, key: bytes, /) -> bool:
+        """Remove an entry and return whether it existed."""
+
+    def forget(self, key: bytes, /) -> None:
+        """Remove an existing entry without recording a change, as it moves to another table."""
+
+    def copy_records(self, target: Any, /) -> None:
+        """Copy the strings and versions of an ``lru`` table to an empty one without ``indexed``."""
+
+    def remove_expired(self, key: bytes, /) -> None:
+        """Remove an expired entry and record the expiration."""
+
+    def remove_evicted(self, key: bytes, /) -> None:
+        """Remove an existing entry and record the eviction."""
+
+    def condemned(self, limit: int, /) -> list[tuple[bytes, int]]:
+        """Return the keys and costs of the first ``limit`` condemned entries."""
+
+    def missing_since(self, key: bytes, /) -> int:
+        """Return a version since which ``key`` has been missing, for ``WATCH``.
+
+        It can exceed the key's last version, because removals are recorded per hash bucket.
+        """
+
+    def record_removal(self, key: bytes, version: int, /) -> None:
+        """Record that ``key`` was removed at ``version``, and add the key to ``changed``.
+
+        This includes keys that were created and deleted within one commit, because a read in the
+        same batch may have returned the value to a caching client.
+        """
+
+    def drop(self, limit: int, /) -> bool | None:
+        """Free about ``limit`` entries. Return whether any remain, or None if they are in use."""
+
+    def reclaim(self, limit: int, /) -> bool:
+        """Free ``limit`` values of finished snapshots, and return whether any remain."""
+
+    def shrink(self, limit: int, /) -> bool:
+        """Shrink the indexes at the cost of ``limit`` frees. Return whether work remains."""
+
+    def defragment(self, work: int, /) -> bool:
+        """Move entries out of sparse slabs, and return whether work remains."""
+
+    def touch(self, keys: Iterable[bytes], /) -> None:
+        """Update the eviction order for a read of ``keys``. Missing keys are ignored."""
+
+    def record_access(self, key: bytes, generation: int, /) -> bool:
+        """Record a read, and return whether it needs a touch.
+
+        It does not if the key had one in this ``generation`` (1 to 255) or in the previous one.
+        """
+
+    def evict_for(self, needed: int, spared: Iterable[bytes], /) -> None:
+        """Evict entries other than ``spared`` until ``needed`` more bytes fit in the budget.
+
+        Above a recently reduced budget, evict only enough to keep usage from growing.
+        """
+
+    def evict(self, limit: int, /) -> None:
+        """Evict up to ``limit`` entries while memory usage exceeds the budget."""
+
+    def evict_unclassified(self, size: int, /) -> None:
+        """Free ``size`` bytes of unclassified entries that the previous rule did not pin.
+
+        Stop at a near key: a sweep would miss it if it were condemned.
+        """
+
     def is_unclassified(self, key: bytes, /) -> bool: ...
-    def change_policy(self, policy: str, /) -> None: ...
-    def classify(self, limit: int, is_pinned: Callable[[bytes, Entry], bool], /) -> None: ...
-    def expire(self, limit: int, /) -> None: ...
-    def next_deadline(self) -> int: ...
+    def change_policy(self, policy: str, /) -> None:
+        """Switch to ``policy``, and mark all entries as unclassified.
+
+        ``classify`` must have completed the previous change. Also call this when only the protected
+        keys change.
+        """
+
+    def classify(self, limit: int, is_pinned: Callable[[bytes, Entry], bool], /) -> None:
+        """Move up to ``limit`` unclassified entries to their new queues."""
+
+    def expire(self, limit: int, /) -> None:
+        """Remove up to ``limit`` expired entries, in order of expiration time and then of key."""
+
+    def next_deadline(self) -> int:
+        """Return the earliest ``Entry.deadline``, or 0 if no entry has a TTL."""
+
     def add(
         self, key: bytes, fields: table.EntryFields, pinned: bool, queue: int, mark: int, /
-    ) -> None: ...
-    def freeze(self) -> Frozen: ...
+    ) -> None:
+        """Add the next entry of a snapshot, or raise ``ValueError`` if it is invalid.
+
+        ``queue`` is 0, 1 for S3-FIFO's main queue, ``OLDER``, ``UNCLASSIFIED`` or ``CONDEMNED``.
+        """
+
+    def freeze(self) -> Frozen:
+        """Return a point-in-time view that later changes do not affect."""
 
 # -- shortcuts of the state machine
 
@@ -338,7 +582,7 @@ def apply_commands(
     stop: int,
     results: Results | None,
     max_work: int,
-    sessions: tuple[tuple[table.AnyTable, dict[bytes, Any], int, int, int, int], ...],
+    sessions: tuple[tuple[Table, dict[bytes, Any], int, int, int, int], ...],
     locks: Mapping[bytes | str, bytes],
     /,
 ) -> int: ...
@@ -378,40 +622,81 @@ type _Plan = Any
 
 @disjoint_base
 class Client:
+    """The part of a connection that the fast path uses. A subclass defines these methods:
+
+    - ``receive(data)``: handle input that the fast path declined.
+    - ``limited_buffer()``: return the start of ``receive_buffer`` that the next read may fill.
+    - ``on_pipeline_end()``: handle the end of a pipeline that counts toward the client's memory.
+    - ``check_lease()``: check the ACL lease. After ``lease_until``, this precedes all input.
+    - ``account_unparsed()``: update flow control and accounting after ``fastpath_bytes`` changes.
+    - ``record_arrival(since)``: record when the buffered commands arrived, so that their timeout
+      does not restart after earlier commands have timed out.
+    - ``resume_processing()``: process the input that arrived while operations were in flight.
+    """
+
     fastpath: FastPath | None
+    """If None, all input goes to ``receive``."""
     write: Callable[[bytes], object] | None
+    """The function that writes replies to the client, or None after the client has disconnected."""
     writelines: Callable[[list[bytes]], object] | None
+    """Writes replies as a list of chunks, without copying large values."""
     fastpath_eligible: bool
+    """Whether the fast path may handle input. False while Python handles a request."""
     readable: tuple[bytes, ...] | None
     writable: tuple[bytes, ...] | None
+    """Prefixes of the keys that the user may read, and of those that it may also write.
+
+    Other keys fall back to Python. If ``readable`` is None, all keys are allowed.
+    """
     authorization: bytes | None
+    """The last accepted ``Authorization`` value, empty if absent. None disables the fast path."""
     session_scope: bytes | None
+    """The user's prefix for idempotency keys. If None, Python handles requests with one."""
     denied: bytes | None
+    """One flag for each of ``fastpath_commands``. None allows all commands."""
     protocol: int
     received_commands: bool
+    """Set when the fast path handles a command, and cleared by ``sync_activity``."""
     resp3: bool
     cluster_aware: bool
+    """Whether the client routes commands to the leaders itself."""
     read_only: bool
+    """Whether a Redis client has sent ``READONLY``."""
     database: int
     python_has_input: bool
+    """Whether the fast path must call ``resume_processing`` when its operations complete."""
     receive_buffer: memoryview
     disconnected: bool
+    """Whether the client has closed its side of the connection."""
     @property
-    def unparsed(self) -> bytes | None: ...
+    def unparsed(self) -> bytes | None:
+        """Input buffered by the fast path: a partial command, or commands that must wait."""
+
     @property
-    def last_command(self) -> int: ...
+    def last_command(self) -> int:
+        """The last fast-path command, as an index into ``REDIS_COMMANDS``."""
+
     @property
-    def attempts(self) -> int: ...
+    def attempts(self) -> int:
+        """Number of earlier attempts of the current cross-group read."""
+
     @property
-    def pending_operations(self) -> int: ...
+    def pending_operations(self) -> int:
+        """Number of fast-path operations in flight."""
+
     @property
-    def unparsed_target(self) -> int: ...
+    def unparsed_target(self) -> int:
+        """The length at which ``unparsed`` will contain its incomplete value, or 0."""
+
     @property
-    def fastpath_bytes(self) -> int: ...
+    def fastpath_bytes(self) -> int:
+        """Size of ``unparsed`` and of the pipeline in flight."""
+
     def get_buffer(self, size_hint: int, /) -> memoryview: ...
     def buffer_updated(self, size: int, /) -> None: ...
     def data_received(self, data: bytes, /) -> None: ...
-    def release_input(self) -> None: ...
+    def release_input(self) -> None:
+        """Pass the input that the fast path has buffered to ``receive``."""
 
 @final
 @type_check_only
@@ -478,6 +763,11 @@ class FastPath:
 
 @final
 class ReplyEncoder:
+    """An iterator over the RESP encoding of ``reply``, in chunks that end at either maximum.
+
+    ``open`` returns an aggregate's header and elements, or a scalar's encoding and None.
+    """
+
     def __new__(
         cls,
         reply: object,

@@ -7,12 +7,10 @@ import sys
 
 import pytest
 
-from raftcache.native import ENABLED
 from tests.support.paths import ROOT
 
 pytestmark = [
     pytest.mark.nightly,
-    pytest.mark.skipif(not ENABLED, reason="the bound requires the C extension"),
 ]
 
 LARGE = [f"large {name}" for name in ("hashes", "sets", "lists", "sorted sets", "streams")]

@@ -7,10 +7,9 @@ import sys
 
 import pytest
 
-from raftcache.native import ENABLED
 from tests.support.paths import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not ENABLED, reason="counts the C fast path")]
+pytestmark = pytest.mark.slow
 
 
 def run(*arguments: str) -> str:

@@ -9,10 +9,8 @@ import pytest
 
 from benchmarks.measuring.shapes import SHAPES, charged_bytes, fill
 from raftcache.cache import Machine
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 from tests.support.native.memory import live_blocks
-
-pytestmark = pytest.mark.skipif(not ENABLED, reason="the charge models the C table")
 
 REDIS_BYTES = {"hash, 3 fields": 142, "set, 1": 235, "sorted set, 2": 142, "list, 1": 219}
 """Bytes per key in Redis 7.0, as the growth of ``used_memory``."""

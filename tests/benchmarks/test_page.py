@@ -32,7 +32,6 @@ def results_with_failover(**changes: Any) -> dict[str, Any]:
         "cpu": "test",
         "kernel": "6",
         "seconds": 1.0,
-        "c_extension": True,
         "dirty": False,
         "other_cpu": 0.01,
         "steal": 0.01,
@@ -76,7 +75,6 @@ def test_readme_compares_the_moderate_load_with_etcd() -> None:
         ({"other_cpu": 0.06}, "the machine was busy"),
         ({"steal": 0.06}, "the machine was busy"),
         ({"dirty": True}, "the tree had uncommitted changes"),
-        ({"c_extension": False}, "the C extension was disabled"),
         ({"failure": "timeout", "runs": {}}, "the measurement failed"),
         (
             {"runs": {"Crash": {labels.RAFTCACHE: [{"errors": 1, "first_error": "refused"}]}}},

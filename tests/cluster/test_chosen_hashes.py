@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _imp
 import random
 from collections.abc import Iterator
 from hashlib import blake2b
@@ -27,7 +28,7 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
     watch_token,
 )
-from raftcache.cache.types.hashing import hash_in_python, hash_of
+from raftcache.cache.types.hashing import hash_of
 from raftcache.cluster.txn import slices
 from raftcache.compat.redis.scripting import script_cache, scripts
 from tests.support.cache.operations import apply_ops
@@ -42,11 +43,12 @@ def names() -> Iterator[bytes]:
 
 
 def test_key_hash_equals_its_specification() -> None:
+    """CPython provides SipHash-1-3 for its bytecode files."""
     rng = random.Random(0)
     for length in range(300):
         key = rng.randbytes(length)
         seed = rng.getrandbits(63)
-        assert hash_of(key, seed) == hash_in_python(key, seed)
+        assert hash_of(key, seed) == int.from_bytes(_imp.source_hash(seed, key), "little")
 
 
 def test_scan_order_differs_between_clusters_but_not_between_replicas() -> None:

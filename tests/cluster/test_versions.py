@@ -6,7 +6,6 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table
 from raftcache.cache.ops import (
     MAX_RAISED_VERSION,
     Atomic,
@@ -95,9 +94,9 @@ def test_cross_group_read_discards_version_of_lost_log() -> None:
     assert stage.node(reader).known_versions()[1] == version < 2**52
 
 
-@pytest.mark.parametrize("table_type", [DEFAULT_TABLE, Table])
-def test_read_unchanged_rejects_future_version(table_type: type[AnyTable]) -> None:
-    machine = Machine(table_type=table_type)
+@pytest.mark.parametrize("shortcuts", [False, True])
+def test_read_unchanged_rejects_future_version(shortcuts: bool) -> None:
+    machine = Machine(shortcuts=shortcuts)
     machine.apply_payload(encode_command(LogCommand(0, (), (Set(b"k", b"v"),), min_version=100)))
     results, _ = machine.query(CommandBatch([ReadUnchanged((b"k",), x) for x in (101, 102)]), 0)
     assert [each.status for each in results] == [Status.OK, Status.PRECONDITION_FAILED]

@@ -7,7 +7,7 @@ from itertools import permutations, product
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.cache.keyspace.glob import matches
+from raftcache.cache.keyspace.glob import Glob
 from raftcache.server.acl.rules import (
     RuleError,
     describe,
@@ -98,7 +98,7 @@ def test_permission_on_many_names_implies_permission_on_each(rules: Rules) -> No
         assert accessible(user, READ | WRITE) >= starting_with(*selector.writable)
     for pattern in PATTERNS:
         if not user.denial(RequiredPermissions("", patterns=[pattern])):
-            channels = [name for name in NAMES if matches(pattern, name)]
+            channels = [name for name in NAMES if Glob(pattern).matches(name)]
             assert not user.denial(RequiredPermissions("", channels=channels))
 
 

@@ -18,7 +18,6 @@ from raftcache.cache import Machine, ops
 from raftcache.cache.command_batch import CommandBatch, decode_commands
 from raftcache.cache.engine import sessions, snapshot
 from raftcache.cache.keyspace import scan, store
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from tests.components.cases import run_cases
 from tests.support.cache.overlay import apply
 from tests.support.cache.snapshots import restore_machine
@@ -64,9 +63,9 @@ def observe(machine: Machine, entry: ops.LogCommand, keys: list[bytes]) -> dict[
 
 
 def replicas_agree(rng: Random) -> None:
-    """One replica is pure Python. The other uses C if available, and is restored from snapshots."""
+    """One replica has no shortcuts. The other usually does, and is restored from snapshots."""
     with tiny_limits(rng):
-        plain = Machine(table_type=Table)
+        plain = Machine(shortcuts=False)
         other = Machine()
         workload = Workload(rng, plain)
 
@@ -89,8 +88,8 @@ def replicas_agree(rng: Random) -> None:
             elif rng.random() < 0.2:
                 apply_to_both(workload.entry(rng.choice((ops.Divide(), ops.Clear()))))
             if rng.random() < 0.5:
-                table_type = rng.choice((DEFAULT_TABLE, DEFAULT_TABLE, Table))
-                other = restore_machine(snapshot_of(other), table_type)
+                shortcuts = rng.choice((True, True, False))
+                other = restore_machine(snapshot_of(other), shortcuts)
         assert snapshot_of(other) == snapshot_of(plain)
 
 

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from jepsen_like.simulation.knobs import randomized_knobs
 from raftcache.cache import Machine
 from raftcache.cache.engine import sessions
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table
 from raftcache.cache.ops import (
     Atomic,
     Clear,
@@ -96,7 +95,7 @@ def apply_random_entries(rng: Random, pair: Comparison, count: int) -> None:
         pair.apply(generator.command(), late=rng.random() < 0.3, staged=rng.random() < 0.2)
         if rng.random() < (0.3 if pair.machine.participant.locks else 0.05):
             data = snapshot_of(pair.machine)
-            pair.machine = restore_machine(data, rng.choice((DEFAULT_TABLE, Table)))
+            pair.machine = restore_machine(data, rng.choice((True, False)))
             assert snapshot_of(pair.machine) == data
     sessions = pair.model.sessions.items()
     retries = [Idempotent(name, x.seq, x.op) for name, x in sessions if type(x.op) is not bytes]
@@ -266,11 +265,8 @@ def test_sweep_must_evict_the_oldest_key_of_a_half(half: int) -> None:
 
 
 @pytest.mark.parametrize("policy", ["cache-lru", "cache-s3fifo"])
-@pytest.mark.parametrize("table_type", [DEFAULT_TABLE, Table])
-def test_key_condemned_ahead_of_the_sweep_ends_in_its_own_half(
-    policy: str, table_type: type[AnyTable]
-) -> None:
-    machine = Machine(table_type=table_type)
+def test_key_condemned_ahead_of_the_sweep_ends_in_its_own_half(policy: str) -> None:
+    machine = Machine()
     near = Configure(20_000, policy, 1000, 10, near_cache_prefixes=(b"key",))
     machine.apply(LogCommand(0, (), (near, *FILL[1:], Divide(), Set(b"lock:a", bytes(15_000)))))
     while machine.cache.table.unclassified:

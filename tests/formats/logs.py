@@ -1,14 +1,12 @@
 """Recorded logs: the inputs of one group, each with digests of its results and of the new state.
 
 A replay reads only the recorded bytes, so the generators may change freely.
-``python -m tests.formats.logs leader|follower FILE`` replays a file.
 """
 
 from __future__ import annotations
 
 import lzma
 import re
-import sys
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from pathlib import Path
@@ -28,6 +26,7 @@ from tests.formats.recordings import ADVICE
 from tests.support.cache.commands import CLOCK_ORIGIN_MS
 from tests.support.cache.overlay import evaluate
 from tests.support.cache.snapshots import restore_machine
+from tests.support.native.codecs import decode_command
 
 SEED: Final = 2**62 + 1
 SMALL_STATE_BYTES: Final = 12_000
@@ -101,7 +100,7 @@ class Player:
 
     def evaluate(self, command: bytes) -> object:
         """Evaluate Redis commands. The encoding of their effects may vary, but not the outcome."""
-        entry, results = evaluate(self.machine, ops.decode_command(command))
+        entry, results = evaluate(self.machine, decode_command(command))
         self.machine.apply_payload(ops.encode_command(entry))
         self.results = [*map(_without_wording, results)]
         return self.machine.cache.table.version, self.machine.cache.table.used
@@ -220,19 +219,20 @@ def load(path: Path) -> dict[str, list[Step]]:
 def _describe(step: Step) -> str:
     """Return the input with the names of its operations and fields, and long values shortened."""
     try:
-        text = repr(ops.decode_command(step.data))
+        text = repr(decode_command(step.data))
     except MsgspecError, ValueError:  # a read, or the encoding has changed
         text = repr(msgpack.decode(step.data))
     return re.sub(r"([^ ]{60})[^ ]{20,}", r"\1...", text)[:2000]
 
 
-def replay(path: Path, *, leads: bool) -> None:
+def replay(path: Path, *, leads: bool, shortcuts: bool = True) -> None:
     """Raise an error at the first step whose outcome differs from the recorded one."""
     for name, steps in load(path).items():
         player = Player(leads=leads)
         last = steps[0]
         for index, step in enumerate(steps):
             last = step if step.action in ("apply", "evaluate", "read") else last
+            player.machine.cache.shortcuts = shortcuts
             try:
                 actual = player.play(step.action, step.data)
                 assert actual.state == step.state, "the state differs"
@@ -241,7 +241,3 @@ def replay(path: Path, *, leads: bool) -> None:
                 error.add_note(f"{path}: log {name!r}, step {index} ({step.action})")
                 error.add_note(f"Last input: {_describe(last)}\n{ADVICE}")
                 raise
-
-
-if __name__ == "__main__":
-    replay(Path(sys.argv[2]), leads=sys.argv[1] == "leader")

@@ -1,10 +1,7 @@
-"""The recorded logs produce the recorded results and states, in C and in Python."""
+"""The recorded logs produce the recorded results and states, with and without shortcuts."""
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from itertools import product
 from typing import Any, Final, get_args
 
@@ -16,7 +13,7 @@ from raftcache.compat.redis.commands import COMMANDS_BY_NAME
 from raftcache.runtime.cluster_version import CLUSTER_VERSION, RELEASES
 from tests.formats import logs, replies
 from tests.formats.recordings import ADVICE, directory_of, path_of, recorded
-from tests.support.paths import ROOT
+from tests.support.native.codecs import decode_command
 
 FILES: Final = [*product(RELEASES, ("fuzzed.xz", "limits.xz")), (CLUSTER_VERSION, "commands.xz")]
 """Includes unsupported versions, because an idle group can keep its log over several upgrades."""
@@ -35,10 +32,7 @@ def test_logs_replay_in_c(version: int, name: str, role: str) -> None:
     [*((*each, "leader") for each in FILES), *((x, "fuzzed.xz", "follower") for x in RELEASES)],
 )
 def test_logs_replay_in_python(version: int, name: str, role: str) -> None:
-    command = [sys.executable, "-m", logs.__name__, role, str(path_of(version, name))]
-    environment = os.environ | {"RAFTCACHE_PURE_PYTHON": "1"}
-    run = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, check=False)
-    assert not run.returncode, run.stderr.decode()
+    logs.replay(path_of(version, name), leads=role == "leader", shortcuts=False)
 
 
 def test_replies_of_a_node_are_unchanged() -> None:
@@ -48,7 +42,7 @@ def test_replies_of_a_node_are_unchanged() -> None:
 
 def operations(name: str, action: str) -> list[Any]:
     steps = (step for log in logs.load(path_of(CLUSTER_VERSION, name)).values() for step in log)
-    return [op for x in steps if x.action == action for op in ops.decode_command(x.data).ops]
+    return [op for x in steps if x.action == action for op in decode_command(x.data).ops]
 
 
 def test_logs_cover_every_operation_and_condition() -> None:

@@ -18,7 +18,7 @@ from tests.support.native.shortcuts import DECLARATION, c_functions, c_sources, 
 from tests.support.paths import ROOT
 
 FILES_WITHOUT_SHORTCUTS = {"bitops", "replies", "lua_watchdog"}
-"""Python selects their functions according to ``ENABLED``."""
+"""Their functions have no Python counterpart."""
 EXPORTS_WITHOUT_RULE = {
     "bridge_begin",
     "bridge_end",

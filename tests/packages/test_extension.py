@@ -1,4 +1,4 @@
-"""Tests that the C extension builds and loads or fails clearly, and that pure Python is opt-in."""
+"""Tests that the C extension builds and loads or fails clearly."""
 
 from __future__ import annotations
 
@@ -12,15 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.native import ENABLED
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.e2e
 
-OPT_IN = "RAFTCACHE_PURE_PYTHON"
 NATIVE = "raftcache/native"
 EXTENSION = f"{NATIVE}/_core{sysconfig.get_config_var('EXT_SUFFIX')}"
-PURE = {OPT_IN: "1"}
 
 
 @pytest.fixture
@@ -37,11 +34,10 @@ def checkout(tmp_path: Path) -> Path:
 
 
 def python(directory: Path, code: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    environment = {name: value for name, value in os.environ.items() if name != OPT_IN}
     return subprocess.run(
         [sys.executable, "-c", code],
         cwd=directory,
-        env=environment | {"PYTHONPATH": str(directory)} | variables,
+        env=os.environ | {"PYTHONPATH": str(directory)} | variables,
         capture_output=True,
         text=True,
     )
@@ -54,7 +50,7 @@ def build(checkout: Path, kind: str, **variables: str) -> subprocess.CompletedPr
 
 
 def load(directory: Path, **variables: str) -> str:
-    """Return the name of the selected implementation, or the error."""
+    """Return the name of the loaded module, or the error."""
     result = python(
         directory, "from raftcache.native import core; print(core.__name__)", **variables
     )
@@ -76,7 +72,6 @@ def replace_c_sources(checkout: Path, source: str) -> None:
     (checkout / NATIVE / "module.c").write_text(source)
 
 
-@pytest.mark.skipif(not ENABLED, reason="needs a C compiler")
 def test_compiler_warning_fails_the_build_only_on_request(checkout: Path) -> None:
     replace_c_sources(checkout, "static int unused;\n")
     assert build(checkout, "wheel", RAFTCACHE_REQUIRE_EXTENSION="1").returncode == 0
@@ -84,7 +79,6 @@ def test_compiler_warning_fails_the_build_only_on_request(checkout: Path) -> Non
     assert result.returncode != 0 and "unused" in result.stderr
 
 
-@pytest.mark.skipif(not ENABLED, reason="needs a C compiler")
 def test_wheel_omits_the_extension_of_an_earlier_build(checkout: Path) -> None:
     for source, compiles in ("", True), ("#error", False):
         replace_c_sources(checkout, source)
@@ -95,17 +89,13 @@ def test_wheel_omits_the_extension_of_an_earlier_build(checkout: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [None, b"not a shared library"], ids=["missing", "broken"])
-def test_unusable_extension_is_an_error_without_the_opt_in(
-    checkout: Path, content: bytes | None
-) -> None:
+def test_unusable_extension_is_an_error(checkout: Path, content: bytes | None) -> None:
     if content is not None:
         (checkout / EXTENSION).write_bytes(content)
     error = load(checkout)
-    assert "ImportError: cannot load the C extension" in error and f"{OPT_IN}=1" in error
-    assert load(checkout, **PURE) == "_disabled"
+    assert "ImportError: cannot load the C extension" in error and "It needs a C compiler" in error
 
 
-@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_extension_older_than_its_sources_is_an_error(checkout: Path) -> None:
     shutil.copy(ROOT / EXTENSION, checkout / EXTENSION)
     assert load(checkout) == "_core"
@@ -117,14 +107,3 @@ def test_extension_older_than_its_sources_is_an_error(checkout: Path) -> None:
 def test_demo_ignores_a_checkout_in_the_working_directory(checkout: Path) -> None:
     command = [sys.executable, "-P", "-m", "raftcache", "demo", "--nodes=1", "--port=0"]
     subprocess.run([*command, "--run=true"], cwd=checkout, check=True, timeout=120)
-
-
-def test_pure_python_simulation_passes_without_loading_the_extension() -> None:
-    code = """if True:
-        import sys
-        from jepsen_like.__main__ import main
-        status = main(["sim", "--seed", "1", "--seconds", "2"])
-        assert "raftcache.native._core" not in sys.modules
-        sys.exit(status)"""
-    result = python(ROOT, code, **PURE)
-    assert result.returncode == 0, result.stdout + result.stderr

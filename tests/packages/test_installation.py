@@ -137,7 +137,6 @@ def test_cached_wheel_from_git_explains_how_to_add_extension(user: User, install
     user.run(f"{installer} install 'raftcache @ {url}'", CC="false")
     user.run("pip uninstall --yes raftcache")
     user.run(f"{installer} install 'raftcache[server] @ {url}'")
-    assert "hello" in user.run(DEMO, RAFTCACHE_PURE_PYTHON="1")
     user.follow_advice(installer, "cannot load the C extension")
 
 
@@ -154,5 +153,6 @@ def test_make_fails_if_extension_does_not_compile(user: User) -> None:
     (user.checkout / "raftcache/native/module.c").write_text("#error broken on purpose\n")
     for target in "demo", "wheel":
         assert "broken on purpose" in user.run(f"make {target}", fails=True)
-    user.run("make demo RAFTCACHE_PURE_PYTHON=1 DEMO_FLAGS='--nodes 1 --port 0 --run true'")
+    user.run("git checkout raftcache/native/module.c")
+    user.run("make demo DEMO_FLAGS='--nodes 1 --port 0 --run true'")
     user.run("cd && raftcache/.venv/bin/python -c 'from raftcache import Client'")

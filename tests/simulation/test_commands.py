@@ -1,8 +1,8 @@
 """Tests of the generated requests and their testers.
 
-A cluster with the C extension receives pipelines through all of its nodes. It must return the same
-replies as one pure-Python node with one group, which receives one request at a time. This cannot
-reveal a bug in code that both execute.
+A cluster with the fast path receives pipelines through all of its nodes. It must return the same
+replies as one node with one group and no shortcuts, which receives one request at a time. This
+cannot reveal a bug in code that both execute.
 """
 
 from __future__ import annotations

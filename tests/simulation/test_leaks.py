@@ -26,14 +26,13 @@ from jepsen_like.simulation.workloads.load import ClientLoad
 from jepsen_like.simulation.workloads.target import SimTarget
 from jepsen_like.workloads.registry import FEATURES
 from raftcache.cache import Machine
-from raftcache.cache.keyspace.table import Table, rows
-from raftcache.cache.ops import AcquireLease, Clear, Configure, Delete, LogCommand, Set
+from raftcache.cache.keyspace.table import rows
+from raftcache.cache.ops import AcquireLease, Clear, Delete, LogCommand, Set
 from raftcache.cluster.control.round_trips import HISTORY_INTERVALS
 from raftcache.cluster.messages import ScriptUpdate
 from raftcache.cluster.request_context import RequestContext
-from raftcache.native import ENABLED
 from tests.support.cluster.stage import Stage
-from tests.support.jepsen.census import Holding, census, reachable
+from tests.support.jepsen.census import Holding, census
 from tests.support.native.memory import live_blocks
 from tests.support.resp.simulated_client import Client
 
@@ -72,7 +71,7 @@ RETAINED = {
     """,
     "State that outlives keys and has its own limit": """
         VoteReceipts.* WriteReceipts.* RefreshLeases.table Participant.outcomes
-        Table.removals Table._databases Table._expiring Table._deadlines Table._sorted *.queues
+        Table.removals
         Ghosts.table _SourceCache.sources ScriptStore._referenced ServiceNames.*
         AllowedHosts.known DispatchWindow._rankings
     """,
@@ -270,10 +269,9 @@ def test_census_finds_every_kind_of_leak() -> None:
     }
 
 
-@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_failed_snapshot_releases_memory_without_gc() -> None:
     cluster = Cluster(scheduler := Scheduler(1), 1, 1, durable_mode=True)
-    cluster.pure_python_nodes.clear()
+    cluster.python_handler_nodes.clear()
     cluster.start_all()
     scheduler.run(1.0)
     node = cluster.nodes["n1"]
@@ -290,7 +288,6 @@ def test_failed_snapshot_releases_memory_without_gc() -> None:
         gc.enable()
 
 
-@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_incremental_table_free_releases_deadlines() -> None:
     gc.collect()
     before = live_blocks()
@@ -302,11 +299,3 @@ def test_incremental_table_free_releases_deadlines() -> None:
     del machine
     gc.collect()
     assert live_blocks() == before
-
-
-def test_deadline_heap_discards_outdated_items() -> None:
-    machine = Machine(table_type=Table)
-    machine.apply(LogCommand(0, (), (Configure(100_000, "volatile-lru", 1000, 10),)))
-    for ttl_ms in range(1000, 6000):
-        machine.apply(LogCommand(0, (), (Set(b"key", b"", ttl_ms),)))
-    assert max(each.amount for each in reachable({"table": machine.cache.table}, ())) < 2000

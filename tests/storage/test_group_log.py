@@ -26,7 +26,6 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from jepsen_like.simulation.env.runtime import SimRuntime
-from raftcache.native import ENABLED
 from raftcache.raft.log.configuration import Configuration
 from raftcache.raft.log.log_entries import CorruptDataError, SnapshotHeader
 from raftcache.raft.member_list import BootstrapConfig
@@ -496,7 +495,6 @@ def test_crash_at_any_step_of_compaction_loses_nothing() -> None:
     assert steps >= 8 and found_new >= 1
 
 
-@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_entries_are_hidden_from_the_garbage_collector() -> None:
     log = StorageHost().open()
     fill(log, b"a")

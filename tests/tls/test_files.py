@@ -24,7 +24,6 @@ from structlog.testing import capture_logs
 from raftcache.compat.install import install
 from raftcache.config import Settings
 from raftcache.config.settings import PROTOCOLS
-from raftcache.native import ENABLED
 from raftcache.node import Node
 from raftcache.runtime import certificates, tls
 from raftcache.runtime.effects import AsyncioRuntime
@@ -329,7 +328,6 @@ def test_revoked_client_is_disconnected_and_cannot_resume(secured: TlsCluster) -
 # -- in-process node
 
 
-@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 async def test_fast_path_serves_tls_and_unix_sockets(
     cert_directory: CaDirectory,
     runtime: Any,

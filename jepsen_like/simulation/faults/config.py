@@ -180,11 +180,11 @@ def _reconfigure(context: FaultContext, rng: random.Random, seconds: float) -> N
     def start(name: str) -> None:
         cluster.setting_overrides[name] |= changes
         if rng.random() < 0.4:
-            cluster.pure_python_nodes ^= {name}
+            cluster.python_handler_nodes ^= {name}
         cluster.counts["restarts with changed settings"] += 1
         context.log(
-            f"{name} is reconfigured with {changes}; pure Python:"
-            f" {name in cluster.pure_python_nodes}"
+            f"{name} is reconfigured with {changes}; Python handlers:"
+            f" {name in cluster.python_handler_nodes}"
         )
         context.start_after(rng.choice((0.0, 0.02, seconds / len(cluster.names))), name)
         if remaining:

@@ -38,8 +38,9 @@ from jepsen_like.simulation.invariants.monotonic_time import MonotonicTimeChecke
 from jepsen_like.simulation.invariants.paging import check_paging, full_entry
 from jepsen_like.simulation.invariants.rpc_replies import RpcReplyChecker
 from jepsen_like.simulation.invariants.settings import has_majority_settings
+from jepsen_like.simulation.invariants.shadow import decode_command
 from jepsen_like.simulation.invariants.state_checker import StateChecker
-from raftcache.cache.ops import Idempotent, TwoPhaseCommit, decode_command
+from raftcache.cache.ops import Idempotent, TwoPhaseCommit
 from raftcache.cluster.batches import MUTATING_KINDS, Batch
 from raftcache.cluster.messages import BatchKind, Forward, ForwardReply, Resolve
 from raftcache.cluster.replica.replica import Replica

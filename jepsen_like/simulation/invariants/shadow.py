@@ -1,5 +1,6 @@
-"""The *shadow* of a group: a pure Python state machine that shows what each log entry changes.
+"""The *shadow* of a group: a state machine that shows what each log entry changes.
 
+It decodes with msgspec and uses no shortcuts, so it checks both against the replicas.
 It applies an entry as soon as the first replica has. The replicas cannot serve this purpose: only
 the proposer keeps the results, and collecting notifications would disable the fast path.
 """
@@ -9,13 +10,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import msgspec
+
 from raftcache.cache import Machine
 from raftcache.cache.engine import staging
 from raftcache.cache.keyspace.hash_slots import slot_of
 from raftcache.cache.keyspace.notifications import Event
 from raftcache.cache.keyspace.ring import NO_ARC, POINT_OF_SLOT, Arc
-from raftcache.cache.keyspace.table import Entry, Table, rows
-from raftcache.cache.ops import Adopt, Clear, Detach, Prepare, Result, decode_command
+from raftcache.cache.keyspace.table import Entry, rows
+from raftcache.cache.ops import Adopt, Clear, Detach, LogCommand, Prepare, Result
+
+decode_command = msgspec.msgpack.Decoder(LogCommand).decode
 
 Change = Mapping[bytes, Entry | None]
 """New entries by key, where None means that the key was removed."""
@@ -52,7 +57,7 @@ class Shadow:
     def __init__(self, group: int, handoffs: dict[int, Machine]) -> None:
         self._group = group
         self._handoffs = handoffs
-        self.machine = Machine(table_type=Table)
+        self.machine = Machine(shortcuts=False)
         self.machine.cache.arc = NO_ARC
         self.index = 0
         """Index of the last applied entry."""

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from jepsen_like.simulation.cluster import Cluster
 from raftcache.cache.databases import DATABASES, PREFIXES
-from raftcache.cache.keyspace.table import MAX_SURVEYED
 from raftcache.cluster.usage.reporter import TIMEOUT_S
 
 
@@ -17,7 +16,7 @@ def usage_problems(cluster: Cluster) -> Iterator[str]:
             pinned = table.pinned_bytes + table.unclassified_pinned_bytes
             expected = len(table), table.used + table.condemned_bytes, pinned
             found, _ = table.survey((0, b""), (DATABASES, b""), 1, 0)
-            if found != expected and len(table) <= MAX_SURVEYED:
+            if found != expected:
                 yield f"{name} has the keys, bytes and pinned bytes {expected}, not {found}"
     node = next(iter(cluster.nodes.values()))
     report = node.usage.request(b"", PREFIXES)

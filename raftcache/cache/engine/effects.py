@@ -32,7 +32,7 @@ from raftcache.cache.ops import (
 from raftcache.cache.result_views import InstalledEffects
 from raftcache.cache.types.collection import TYPES
 from raftcache.cache.types.runs import paced
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 
 MAX_STEPS: Final = 2**32
 """Upper bound for the version, hit and miss counts in a valid ``Effects`` operation."""
@@ -90,7 +90,7 @@ def _install_in_c(cache: Cache, sessions: Sessions, op: Effects) -> bool:
     """Install ``op``, or change nothing and return False if it is outdated or unsupported."""
     table = cache.table
     if (
-        not (ENABLED and isinstance(table, core.Table))
+        not (cache.shortcuts and type(table) is core.Table)
         or (op.time_ms, op.unix_ms) != (table.time_ms, table.time_ms + cache.clock_origin_ms)
         or cache.changing_policy
         or not _has_valid_counters(op)

@@ -41,9 +41,9 @@ def growth_of(cache: Cache, op: Any) -> int:
         case Append() | Rewrite():
             return len(op.value) if _cost(cache, op.key, get(op.key) or Entry(b"", 0)) else 0
         case Expire():  # an unapplied write may create the key
-            old = get(op.key) or Entry(b"", 0)
-            new = Entry(old.value, 0, op.ttl_ms or op.at_ms)
-            return _cost(cache, op.key, new) if cache.is_pinned(op.key, old) else 0
+            current = get(op.key) or Entry(b"", 0)
+            new = Entry(current.value, 0, op.ttl_ms or op.at_ms)
+            return _cost(cache, op.key, new) if cache.is_pinned(op.key, current) else 0
         case Move():  # even for a rename, because an unapplied write may recreate the source
             return _replace(cache, op.to, get(op.key) or Entry(b"", 0))
         case Restore():

@@ -42,7 +42,7 @@ from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine.horizons import MARGIN_US, MIN_GAP_US, Horizons
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import MAX_KEY_BYTES, AnyTable, Entry, Ghosts
+from raftcache.cache.keyspace.table import MAX_KEY_BYTES, Entry, Ghosts, Table
 from raftcache.cache.ops import (
     INT64_MAX,
     NOT_APPLIED,
@@ -145,7 +145,7 @@ def _date_of(record: bytes) -> int:
     return int.from_bytes(record[:8], "little")
 
 
-def _store(cache: Cache, table: AnyTable, session: bytes, value: bytes, until_ms: int) -> None:
+def _store(cache: Cache, table: Table, session: bytes, value: bytes, until_ms: int) -> None:
     """Store ``value`` as the most recently used entry."""
     if len(value) > SMALL_RECORD_BYTES:
         cache.add_work(len(value))
@@ -155,11 +155,11 @@ def _store(cache: Cache, table: AnyTable, session: bytes, value: bytes, until_ms
 class SessionTable:
     """The sessions of one kind, in LRU order. ``ahead_us`` is 0 for plain sessions."""
 
-    def __init__(self, table_type: type[AnyTable], ahead_us: int = 0) -> None:
-        self.records = table_type("lru", Ghosts(), indexed=False)
+    def __init__(self, ahead_us: int = 0) -> None:
+        self.records = Table("lru", Ghosts(), indexed=False)
         """Its ``version`` is the date at which the group started (see ``Sessions.start_at``)."""
         self.horizons = Horizons()
-        self.results = table_type("lru", Ghosts(), indexed=False)
+        self.results = Table("lru", Ghosts(), indexed=False)
         """The large results. One is meaningful only if its session's record has no result."""
         self.records.entry_bytes = self.results.entry_bytes = SESSION_ENTRY_BYTES
         self.ahead_us = ahead_us
@@ -247,7 +247,7 @@ class SessionTable:
         _store(cache, self.records, session, head + encoded, until_ms)
         self.drop_some(self.records)
 
-    def next_drop_ms(self, table: AnyTable) -> int | None:
+    def next_drop_ms(self, table: Table) -> int | None:
         """Return when the oldest of ``records`` or ``results`` is due, or -1 if over a limit."""
         if table is self.results:
             is_over_limit = table.used > self.max_results_bytes
@@ -259,7 +259,7 @@ class SessionTable:
         return None if oldest is None else -1 if is_over_limit else oldest[1]
 
     # native="drop_dated"
-    def drop_some(self, table: AnyTable, now_ms: int = -1) -> None:
+    def drop_some(self, table: Table, now_ms: int = -1) -> None:
         """Drop a bounded number of entries that exceed a limit or have expired by ``now_ms``."""
         for _ in range(_MAX_DROPS):
             due_ms = self.next_drop_ms(table)
@@ -275,13 +275,13 @@ class SessionTable:
 class Sessions:
     """A group's sessions. Call ``configure`` before any other method."""
 
-    def __init__(self, table_type: type[AnyTable]) -> None:
-        self.plain = SessionTable(table_type)
-        self.clients = SessionTable(table_type, CLIENT_AHEAD_US)
-        self.restores = SessionTable(table_type, RESTORE_AHEAD_US)
+    def __init__(self) -> None:
+        self.plain = SessionTable()
+        self.clients = SessionTable(CLIENT_AHEAD_US)
+        self.restores = SessionTable(RESTORE_AHEAD_US)
         self.tables = tuple(table for _, table in self._owned_tables())
 
-    def _owned_tables(self) -> Iterator[tuple[SessionTable, AnyTable]]:
+    def _owned_tables(self) -> Iterator[tuple[SessionTable, Table]]:
         for owner in (self.plain, self.clients, self.restores):
             yield owner, owner.records
             yield owner, owner.results
@@ -306,7 +306,7 @@ class Sessions:
 
     def copy(self) -> Sessions:
         """Return the sessions of a child. It needs all records, because they name no key."""
-        copy = Sessions(type(self.plain.records))
+        copy = Sessions()
         for source, target in zip(self.tables, copy.tables, strict=True):
             target.version = source.version
             source.copy_records(target)

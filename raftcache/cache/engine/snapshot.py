@@ -49,7 +49,7 @@ Frame kinds and their payloads:
    list of [key hash, ``RefreshLease``]].
 9. The collections in the next frame of kind 2, 6 or 7: [a list of [index, ``collection.Chunk``],
    a list of indexes]. That frame holds empty strings for the former, and for the latter their
-   inline form (see ``types.packed``).
+   inline form (see ``native/storage/packed.h``).
 10. The ACL user table (``Cache.users``), if it is not empty.
 11. One ``ops.Stage`` of the effects that are being logged in several entries (``Cache.staged``).
 12. Vote receipts: [fence, horizon, a list of ``VoteReceipt``].
@@ -82,17 +82,14 @@ from raftcache.cache.keyspace.ring import FULL_ARC, Arc
 from raftcache.cache.keyspace.store import Cache, EvictionRule
 from raftcache.cache.keyspace.table import (
     CONDEMNED,
-    DEFAULT_TABLE,
     OLDER,
     UNCLASSIFIED,
-    AnyTable,
     Entry,
     entries_in,
 )
 from raftcache.cache.ops import MAX_TIME_MS, MAX_TTL_MS, Configure, HashSeed, Stage
 from raftcache.cache.types.collection import Chunk, Collection, Value, append_chunk, chunks_of
-from raftcache.cache.types.packed import from_inline_form, inline_form
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 from raftcache.runtime.checksums import crc32
 
 MAGIC: Final = b"raftcache-snapshot\n"
@@ -211,7 +208,7 @@ def write(state: MachineState) -> Iterator[bytes]:
     arc = cache.arc, cache.adopted_at, cache.colocate_prefixes
     outgoing: Iterator[bytes] = iter(())
     if cache.outgoing is not None:
-        nested = MachineState(state.settings, cache.outgoing, Sessions(type(table)), Participant())
+        nested = MachineState(state.settings, cache.outgoing, Sessions(), Participant())
         outgoing = write(nested)
 
     def frames() -> Iterator[tuple[int, Any]]:
@@ -259,7 +256,7 @@ def _elements(values: list[Value]) -> Generator[tuple[int, Any], None, list[byte
     for index, value in enumerate(values):
         if type(value) is bytes:
             continue
-        strings[index] = (ENABLED and core.inline_form(value)) or inline_form(value) or b""
+        strings[index] = core.inline_form(value) or b""
         if strings[index]:
             inline.append(index)
             continue
@@ -320,11 +317,7 @@ def _encode_frames(frames: Iterator[tuple[int, Any]]) -> Iterator[bytes]:
 class SnapshotReader:
     """An incremental decoder for chunks of any size. Its methods raise ``SnapshotError``."""
 
-    def __init__(
-        self,
-        valid_settings: Callable[[Configure], bool],
-        table_type: type[AnyTable] = DEFAULT_TABLE,
-    ) -> None:
+    def __init__(self, valid_settings: Callable[[Configure], bool]) -> None:
         self._valid_settings = valid_settings
         self._preamble_read = self._ended = False
         self._rest = bytearray()
@@ -333,14 +326,14 @@ class SnapshotReader:
         """Number of bytes that must be buffered in ``_rest`` before decoding can continue."""
         self._frames = self._checksums = 0
         self._head: _Header | None = None
-        self._cache = Cache(table_type)
+        self._cache = Cache()
         self._added = [0, 0]
         """Numbers of evictable and non-evictable entries added so far."""
         self._inline: list[int] = []
         """Indexes of the values in the next frame that are inline forms."""
         self._collections: dict[int, Collection] = {}
         """Collections from ``ELEMENTS`` frames, by their placeholder's index in the next frame."""
-        self._sessions = Sessions(table_type)
+        self._sessions = Sessions()
         self._participant = Participant()
         self._outgoing: SnapshotReader | None = None
 
@@ -459,7 +452,7 @@ class SnapshotReader:
             cache.arc, cache.adopted_at, cache.colocate_prefixes = _decode(payload, layout)
         elif kind == OUTGOING:
             if self._outgoing is None:
-                self._outgoing = SnapshotReader(self._valid_settings, type(self._cache.table))
+                self._outgoing = SnapshotReader(self._valid_settings)
             self._outgoing.add(_decode(payload, bytes))
         elif kind == GHOSTS:
             for key_hash in _decode(payload, list[int]):
@@ -494,9 +487,8 @@ class SnapshotReader:
 
     def _insert_collections(self, values: list[Value]) -> list[Value]:
         """Replace the placeholders in ``values`` with the decoded collections, in place."""
-        decode = core.from_inline_form if ENABLED else from_inline_form
         for index in self._inline:
-            self._collections[index] = decode(values[index])
+            self._collections[index] = core.from_inline_form(values[index])
         for index, collection in self._collections.items():
             values[index] = collection
         self._collections = {}

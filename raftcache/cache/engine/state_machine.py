@@ -47,7 +47,7 @@ from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES
 from raftcache.cache.keyspace.refresh_leases import LEASE_WORK
 from raftcache.cache.keyspace.ring import NO_ARC
 from raftcache.cache.keyspace.store import COUNTERS, PURGES_PER_BATCH, Cache
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table, size_of
+from raftcache.cache.keyspace.table import Entry, Table, size_of
 from raftcache.cache.ops import (
     DIGEST_BYTES,
     INT64_MAX,
@@ -96,7 +96,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.result_views import GroupRead
 from raftcache.cache.types.meter import UNLIMITED, Meter, charge
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 
 MAX_CHEAP_BYTES: Final = 32 * 1024
 """Light operations of this total size evict at most a few thousand keys."""
@@ -139,7 +139,7 @@ class AccessRecorder(Protocol):
         """Number of additional touches that can be queued."""
         ...
 
-    def record(self, table: AnyTable, key: bytes) -> None:
+    def record(self, table: Table, key: bytes) -> None:
         """Queue a touch of ``key``, unless it has been touched recently."""
         ...
 
@@ -166,7 +166,7 @@ class Machine:
     """The state machine of one group. Not thread-safe."""
 
     def __init__(
-        self, state: snapshot.MachineState | None = None, table_type: type[AnyTable] = DEFAULT_TABLE
+        self, state: snapshot.MachineState | None = None, *, shortcuts: bool = True
     ) -> None:
         """Initialize from a snapshot's ``state``, or as an empty cache without a memory limit."""
         if state is None:
@@ -176,10 +176,9 @@ class Machine:
                 idempotency_key_ttl_ms=600_000,
                 max_idempotency_keys=100_000,
             )
-            state = snapshot.MachineState(
-                settings, Cache(table_type), Sessions(table_type), Participant()
-            )
+            state = snapshot.MachineState(settings, Cache(), Sessions(), Participant())
         self.settings, self.cache, self.sessions, self.participant = state
+        self.cache.shortcuts &= shortcuts
         self.sessions.configure(self.settings)
         self.cache.changes_known_from = self.cache.table.version
         self.long_replies = LongReplies()
@@ -217,6 +216,7 @@ class Machine:
         table = self.cache.tables[0]
         for name in COUNTERS:
             setattr(table, name, getattr(table, name) + getattr(old.table, name))
+        self.cache.shortcuts = old.shortcuts
         self.cache.limits = old.limits
         self.cache.allowance = old.allowance
         old.table.changed = None
@@ -229,7 +229,7 @@ class Machine:
         self.cache.discarded += other.tables
 
     @property
-    def tables(self) -> tuple[AnyTable, ...]:
+    def tables(self) -> tuple[Table, ...]:
         """The tables of entries, sessions and ghosts."""
         ghosts = [
             table.ghosts.table for table in self.cache.tables if table.ghosts.table is not None
@@ -241,11 +241,6 @@ class Machine:
         return self.cache.reclaim(limit) or any(
             table.reclaim(limit) or table.shrink(limit) for table in self.tables
         )
-
-    @property
-    def native(self) -> bool:
-        """Whether the entries are stored in the C extension's table."""
-        return type(self.cache.tables[0]) is not Table
 
     @property
     def time_ms(self) -> int:
@@ -788,7 +783,7 @@ class Machine:
         cache = self.cache
         recorded = list[bytes]()
         while index < count:
-            if ENABLED and type(cache.table) is core.Table:
+            if cache.shortcuts and type(cache.table) is Table:
                 index, pending = core.serve_reads(
                     cache.table,
                     ops,
@@ -938,12 +933,8 @@ class SnapshotRestorer:
     the data is invalid. ``on_chunk`` is called after each chunk.
     """
 
-    def __init__(
-        self,
-        table_type: type[AnyTable] = DEFAULT_TABLE,
-        on_chunk: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._reader = snapshot.SnapshotReader(valid_settings, table_type)
+    def __init__(self, on_chunk: Callable[[], None] = lambda: None) -> None:
+        self._reader = snapshot.SnapshotReader(valid_settings)
         self._on_chunk = on_chunk
         self.pending_bytes = 0
         """Charged size of the entries that have been decoded, until ``finish`` returns them."""

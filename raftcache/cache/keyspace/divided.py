@@ -14,7 +14,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Final
 
-from raftcache.cache.keyspace.table import OLDER, AnyTable, Columns, Edit, Entry, size_of
+from raftcache.cache.keyspace.table import OLDER, Columns, Edit, Entry, Table, size_of
 from raftcache.cache.types.runs import paced
 
 SWEEP_KEYS: Final = 256
@@ -65,8 +65,8 @@ class DividedTable:
 
     def __init__(
         self,
-        kept: AnyTable,
-        outgoing: AnyTable,
+        kept: Table,
+        outgoing: Table,
         leaves: Callable[[bytes], bool],
         is_pinned: Callable[[bytes, Entry], bool],
     ) -> None:
@@ -114,7 +114,7 @@ class DividedTable:
         for key, entry in leaving:
             self._move(key, entry, self.outgoing)
 
-    def _move(self, key: bytes, entry: Entry, target: AnyTable) -> None:
+    def _move(self, key: bytes, entry: Entry, target: Table) -> None:
         self.kept.forget(key)
         target.add(key, entry, self._is_pinned(key, entry), OLDER, 0)
 
@@ -147,7 +147,7 @@ class DividedTable:
     def is_unclassified(self, key: bytes) -> bool:
         return False
 
-    def _holder(self, key: bytes) -> AnyTable:
+    def _holder(self, key: bytes) -> Table:
         return self.outgoing if key in self.outgoing else self.kept
 
     def find(self, key: bytes) -> Entry | None:
@@ -198,7 +198,7 @@ class DividedTable:
     def edit(self, key: bytes, edit: Edit, pinned: bool, space_reserved: bool) -> None:
         self._reserve(key, edit.size, space_reserved).edit(key, edit, pinned, True)
 
-    def _reserve(self, key: bytes, size: int, space_reserved: bool) -> AnyTable:
+    def _reserve(self, key: bytes, size: int, space_reserved: bool) -> Table:
         """Make room for a value of ``size`` bytes, and return the table to store it in."""
         if not space_reserved:
             old = self.find(key)
@@ -258,7 +258,7 @@ class DividedTable:
             _free(table, min(table.older_bytes, self.used - target), spared)
 
 
-def _free(table: AnyTable, size: int, spared: tuple[bytes, ...]) -> None:
+def _free(table: Table, size: int, spared: tuple[bytes, ...]) -> None:
     budget, table.budget = table.budget, max(1, table.used)
     table.evict_for(size, spared)
     table.budget = budget

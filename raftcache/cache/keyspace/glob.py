@@ -1,38 +1,31 @@
-"""Linear-time matching of Redis glob-style patterns, equivalent to Redis's ``stringmatchlen``.
-
-Each segment between two stars is searched for once, starting where the previous segment ended, so
-there is no backtracking. A segment with wildcards is matched with the shift-and algorithm
-(Baeza-Yates and Gonnet, "A new approach to text searching", 1992). The time per byte of the key is
-independent of the pattern, and the longest pattern compiles in milliseconds.
-
-``PythonGlob`` is the reference implementation for ``native/storage/glob.c``.
-"""
+"""Redis glob-style patterns. ``native/storage/glob.c`` matches them in linear time."""
 
 from __future__ import annotations
 
 import re
 from functools import partial
-from sys import getsizeof
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from cachetools import LRUCache, cached
-
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 
 MAX_PATTERN_BYTES: Final = 512
 """Maximum pattern length. The protocol servers reject longer patterns."""
 MAX_PREFIX_BYTES: Final = 255
 """Maximum length of the prefix of a listing or a deletion."""
-MAX_PATTERNS: Final = 64
-"""Number of compiled patterns to cache, because every call of a ``SCAN`` repeats its pattern."""
 
 _ALL: Final = frozenset(range(256))
 _SPECIAL: Final = re.compile(rb"[*?[\\]")
 
 
-def matches(pattern: bytes, text: bytes) -> bool:
-    """Return whether ``pattern`` matches all of ``text``."""
-    return glob(pattern).matches(text)
+class Glob:
+    """A pattern. ``matches(text)`` returns whether it matches all of ``text``."""
+
+    __slots__ = ("matches",)
+    size = 320
+    """Memory usage in bytes, excluding the text of the pattern."""
+
+    def __init__(self, pattern: bytes) -> None:
+        self.matches = partial(core.glob_matches, pattern)
 
 
 def literal_prefix(pattern: bytes) -> bytes:
@@ -62,111 +55,6 @@ def _item_as_regex(item: frozenset[int]) -> bytes:
     negated = len(item) > len(_ALL) // 2
     members = re.escape(bytes(sorted(_ALL - item if negated else item)))
     return members if len(item) == 1 else b"[%b%b]" % (b"^" * negated, members)
-
-
-class _Literal:
-    """A pattern segment (the text between two ``*``) that contains no wildcards."""
-
-    __slots__ = ("_bytes", "length", "size")
-
-    def __init__(self, items: list[frozenset[int]]) -> None:
-        self._bytes = bytes(byte for (byte,) in items)
-        self.length = len(items)
-        self.size = getsizeof(self) + getsizeof(self._bytes)
-
-    def find(self, text: bytes, start: int, end: int) -> int:
-        """Return the offset of the first match within ``text[start:end]``, or -1."""
-        return text.find(self._bytes, start, end)
-
-
-class _Wildcard:
-    """A pattern segment that contains ``?`` or ``[...]``, matched with the shift-and algorithm.
-
-    Bit n of the search state is set if the last n + 1 bytes of the text match the first n + 1
-    positions of the segment.
-    """
-
-    __slots__ = ("_classes", "_masks", "length", "size")
-
-    def __init__(self, items: list[frozenset[int]]) -> None:
-        self.length = len(items)
-        item_masks: dict[frozenset[int], int] = {}
-        for position, item in enumerate(items):
-            item_masks[item] = item_masks.get(item, 0) | 1 << position
-        byte_masks = [item_masks.pop(_ALL, 0)] * 256
-        for item, bits in item_masks.items():
-            for byte in item:
-                byte_masks[byte] |= bits
-        classes = {mask: index for index, mask in enumerate(dict.fromkeys(byte_masks))}
-        self._classes = bytes(map(classes.__getitem__, byte_masks))
-        """The index in ``_masks`` for each byte value."""
-        self._masks = tuple(classes)
-        """Bit n of a byte's mask is set if the byte matches position n of the segment."""
-        self.size = sum(map(getsizeof, (self, self._classes, self._masks, *self._masks)))
-
-    def find(self, text: bytes, start: int, end: int) -> int:
-        state = 0
-        match_bit = 1 << (self.length - 1)
-        masks = self._masks
-        classes = self._classes
-        for offset in range(start, end):
-            state = (state << 1 | 1) & masks[classes[text[offset]]]
-            if state & match_bit:
-                return offset + 1 - self.length
-        return -1
-
-
-class PythonGlob:
-    """A compiled pattern."""
-
-    __slots__ = ("_first", "_last", "_middle", "size")
-
-    def __init__(self, pattern: bytes) -> None:
-        segments: list[_Literal | _Wildcard] = [
-            _Literal(items) if all(len(item) == 1 for item in items) else _Wildcard(items)
-            for items in _segments(pattern)
-        ]
-        self._first, *rest = segments
-        self._middle = rest[:-1]
-        self._last = rest[-1] if rest else None
-        self.size = getsizeof(self) + getsizeof(self._middle) + sum(x.size for x in segments)
-        """Memory usage in bytes, excluding the text of the pattern."""
-
-    def matches(self, text: bytes) -> bool:
-        """Return whether the pattern matches all of ``text``."""
-        offset = self._first.length
-        last = self._last
-        end = len(text) - (0 if last is None else last.length)
-        if (
-            offset > end
-            or (last is None and offset != end)
-            or self._first.find(text, 0, offset) != 0
-        ):
-            return False
-        for part in self._middle:
-            found = part.find(text, offset, end)
-            if found < 0:
-                return False
-            offset = found + part.length
-        return last is None or last.find(text, end, len(text)) == end
-
-
-class NativeGlob:
-    """A pattern that the C extension interprets, with the interface of ``PythonGlob``."""
-
-    __slots__ = ("matches",)
-    size = 320
-
-    def __init__(self, pattern: bytes) -> None:
-        self.matches = partial(core.glob_matches, pattern)
-
-
-if TYPE_CHECKING or not ENABLED:
-    Glob = PythonGlob
-else:
-    Glob = NativeGlob
-
-glob: Final = cached(LRUCache[bytes, Glob](MAX_PATTERNS))(Glob)
 
 
 def _segments(pattern: bytes) -> list[list[frozenset[int]]]:

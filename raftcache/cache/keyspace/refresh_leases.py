@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.glob import MAX_PREFIX_BYTES
-from raftcache.cache.keyspace.table import AnyTable
+from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import MAX_TTL_MS, ReleaseRefreshLease, Result, Status, TakeRefreshLease
 from raftcache.cache.result_views import RefreshLeaseResult
 from raftcache.cache.types.hashing import hash_of
@@ -53,7 +53,7 @@ class RefreshLeases:
         self._seed = seed
         self.table: dict[int, RefreshLease] = {}
 
-    def acquire(self, table: AnyTable, op: TakeRefreshLease) -> Result:
+    def acquire(self, table: Table, op: TakeRefreshLease) -> Result:
         """Grant a lease, unless another client holds it or the key has changed since the read."""
         if not 0 < op.ttl_ms <= MAX_TTL_MS:
             return Result(Status.INVALID)

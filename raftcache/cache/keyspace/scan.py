@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.keyspace import hash_slots
-from raftcache.cache.keyspace.glob import glob, literal_prefix
+from raftcache.cache.keyspace.glob import Glob, literal_prefix
 from raftcache.cache.keyspace.ring import Arc, halves
-from raftcache.cache.keyspace.table import HASH_BITS, AnyTable, IndexItem, index_item
+from raftcache.cache.keyspace.table import HASH_BITS, IndexItem, Table, index_item
 from raftcache.cache.ops import ARC_SPLIT, Result, Scan
 from raftcache.cache.result_views import ScanPage
 
@@ -50,7 +50,7 @@ def prefix_of(op: Scan) -> bytes:
     return op.prefix or literal_prefix(op.pattern or b"")
 
 
-def candidates(table: Callable[[], AnyTable], op: Scan) -> Iterator[IndexItem]:
+def candidates(table: Callable[[], Table], op: Scan) -> Iterator[IndexItem]:
     """Yield the items that ``op`` examines. The table may change or be replaced in between."""
 
     def walk(hashed: bool, rank: int, start: bytes, prefix: bytes) -> Iterator[IndexItem]:
@@ -122,5 +122,5 @@ def matcher(
 
     if pattern is None or pattern == b"*":
         return in_scope
-    matches = glob(pattern).matches
+    matches = Glob(pattern).matches
     return lambda key: in_scope(key) and matches(name_of(key))

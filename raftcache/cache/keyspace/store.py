@@ -27,12 +27,11 @@ from raftcache.cache.keyspace.refresh_leases import RefreshLeases
 from raftcache.cache.keyspace.ring import FULL_ARC, POINT_OF_SLOT
 from raftcache.cache.keyspace.scan import candidates
 from raftcache.cache.keyspace.table import (
-    DEFAULT_TABLE,
     MAX_KEY_BYTES,
-    AnyTable,
     Edit,
     Entry,
     Ghosts,
+    Table,
     size_of,
 )
 from raftcache.cache.ops import MAX_RAISED_VERSION, Configure, Evict, Result, Scan, Stage, Status
@@ -42,7 +41,7 @@ from raftcache.cache.types.hashing import hash_of
 from raftcache.cache.types.meter import UNLIMITED, Meter, charge
 from raftcache.cache.types.runs import paced
 from raftcache.config.limits import WorkLimits
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 
 EvictionRule = tuple[str, tuple[bytes, ...]]
 """A policy name from ``eviction.RULES``, and the protected prefixes."""
@@ -88,8 +87,10 @@ class Cache:
     The state machine keeps ``clock_origin_ms``, ``table.time_ms`` and ``table.version`` up to date.
     """
 
-    def __init__(self, table_type: type[AnyTable] = DEFAULT_TABLE) -> None:
-        self.table = table_type(RULES[DEFAULT_POLICY][0], Ghosts())
+    def __init__(self) -> None:
+        self.shortcuts = True
+        """Whether C may run instead of the Python rules. No result or state depends on it."""
+        self.table = Table(RULES[DEFAULT_POLICY][0], Ghosts())
         self.table.entry_bytes = ENTRY_BYTES
         self._set_rule((DEFAULT_POLICY, ()))
         self.next_rule: EvictionRule | None = None
@@ -98,7 +99,7 @@ class Cache:
         """The Unix time at which the group clock was 0."""
         self.max_clock_origin_ms = 0
         """The latest that this time can be by the wall clocks, or 0 if they agree with it."""
-        self.discarded: deque[AnyTable] = deque()
+        self.discarded: deque[Table] = deque()
         """Discarded tables whose memory ``reclaim`` has not freed yet."""
         self._blocked = 0
         """Number of consecutive tables in ``discarded`` that had to wait for a snapshot."""
@@ -131,7 +132,7 @@ class Cache:
         """The setting with which the last ``Divide`` assigns keys to slots."""
 
     @property
-    def tables(self) -> tuple[AnyTable, ...]:
+    def tables(self) -> tuple[Table, ...]:
         """The tables that hold the entries: this group's and, during a sweep, the child's."""
         return (self.table,) if self.outgoing is None else cast(DividedTable, self.table).halves
 
@@ -259,8 +260,8 @@ class Cache:
 
     @property
     def native(self) -> core._Cache | None:
-        """The state that writes in C use, or None unless ``table`` is one C table."""
-        if not (ENABLED and isinstance(self.table, core.Table)):
+        """The state that writes in C use, or None without ``shortcuts`` or during a split."""
+        if not (self.shortcuts and type(self.table) is Table):
             return None
         return (
             self.table,
@@ -345,7 +346,7 @@ class Cache:
                 self._take_locks(table)
             self.discarded.append(table)
 
-    def _take_locks(self, table: AnyTable) -> None:
+    def _take_locks(self, table: Table) -> None:
         """Move the locks out of a flushed table, with their versions and fencing tokens."""
         for database, _, _ in table.databases():
             scan = Scan(0, 0, database=database, prefix=LOCK_PREFIX, in_key_order=True)
@@ -359,7 +360,7 @@ class Cache:
         """Start the sweep, or continue it with the ``outgoing`` of a snapshot."""
         if outgoing is None:
             self.switch_rule(self.rule)
-            outgoing = Cache(type(self.table))
+            outgoing = Cache()
             outgoing.set_seed(self.table.seed)
             outgoing.switch_rule(self.rule)
         middle = sum(self.arc) // 2
@@ -372,7 +373,7 @@ class Cache:
 
         # ``self.is_pinned`` is equivalent, but would create a reference cycle.
         divided = DividedTable(self.table, outgoing.table, leaves, outgoing.is_pinned)
-        self.table = cast(AnyTable, divided)
+        self.table = cast(Table, divided)
 
     def sweep(self, *, background: bool) -> None:
         """Do a log entry's part of the sweep, which is smaller if clients wait for the entry."""
@@ -407,13 +408,14 @@ class Cache:
             removals[bucket] = max(version, removals.get(bucket, 0))
         # Both keep the whole history, so that ``missing_since`` never decreases.
         self.table.removals = removals
+        child.shortcuts = self.shortcuts
         child.table.removals = dict(removals)
         child.refresh_leases.table = dict(self.refresh_leases.table)
         return child
 
-    def _new_table(self, policy: str) -> AnyTable:
+    def _new_table(self, policy: str) -> Table:
         """Return an empty table that inherits the counters and settings of the current one."""
-        old, new = self.table, type(self.table)(policy, Ghosts())
+        old, new = self.table, Table(policy, Ghosts())
         for name in CARRIED_OVER:
             setattr(new, name, getattr(old, name))
         new.removals = dict(old.removals)

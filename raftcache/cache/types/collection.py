@@ -3,33 +3,20 @@
 A collection keeps all its state in a few ``Elements`` containers, its *parts*. Copying, size
 accounting, snapshots and transfer to other groups therefore work the same way for every type. A
 stored collection is immutable: a write modifies a copy that shares almost all its memory. Tables
-store collections in a more compact form (see ``packed``).
-The C extension overrides the most frequently called methods in each subclass.
+store collections in a more compact form (see ``native/storage/packed.h``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, ClassVar, Final, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 
 import msgspec
 
-from raftcache.cache.types.btree import Elements, PythonElements, walk
+from raftcache.cache.types.btree import Elements, walk
 from raftcache.cache.types.meter import charge, join_in_steps
 from raftcache.native import core
 
-ELEMENT_BYTES: Final = 4
-"""Memory overhead of an element beyond its key and value."""
-PART_BYTES: Final = 4
-"""Memory overhead of each nonempty container (part) of a collection."""
-LEAF_PART_BYTES: Final = 512
-"""Size, including ``ELEMENT_BYTES``, up to which a part is charged no ``LEAF_BYTES``."""
-LEAF_BYTES: Final = 64
-"""Memory overhead of a B-tree leaf: its header, its share of a branch, and that of the allocator.
-
-Leaves are exactly sized, and hold 256 to 1,024 bytes or one larger element. A tree is charged one
-leaf per ``LEAF_PART_BYTES``, but at most one per element.
-"""
 _PATCHED_SPLICES: Final = 1024
 """Number of logged changes that ``Collection.patch`` applies before it lets the event loop run."""
 
@@ -95,57 +82,32 @@ class Collection:
     def parts(self) -> list[Elements]:
         return [getattr(self, slot) for slot in self.__slots__]
 
-    @property
-    def size(self) -> int:
-        """Size in bytes, as counted toward the memory budget.
+    if TYPE_CHECKING:  # ``declare_collection`` defines these in each subclass
 
-        It approximates the memory that the C table allocates, but depends only on the elements of
-        the parts. All replicas must compute the same size, or they would evict different entries.
-        """
-        size = 0
-        for slot in self.__slots__:
-            part = getattr(self, slot)
-            if count := len(part):
-                stored = part.size + ELEMENT_BYTES * count
-                size += PART_BYTES + stored
-                if stored > LEAF_PART_BYTES:
-                    size += min(LEAF_BYTES * stored // LEAF_PART_BYTES, LEAF_BYTES * count)
-        return size
+        @property
+        def size(self) -> int:
+            """Size in bytes, as counted toward the memory budget.
 
-    @property
-    def changed(self) -> bool:
-        """Whether the collection has been modified since it was created or copied."""
-        for slot in self.__slots__:  # noqa: SIM110  # a generator takes three times as long
-            if getattr(self, slot).changed:
-                return True
-        return False
+            It approximates the memory that the table allocates, but depends only on the elements,
+            because all replicas must evict the same entries.
+            """
 
-    def copy(self) -> Self:
-        """Return an independent copy in constant time."""
-        other = object.__new__(type(self))
-        for slot in self.__slots__:
-            setattr(other, slot, getattr(self, slot).copy())
-        return other
+        @property
+        def changed(self) -> bool:
+            """Whether the collection has been modified since it was created or copied."""
 
-    def tracked(self, key: bytes) -> Self:
-        """Return a copy of the collection at ``key`` that records its changes as splices."""
-        other = object.__new__(type(self))
-        for slot in self.__slots__:
-            setattr(other, slot, getattr(self, slot).tracked(key))
-        return other
+        @property
+        def origin(self) -> bytes | None:
+            """The key whose stored value the splices apply to, or None if untracked."""
 
-    @property
-    def origin(self) -> bytes | None:
-        """The key whose stored value the splices apply to, or None if untracked."""
-        for slot in self.__slots__:
-            origin: bytes | None = getattr(self, slot).origin
-            if origin is not None:
-                return origin
-        return None
+        def copy(self) -> Self:
+            """Return an independent copy in constant time."""
 
-    def splices(self, origin: bytes | None) -> tuple[bytes, ...]:
-        """Return the changes since the value at ``origin``, or since an empty one for None."""
-        return tuple([getattr(self, slot).splices(origin) for slot in self.__slots__])
+        def tracked(self, key: bytes, /) -> Self:
+            """Return a copy of the collection at ``key`` that records its changes as splices."""
+
+        def splices(self, origin: bytes | None, /) -> tuple[bytes, ...]:
+            """Return the changes since the value at ``origin``, or since an empty one for None."""
 
     def patch(self, splices: Sequence[bytes]) -> None:
         """Apply the result of ``splices``, or raise ``ValueError`` if it is malformed."""
@@ -156,14 +118,6 @@ class Collection:
             while offset < len(each):
                 charge(count, offset - start)
                 start, offset = offset, getattr(self, slot).patch(each, offset, count)
-
-    def convert_to_python(self) -> None:
-        """Convert the parts to ``PythonElements``."""
-        for slot, part in zip(self.__slots__, self.parts, strict=True):
-            if not isinstance(part, PythonElements):
-                python_part = PythonElements()
-                python_part.extend(part.keys(), part.values())
-                setattr(self, slot, python_part)
 
 
 def length_of(value: Value) -> int:

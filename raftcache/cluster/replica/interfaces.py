@@ -7,7 +7,6 @@ from typing import NamedTuple, Protocol
 
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.ring import Arc
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
 from raftcache.cache.ops import Configure
 from raftcache.cluster.batches import MAX_SHARED_BATCH_BYTES, Batch
 from raftcache.cluster.replica.backpressure import Backpressure
@@ -42,8 +41,8 @@ class ReplicaOptions(NamedTuple):
     """Maximum number of log entries that are proposed but not yet applied."""
     large_bytes: int = MAX_SHARED_BATCH_BYTES
     """A larger write batch is queued separately from small batches."""
-    table_type: type[AnyTable] = DEFAULT_TABLE
-    """The implementation of the key table; the one in the C extension if it is available."""
+    shortcuts: bool = True
+    """See ``Cache.shortcuts``."""
     max_response_bytes: int = 32 * 1024 * 1024
     """Maximum size of the reply to a collection read."""
     max_frame: int = 64 * 1024 * 1024

@@ -51,8 +51,6 @@ APPLY_STEP_S: Final = 0.005
 MAX_REPORTED_KEYS: Final = 32_768
 MAX_REPORTED_BYTES: Final = 8 * 1024 * 1024
 """An entry with more changed keys or bytes of keys is reported as a gap, so as not to block."""
-RESIZE_S_PER_KEY: Final = 3e-7
-"""Time for which resizing a dict blocks the event loop: twice the measured value."""
 
 _OK: Final = Result(Status.OK)
 _UNAVAILABLE: Final = Result(Status.UNAVAILABLE)
@@ -374,10 +372,10 @@ class Replica:
         return b"%d" % self.machine.stats.bytes
 
     def longest_apply_s(self) -> float:
-        return 0.0 if self.machine.native else RESIZE_S_PER_KEY * len(self.machine.cache)
+        return 0.0
 
     def snapshot_reader(self) -> SnapshotRestorer:
-        return self._host.container.new_restorer(self.options.table_type)
+        return self._host.container.new_restorer()
 
     def install(self, restored: Machine, elapsed_ms: int = 0) -> None:
         """Replace the state with a restored snapshot, preserving this replica's statistics.
@@ -592,6 +590,6 @@ class Replica:
 
 
 def _without_slots(options: ReplicaOptions) -> Machine:
-    machine = Machine(table_type=options.table_type)
+    machine = Machine(shortcuts=options.shortcuts)
     machine.cache.arc = NO_ARC
     return machine

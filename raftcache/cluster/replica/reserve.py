@@ -27,12 +27,12 @@ from typing import Final
 
 import structlog
 
-from raftcache.cache.types.btree import free_dropped
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.replica.catch_up import CatchUp
 from raftcache.cluster.replica.replica import Replica
 from raftcache.config import Settings
 from raftcache.config.memory import reserve_bytes
+from raftcache.native import core
 from raftcache.raft.compaction import log_trimming
 from raftcache.raft.group import MAX_READ_LAG, RaftGroup
 from raftcache.runtime.buggify import buggify, mark
@@ -108,7 +108,7 @@ class MemoryReserve:
         control_due = any(x.topology.control_due for x in replicas)
         if all(x.idle for x in replicas) and not (control_due or self._deleted):
             return
-        retaining = bool(self._deleted or free_dropped(0) or any(map(_retains, replicas)))
+        retaining = bool(self._deleted or core.free_dropped(0) or any(map(_retains, replicas)))
         if retaining or control_due:
             self._runtime.background.run(self._free)
         retained = self._retained_bytes(replicas, retaining)
@@ -145,7 +145,7 @@ class MemoryReserve:
         """Free some deleted data or shrink a table, and return whether more can be freed."""
         self._deleted[:] = [each for each in self._deleted if each.machine.cache.discarded]
         machines = [each.machine for each in (*self._deleted, *self._replicas.values())]
-        return free_dropped(FREED_PER_STEP) or any(x.reclaim(FREED_PER_STEP) for x in machines)
+        return core.free_dropped(FREED_PER_STEP) or any(x.reclaim(FREED_PER_STEP) for x in machines)
 
     def _retained_bytes(self, replicas: list[Replica], retaining: bool) -> int:
         if self.allocated_bytes is None:

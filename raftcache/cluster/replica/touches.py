@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, islice
 from typing import Final
 
-from raftcache.cache.keyspace.table import AnyTable
+from raftcache.cache.keyspace.table import Table
 from raftcache.cluster.packing import in_chunks
 
 MAX_WAITING: Final = 4096
@@ -77,7 +77,7 @@ class Recency:
         """Number of touches that can be queued now."""
         return max(0, min(self._bucket.tokens, MAX_WAITING - len(self.waiting)))
 
-    def record(self, table: AnyTable, key: bytes) -> None:
+    def record(self, table: Table, key: bytes) -> None:
         """Queue a touch unless it is a repeat or over the limit. Call ``age`` periodically."""
         if self.capacity and table.record_access(key, self.generation):
             self.add((key,))
@@ -94,7 +94,7 @@ class Recency:
         self._bucket.tokens -= max(len(keys), size // BYTES_PER_TOKEN)
         self.waiting.update(dict.fromkeys(keys))
 
-    def age(self, table: AnyTable) -> None:
+    def age(self, table: Table) -> None:
         """Advance ``generation`` if it has ended, and refill the rate limiter."""
         now = self._now()
         self._bucket.refill(now)

@@ -19,7 +19,7 @@ from typing import Final
 
 from raftcache.cache.databases import database_of
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import MAX_SURVEYED, IndexItem, Table
+from raftcache.cache.keyspace.table import IndexItem
 from raftcache.cluster.messages import UsageReply
 from raftcache.cluster.prefixes import common_prefix
 from raftcache.cluster.usage.traffic import (
@@ -146,7 +146,6 @@ class Summary:
             figures[: len(sizes)] = map(add, figures, sizes)
             names += [name for _, name in sampled]
             self._add_large(sampled)
-            self.usage.exact &= type(table) is not Table or sizes[0] <= MAX_SURVEYED
         return figures, names
 
     def _add_large(self, keys: list[tuple[int, bytes]]) -> None:

@@ -682,10 +682,23 @@ PyObject *decode_commands(PyObject *module, PyObject *bytes)
     return NULL;
 }
 
+/* Return a signed or unsigned integer, or NULL if there is none or on a Python error. */
+static PyObject *unpack_number(Input *input)
+{
+    Input start = *input;
+    uint64_t positive;
+    int64_t negative;
+    if (unpack_uint(input, &positive))
+        return PyLong_FromUInt64(positive);
+    *input = start;
+    return unpack_int(input, &negative) ? PyLong_FromInt64(negative) : NULL;
+}
+
 PyObject *decode_entry(PyObject *module, PyObject *args)
 {
-    PyObject *payload, *batches, *touched = NULL, *result = NULL;
-    if (!PyArg_ParseTuple(args, "OO", &payload, &batches) || (batches != Py_None && !check_batches(batches)))
+    PyObject *payload, *batches = Py_None, *touched = NULL, *result = NULL;
+    PyObject *now_ms = NULL, *clock_origin_ms = NULL, *min_version = NULL;
+    if (!PyArg_ParseTuple(args, "O|O", &payload, &batches) || (batches != Py_None && !check_batches(batches)))
         return NULL;
     CommandBatch *batch = new_batch();
     if (batch == NULL || PyObject_GetBuffer(payload, &batch->source, PyBUF_SIMPLE) < 0) {
@@ -694,10 +707,10 @@ PyObject *decode_entry(PyObject *module, PyObject *args)
     }
     const uint8_t *begin = batch->source.buf;
     Input input = {begin, begin + batch->source.len};
-    uint64_t fields, now_ms, touches, records, clock_origin_ms = 0, min_version = 0;
+    uint64_t fields, touches, records;
     Span key, receipts;
     if (batch->source.len > UINT32_MAX || !unpack_array(&input, &fields) || fields != LOG_ENTRY_FIELDS
-        || !unpack_uint(&input, &now_ms) || now_ms > INT64_MAX || !unpack_array(&input, &touches)
+        || (now_ms = unpack_number(&input)) == NULL || !unpack_array(&input, &touches)
         || touches > (uint64_t)batch->source.len || (touched = PyTuple_New((Py_ssize_t)touches)) == NULL)
         goto end;
     for (uint64_t i = 0; i < touches; i++) {
@@ -724,17 +737,18 @@ PyObject *decode_entry(PyObject *module, PyObject *args)
         if (!unpack_record(batch, &input, op, decode_op))
             goto end;
     }
-    if (unpack_uint(&input, &clock_origin_ms) && clock_origin_ms <= INT64_MAX && unpack_uint(&input, &min_version)
-        && min_version <= INT64_MAX && unpack_bin(&input, &receipts) && input.pos == input.end)
-        result = Py_BuildValue("KOOKKN", (unsigned long long)now_ms, touched, batch,
-                               (unsigned long long)clock_origin_ms, (unsigned long long)min_version,
-                               as_bytes(receipts));
+    if ((clock_origin_ms = unpack_number(&input)) != NULL && (min_version = unpack_number(&input)) != NULL
+        && unpack_bin(&input, &receipts) && input.pos == input.end)
+        result = Py_BuildValue("OOOOON", now_ms, touched, batch, clock_origin_ms, min_version, as_bytes(receipts));
 end:
+    Py_XDECREF(now_ms);
     Py_XDECREF(touched);
+    Py_XDECREF(clock_origin_ms);
+    Py_XDECREF(min_version);
     Py_DECREF(batch);
-    if (result == NULL && PyErr_Occurred() && !PyErr_ExceptionMatches(PyExc_MemoryError))
-        PyErr_Clear(); /* an operation is invalid */
-    return result == NULL && !PyErr_Occurred() ? Py_NewRef(Py_None) : result;
+    if (result == NULL && !(PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_MemoryError)))
+        PyErr_SetString(PyExc_ValueError, "cannot decode the log entry");
+    return result;
 }
 
 static Py_ssize_t batch_length(CommandBatch *batch)

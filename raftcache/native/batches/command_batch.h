@@ -213,7 +213,7 @@ size_t batch_bytes(const CommandBatch *batch);
 /* Append a Python operation of about ``bytes`` bytes. Returns false on a Python error or if out of memory. */
 bool batch_add_object(CommandBatch *batch, PyObject *op, size_t bytes);
 
-/* See ``command_batch.encode_entry``. The records of ``batches`` are copied only once. */
+/* Encode a log entry. The records of ``batches`` are copied only once. */
 PyObject *encode_entry(PyObject *module, PyObject *args);
 
 /* Decode a single-key operation. Returns false for any other operation. */
@@ -228,7 +228,7 @@ bool unpack_inspect(Input *input, Record *record, const uint8_t *begin);
 /* Decode the commands forwarded by another node. Raises ValueError if the bytes are invalid. */
 PyObject *decode_commands(PyObject *module, PyObject *bytes);
 
-/* See ``command_batch.decode_entry``. The Python operations of ``batches`` are reused. */
+/* Decode a log entry, or raise ValueError. The Python operations of ``batches`` are reused. */
 PyObject *decode_entry(PyObject *module, PyObject *args);
 
 extern PyTypeObject CommandBatchType;

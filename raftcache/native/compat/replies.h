@@ -1,5 +1,4 @@
-/* RESP encoding of the replies that command handlers return. ``compat.redis.commands.replies.encode_chunks_in_python`` is the
- * specification. */
+/* RESP encoding of the replies that command handlers return (see ``compat.redis.commands.replies``). */
 
 #pragma once
 

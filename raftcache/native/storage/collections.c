@@ -2,9 +2,13 @@
 
 CollectionType collection_types[TYPE_COUNT];
 
-/* Memory overheads of a collection and its elements, in bytes. Must match ``collection.py``. */
+/* Memory overheads in bytes, of an element beyond its key and value and of a nonempty part. They are replicated state:
+ * with different sizes, replicas would evict different entries. */
 #define ELEMENT_BYTES 4
 #define PART_BYTES 4
+/* Leaves are exactly sized, and hold 256 to 1,024 bytes or one larger element. A part above ``LEAF_PART_BYTES`` is
+ * charged one leaf per that size, but at most one per element. ``LEAF_BYTES`` covers a leaf's header, its share of a
+ * branch, and that of the allocator. */
 #define LEAF_PART_BYTES 512
 #define LEAF_BYTES 64
 
@@ -45,43 +49,30 @@ bool has_members(PyObject *collection, const CollectionType *kind)
     return first > 0;
 }
 
-/* -- C versions of the methods of ``Collection``. Each calls the Python method if a part is implemented in Python. */
+/* -- the methods of ``Collection`` */
 
-/* Return the attribute ``name`` of ``super()`` for a collection, or NULL on a Python error. */
-static PyObject *inherited(PyObject *self, const char *name)
+static PyObject *invalid_parts(void)
 {
-    PyObject *base = PyObject_CallFunctionObjArgs((PyObject *)&PySuper_Type, Py_TYPE(self), self, NULL);
-    PyObject *attribute = base == NULL ? NULL : PyObject_GetAttrString(base, name);
-    Py_XDECREF(base);
-    return attribute;
-}
-
-/* Call the inherited method ``name`` with ``argument``, or without arguments if that is NULL. */
-static PyObject *call_inherited(PyObject *self, const char *name, PyObject *argument)
-{
-    PyObject *method = inherited(self, name);
-    PyObject *result = method == NULL ? NULL : PyObject_CallFunctionObjArgs(method, argument, NULL);
-    Py_XDECREF(method);
-    return result;
+    return PyErr_Format(PyExc_TypeError, "each part of a collection must be an Elements object");
 }
 
 static PyObject *collection_copy(PyObject *self, PyObject *unused)
 {
     const CollectionType *kind = kind_of(self);
-    return kind == NULL ? call_inherited(self, "copy", NULL) : copy_parts(kind, self, NULL);
+    return kind == NULL ? invalid_parts() : copy_parts(kind, self, NULL);
 }
 
 PyObject *collection_tracked(PyObject *self, PyObject *key)
 {
     const CollectionType *kind = kind_of(self);
-    return kind == NULL ? call_inherited(self, "tracked", key) : copy_parts(kind, self, key);
+    return kind == NULL ? invalid_parts() : copy_parts(kind, self, key);
 }
 
 PyObject *collection_splices(PyObject *self, PyObject *origin)
 {
     const CollectionType *kind = kind_of(self);
     if (kind == NULL)
-        return call_inherited(self, "splices", origin);
+        return invalid_parts();
     PyObject *all = PyTuple_New((Py_ssize_t)kind->slots);
     for (size_t i = 0; all != NULL && i < kind->slots; i++) {
         PyObject *splices = elements_splices(part_of(self, kind, i), origin);
@@ -108,7 +99,7 @@ size_t size_of_collection(PyObject *collection, const CollectionType *kind)
 static PyObject *collection_size(PyObject *self, void *unused)
 {
     const CollectionType *kind = kind_of(self);
-    return kind == NULL ? inherited(self, "size") : PyLong_FromSize_t(size_of_collection(self, kind));
+    return kind == NULL ? invalid_parts() : PyLong_FromSize_t(size_of_collection(self, kind));
 }
 
 bool has_changed(PyObject *collection, const CollectionType *kind)
@@ -122,7 +113,7 @@ bool has_changed(PyObject *collection, const CollectionType *kind)
 static PyObject *collection_changed(PyObject *self, void *unused)
 {
     const CollectionType *kind = kind_of(self);
-    return kind == NULL ? inherited(self, "changed") : PyBool_FromLong(has_changed(self, kind));
+    return kind == NULL ? invalid_parts() : PyBool_FromLong(has_changed(self, kind));
 }
 
 PyObject *collection_origin(PyObject *self, void *unused)
@@ -131,7 +122,7 @@ PyObject *collection_origin(PyObject *self, void *unused)
     for (size_t i = 0; kind != NULL && i < kind->slots; i++)
         if (part_of(self, kind, i)->origin != NULL)
             return Py_NewRef(part_of(self, kind, i)->origin);
-    return kind == NULL ? inherited(self, "origin") : Py_NewRef(Py_None);
+    return kind == NULL ? invalid_parts() : Py_NewRef(Py_None);
 }
 
 static PyMethodDef collection_methods[] = {
@@ -162,7 +153,7 @@ PyObject *declare_collection(PyObject *module, PyObject *args)
     if (!PyArg_ParseTuple(args, "O!ipO!", &PyType_Type, &kind.type, &number, &kind.queue, &PyList_Type, &slots))
         return NULL;
     if (number < HASH_TYPE || number >= TYPE_COUNT)
-        Py_RETURN_NONE;
+        return PyErr_Format(PyExc_ValueError, "add the collection type %d to TypeNumber", number);
     for (; kind.slots < (size_t)PyList_GET_SIZE(slots); kind.slots++) {
         PyObject *slot = PyList_GET_ITEM(slots, (Py_ssize_t)kind.slots);
         if (kind.slots == MAX_SLOTS || !Py_IS_TYPE(slot, &PyMemberDescr_Type))

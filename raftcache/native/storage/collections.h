@@ -35,7 +35,7 @@ static inline Elements *part_of(PyObject *collection, const CollectionType *kind
     return (Elements *)*slot_in(collection, kind, index);
 }
 
-/* Return the type of ``value``, or NULL unless it is a collection whose parts are all implemented in C. */
+/* Return the type of ``value``, or NULL unless it is a collection with all its parts. */
 const CollectionType *kind_of(PyObject *value);
 
 /* Return a copy of ``old`` (empty if NULL), tracked unless ``origin`` is NULL. Returns NULL on a Python error. */
@@ -50,14 +50,14 @@ PyObject *collection_tracked(PyObject *self, PyObject *key);
 /* Implements ``Collection.splices``. */
 PyObject *collection_splices(PyObject *self, PyObject *origin);
 
-/* Like ``Collection.size``. */
+/* Implements ``Collection.size``. */
 size_t size_of_collection(PyObject *collection, const CollectionType *kind);
 
-/* Like ``Collection.changed``. */
+/* Implements ``Collection.changed``. */
 bool has_changed(PyObject *collection, const CollectionType *kind);
 
 /* Implements ``Collection.origin``. */
 PyObject *collection_origin(PyObject *self, void *unused);
 
-/* ``declare_collection``: register a subclass of ``Collection``, and override its most frequently called methods. */
+/* ``declare_collection``: register a subclass of ``Collection``, and define the methods that copy and measure it. */
 PyObject *declare_collection(PyObject *module, PyObject *args);

@@ -1,5 +1,4 @@
-/* Partial updates of a value, in time proportional to the bytes written. ``edit`` and ``overwrite`` in
- * ``cache/keyspace/table.py`` define the behavior. */
+/* Partial updates of a value, in time proportional to the bytes written. */
 
 #pragma once
 

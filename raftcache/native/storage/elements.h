@@ -1,4 +1,4 @@
-/* Python bindings of ``Elements``. ``cache/types/btree.py`` specifies its methods. */
+/* Python bindings of ``Elements``. ``_core.pyi`` specifies its methods. */
 
 #pragma once
 

@@ -33,7 +33,7 @@ typedef struct {
      * ``knobs.inline_bytes`` are stored like this, so that they are never copied. */
     uint8_t is_object : 1;
     /* Whether the value is a ``cache.types.collection.Collection``. If so, ``value_bytes`` is its ``size``. It is
-     * packed into ``data`` (``storage/packed.h``), unless it has pure Python parts and is therefore an object. */
+     * packed into ``data`` (``storage/packed.h``). */
     uint8_t is_collection : 1;
     /* Eviction policy generation that the entry belongs to (``storage/table.h``). */
     uint8_t policy_generation : 1;

@@ -2,7 +2,7 @@
 
 #include "meter.h"
 
-/* Must match ``btree.py``. */
+/* The removal count that makes a splice empty the container. */
 #define ALL_ELEMENTS ((uint64_t)1 << 32)
 
 /* Maximum size of a splice's header, which consists of up to four LEB128 numbers. */

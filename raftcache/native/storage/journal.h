@@ -1,5 +1,9 @@
 /* The journal in which an ``Elements`` container records its changes for replication. Each change is a "splice", which
- * removes elements at a rank and may insert one. ``cache/types/btree.py`` describes the encoding.
+ * removes elements at a rank and may insert one.
+ *
+ * A splice is a sequence of LEB128 numbers: a rank, the number of elements to remove there, and 0 if nothing is
+ * inserted. Otherwise, the third number is the length of the new key plus 1, followed by the length of the value, the
+ * key and the value.
  *
  * Copies of a container share the journal, which is a chain of segments. A copy whose changes end at the end of a
  * segment appends to it in place. Any other copy, such as one that a rollback has restored, starts a new segment. */
@@ -9,7 +13,7 @@
 #include "../base/buffer.h"
 #include "btree.h"
 
-/* Must match ``_SPLICE_BYTES`` in ``btree.py``. */
+/* Approximate encoded size of a splice, excluding its key and value. */
 #define SPLICE_BYTES 6
 
 typedef struct {

@@ -1,4 +1,4 @@
-/* Measurement and limits for the work of commands. ``cache/types/meter.py`` is the specification. */
+/* Measurement and limits for the work of commands. ``cache/types/meter.py`` defines the terms. */
 
 #pragma once
 

@@ -1,8 +1,16 @@
-/* The form in which an entry stores a collection. ``cache/types/packed.py`` describes the layout.
+/* The compact form in which an entry stores a collection.
  *
- * A collection consists of several B+ trees, its "parts". A small part is copied into the entry (inline), in nearly the
- * format of a leaf. For a larger part, the entry holds a ``Tree`` with a reference to the root. The ``Tree`` structures
- * precede the inline parts. No field in an entry is aligned. */
+ * Most collections are small, and the objects of a ``Collection`` would need several times the memory of its elements.
+ * A small part is therefore copied into the entry (inline), in nearly the format of a leaf. For a larger part, the
+ * entry holds a ``Tree`` with a reference to the root. Every access creates a new ``Collection``, in time that is
+ * independent of its size. Packing affects neither results nor ``Collection.size``.
+ *
+ * The header has 3 bytes: the type number, a bit mask of the inline parts and a bit mask of the trees. The remaining
+ * parts are empty. The ``Tree`` structures follow, and then the inline parts. An inline part consists of the number of
+ * elements, their total length, the offset of each key and value, and then the keys and values. These numbers have 16
+ * bits and are little-endian. No field is aligned.
+ *
+ * If all parts are small, the packed bytes depend only on the elements. Snapshots contain this "inline form". */
 
 #pragma once
 
@@ -42,8 +50,8 @@ PyObject *unpack_collection(const uint8_t *packed, PyObject *origin);
  * as ``packed`` and ``view`` are. */
 void view_parts(Tree **parts, const CollectionType *kind, const uint8_t *packed, PartsView *view);
 
-/* Like ``packed.inline_form``, but also returns None if a part is implemented in Python. */
+/* ``inline_form(collection)``: return the inline form, or None if a part is too large. */
 PyObject *inline_form(PyObject *module, PyObject *collection);
 
-/* Like ``packed.from_inline_form``. */
+/* ``from_inline_form(data)``: return the collection, or raise ValueError. */
 PyObject *from_inline_form(PyObject *module, PyObject *data);

@@ -1,4 +1,4 @@
-/* Point-in-time view of a table, for snapshots. ``cache.keyspace.table.Frozen`` defines the behavior. */
+/* Point-in-time view of a table, for snapshots. ``_core.pyi`` specifies ``Frozen``. */
 
 #pragma once
 

@@ -48,7 +48,15 @@ bool free_retained(Table *table, int64_t limit)
     return false;
 }
 
-/* -- eviction policies (see ``eviction.py``) */
+/* -- eviction policies
+ *
+ * LRU tracks the evictable entries in one queue, from the least to the most recently used.
+ *
+ * S3-FIFO (Yang et al., SOSP 2023, here with sizes in bytes) has two queues, and an access count for each entry, its
+ * "mark". New keys enter the small queue, which has 10% of the budget. Keys that are accessed again move to the main
+ * queue. ``Ghosts`` remembers the keys evicted from the small queue, at most one per evictable entry.
+ *
+ * A write never evicts its own keys, which are "spared". At the head of the small queue, they move to the main one. */
 
 /* Return the eviction queue in which a new entry for ``key`` belongs, or NULL on a Python error. */
 static Queue *queue_for_new(Table *table, Span key)

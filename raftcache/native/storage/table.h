@@ -1,5 +1,5 @@
-/* The entries of one group, indexed by key, eviction order and expiration time. ``cache/keyspace/table.py`` is the
- * equivalent Python implementation and documents the behavior. */
+/* The entries of one group, indexed by key, eviction order and expiration time. ``_core.pyi`` has the contracts of the
+ * methods, and ``table.c`` the eviction policies. */
 
 #pragma once
 
@@ -11,7 +11,7 @@
 /* Eviction policies. */
 typedef enum { LRU, S3FIFO, POLICY_COUNT } Policy;
 
-/* Must match ``eviction.py``. */
+/* Maximum access count under S3-FIFO. */
 #define S3_MAX_COUNT 3
 /* Queue numbers. S3-FIFO uses SMALL and MAIN, and LRU only queue 0. UNCLASSIFIED_PINNED holds the unclassified entries
  * that the previous policy pinned. */
@@ -277,7 +277,7 @@ static inline const Content *view_content(Entry *entry, Content *content)
 /* Return a new entry that is not in the table yet, or NULL on a Python error. */
 Entry *new_entry_block(Table *table, Span key, const Content *content);
 
-/* Like ``Table._assign_queue``. Returns false on a Python error or if out of memory. */
+/* Requeue an older, condemned or unclassified entry. Returns false on a Python error or if out of memory. */
 bool reclassify(Table *table, Entry *entry, bool pinned, bool accessed);
 
 /* Report a read to the eviction policy. Returns false on a Python error or if out of memory. */

@@ -8,7 +8,7 @@
 #include "snapshots.h"
 #include "survey.h"
 
-/* Maximum number of slots that ``random_key`` probes, as in ``table.py``. */
+/* Maximum number of slots that ``random_key`` probes, because millions of entries may have expired. */
 #define RANDOM_PROBES 4096
 
 static const char *const policies[] = {"lru", "s3fifo"};
@@ -794,7 +794,7 @@ PyTypeObject TableType = {
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftcache.native._core.Table",
     .tp_basicsize = sizeof(Table),
     .tp_flags = Py_TPFLAGS_DEFAULT,
-    .tp_doc = "The entries of a group. C implementation of ``cache.keyspace.table.Table``.",
+    .tp_doc = "The entries of a group.",
     .tp_new = table_new,
     .tp_dealloc = (destructor)table_dealloc,
     .tp_methods = table_methods,

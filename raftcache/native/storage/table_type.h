@@ -1,10 +1,10 @@
-/* Python bindings of ``Table``. ``cache/keyspace/table.py`` specifies its methods and is the pure-Python fallback. */
+/* Python bindings of ``Table``. ``_core.pyi`` specifies its methods. */
 
 #pragma once
 
 #include "../base/common.h"
 
-/* See ``btree.free_dropped``. */
+/* ``free_dropped(limit)``: free some entries of dropped trees and tables. */
 PyObject *free_dropped(PyObject *module, PyObject *argument);
 
 /* ``hash_of(key, seed)``: return the SipHash-1-3 of a key. */

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from raftcache.cluster.service import Service
 from raftcache.config.limits import Limits
 from raftcache.config.memory import MAX_DEFAULT_CLIENTS
-from raftcache.native import ENABLED
 from raftcache.server.acl import Access
 from raftcache.server.acl.audit import Audit
 from raftcache.server.net.limits import ConnectionLimiter
@@ -26,7 +25,7 @@ class ServerContext:
     access: Access = field(default_factory=Access)
     tcp_keepalive_s: float = 300.0
     native: bool = True
-    """Whether to use the C fast path for common commands, if it is available."""
+    """Whether to use the C fast path for common commands."""
     max_client_slots: int = MAX_DEFAULT_CLIENTS
     """The highest ``max_clients`` for which ``max_memory`` has a share."""
     traces: Traces | None = None
@@ -38,4 +37,3 @@ class ServerContext:
         self.audit = Audit(self.service)
         self.clients.memory.attach(self.service.client_memory)
         self.clients.congestion.queues.append(self.service.queue_delay_s)
-        self.native = self.native and ENABLED

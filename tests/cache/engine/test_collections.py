@@ -6,7 +6,6 @@ import pytest
 
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.engine.snapshot import CHUNK_BYTES
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Append,
     Atomic,
@@ -38,8 +37,8 @@ def op(line: str) -> Call:
     return operation_for(COMMANDS_BY_NAME[name.decode().lower()], args)
 
 
-def new_server(budget: int = 0, table: type[Table] = DEFAULT_TABLE) -> Server:
-    server = Server(Machine(table_type=table))
+def new_server(budget: int = 0, shortcuts: bool = True) -> Server:
+    server = Server(Machine(shortcuts=shortcuts))
     server.apply(Configure(budget, "cache-lru", 10_000, 10, cluster_version=CLUSTER_VERSION))
     return server
 
@@ -51,15 +50,15 @@ def fill(server: Server, kind: str, count: int, start: int = 0) -> None:
 
 @pytest.mark.slow
 @each_type
-def test_snapshot_is_point_in_time_and_equal_for_both_tables(kind: str) -> None:
-    servers = new_server(), new_server(table=Table)
+def test_snapshot_is_point_in_time_and_equal_without_shortcuts(kind: str) -> None:
+    servers = new_server(), new_server(shortcuts=False)
     for server in servers:
         fill(server, kind, 1100)
     before = snapshot_of(servers[1].machine)
     chunks = servers[0].machine.snapshot()
     fill(servers[0], kind, 50, start=2000)
     assert b"".join(chunks) == before != snapshot_of(servers[0].machine)
-    restorer = SnapshotRestorer(Table)
+    restorer = SnapshotRestorer()
     for offset in range(0, len(before), 1000):
         restorer.add(before[offset : offset + 1000])
     restored = Server(restorer.finish())

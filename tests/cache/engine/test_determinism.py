@@ -16,11 +16,11 @@ from raftcache.cache.ops import (
     Incr,
     LogCommand,
     Set,
-    decode_command,
     encode_command,
 )
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import logs, snapshot_of, wild_logs
+from tests.support.native.codecs import decode_command
 
 no_deadline = settings(deadline=None)
 

@@ -7,7 +7,6 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, decode_results
 from raftcache.cache.engine.state_machine import SnapshotRestorer
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Append,
     Atomic,
@@ -35,10 +34,10 @@ LONG = b"v" * 5000
 """A value that the C table edits in place."""
 
 
-@pytest.fixture(params=[Table, DEFAULT_TABLE], ids=["python", "default"])
+@pytest.fixture(params=[False, True], ids=["python", "default"])
 def machine(request: pytest.FixtureRequest) -> Machine:
     """A state machine in which ``lock`` has the fencing token 1 and the version 2."""
-    machine = Machine(table_type=request.param)
+    machine = Machine(shortcuts=request.param)
     run(machine, Set(b"lock", b"1", 100))
     run(machine, Expire(b"lock", 100))
     return machine
@@ -71,7 +70,7 @@ def holding(token: int) -> Condition:
 def test_fencing_token_survives_renewal_and_snapshot(machine: Machine, op: Op) -> None:
     result = run(machine, op)
     assert {each.fencing_token for each in result.parts or (result,)} == {1}
-    restorer = SnapshotRestorer(type(machine.cache.table))
+    restorer = SnapshotRestorer()
     restorer.add(b"".join(machine.snapshot()))
     restored = restorer.finish()
     read = run(restored, Get(b"lock"))

@@ -6,7 +6,6 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cache.databases import PREFIXES
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import Atomic, Clear, Decide, Divide, Expire, LogCommand, Prepare, Set
 from raftcache.cache.types.meter import Meter
 from tests.support.cache.operations import apply_ops
@@ -27,11 +26,11 @@ def with_locks() -> Machine:
 
 
 @pytest.mark.parametrize("splitting", [False, True])
-def test_flush_keeps_locks_unchanged_in_both_tables(splitting: bool) -> None:
+def test_flush_keeps_locks_unchanged(splitting: bool) -> None:
     original = with_locks()
     snapshots = set()
-    for table_type in (Table, DEFAULT_TABLE):
-        machine = restore_machine(snapshot_of(original), table_type=table_type)
+    for shortcuts in (False, True):
+        machine = restore_machine(snapshot_of(original), shortcuts)
         apply_ops(machine, *(Set(key, b"") for key in (b"a", b"lock", b"locks:a", b"z")))
         apply_ops(machine, *[Divide()] * splitting)
         before = snapshot_of(machine)

@@ -17,7 +17,6 @@ from raftcache.cache.engine.sessions import (
     RESTORE_PREFIX,
     SPARE_OFFSET_US,
 )
-from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import Configure, Detach, Divide, Idempotent, Incr, Op, Result, Status
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
@@ -27,10 +26,10 @@ DAY_MS = 86_400_000
 
 
 class Group:
-    """A replica with each kind of table, and room for 2 records of clients."""
+    """A replica with shortcuts and one without, and room for 2 records of clients."""
 
     def __init__(self, error_ms: int = 0) -> None:
-        self.machines = [Machine(), Machine(table_type=Table)]
+        self.machines = [Machine(), Machine(shortcuts=False)]
         self.time_ms = 1000
         self.error_ms = error_ms
         self._names = count()

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     Append,
     Atomic,
@@ -27,9 +26,7 @@ from raftcache.compat.redis.evaluation.overlay import overlay_on
 from tests.support.cache.long_values import MAX_BYTES, SIZE, apply_ops, bit, set_range
 from tests.support.cache.strategies import snapshot_of
 
-tables = pytest.mark.parametrize(
-    "table_type", dict.fromkeys((Table, DEFAULT_TABLE)), ids=lambda each: each.__module__
-)
+both_paths = pytest.mark.parametrize("shortcuts", [False, True])
 
 
 def peak_allocation(action: Callable[[], object]) -> int:
@@ -51,36 +48,33 @@ EDITS = [
 ]
 
 
-@tables
+@both_paths
 @pytest.mark.parametrize("policy", ["cache-lru", "noeviction"])
 @pytest.mark.parametrize("edit", EDITS, ids=lambda each: type(each).__name__)
-def test_edit_does_not_copy_the_value(table_type: type[Table], policy: str, edit: Any) -> None:
-    """The Python table briefly grows the value by 1/8, which tracemalloc counts as a new
-    allocation.
-    """
-    machine = Machine(table_type=table_type)
+def test_edit_does_not_copy_the_value(shortcuts: bool, policy: str, edit: Any) -> None:
+    machine = Machine(shortcuts=shortcuts)
     apply_ops(machine, Configure(2**30, policy, 1000, 10), Set(b"long", bytes(SIZE)))
-    allowed = SIZE * 5 // 4 if table_type is Table else SIZE // 50
+    allowed = SIZE // 50
     assert peak_allocation(lambda: all(apply_ops(machine, edit) for _ in range(20))) < allowed
     # An edit that follows another in one evaluation needs the uncommitted value, which is a copy.
     assert peak_allocation(lambda: apply_ops(machine, *[edit] * 20)) < allowed + SIZE * 5 // 4
 
 
-@tables
+@both_paths
 def test_transaction_copies_an_edited_value_at_most_once(
-    table_type: type[Table],
+    shortcuts: bool,
 ) -> None:
-    machine = Machine(table_type=table_type)
+    machine = Machine(shortcuts=shortcuts)
     apply_ops(machine, Set(b"long", bytes(SIZE)))
     edits = Atomic((bit(b"long", 1), bit(b"long", 2), set_range(b"long", 3, b"x")) * 100)
-    allowed = SIZE * (9 if table_type is Table else 5) // 4
+    allowed = SIZE * 5 // 4
     assert peak_allocation(lambda: apply_ops(machine, edits)) < allowed
     assert (machine.read(b"long").value or b"")[:4] == b"\x60\0\0x"
 
 
-@tables
-def test_edit_does_not_affect_earlier_reads(table_type: type[Table]) -> None:
-    machine = Machine(table_type=table_type)
+@both_paths
+def test_edit_does_not_affect_earlier_reads(shortcuts: bool) -> None:
+    machine = Machine(shortcuts=shortcuts)
     old = bytes(SIZE)
     apply_ops(machine, Set(b"long", bytes(SIZE)), Expire(b"long", 50))
     read = apply_ops(machine, Get(b"long"))[0]

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from raftcache.cache import Machine, SnapshotRestorer
-from raftcache.cache.keyspace.table import DEFAULT_TABLE
 from raftcache.cache.ops import Atomic, Configure, Decide, Incr, LogCommand, Prepare, Set
 from raftcache.compat.redis.evaluation.overlay import overlay_on
 from tests.support.cache.overlay import apply, call
@@ -27,7 +26,7 @@ def events_of(machine: Machine, *ops: Any) -> list[str]:
 
 def test_notifications_of_transaction_survive_snapshot_between_phases() -> None:
     machine = Machine()
-    restorer = SnapshotRestorer(DEFAULT_TABLE)
+    restorer = SnapshotRestorer()
     prepare = Prepare(b"t", ((0, 100), (1, 100)), 100, Atomic((Incr(b"k", 1),)))
     assert events_of(machine, configure(2**20), prepare) == []
     for chunk in machine.snapshot():

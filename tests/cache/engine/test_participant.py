@@ -11,7 +11,6 @@ from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, decode_commands, find_locked
 from raftcache.cache.engine.participant import Participant
 from raftcache.cache.engine.transaction import apply_changes
-from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
     Atomic,
     Condition,
@@ -101,7 +100,7 @@ def random_entry(rng: random.Random, number: int) -> tuple[Any, ...]:
 @comparing(Participant._reserve, apply_changes)
 def test_two_phase_commit_is_identical_in_c_and_python(policy: str, budget_bytes: int) -> None:
     rng = random.Random(budget_bytes)
-    machines = (Machine(), Machine(table_type=Table))
+    machines = (Machine(), Machine(shortcuts=False))
     for machine in machines:
         assert apply_op(machine, Configure(budget_bytes, policy, 1000, 10)).status is Status.OK
     for number in range(400):

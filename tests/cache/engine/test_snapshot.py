@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine, SnapshotError, SnapshotRestorer
 from raftcache.cache.engine.snapshot import CHUNK_BYTES, FRAME_ENTRIES, MAGIC, VERSION
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Entry, Table, rows
+from raftcache.cache.keyspace.table import Entry, rows
 from raftcache.cache.ops import Delete, Idempotent, Incr, LogCommand, Set
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
@@ -133,13 +133,12 @@ def test_eviction_order_and_counts_survive_restore(policy: str) -> None:
 
 
 @each_policy
-@pytest.mark.parametrize("table_type", dict.fromkeys((DEFAULT_TABLE, Table)))
-def test_restored_machine_evicts_the_same_keys(policy: str, table_type: type[AnyTable]) -> None:
+def test_restored_machine_evicts_the_same_keys(policy: str) -> None:
     machine = configured(policy, 5000)
     writes = tuple(Set(b"%d" % n, b"") for n in range(70))
     machine.apply(LogCommand(0, (), writes[:30]))
     machine.apply(LogCommand(0, (b"0", b"1", b"20") * 2, writes[30:60]))
-    restored = restore_machine(snapshot_of(machine), table_type)
+    restored = restore_machine(snapshot_of(machine))
     for each in (machine, restored):
         each.apply(LogCommand(0, (), writes[60:]))
     assert restored.stats.evictions and snapshot_of(restored) == snapshot_of(machine)
@@ -200,7 +199,7 @@ def test_any_flipped_bit_is_detected(policy: str) -> None:
 @pytest.mark.parametrize("value", [-1, 2**63 - 1])
 @pytest.mark.parametrize("field", ["time_ms", "clock_origin_ms", "deadline"])
 def test_time_out_of_range_is_rejected(field: str, value: int) -> None:
-    machine = Machine(table_type=Table)
+    machine = Machine(shortcuts=False)
     if field == "deadline":
         machine.cache.store(b"key", Entry(b"value", 1, value))
     else:

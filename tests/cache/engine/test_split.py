@@ -15,7 +15,7 @@ from raftcache.cache.keyspace import store
 from raftcache.cache.keyspace.divided import SWEEP_BYTES, DividedTable
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.ring import arc_of, parent_of
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table
+from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
     Adopt,
     Atomic,
@@ -61,7 +61,7 @@ def split(machine: Machine, *colocate_prefixes: str) -> Machine:
 def test_replicas_stay_identical(
     settings: Configure, before: list[LogCommand], during: list[LogCommand]
 ) -> None:
-    machines = [Machine(), Machine(table_type=Table)]
+    machines = [Machine(), Machine(shortcuts=False)]
     for machine in machines:
         machine.cache.set_seed(7)
     fill = LogCommand(0, (), (settings, *(Set(key, key) for key in KEYS[:30])))
@@ -100,8 +100,10 @@ def test_sweep_is_invisible(before: list[Any], during: list[Any]) -> None:
 def test_divided_table_has_interface_of_table() -> None:
     used_on_halves = {"add", "change_policy", "defragment", "drop", "forget", "shrink"}
     used_on_halves |= {"evict_unclassified", "survey", "unclassified_pinned"}
+    used_on_halves |= {"expected", "ghosts", "older_bytes", "removals", "unclassified_pinned_bytes"}
+    used_on_halves |= {"on_eviction", "unreported_evictions"}
     missing = {name for name in dir(Table) if name[0] != "_"} - {*dir(DividedTable)}
-    assert missing == used_on_halves | {"copy_records", "cost", "deadline", "oldest"}
+    assert missing == used_on_halves | {"copy_records", "oldest"}
 
 
 def test_repeated_splits_follow_ring_and_keep_lru_order() -> None:
@@ -169,9 +171,8 @@ def test_steps_are_rejected_out_of_turn() -> None:
     assert machine.arc_change is None
 
 
-@pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
-def test_child_has_own_copy_of_idempotency_records(table_type: type[AnyTable]) -> None:
-    parent = Machine(table_type=table_type)
+def test_child_has_own_copy_of_idempotency_records() -> None:
+    parent = Machine()
     writes = [Idempotent(b"%d" % n, 1, Set(MOVED[0], bytes(20 * n), get=True)) for n in range(600)]
     results = apply_ops(parent, *writes[:300])
     child = split(parent)
@@ -181,10 +182,9 @@ def test_child_has_own_copy_of_idempotency_records(table_type: type[AnyTable]) -
     assert (parent.sessions.count, child.sessions.count) == (300, 600)
 
 
-@pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
 @pytest.mark.parametrize("shrinks", [False, True])
-def test_eviction_does_not_advance_sweep(table_type: type[AnyTable], shrinks: bool) -> None:
-    machine = Machine(table_type=table_type)
+def test_eviction_does_not_advance_sweep(shrinks: bool) -> None:
+    machine = Machine()
     old = [b"old%04d" % n for n in range(1700)]
     settings = replace(machine.settings, budget_bytes=200_000)
     apply_ops(machine, settings, Set(b"lock:a", b""), *(Set(key, b"") for key in old))

@@ -9,7 +9,6 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, encode_entry
 from raftcache.cache.engine import state_machine
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable, Table
 from raftcache.cache.ops import POSTPONED, Append, Atomic, Get, LogCommand, Set, Status
 from raftcache.cache.types.hashes import Hash
 from raftcache.cache.types.meter import Meter
@@ -37,7 +36,7 @@ def test_lazy_reply_copies_only_what_it_returns(
     assert meter.bytes < 1000
 
 
-@pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
+@pytest.mark.parametrize("shortcuts", [False, True])
 @pytest.mark.parametrize(
     ("ops", "applied"),
     [
@@ -47,11 +46,11 @@ def test_lazy_reply_copies_only_what_it_returns(
     ],
 )
 def test_log_entry_ends_after_edits_that_copy(
-    monkeypatch: pytest.MonkeyPatch, table_type: type[AnyTable], ops: list[Any], applied: int
+    monkeypatch: pytest.MonkeyPatch, shortcuts: bool, ops: list[Any], applied: int
 ) -> None:
     """The leader's estimate does not account for a value that an in-flight entry creates."""
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", 4 * len(LONG))
-    machine = Machine(table_type=table_type)
+    machine = Machine(shortcuts=shortcuts)
     batch = CommandBatch(ops * 20)
     machine.apply(LogCommand(1, (), (Set(b"k", LONG),)))
     (results,) = machine.apply_payload(encode_entry(1, (), [batch], 0), [batch])

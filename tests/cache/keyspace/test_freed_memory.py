@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, REMOVAL_BUCKETS, Table, rows_in
+from raftcache.cache.keyspace.table import REMOVAL_BUCKETS, rows_in
 from raftcache.cache.ops import Clear, Configure, Idempotent, Incr, LogCommand, Set
 
 ENTRIES = 2_000
@@ -57,11 +57,10 @@ def finished_frozen_table(machine: Machine) -> object:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
 @pytest.mark.parametrize("holder", [partial_snapshot, finished_snapshot, finished_frozen_table])
-def test_overwrites_do_not_leak_during_iteration(holder: Holder, table_type: type[Table]) -> None:
+def test_overwrites_do_not_leak_during_iteration(holder: Holder) -> None:
     """This also holds while other snapshots start and finish."""
-    machine = Machine(table_type=table_type)
+    machine = Machine()
     rewrite(machine, 0)
     held = holder(machine)
     used = []
@@ -100,10 +99,9 @@ def steps_to_free(machine: Machine) -> int:
     raise AssertionError("discarded objects were not freed")
 
 
-@pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
-def test_flushed_entries_are_freed_without_further_writes(table_type: type[Table]) -> None:
+def test_flushed_entries_are_freed_without_further_writes() -> None:
     """They are freed incrementally, along with the values that a snapshot retained."""
-    machine = Machine(table_type=table_type)
+    machine = Machine()
     empty = blocks()
     machine.apply(LogCommand(0, (), (Configure(10**9, "allkeys-s3fifo", 10**6, 10**6),)))
     rewrite(machine, 0)
@@ -116,24 +114,20 @@ def test_flushed_entries_are_freed_without_further_writes(table_type: type[Table
     assert blocks() < empty + TOLERANCE
 
 
-@pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
-def test_state_replaced_by_snapshot_is_freed_incrementally(
-    table_type: type[Table],
-) -> None:
-    machine = Machine(table_type=table_type)
+def test_state_replaced_by_snapshot_is_freed_incrementally() -> None:
+    machine = Machine()
     rewrite(machine, 0)
     for number in range(ENTRIES):
         machine.apply(LogCommand(0, (), (Idempotent(b"%d" % number, 1, Incr(b"n")),)))
-    restored = Machine(table_type=table_type)
+    restored = Machine()
     restored.replace(machine)
     del machine
     assert steps_to_free(restored) > ENTRIES // 500  # the C table frees whole chunks
 
 
-@pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
 @pytest.mark.parametrize("flushes", [1, 20])
-def test_repeated_flushes_do_not_accumulate_tables(table_type: type[Table], flushes: int) -> None:
-    machine = Machine(table_type=table_type)
+def test_repeated_flushes_do_not_accumulate_tables(flushes: int) -> None:
+    machine = Machine()
     for _ in range(200):
         machine.apply(LogCommand(0, (), (Set(b"key", b"value"), Clear()) * flushes))
         assert len(machine.cache.discarded) < 50 * flushes

@@ -12,7 +12,6 @@ from raftcache.cache import Machine
 from raftcache.cache.engine.state_machine import RECLASSIFIED_PER_OPERATION
 from raftcache.cache.keyspace.eviction import RULES, EvictionScope
 from raftcache.cache.keyspace.store import ENTRY_BYTES, PURGES_PER_BATCH
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import ConfigOverride, Configure, Get, LogCommand, Set, Status
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.support.cache.snapshots import restore_machine
@@ -21,7 +20,6 @@ from tests.support.cache.strategies import at_pace, contents, pinned_keys, snaps
 ENTRIES = 6_000
 COST = ENTRY_BYTES + 10 + 20
 PACE = 100
-both_tables = pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
 
 
 def key(number: int) -> bytes:
@@ -33,11 +31,9 @@ def write(machine: Machine, numbers: range, ttl_ms: int = 0) -> list[Status]:
     return [result.status for result in machine.apply(LogCommand(0, (), ops))]
 
 
-def full_machine(
-    table_type: type[Table] = DEFAULT_TABLE, policy: str = "allkeys-lru", ttl_ms: int = 0
-) -> Machine:
+def full_machine(policy: str = "allkeys-lru", ttl_ms: int = 0) -> Machine:
     """Return a machine whose budget is exactly used up by keys written in ascending order."""
-    machine = Machine(table_type=table_type)
+    machine = Machine()
     settings = Configure(ENTRIES * COST, policy, 10_000, 10, cluster_version=CLUSTER_VERSION)
     machine.apply(LogCommand(0, (), (settings,)))
     write(machine, range(ENTRIES), ttl_ms)
@@ -50,13 +46,10 @@ def change(machine: Machine, policy: str) -> None:
 
 
 @pytest.mark.slow
-@both_tables
 @pytest.mark.parametrize("policy", sorted(set(RULES) - {"allkeys-lru"}))
-def test_policy_change_classifies_bounded_entries_per_log_entry(
-    policy: str, table_type: type[Table]
-) -> None:
+def test_policy_change_classifies_bounded_entries_per_log_entry(policy: str) -> None:
     """No entry is copied. An idle leader appends log entries until all entries are classified."""
-    machine = full_machine(table_type)
+    machine = full_machine()
     before = sys.getallocatedblocks()
     change(machine, policy)
     assert machine.settings.policy == policy
@@ -69,23 +62,19 @@ def test_policy_change_classifies_bounded_entries_per_log_entry(
         assert machine.cache.table.unclassified == remaining
     assert machine.next_deadline_ms() is None
     assert len(machine.cache) == ENTRIES
-    if table_type is not Table:
-        assert sys.getallocatedblocks() < before + ENTRIES // 10
+    assert sys.getallocatedblocks() < before + ENTRIES // 10
     pinned = (
         {} if RULES[policy][1] in (EvictionScope.ALL, EvictionScope.CACHE) else contents(machine)
     )
     assert pinned_keys(machine) == set(pinned)
 
 
-@both_tables
 @pytest.mark.parametrize(
     "policy", sorted({x for x in RULES if RULES[x][1] is EvictionScope.ALL} - {"allkeys-lru"})
 )
-def test_least_recently_used_keys_are_evicted_during_policy_change(
-    policy: str, table_type: type[Table]
-) -> None:
+def test_least_recently_used_keys_are_evicted_during_policy_change(policy: str) -> None:
     """The old order applies under any new policy, and keys accessed during the change survive."""
-    machine = full_machine(table_type)
+    machine = full_machine()
     with at_pace(PACE):
         change(machine, policy)
         machine.apply(LogCommand(0, (key(0),), (Get(key(1)), Set(key(2), b"v" * 20))))
@@ -97,9 +86,8 @@ def test_least_recently_used_keys_are_evicted_during_policy_change(
     assert set(contents(machine)) == expected
 
 
-@both_tables
-def test_switch_to_noeviction_stops_eviction_immediately(table_type: type[Table]) -> None:
-    machine = full_machine(table_type)
+def test_switch_to_noeviction_stops_eviction_immediately() -> None:
+    machine = full_machine()
     with at_pace(PACE):
         change(machine, "noeviction")
         for start in range(ENTRIES, ENTRIES + 500, 50):
@@ -109,14 +97,11 @@ def test_switch_to_noeviction_stops_eviction_immediately(table_type: type[Table]
     assert len(machine.cache) == ENTRIES
 
 
-@both_tables
 @pytest.mark.parametrize(
     ("before", "after"), [("noeviction", "allkeys-lru"), ("allkeys-lru", "volatile-s3fifo")]
 )
-def test_writes_succeed_as_soon_as_new_policy_allows_eviction(
-    before: str, after: str, table_type: type[Table]
-) -> None:
-    machine = full_machine(table_type, before, ttl_ms=10**6)
+def test_writes_succeed_as_soon_as_new_policy_allows_eviction(before: str, after: str) -> None:
+    machine = full_machine(before, ttl_ms=10**6)
     with at_pace(PACE):
         change(machine, after)
         for start in range(ENTRIES, ENTRIES + 2000, 50):
@@ -124,11 +109,8 @@ def test_writes_succeed_as_soon_as_new_policy_allows_eviction(
         assert set(contents(machine)) == {key(number) for number in range(2000, ENTRIES + 2000)}
 
 
-@both_tables
-def test_overlapping_policy_change_is_queued_and_survives_restore(
-    table_type: type[Table],
-) -> None:
-    machine = full_machine(table_type)
+def test_overlapping_policy_change_is_queued_and_survives_restore() -> None:
+    machine = full_machine()
     change(machine, "allkeys-s3fifo")
     change(machine, "cache-lru")
     change(machine, "volatile-lru")

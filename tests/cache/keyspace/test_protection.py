@@ -12,7 +12,6 @@ from raftcache.cache import Machine
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
 from raftcache.cache.keyspace.protection import BUILT_IN_NAMES, BUILT_IN_PREFIXES
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import ConfigOverride, Configure, Expire, LogCommand, Set, Status
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.config import Settings
@@ -78,7 +77,7 @@ _COMMANDS: Final = {
     "zset": "zadd 1 v",
     "stream": "xadd 1-1 f v",
 }
-both_tables = pytest.mark.parametrize("table_type", [Table, DEFAULT_TABLE])
+both_paths = pytest.mark.parametrize("shortcuts", [False, True])
 
 
 def apply(machine: Machine, *ops: Any) -> list[Status]:
@@ -87,8 +86,8 @@ def apply(machine: Machine, *ops: Any) -> list[Status]:
     return [result.status for result in results]
 
 
-def machine_with(table_type: type[Table], policy: str, prefixes: tuple[bytes, ...] = ()) -> Machine:
-    machine = Machine(table_type=table_type)
+def machine_with(shortcuts: bool, policy: str, prefixes: tuple[bytes, ...] = ()) -> Machine:
+    machine = Machine(shortcuts=shortcuts)
     assert apply(
         machine,
         Configure(
@@ -123,27 +122,27 @@ def survivors(machine: Machine) -> set[bytes]:
     return {key for key in before & set(contents(machine)) if not key.startswith(b"filler:")}
 
 
-@both_tables
+@both_paths
 @pytest.mark.parametrize("database", [0, 11])
 @pytest.mark.parametrize("prefixes", [(), (b"mine:",)])
 def test_default_policy_evicts_only_ordinary_keys(
-    table_type: type[Table], database: int, prefixes: tuple[bytes, ...]
+    shortcuts: bool, database: int, prefixes: tuple[bytes, ...]
 ) -> None:
     assert Settings.model_fields["policy"].default == DEFAULT_POLICY
-    machine = machine_with(table_type, DEFAULT_POLICY, prefixes)
+    machine = machine_with(shortcuts, DEFAULT_POLICY, prefixes)
     protected = write(machine, JOBS + LOCKS_AND_SESSIONS, database)
     mine = write(machine, keys("string", "mine:1"), database)
     write(machine, ORDINARY, database)
     assert survivors(machine) == protected | (mine if prefixes else set())
 
 
-@both_tables
+@both_paths
 @pytest.mark.parametrize("switched", [False, True])
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-lru"])
 def test_redis_policy_protects_only_no_evict_prefixes(
-    table_type: type[Table], policy: str, switched: bool
+    shortcuts: bool, policy: str, switched: bool
 ) -> None:
-    machine = machine_with(table_type, DEFAULT_POLICY if switched else policy, (b"sess:",))
+    machine = machine_with(shortcuts, DEFAULT_POLICY if switched else policy, (b"sess:",))
     written = JOBS + LOCKS_AND_SESSIONS + ORDINARY
     write(machine, written)
     apply(machine, ConfigOverride(policy=policy))
@@ -151,11 +150,11 @@ def test_redis_policy_protects_only_no_evict_prefixes(
     assert survivors(machine) == {b"sess:1f"} | (persistent if policy == "volatile-lru" else set())
 
 
-@both_tables
+@both_paths
 def test_switch_to_default_policy_protects_existing_keys_across_a_snapshot(
-    table_type: type[Table],
+    shortcuts: bool,
 ) -> None:
-    machine = machine_with(table_type, "allkeys-lru")
+    machine = machine_with(shortcuts, "allkeys-lru")
     protected = write(machine, JOBS + LOCKS_AND_SESSIONS)
     write(machine, ORDINARY)
     with at_pace(2):
@@ -166,9 +165,9 @@ def test_switch_to_default_policy_protects_existing_keys_across_a_snapshot(
     assert snapshot_of(machine) == snapshot_of(restored)
 
 
-@both_tables
-def test_policy_switch_does_not_reject_writes_to_a_full_cache(table_type: type[Table]) -> None:
-    machine = machine_with(table_type, DEFAULT_POLICY)
+@both_paths
+def test_policy_switch_does_not_reject_writes_to_a_full_cache(shortcuts: bool) -> None:
+    machine = machine_with(shortcuts, DEFAULT_POLICY)
     apply(machine, *(Set(b"small:%d" % n, b"") for n in range(1000)))
     with at_pace(2):
         statuses = apply(
@@ -178,9 +177,9 @@ def test_policy_switch_does_not_reject_writes_to_a_full_cache(table_type: type[T
     assert machine.stats.bytes <= BUDGET
 
 
-@both_tables
-def test_set_over_a_protected_list_reports_an_overwrite(table_type: type[Table]) -> None:
-    machine = machine_with(table_type, DEFAULT_POLICY)
+@both_paths
+def test_set_over_a_protected_list_reports_an_overwrite(shortcuts: bool) -> None:
+    machine = machine_with(shortcuts, DEFAULT_POLICY)
     write(machine, keys("list", "mail"))
     assert apply(machine, Set(b"mail", b"v")) == [Status.OK]
     assert survivors(machine) == set()
@@ -203,7 +202,7 @@ def test_locks_and_sessions_in_the_documentation_are_protected() -> None:
     )
     found = [set(re.findall(pattern, code)) for pattern in patterns]
     assert all(found)
-    machine = machine_with(DEFAULT_TABLE, DEFAULT_POLICY)
+    machine = machine_with(True, DEFAULT_POLICY)
     written = write(machine, [(name, "string", True) for names in found for name in names])
     assert survivors(machine) == written
 

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterator
 from random import Random
 
 import pytest
 
-from raftcache.cache.types import btree as module
-from raftcache.cache.types.btree import Element, Elements, PythonElements, walk
+from raftcache.cache.types.btree import Element, Elements, walk
+from raftcache.native import core
 
 
-@pytest.fixture(params=dict.fromkeys((PythonElements, Elements)), ids=lambda each: each.__module__)
-def elements(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Elements:
-    monkeypatch.setattr(module, "FANOUT", 4)
-    empty: Elements = request.param()
-    return empty
+@pytest.fixture
+def elements() -> Iterator[Elements]:
+    previous = core.set_knob("fanout", 4), core.set_knob("leaf_bytes", 48)
+    yield Elements()
+    core.set_knob("fanout", previous[0])
+    core.set_knob("leaf_bytes", previous[1])
 
 
 def random_bytes(random: Random) -> bytes:

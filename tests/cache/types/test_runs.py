@@ -12,9 +12,7 @@ from raftcache.cache.types.meter import (
     PAUSE_WORK,
     STEP_WORK,
     Meter,
-    PythonMeter,
     charge,
-    charge_in_python,
 )
 
 
@@ -32,14 +30,17 @@ def test_sort_in_runs_equals_stable_sort(
     assert runs.sort_in_runs(items, None, reverse) == sorted(items, reverse=reverse)
 
 
-def test_meter_pauses_at_same_charges_as_python() -> None:
+def test_meter_pauses_once_enough_work_has_been_charged() -> None:
     random = Random(0)
-    costs = [(random.randrange(PAUSE_WORK // STEP_WORK // 2), 999) for _ in range(40)]
-    c_pauses = list[int]()
-    python_pauses = list[int]()
-    in_c = Meter(lambda: c_pauses.append(index))
-    in_python = PythonMeter(lambda: python_pauses.append(index))
-    for index, cost in enumerate(costs):  # noqa: B007
-        in_c.run(charge, *cost)
-        in_python.run(charge_in_python, *cost)
-    assert c_pauses == python_pauses and 5 < len(c_pauses) < 12
+    pauses = list[int]()
+    expected = []
+    meter = Meter(lambda: pauses.append(index))
+    unpaused = 0
+    for index in range(40):
+        steps = random.randrange(PAUSE_WORK // STEP_WORK // 2)
+        meter.run(charge, steps, 999)
+        unpaused += STEP_WORK * steps + 999
+        if unpaused >= PAUSE_WORK:
+            expected.append(index)
+            unpaused = 0
+    assert pauses == expected and 5 < len(pauses) < 12

@@ -11,7 +11,6 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.keyspace import store
 from raftcache.cache.ops import Clear, LogCommand, Set
-from raftcache.native import ENABLED
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cluster.stage import Stage
 
@@ -89,7 +88,6 @@ def test_activity_changes_with_writes_but_not_while_idle() -> None:
     stage.until(lambda: activity() != before)
 
 
-@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_freeing_skips_a_table_that_a_snapshot_needs() -> None:
     machine = Machine()
     ops = tuple(Set(b"%d" % number, b"v") for number in range(2000))

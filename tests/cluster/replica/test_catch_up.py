@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftcache.cache.ops import Status
-from raftcache.native import ENABLED
 from raftcache.raft.log import log
 from raftcache.raft.reconfiguration import Reconfiguration
 from tests.support.cluster.stage import Stage
@@ -15,7 +14,7 @@ MB = 1024**2
 
 def make_stage(groups: int = 1, **options: object) -> Stage:
     options = {"durable": False, "max_memory": 64 * MB, **options}
-    stage = Stage(groups=groups, native=ENABLED, real_retention=True, **options)
+    stage = Stage(groups=groups, native=True, real_retention=True, **options)
     stage.lead(0, "n1")
     return stage
 

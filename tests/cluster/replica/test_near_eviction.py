@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftcache.cache.engine.cost import ENTRY_WORK
 from raftcache.cache.engine.records import StringRecord
-from raftcache.cache.keyspace.table import AnyTable
+from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
     BLOCKED,
     REVOKED,
@@ -80,7 +80,7 @@ class Scene(Stage):
         return self.node(self.leader(0)).replicas[0]
 
     @property
-    def table(self) -> AnyTable:
+    def table(self) -> Table:
         return self.replica.machine.cache.table
 
     def fill(self, fraction: float, prefix: bytes = b"near:", ttl_ms: int = 0) -> list[bytes]:

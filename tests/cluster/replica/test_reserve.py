@@ -14,7 +14,6 @@ from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep
 from raftcache.cluster.replica import reserve
 from raftcache.cluster.request_context import RequestContext
 from raftcache.config import memory
-from raftcache.native import ENABLED
 from raftcache.raft.compaction import log_reader, log_trimming
 from raftcache.raft.compaction.snapshot_transfer import RETRY_S
 from raftcache.raft.group import RaftGroup
@@ -38,7 +37,7 @@ def small_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def make_stage(groups: int = 1, *, durable: bool = False) -> Stage:
     settings = {"max_memory": 24 * MB, "leader_placement": "follow"}
-    stage = Stage(durable=durable, groups=groups, native=ENABLED, real_retention=True, **settings)
+    stage = Stage(durable=durable, groups=groups, native=True, real_retention=True, **settings)
     for group in range(groups):
         stage.lead(group, "n1")
     return stage
@@ -281,7 +280,6 @@ def test_follower_without_state_votes_and_is_repaired_by_the_next_leader() -> No
     stage.until(lambda: len(follower.machine.cache) == 92)
 
 
-@pytest.mark.skipif(not ENABLED, reason="only the C table reports retained values")
 def test_backup_is_aborted_when_retained_values_exceed_the_reserve() -> None:
     stage = make_stage()
     replies = list[BackupReply]()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Entry, Ghosts, Table
+from raftcache.cache.keyspace.table import Entry, Ghosts, Table
 from raftcache.cluster.replica.touches import (
     MAX_MESSAGE_BYTES,
     MAX_TOUCHES_PER_ENTRY,
@@ -26,7 +26,7 @@ class Clock:
 
 def table(*keys: int) -> Table:
     """Return a table with the given keys."""
-    result = DEFAULT_TABLE("lru", Ghosts())
+    result = Table("lru", Ghosts())
     store(result, keys)
     return result
 

@@ -8,7 +8,6 @@ from raftcache.cache.ops import Delete, Idempotent, Set, Status
 from raftcache.cluster.batches import Batch
 from raftcache.compat.memcached import binary, operations
 from raftcache.compat.memcached.parser import Frame
-from raftcache.native import ENABLED
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.server.http.problems import problem_for_result
 from tests.support.cluster.full_group import VALUE, fill, node_without_replica, small_stage
@@ -27,7 +26,7 @@ def rejections(stage: Stage) -> list[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+@pytest.mark.parametrize("native", [False, True])
 def test_rejected_write_names_its_group_and_is_counted_once(native: bool) -> None:
     stage = small_stage(native=native, policy="noeviction")
     other, source, target, new = stage.key_of(0), *(stage.key_of(1, n) for n in (900, 901, 902))

@@ -36,7 +36,6 @@ from raftcache.cluster.service import submit_to_arcs
 from raftcache.cluster.slots import UNSPLIT, SlotMap
 from raftcache.compat.redis.evaluation import cross_group_overlay
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
-from raftcache.native import ENABLED
 from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import run_transaction, start_transaction
@@ -111,7 +110,7 @@ def values(stage: Stage, *keys: bytes) -> list[bytes | None]:
     return [each.value for each in stage.batch([*map(Get, keys)])]
 
 
-@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+@pytest.mark.parametrize("native", [False, True])
 @pytest.mark.parametrize("place", ["router", "replica", "evaluator", "sequencer"])
 def test_delayed_commands_keep_their_results(place: str, native: bool) -> None:
     stage = new_stage()
@@ -153,7 +152,7 @@ def test_large_transaction_is_divided_again(last: tuple[str, ...]) -> None:
 
 
 def test_open_connections_of_all_protocols_adopt_the_new_map() -> None:
-    stage = new_stage(groups=1, native=ENABLED, default_timeout=5.0)
+    stage = new_stage(groups=1, native=True, default_timeout=5.0)
     key = stage.key_of(OTHER)
     node = stage.node("n2")
     clients = []
@@ -189,7 +188,7 @@ def test_open_connections_of_all_protocols_adopt_the_new_map() -> None:
     stage.wait(0.01)
 
 
-@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+@pytest.mark.parametrize("native", [False, True])
 def test_rerouted_mget_is_atomic(native: bool) -> None:
     stage = new_stage()
     client = Client(stage, "n2", front_end(stage, "n2", native))

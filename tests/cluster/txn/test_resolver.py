@@ -29,7 +29,6 @@ from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing import forwarder
 from raftcache.cluster.txn import coordinator
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS
-from raftcache.native import ENABLED
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime import coroutines
 from tests.support.cluster.busy import also_busy_nightly
@@ -135,7 +134,7 @@ def after_lost_reply(stage: Stage, *ops: Atomic) -> list[Result]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+@pytest.mark.parametrize("native", [False, True])
 @pytest.mark.parametrize("size", [3, 5])
 def test_resolver_recovers_replies_of_committed_transactions(native: bool, size: int) -> None:
     stage = Stage(size=size, replication=3)
@@ -156,7 +155,7 @@ def test_failover_is_invisible(stage: Stage, group: int, votes: int, fault: str)
     stage.lead(0, "n1")
     stage.lead(1, "n2")
     victim = stage.leader(group)
-    check = start_clients(stage, "n3", ENABLED)
+    check = start_clients(stage, "n3", True)
     receipts = stage.node(victim).replicas[group].machine.participant.vote_receipts
     stage.until(lambda: len(receipts.table) >= votes)
     if fault == "kill":

@@ -22,14 +22,13 @@ from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.txn.coordinator import failed_part
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation.overlay import Overlay
-from raftcache.native import ENABLED
 from raftcache.runtime.counters import SequencerCounters
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
 from tests.support.cluster.transactions import leave_prepared, run_transaction, start_transaction
 from tests.support.resp.simulated_client import Client, front_end
 
-both_paths = pytest.mark.parametrize("native", sorted({False, ENABLED}))
+both_paths = pytest.mark.parametrize("native", [False, True])
 
 
 def increments(*keys: bytes) -> Atomic:

@@ -12,14 +12,13 @@ import pytest
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.databases import PREFIXES
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import Entry, Table
+from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import Get, Result, Set, SetMany, Status
 from raftcache.cluster.batches import PartialResults
 from raftcache.cluster.usage.reporter import POINTS
 from raftcache.cluster.usage.requests import sample, sample_batch
 from raftcache.cluster.usage.summary import Summary
 from raftcache.cluster.usage.traffic import EVICTIONS, FIGURES, HITS, MISSES, WRITES, Traffic
-from raftcache.native import ENABLED
 
 HIT = Result(Status.OK, 1)
 MISS = Result(Status.NOT_FOUND)
@@ -136,7 +135,6 @@ def test_long_keys_with_equal_starts_stay_apart(traffic: Traffic) -> None:
     assert [counts for _, counts in summarize(traffic).hottest()] == [(2, 0), (1, 0)]
 
 
-@pytest.mark.skipif(not ENABLED, reason="the Python table extrapolates")
 def test_skewed_sizes_are_exact_among_distinct_prefixes() -> None:
     cache = Cache()
     items = [(b"m%d:k" % x, 100) for x in range(30_000)]
@@ -159,13 +157,6 @@ def test_growing_key_is_listed_once() -> None:
     for _ in summary.add_keys(PREFIXES, cache, POINTS):
         cache.store(b"a:1", Entry(b"longer", 2))
     assert summary.usage.largest == [(cache.table.used, b"a:1")]
-
-
-def test_python_table_extrapolates_large_prefix() -> None:
-    cache = Cache(Table)
-    summary = survey(cache, [(b"a:%d" % x, x % 1000) for x in range(6000)])
-    assert summary.usage.total[:2] == [6000, pytest.approx(cache.table.used, rel=0.1)]
-    assert not summary.usage.exact
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.table import rows
-from raftcache.cache.ops import LogCommand, decode_command, encode_command
+from raftcache.cache.ops import LogCommand, encode_command
 from raftcache.config.limits import Limits
 from raftcache.server.http.api.operations import convert, make_idempotent, parse
 from raftcache.server.http.problems import ProblemError
+from tests.support.native.codecs import decode_command
 
 LIMITS = Limits(max_key_bytes=20, max_value_bytes=100)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raftcache.native import ENABLED
 from tests.support.native import http, memcached
 from tests.support.native import resp as redis
 
@@ -12,7 +11,7 @@ MEMCACHED = (b"get", b"set", b"add", b"rep", b"cas", b"inc", b"tou", b"del")
 
 def run(data: bytes) -> None:
     """Use the first byte as the offset at which to split the rest into two chunks."""
-    if not ENABLED or not data:
+    if not data:
         return
     chunks = [(data[1:], data[0], True)]
     if data[1:4] in MEMCACHED:

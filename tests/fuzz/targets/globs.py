@@ -5,12 +5,12 @@ The first zero byte of the input separates the pattern from the key.
 
 from __future__ import annotations
 
-from raftcache.cache.keyspace.glob import matches
+from raftcache.cache.keyspace.glob import Glob
 
 
 def run(data: bytes) -> None:
     pattern, _, key = data.partition(b"\0")
-    assert matches(pattern, key) is reference_match(pattern, key)
+    assert Glob(pattern).matches(key) is reference_match(pattern, key)
 
 
 def reference_match(pattern: bytes, key: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""Tests that the C and Python encodings of operations and results are interchangeable."""
+"""Tests of the encodings of operations, results and log entries, with msgspec as the model."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from raftcache.cache.ops import (
     Incr,
     LogCommand,
     Op,
+    Query,
     ReadUnchanged,
     Result,
     Set,
     Status,
-    decode_command,
 )
 from raftcache.native import core
 from tests.support.cache.strategies import keys, operations
-from tests.support.native.pure_python import load_pure_python
+from tests.support.native.codecs import assert_batches_decode_like_msgspec, decode_command
 from tests.support.repetitions import EXAMPLES
 
-python_module = load_pure_python()
+encode = msgspec.msgpack.encode
 unchanged = st.builds(
     ReadUnchanged, st.lists(keys, min_size=1, max_size=2).map(tuple), st.integers(0, 2**63 - 1)
 )
@@ -57,70 +57,63 @@ results = st.lists(
 
 @settings(deadline=None, max_examples=EXAMPLES)
 @given(client_ops)
-def test_command_batch_round_trips_between_c_and_python(ops: list[Op]) -> None:
-    for first, second in (core, python_module), (python_module, core):
-        sent = first.CommandBatch(ops)
-        received = second.decode_commands(sent.encode())
-        assert [*received] == ops == [*sent]
-        assert (received.writes, received.size) == (sent.writes, len(sent.encode()))
-        assert [*first.decode_commands(received.encode())] == ops
+def test_command_batch_round_trips_through_msgspec(ops: list[Op]) -> None:
+    sent = core.CommandBatch(ops)
+    received = core.decode_commands(encode(ops))
+    assert [*received] == ops == [*sent]
+    assert received.size == len(encode(ops))
+    writes = sum(type(op) not in (Get, ReadUnchanged, Query) for op in ops)
+    for batch in sent, received:
+        assert batch.writes == writes
+        assert msgspec.msgpack.decode(batch.encode(), type=list[Op]) == ops
 
 
 @settings(deadline=None, max_examples=EXAMPLES)
 @given(results)
-def test_results_round_trip_between_c_and_python(expected: list[Result]) -> None:
-    for first, second in (core, python_module), (python_module, core):
-        sent = first.Results(expected)
-        received = second.decode_results(sent.encode())
-        assert [*received] == expected == [*sent]
-        assert (received.size, received.locked) == (sent.size, sent.locked)
-        assert received.has_memory_error == sent.has_memory_error
-        assert received[1:] == expected[1:]
-        assert [*first.decode_results(received.encode())] == expected
+def test_results_round_trip_through_msgspec(expected: list[Result]) -> None:
+    statuses = [each.status for each in expected]
+    size = sum(len(x.value or b"") for each in expected for x in (each, *each.parts))
+    for found in core.Results(expected), core.decode_results(encode(expected)):
+        assert [*found] == expected and found[1:] == expected[1:]
+        assert found.size == size
+        assert found.locked == statuses.count(Status.LOCKED) + statuses.count(Status.CROSS_GROUP)
+        assert found.has_memory_error == bool(
+            {Status.OUT_OF_MEMORY, Status.TOO_LARGE} & {*statuses}
+        )
+        assert msgspec.msgpack.decode(found.encode(), type=list[Result]) == expected
 
 
 @settings(deadline=None, max_examples=EXAMPLES)
 @given(client_ops, client_ops, st.lists(st.binary(max_size=9), max_size=3).map(tuple))
-def test_encode_entry_matches_python(
+def test_encode_entry_matches_msgspec(
     ops: list[Op], others: list[Op], touched: tuple[bytes, ...]
 ) -> None:
-    written = []
-    for module in core, python_module:
-        # One batch is from local clients, the other is forwarded by another node.
-        batches = [
-            module.CommandBatch(ops),
-            module.decode_commands(python_module.CommandBatch(others).encode()),
-        ]
-        written.append(decode_command(module.encode_entry(5, touched, batches, 7, 2**51)))
-    assert written == [LogCommand(5, touched, (*ops, *others), 7, 2**51)] * 2
+    # One batch is from local clients, the other is forwarded by another node.
+    batches = [core.CommandBatch(ops), core.decode_commands(encode(others))]
+    written = decode_command(core.encode_entry(5, touched, batches, 7, 2**51))
+    assert written == LogCommand(5, touched, (*ops, *others), 7, 2**51)
+
+
+@settings(deadline=None, max_examples=EXAMPLES)
+@given(st.lists(operations, max_size=8), st.integers(-(2**63), 2**64 - 1))
+def test_decode_entry_accepts_every_encoded_entry(ops: list[Op], number: int) -> None:
+    entry = LogCommand(number, (b"read",), (*ops,), number, number, b"receipts")
+    now_ms, touched, batch, *rest = core.decode_entry(encode(entry))
+    assert LogCommand(now_ms, touched, (*batch,), *rest) == entry
 
 
 @settings(deadline=None, max_examples=4 * EXAMPLES)
-@given(
-    st.one_of(
-        st.builds(python_module.CommandBatch, client_ops), st.builds(python_module.Results, results)
-    ),
-    st.data(),
-)
-def test_decoding_corrupt_bytes_matches_python(sent: object, data: st.DataObject) -> None:
-    corrupted = bytearray(sent.encode())  # type: ignore[attr-defined]
+@given(client_ops | results, st.data())
+def test_decoding_corrupt_bytes_matches_msgspec(sent: object, data: st.DataObject) -> None:
+    corrupted = bytearray(encode(sent))
     for index in data.draw(st.lists(st.integers(0, len(corrupted) - 1), max_size=3)):
         corrupted[index] = data.draw(st.integers(0, 255))
-    for name in "decode_commands", "decode_results":
-        found = []
-        for module in core, python_module:
-            try:
-                found.append([*getattr(module, name)(bytes(corrupted))])
-            except ValueError:
-                found.append(None)
-        assert found[0] == found[1]
+    assert_batches_decode_like_msgspec(bytes(corrupted))
 
 
 def test_decode_commands_rejects_leader_only_operations() -> None:
-    sent = msgspec.msgpack.encode([Get(b"k"), Configure(0, "cache-lru", 0, 0)])
-    for module in core, python_module:
-        with pytest.raises(ValueError):
-            module.decode_commands(sent)
+    with pytest.raises(ValueError):
+        core.decode_commands(encode([Get(b"k"), Configure(0, "cache-lru", 0, 0)]))
 
 
 def test_failed_transaction_does_not_leak_value() -> None:

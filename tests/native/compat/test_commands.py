@@ -10,12 +10,11 @@ from typing import Any
 
 import pytest
 
-from raftcache.cache import Machine, SnapshotRestorer
+from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, decode_commands
 from raftcache.cache.engine.effects import build_changes
 from raftcache.cache.engine.long_replies import resolve_placeholders
 from raftcache.cache.keyspace.eviction import RULES
-from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
     Call,
     Configure,
@@ -28,12 +27,12 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
-from raftcache.cache.types.btree import PythonElements
 from raftcache.cache.types.collection import pack
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.commands.context import Keys
 from raftcache.config.limits import WorkLimits
 from tests.support.cache import overlay
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
 from tests.support.native.memory import live_blocks
 from tests.support.native.shortcuts import comparing
@@ -187,7 +186,7 @@ def compare(seed: int, entries: int) -> None:
     generator = OperationGenerator(seed)
     random = generator.random
     now_ms = 1
-    machines = Machine(), Machine(table_type=Table), Machine(table_type=Table), Machine()
+    machines = Machine(), Machine(shortcuts=False), Machine(shortcuts=False), Machine()
     native, python_follower, python, native_follower = machines
     held: list[tuple[Any, bytes]] = []
     snapshots: list[tuple[Iterator[bytes], bytes]] = []
@@ -226,7 +225,7 @@ def compare(seed: int, entries: int) -> None:
 def test_shortcut_command_matches_python(name: str) -> None:
     """Each call meets a missing key and a small collection, which one machine builds for both."""
     native = Machine()
-    python = Machine(table_type=Table)
+    python = Machine(shortcuts=False)
     generator = OperationGenerator(0, small=True)
     fill, *elements = SMALL_COLLECTIONS[name[0].replace("r", "l")].split()
     filling = call(fill, b"k", *map(str.encode, elements))
@@ -263,7 +262,7 @@ def test_collection_results_and_snapshots_match_python_exhaustive(seed: int) -> 
 def test_encoding_conversion_matches_python(count: int, last: bytes) -> None:
     numbers = [b"%d" % number for number in range(count)]
     strings = [b"m" + number for number in numbers]
-    machines = Machine(), Machine(table_type=Table)
+    machines = Machine(), Machine(shortcuts=False)
     for op in (
         call("sadd", b"numbers", *numbers),
         call("sadd", b"words", *strings),
@@ -278,7 +277,7 @@ def test_encoding_conversion_matches_python(count: int, last: bytes) -> None:
 
 def test_work_limit_rejects_same_commands_as_python() -> None:
     long = bytes(2**21)
-    machines = (Machine(), Machine(table_type=Table))
+    machines = (Machine(), Machine(shortcuts=False))
     writes = call("rpush", b"l", long), call("zadd", b"z", b"1", long), call("lpop", b"l")
     for machine in machines:
         apply(machine, 1, writes[0])
@@ -290,11 +289,10 @@ def test_work_limit_rejects_same_commands_as_python() -> None:
 def test_stream_trimming_matches_python(count: int, size: int) -> None:
     native = Machine()
     apply(native, 1, *[call("xadd", b"x", b"*", b"f", bytes(size))] * count)
-    restoring = SnapshotRestorer(Table)
-    restoring.add(b"".join(native.snapshot()))
+    python = restore_machine(b"".join(native.snapshot()), shortcuts=False)
     ops = call("xadd", b"x", *b"MAXLEN ~ 5 * f v".split()), call("xlen", b"x")
     results = apply(native, 1, *ops)
-    assert results == apply(restoring.finish(), 1, *ops)
+    assert results == apply(python, 1, *ops)
     assert int((results[1].value or b"")[1:]) < count
 
 
@@ -313,16 +311,6 @@ def test_supported_commands_do_not_fall_back_to_python(monkeypatch: pytest.Monke
     apply(machine, 1, *ops, call("hlen", b"h"))
     read(machine, 1, [op for op in ops if isinstance(op, Call) and type(op) is Query])
     assert python_calls == {"hlen": 1}
-
-
-def test_python_table_stores_python_elements() -> None:
-    machine = Machine(table_type=Table)
-    restoring = SnapshotRestorer(Table)
-    apply(machine, 1, call("rpush", b"l", b"a"))
-    restoring.add(b"".join(machine.snapshot()))
-    for each in machine, restoring.finish():
-        entry = each.cache.table.get(b"l")
-        assert entry is not None and type(entry.value.items) is PythonElements
 
 
 def test_collection_memory_is_freed_with_machine() -> None:

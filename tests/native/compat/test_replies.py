@@ -1,4 +1,4 @@
-"""Tests that C encodes command replies exactly as Python does."""
+"""Tests of the reply encoder against a recursive one."""
 
 from __future__ import annotations
 
@@ -34,13 +34,28 @@ def aggregates(items: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     )
 
 
+def parts_of(reply: Any, resp3: bool) -> Iterator[tuple[bytes, int]]:
+    """Yield each scalar and header, with the bytes that it counts toward the size of a chunk."""
+    text, items = replies._open(reply, resp3)
+    yield text, len(reply) if type(reply) is bytes else 0
+    for item in items or ():
+        yield from parts_of(item, resp3)
+
+
 @settings(deadline=None, max_examples=EXAMPLES)
 @given(st.recursive(scalars, aggregates), st.booleans(), st.integers(1, 9), st.integers(1, 40))
-def test_reply_chunks_match_python(reply: Any, resp3: bool, elements: int, size: int) -> None:
+def test_reply_chunks_end_at_either_limit(
+    reply: Any, resp3: bool, elements: int, size: int
+) -> None:
+    chunks: list[list[tuple[bytes, int]]] = [[]]
+    for part in parts_of(reply, resp3):
+        if len(chunks[-1]) >= elements or sum(counted for _, counted in chunks[-1]) >= size:
+            chunks.append([])
+        chunks[-1].append(part)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(replies, "CHUNK_ELEMENTS", elements)
         patch.setattr(replies, "CHUNK_BYTES", size)
-        expected = [*replies.encode_chunks_in_python(reply, resp3)]
+        expected = [b"".join(text for text, _ in chunk) for chunk in chunks]
         assert [*replies.encode_chunks(reply, resp3)] == expected
 
 

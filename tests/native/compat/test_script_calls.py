@@ -68,7 +68,7 @@ def test_shortcut_script_commands_match_python(
     calls = [random_call(random) for _ in range(30)]
     calls += [("EVAL", RUN_ALL, "0", "2", json.dumps(each)) for each in TOO_LONG]
     native = client.pipeline(*calls)
-    monkeypatch.setattr(executor, "ENABLED", False)
+    monkeypatch.setattr(executor.core, "call_command", lambda *_: None)
     assert client.pipeline(*calls) == native
     assert [reply[:4] for reply in native] == [b"*32\r"] * 30 + [b"-ERR"] * len(TOO_LONG)
 

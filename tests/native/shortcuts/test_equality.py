@@ -16,7 +16,7 @@ from raftcache.cache.command_batch import CommandBatch, Results, decode_commands
 from raftcache.cache.engine.registry import EVALUATED, OPERATIONS
 from raftcache.cache.engine.transaction import run_atomic
 from raftcache.cache.keyspace.eviction import RULES
-from raftcache.cache.keyspace.table import Table
+from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import (
     INT64_MAX,
     INT64_MIN,
@@ -39,6 +39,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.native import core
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
+from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     at_pace,
     fastpath_operations,
@@ -185,8 +186,8 @@ def compare(
     parts: list[list[LogCommand]],
     always_leads: bool = False,
 ) -> None:
-    python = Machine(table_type=Table)
-    native = Machine(table_type=core.Table)
+    python = Machine(shortcuts=False)
+    native = Machine()
     first = LogCommand(0, (), (Configure(budget, policy, 10_000, 100, no_evict_prefixes=keep),))
     for command in [first, *(each for part in parts for each in part)]:
         payload = encode_command(command)
@@ -205,20 +206,20 @@ def compare(
         assert python.next_deadline_ms() == native.next_deadline_ms()
         assert python.cache.table.databases() == native.cache.table.databases()
         versions = {b"never written": 0}
-        versions |= {key: entry.version for key, entry in python.cache.table.entries.items()}
+        versions |= {key: entry.version for key, entry in rows(python.cache.table)}
         for machine in (python, native):
             assert machine.cache.table.versions([*versions] * 2) == versions
-        for key in python.cache.table.entries:
+        for key, _ in rows(python.cache.table):
             assert python.read(key) == native.read(key)
 
 
 @settings(deadline=None, max_examples=EXAMPLES)
 @given(logs(st.one_of(operations, fastpath_transactions)), st.lists(keys, max_size=4), ttls)
-def test_tables_agree_on_read_unchanged(
+def test_shortcut_read_unchanged_matches_python(
     log: list[LogCommand], read_keys: list[bytes], later_ms: int
 ) -> None:
-    python = Machine(table_type=Table)
-    native = Machine(table_type=core.Table)
+    python = Machine(shortcuts=False)
+    native = Machine()
     for command in log:
         python.apply(command)
         native.apply_payload(encode_command(command), None)
@@ -242,7 +243,7 @@ def test_tables_agree_on_read_unchanged(
     ),
     paces,
 )
-def test_overlapping_snapshots_match_python(
+def test_overlapping_snapshots_equal_immediate_ones(
     policy: str, steps: list[tuple[list[LogCommand], int, int]], pace: int
 ) -> None:
     """Snapshots are started, read and abandoned at arbitrary times while others are in progress."""
@@ -253,33 +254,32 @@ def test_overlapping_snapshots_match_python(
 def compare_overlapping_snapshots(
     policy: str, steps: list[tuple[list[LogCommand], int, int]]
 ) -> None:
-    machines = Machine(table_type=Table), Machine(table_type=core.Table)
+    machine = Machine()
     readers = []
     for commands, action, number in steps:
-        for machine in machines:
-            machine.apply(LogCommand(0, (), (Configure(6000, policy, 10_000, 100),)))
-            for command in commands:
-                machine.apply(command)
+        machine.apply(LogCommand(0, (), (Configure(6000, policy, 10_000, 100),)))
+        for command in commands:
+            machine.apply(command)
         if action == 0:
-            readers.append(tuple(machine.snapshot() for machine in machines))
+            readers.append((iter([*machine.snapshot()]), machine.snapshot()))
         elif readers:
-            python, native = readers[number % len(readers)]
+            expected, chunks = readers[number % len(readers)]
             if action == 1:
-                assert next(python, b"") == next(native, b"")
+                assert next(expected, b"") == next(chunks, b"")
             elif action == 2:
-                assert b"".join(python) == b"".join(native)
+                assert b"".join(expected) == b"".join(chunks)
             else:
                 del readers[number % len(readers)]
-    for python, native in readers:
-        assert b"".join(python) == b"".join(native)
+    for expected, chunks in readers:
+        assert b"".join(expected) == b"".join(chunks)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, 4))
-def test_eviction_order_of_large_table_matches_python(seed: int) -> None:
+def test_eviction_order_of_large_table_survives_restores(seed: int) -> None:
     """The queues span several chunks, and snapshots start and finish meanwhile."""
     rng = random.Random(seed)
-    machines = Machine(table_type=Table), Machine(table_type=core.Table)
+    machines = [Machine(), Machine()]
     readers: list[tuple[Iterator[bytes], bytes]] = []
     budget = 250_000
     names = sorted(RULES)
@@ -293,6 +293,7 @@ def test_eviction_order_of_large_table_matches_python(seed: int) -> None:
             first = (settings, *ops) if now % 50 == 0 else ()
             writes = (Set(key, b"v" * (now % 40)) for key in written)
             command = LogCommand(now, tuple(written[-100:]), (*first, *writes))
+            machines[0] = restore_machine(snapshot_of(machines[0]))  # has compact queues
             for machine in machines:
                 machine.apply(command)
             assert snapshot_of(machines[0]) == snapshot_of(machines[1])

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import pytest
 from msgspec.structs import replace
 
 from raftcache.cache import Machine
-from raftcache.cache.keyspace.table import AnyTable, Table
 from raftcache.cache.ops import LogCommand, Set, Status
-from raftcache.native import core
 
 
-@pytest.mark.parametrize("table_type", [Table, core.Table])
-def test_policy_change_with_condemned_entries_rejects_no_write(table_type: type[AnyTable]) -> None:
-    machine = Machine(table_type=table_type)
+def test_policy_change_with_condemned_entries_rejects_no_write() -> None:
+    machine = Machine()
     settings = replace(machine.settings, budget_bytes=600_000, near_cache_prefixes=(b"near:",))
     machine.apply(LogCommand(1, (), (settings, *(Set(b"near:%d" % n, b"") for n in range(8000)))))
     ops = replace(settings, policy="cache-s3fifo"), Set(b"session:a", b"")

@@ -1,4 +1,4 @@
-"""Differential tests of partial value updates in C and Python."""
+"""Tests of partial value updates: against a ``bytearray``, and with and without shortcuts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.cache import Machine
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
+from raftcache.cache.keyspace.table import Edit, Entry, Ghosts, Table
 from raftcache.cache.ops import Append, Atomic, Configure, Get, LogCommand, Set
 from tests.support.cache.long_values import apply_ops, bit, set_range
 from tests.support.cache.strategies import snapshot_of
@@ -34,7 +34,7 @@ long_edits = st.one_of(
 def test_edits_match_python_during_snapshot(
     policy: str, budget: int, edits: list[Any], moment: int
 ) -> None:
-    machines = [Machine(table_type=each) for each in (Table, DEFAULT_TABLE)]
+    machines = [Machine(shortcuts=False), Machine()]
     images = []
     snapshots = []
     returned_values = []
@@ -51,3 +51,17 @@ def test_edits_match_python_during_snapshot(
         returned_values += [(each.value, bytearray(each.value or b"")) for each in first]
     assert all((value or b"") == copy for value, copy in returned_values)
     assert [b"".join(each) for each in snapshots] == images
+
+
+@settings(deadline=None, max_examples=EXAMPLES)
+@given(st.integers(0, 5000), st.lists(st.tuples(st.integers(0, 9000), st.binary(min_size=1))))
+def test_table_edits_like_a_bytearray(size: int, chunks: list[tuple[int, bytes]]) -> None:
+    table = Table("lru", Ghosts())
+    model = bytearray(b"v" * size)
+    table.store(b"k", Entry(bytes(model), 1, 5, 6, 7, 8), False, False)
+    for version, (offset, new) in enumerate(chunks, 2):
+        model = model.ljust(offset, b"\0")
+        model[offset : offset + len(new)] = new
+        table.edit(b"k", Edit(((offset, new),), len(model), version), False, False)
+        assert tuple(table.get(b"k")) == (model, version, 5, 6, 7, 0)
+        assert table.used == 1 + len(model)

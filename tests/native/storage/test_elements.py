@@ -1,4 +1,4 @@
-"""Tests of the C ``Elements``: equivalence with Python, and memory usage."""
+"""Tests of ``Elements``: equivalence with a list, the journal, and memory usage."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ import pytest
 
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.types.btree import Elements, PythonElements
+from raftcache.cache.types.btree import Elements
 from raftcache.cache.types.meter import Meter
 from raftcache.native import core
+from tests.support.native.elements import ListElements
 from tests.support.native.memory import live_blocks
+from tests.support.reference.effects import apply_splices
 
 SMALL_KNOBS = {"leaf_bytes": 48, "fanout": 4, "tree_free_bytes": 0}
+CLEARING_SPLICE = b"\0\x80\x80\x80\x80\x10\0"
 
 
 @pytest.fixture
@@ -74,33 +77,33 @@ def compare(seed: int, steps: int, cleanup: ExitStack) -> None:
     """Compare random calls on trees that share nodes, changing the knobs at some point."""
     random = Random(seed)
     before = live_blocks()
-    pairs = [(Elements(), PythonElements())]
+    pairs = [(Elements(), ListElements())]
     for step in range(steps):
         if step == (0, steps // 2, steps)[seed % 3]:
             for name, value in SMALL_KNOBS.items():
                 cleanup.callback(core.set_knob, name, core.set_knob(name, value))
-        native, python = random.choice(pairs)
+        native, model = random.choice(pairs)
         if random.random() < 0.02:
-            pairs.append((native.copy(), python.copy()))
+            pairs.append((native.copy(), model.copy()))
             if len(pairs) > 3:
-                native, python = pairs.pop(random.randrange(4))
-                assert native.items() == python.items()
-        invocation = random_call(random, len(python), by_key=seed % 2 == 0)
-        assert outcome(native, *invocation) == outcome(python, *invocation), (seed, step)
-    assert all(native.items() == python.items() for native, python in pairs)
+                native, model = pairs.pop(random.randrange(4))
+                assert native.items() == model.items()
+        invocation = random_call(random, len(model), by_key=seed % 2 == 0)
+        assert outcome(native, *invocation) == outcome(model, *invocation), (seed, step)
+    assert all(native.items() == model.items() for native, model in pairs)
     del pairs, native
     assert live_blocks() == before
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_elements_match_python(seed: int, cleanup: ExitStack) -> None:
+def test_elements_match_a_list(seed: int, cleanup: ExitStack) -> None:
     compare(seed, 3_000, cleanup)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(6, 12))
-def test_elements_match_python_exhaustive(seed: int, cleanup: ExitStack) -> None:
+def test_elements_match_a_list_exhaustive(seed: int, cleanup: ExitStack) -> None:
     compare(seed, 20_000, cleanup)
 
 
@@ -166,37 +169,55 @@ def test_element_overhead_is_small_for_any_access_pattern(pattern: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_journal_matches_python_and_reproduces_changes(seed: int) -> None:
+def test_journal_reproduces_changes(seed: int) -> None:
     random = Random(seed)
-    originals = (Elements(), PythonElements())
-    for each in originals:
-        each.extend([b"%d" % number for number in range(300)], [bytes(seed * 100)] * 300)
-    versions: list[Any] = [[each.tracked(b"key") for each in originals]]
+    original = Elements()
+    original.extend([b"%d" % number for number in range(300)], [bytes(seed * 100)] * 300)
+    versions = [original.tracked(b"key")]
     for _ in range(150):
-        pair = [each.copy() for each in random.choice(versions[-3:])]  # as after a rollback
-        name, *args = random_call(random, len(pair[0]), by_key=False)
-        for each in pair:
-            with suppress(IndexError, ValueError):
-                getattr(each, name)(*args)
-        assert pair[0].origin == pair[1].origin
+        elements = random.choice(versions[-3:]).copy()  # as after a rollback
+        name, *args = random_call(random, len(elements), by_key=False)
+        with suppress(IndexError, ValueError):
+            getattr(elements, name)(*args)
         for origin in (b"key", None):
-            c = Meter()
-            python = Meter()
-            assert c.run(pair[0].splices, origin) == python.run(pair[1].splices, origin)
-            assert c.work == python.work
-        versions.append(pair)
-    for splices in map(versions[-1][0].splices, (b"key", None)):
-        for patched in (each.copy() for each in originals):
-            assert patched.patch(splices, patched.patch(splices, 0, 3)) == len(splices)
-            assert patched.items() == versions[-1][0].items() and patched.origin is None
+            meter = Meter()
+            splices = meter.run(elements.splices, origin)
+            model = original.items()
+            apply_splices(model, splices)
+            assert model == elements.items()
+            if origin is not None and elements.origin == origin:
+                assert (meter.steps, meter.bytes) == (0, len(splices))
+            else:
+                assert splices.startswith(CLEARING_SPLICE) and meter.steps == 0
+                assert meter.bytes == len(splices) - len(CLEARING_SPLICE)
+        versions.append(elements)
+    for splices in map(versions[-1].splices, (b"key", None)):
+        patched = original.copy()
+        assert patched.patch(splices, patched.patch(splices, 0, 3)) == len(splices)
+        assert patched.items() == versions[-1].items() and patched.origin is None
 
 
-def test_malformed_splices_are_rejected_as_in_python() -> None:
+def test_tracking_stops_when_the_journal_outgrows_the_elements() -> None:
+    elements = filled_elements(18).tracked(b"key")
+    for number in range(21):  # 17 bytes for each splice, and 19 allowed for each element
+        assert elements.origin == b"key"
+        elements.replace(0, b"x%012d" % number)
+    assert elements.origin is None
+
+
+def test_malformed_splices_are_rejected() -> None:
     random = Random(1)
+    accepted = 0
     for _ in range(2000):
         splices = bytes(random.choices(b"\0\0\0\1\1\2\x80\xff", k=random.randrange(12)))
-        outcomes = []
-        for elements in (Elements(), PythonElements()):
-            with suppress(ValueError):
-                outcomes.append((elements.patch(splices), elements.items()))
-        assert not outcomes or outcomes[0] == outcomes[1], splices
+        elements = Elements()
+        model = list[tuple[bytes, bytes]]()
+        try:
+            apply_splices(model, splices)
+        except ValueError:
+            with pytest.raises(ValueError, match="invalid splice"):
+                elements.patch(splices)
+        else:
+            assert (elements.patch(splices), elements.items()) == (len(splices), model), splices
+            accepted += 1
+    assert 100 < accepted < 1900

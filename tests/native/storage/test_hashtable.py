@@ -10,10 +10,11 @@ from random import Random
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.keyspace.table import AnyTable, Entry, Ghosts, Table, rows, rows_in
+from raftcache.cache.keyspace.table import Entry, Ghosts, Table, rows, rows_in
 from raftcache.cache.ops import Delete, LogCommand, Set
 from raftcache.cache.types.hashing import hash_of
 from raftcache.native import core
+from tests.support.native.table import DictTable
 
 KEY_COUNT = 20_000
 REMAINING_KEYS = 21
@@ -47,20 +48,22 @@ def colliding_keys(spread: int) -> list[bytes]:
     return [*islice(keys, 250)]
 
 
-def change(table: AnyTable, key: bytes, entry: Entry, draw: float) -> None:
+def change(table: Table | DictTable, key: bytes, entry: Entry, draw: float) -> None:
     if draw < 0.15:
         table.remove(key)
     elif draw < 0.2:
         table.touch((key,))
     elif draw < 0.25:
-        table.shrink(1)
+        if type(table) is Table:
+            table.shrink(1)
     elif draw < 0.3 and key not in table:
         table.add(key, entry, False, 0, 0)
     else:
         table.store(key, entry, False, False)
     table.expire(1)
     table.evict(3)
-    table.defragment(400)
+    if type(table) is Table:
+        table.defragment(400)
 
 
 @pytest.mark.usefixtures("predictable_index")
@@ -75,36 +78,36 @@ def test_colliding_keys_wrap_around() -> None:
 
 @pytest.mark.usefixtures("predictable_index")
 @pytest.mark.parametrize("spread", [1, 40, MAX_SLOTS])
-def test_hash_table_equals_python_specification(spread: int) -> None:
+def test_hash_table_equals_a_dict(spread: int) -> None:
     rng = Random(spread)
     keys = colliding_keys(spread)
     native = core.Table("lru", Ghosts())
-    python = Table("lru", Ghosts())
+    model = DictTable()
     for phase, limit in enumerate(KEY_LIMITS):
         snapshot = native.freeze()
-        snapshot_rows = [*rows(python)]
+        snapshot_rows = [*model.entries.items()]
         for step in range(phase * PHASE_STEPS, (phase + 1) * PHASE_STEPS):
             key = rng.choice(keys)
             deadline = rng.choice((0, 0, step + 200))
             entry = Entry(bytes(rng.randrange(3)), step + 1, deadline)
             draw = rng.random()
-            for table in (native, python):
+            for table in (native, model):
                 table.entry_bytes = 1000
                 table.budget = limit * 1010
                 table.time_ms = step
                 change(table, key, entry, draw)
-            assert len(native) == len(python)
-            assert native.versions(keys) == python.versions(keys)
+            assert len(native) == len(model.entries)
+            assert native.versions(keys) == dict.fromkeys(keys, 0) | {
+                name: x.version for name, x in model.entries.items()
+            }
             sampled = native.random_key(rng.randrange(MAX_SLOTS))
-            assert sampled is None or python.get(sampled) is not None
+            assert sampled is None or model.get(sampled) is not None
             if step % 50 == 0:
-                assert native.walk(False, 0, b"", len(keys)) == python.walk(
-                    False, 0, b"", len(keys)
-                )
-                assert native.walk(True, 0, b"", len(keys)) == python.walk(True, 0, b"", len(keys))
+                assert native.walk(False, 0, b"", len(keys)) == model.walk(False, 0, b"", len(keys))
+                assert native.walk(True, 0, b"", len(keys)) == model.walk(True, 0, b"", len(keys))
             if step % PHASE_STEPS == PHASE_STEPS // 2:
                 assert [*rows_in(snapshot)] == snapshot_rows
-        assert [*rows(native)] == [*rows(python)]
+        assert [*rows(native)] == [*model.entries.items()]
 
 
 def shrink_then_insert() -> None:

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raftcache.cache.keyspace.store import ENTRY_BYTES
-from raftcache.cache.keyspace.table import AnyTable, Entry, Ghosts
+from raftcache.cache.keyspace.table import Entry, Ghosts, Table
 from raftcache.native import core
 from tests.support.native.memory import live_blocks
 
@@ -26,7 +26,7 @@ KEY_COUNTS = [8_300, 12_200, 12_400]
 
 
 @pytest.fixture
-def table() -> Iterator[AnyTable]:
+def table() -> Iterator[Table]:
     core.set_knob("random_hash_seed", 0)
     table = core.Table("lru", Ghosts())
     table.entry_bytes = ENTRY_BYTES
@@ -41,7 +41,7 @@ def key_of(number: int) -> bytes:
     return b"key:%016x" % (number * 0x9E3779B97F4A7C15 % 2**64)
 
 
-def fill(table: AnyTable, count: int) -> float:
+def fill(table: Table, count: int) -> float:
     """Store keys up to the budget, and return the size of an entry's block beyond its payload."""
     table.budget = count * (ENTRY_BYTES + PAYLOAD_BYTES)
     before = core.slab_block_bytes()
@@ -53,29 +53,29 @@ def fill(table: AnyTable, count: int) -> float:
     return block_bytes - PAYLOAD_BYTES
 
 
-def finish_resizing(table: AnyTable) -> None:
+def finish_resizing(table: Table) -> None:
     while table.shrink(1000):
         pass
     tracemalloc.reset_peak()
 
 
-def peak_index_bytes(table: AnyTable) -> float:
+def peak_index_bytes(table: Table) -> float:
     """Return the peak memory per key outside the entries' blocks."""
     return tracemalloc.get_traced_memory()[1] / len(table)
 
 
-def evict(table: AnyTable, count: int) -> None:
+def evict(table: Table, count: int) -> None:
     for number in range(count, 4 * count):
         table.store(key_of(number), ENTRY, False, False)
 
 
-def read(table: AnyTable, count: int) -> None:
+def read(table: Table, count: int) -> None:
     rng = Random(1)
     for _ in range(3 * count):
         table.touch((key_of(rng.randrange(count)),))
 
 
-def delete_and_insert(table: AnyTable, count: int) -> None:
+def delete_and_insert(table: Table, count: int) -> None:
     rng = Random(1)
     for _ in range(3 * count):
         number = rng.randrange(count)
@@ -94,7 +94,7 @@ def delete_and_insert(table: AnyTable, count: int) -> None:
     ],
 )
 def test_overhead_of_a_full_table_is_bounded(
-    table: AnyTable, workload: Callable[[AnyTable, int], None], limit: float, count: int
+    table: Table, workload: Callable[[Table, int], None], limit: float, count: int
 ) -> None:
     fixed_bytes = fill(table, count) + TTL_BYTES
     assert fixed_bytes + peak_index_bytes(table) <= MAX_GROWING_OVERHEAD
@@ -104,7 +104,7 @@ def test_overhead_of_a_full_table_is_bounded(
     assert fixed_bytes + peak_index_bytes(table) <= limit
 
 
-def test_overhead_without_ttls_is_bounded_after_deletions(table: AnyTable) -> None:
+def test_overhead_without_ttls_is_bounded_after_deletions(table: Table) -> None:
     count = KEY_COUNTS[-1]
     fixed_bytes = fill(table, count)
     for number in range(count // 2):

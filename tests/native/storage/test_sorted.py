@@ -5,13 +5,15 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import product
 from random import Random
 
 import pytest
 
 from raftcache.cache.databases import PREFIXES
-from raftcache.cache.keyspace.table import AnyTable, Entry, Ghosts, Table, index_item, rows
+from raftcache.cache.keyspace.table import Entry, Ghosts, Table, index_item, rows
 from raftcache.native import core
+from tests.support.native.table import DictTable
 
 ENTRY = Entry(b"", 1)
 
@@ -25,16 +27,16 @@ def small_pages() -> Iterator[None]:
         core.set_knob(name, value)
 
 
-def assert_indexed(table: AnyTable) -> None:
+def assert_indexed(table: Table) -> None:
     for hashed in (False, True):
         expected = sorted(index_item(key, hashed, 0) for key, _ in rows(table))
         assert table.walk(hashed, 0, b"", 10**6) == expected
 
 
 @pytest.mark.usefixtures("small_pages")
-def test_index_equals_python_specification() -> None:
+def test_index_equals_a_sorted_list() -> None:
     rng = Random(1)
-    native, python = tables = core.Table("lru", Ghosts()), Table("lru", Ghosts())
+    native, model = tables = core.Table("lru", Ghosts()), DictTable()
     for step in range(6000):
         key = rng.choice(PREFIXES[::15]) + bytes(rng.choices(b"\0a\xff", k=rng.randrange(7)))
         entry = Entry(bytes(rng.randrange(3)), step, rng.choice((0, step + 300)))
@@ -50,40 +52,39 @@ def test_index_equals_python_specification() -> None:
                 table.store(key, entry, draw > 0.99, False)
             table.expire(1)
             table.evict(5)
-            table.defragment(100)
+        native.defragment(100)
         if step % 500 == 0:
             assert_indexed(native)
             _frozen = native.freeze()  # makes writes replace the entries
         for hashed in (False, True):
             query = hashed, *index_item(key, hashed, 0), rng.randrange(50)
-            assert native.walk(*query) == python.walk(*query)
+            assert native.walk(*query) == model.walk(*query)
         if step % 5 == 0:
             end = rng.choice((0, 15, 16)), rng.choice((b"a", key + b"a"))
             span = index_item(key, False, 0), end, rng.randint(1, 20), rng.randrange(12)
-            assert native.survey(*span) == python.survey(*span)
+            assert native.survey(*span) == model.survey(*span)
 
 
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("order", ["ascending", "descending", "random"])
 @pytest.mark.parametrize("count", [1, 40, 3000])
-def test_loaded_index_equals_python_specification(order: str, count: int) -> None:
+def test_loaded_index_equals_a_sorted_list(order: str, count: int) -> None:
     rng = Random(1)
     names = (bytes(rng.choices(b"\0a\xff", (1, 9, 1), k=rng.randrange(24))) for _ in range(count))
     keys = sorted({rng.choice(PREFIXES[::15]) + x for x in names}, reverse=order == "descending")
     if order == "random":
         rng.shuffle(keys)
-    native, python = tables = core.Table("lru", Ghosts()), Table("lru", Ghosts())
-    for table in tables:
-        table.expected = len(keys)
-        for key in keys:
-            table.add(key, Entry(key, 1), len(key) == 9, 0, 0)
-        assert table.expected == 0
-        assert_indexed(table)
-        for key in keys[::3]:
-            table.remove(key)
-        assert_indexed(table)
+    native, model = tables = core.Table("lru", Ghosts()), DictTable()
+    native.expected = len(keys)
+    for key, table in product(keys, tables):
+        table.add(key, Entry(key, 1), len(key) == 9, 0, 0)
+    assert native.expected == 0
+    assert_indexed(native)
+    for key, table in product(keys[::3], tables):
+        table.remove(key)
+    assert_indexed(native)
     span = (0, b"a"), (15, b"\xff\xff"), 20, 12
-    assert native.survey(*span) == python.survey(*span)
+    assert native.survey(*span) == model.survey(*span)
 
 
 @pytest.mark.usefixtures("small_pages")

@@ -1,4 +1,4 @@
-"""Eviction can be suspended, equally in both tables, while other code uses the table."""
+"""Eviction can be suspended while other code uses the table."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.keyspace.eviction import ORDERS
-from raftcache.cache.keyspace.table import AnyTable, Edit, Entry, Ghosts, Table, rows
+from raftcache.cache.keyspace.table import Edit, Entry, Ghosts, Table, rows
 from raftcache.native import core
 
 KEYS = tuple(b"%05d" % number for number in range(3000))
@@ -21,8 +21,8 @@ def moving_all_entries() -> Iterator[None]:
     core.set_knob("move_only_sparse", previous)
 
 
-def full(table_type: type[AnyTable], policy: str) -> AnyTable:
-    table = table_type(policy, Ghosts())
+def full(policy: str) -> Table:
+    table = Table(policy, Ghosts())
     for key in KEYS:
         table.store(key, Entry(b"", 1, 5), False, True)
     table.store(b"k", Entry(bytes(5000), 1, 5), False, True)
@@ -32,20 +32,19 @@ def full(table_type: type[AnyTable], policy: str) -> AnyTable:
 
 @pytest.mark.parametrize("policy", ORDERS)
 def test_suspended_edit_tolerates_readers_and_defragmentation(policy: str) -> None:
-    def edited(table: AnyTable) -> object:
-        edit = Edit(((16_999, b"x"),), 17_000, 2)
-        seen = []
-        for _ in in_steps(lambda _: table.edit(b"k", edit, False, False), None):
-            assert table.defragment(10**9) is (type(table) is not Table), "the pass must continue"
-            seen.append((len(table), table.find(b"k")))
-        assert [entry.value for _, entry in seen] == [bytes(5000)] * 2
-        return seen, [*rows(table)]
-
-    assert edited(full(core.Table, policy)) == edited(full(Table, policy))
+    table = full(policy)
+    edit = Edit(((16_999, b"x"),), 17_000, 2)
+    seen = []
+    for _ in in_steps(lambda _: table.edit(b"k", edit, False, False), None):
+        assert table.defragment(10**9), "the pass must continue"
+        seen.append((len(table), table.find(b"k").value))
+    assert seen == [(3001 - 1024, bytes(5000)), (3001 - 2048, bytes(5000))]
+    edited = b"k", Entry(bytes(16_999) + b"x", 2, 5)
+    assert [*rows(table)] == [*((key, Entry(b"", 1, 5)) for key in KEYS[2400:]), edited]
 
 
 def test_table_is_not_freed_before_a_suspended_change_has_unwound() -> None:
-    table = full(core.Table, "lru")
+    table = full("lru")
     edit = Edit(((16_999, b"x"),), 17_000, 2)
     steps = in_steps(lambda _: table.edit(b"k", edit, False, False), None)
     next(steps)
@@ -54,9 +53,8 @@ def test_table_is_not_freed_before_a_suspended_change_has_unwound() -> None:
     assert table.drop(10**9) is not None
 
 
-@pytest.mark.parametrize("table_type", [Table, core.Table])
-def test_aborted_eviction_stops_sparing_its_keys(table_type: type[AnyTable]) -> None:
-    table = full(table_type, "lru")
+def test_aborted_eviction_stops_sparing_its_keys() -> None:
+    table = full("lru")
     steps = in_steps(lambda _: table.evict_for(table.used, KEYS[:1]), None)
     next(steps)
     steps.close()
@@ -65,9 +63,8 @@ def test_aborted_eviction_stops_sparing_its_keys(table_type: type[AnyTable]) -> 
     assert table.find(KEYS[0]) is None
 
 
-@pytest.mark.parametrize("table_type", [Table, core.Table])
-def test_s3fifo_searches_for_victim_in_steps(table_type: type[AnyTable]) -> None:
-    table = full(table_type, "s3fifo")
+def test_s3fifo_searches_for_victim_in_steps() -> None:
+    table = full("s3fifo")
     table.remove(b"k")
     for _ in ("small queue", "main queue"):
         table.touch(2 * KEYS)

@@ -19,7 +19,6 @@ from raftcache.compat.memcached.permissions import PermissionChecker as Memcache
 from raftcache.compat.redis.commands.spec import TABLE
 from raftcache.compat.redis.server import permissions as resp_permissions
 from raftcache.compat.redis.server.internal_client import InternalClient
-from raftcache.native import ENABLED
 from raftcache.server.acl import RequiredPermissions
 from raftcache.server.acl.user import DEFAULT_USER, Selector
 from raftcache.server.http.api import batch
@@ -303,8 +302,6 @@ _AFFECTED_COMMANDS: Final = ("get", "set", "copy", "sort", "publish", "psubscrib
 
 @pytest.mark.parametrize("bug", BUGS)
 def test_injected_acl_bug_is_detected(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if bug.startswith("C: ") and not ENABLED:
-        pytest.skip("requires the C extension")
     inject, permissions, port, code_path = BUGS[bug]
     attempts = [
         Attempt(port, call, code_path, areas) for call in CALLS[port] for areas in ("ab", "ba")

@@ -12,9 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
-from raftcache.cache.keyspace.glob import as_regex, matches
+from raftcache.cache.keyspace.glob import Glob, as_regex
 from raftcache.compat.redis.commands.spec import TABLE
-from raftcache.native import ENABLED
 from tests.support.acl.http import body
 from tests.support.acl.simulated_client import NO_KEY, OK, Client, set_user
 from tests.support.cluster.stage import Stage
@@ -39,7 +38,7 @@ def revoke(stage: Stage, rules: str) -> None:
 @given(st.text("ab*?[]^-\\\n.", max_size=8), st.text("ab]^-\\\n.", max_size=5))
 def test_rule_patterns_match_like_key_patterns(pattern: str, key: str) -> None:
     found = re.fullmatch(as_regex(pattern.encode()), key.encode(), re.DOTALL)
-    assert bool(found) == matches(pattern.encode(), key.encode())
+    assert bool(found) == Glob(pattern.encode()).matches(key.encode())
 
 
 @pytest.mark.parametrize(
@@ -59,7 +58,6 @@ def test_user_without_permissions_can_run_nothing(stage: Stage) -> None:
                 assert b"no permissions to run the '%b'" % name.replace(" ", "|").encode() in reply
 
 
-@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_restricted_users_stay_on_fast_path(stage: Stage) -> None:
     app = user(stage, "~app:* %R~shared:* +@all -@dangerous -incr")
     fast_commands = (

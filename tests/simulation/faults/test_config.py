@@ -13,7 +13,7 @@ from jepsen_like.simulation.knobs import NATIVE_KNOBS
 from jepsen_like.simulation.options import TESTERS, Options
 from jepsen_like.simulation.run import run
 from raftcache.config import Settings
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 from tests.support.repetitions import nightly
 
 
@@ -46,7 +46,6 @@ def test_operator_actions_cause_no_violations(
     assert outcome.counts[counter] > 0
 
 
-@pytest.mark.skipif(not ENABLED, reason="needs the C extension")
 def test_native_knob_rejects_out_of_range_values() -> None:
     for name, value in (
         ("chunk_slots", 501),

@@ -10,7 +10,7 @@ from jepsen_like.simulation.invariants.evaluations import Evaluations
 from jepsen_like.simulation.invariants.raft import InvariantChecker
 from jepsen_like.simulation.invariants.shadow import Shadow
 from raftcache.cache import Machine
-from raftcache.cache.keyspace.table import Entry, Table
+from raftcache.cache.keyspace.table import Entry
 from raftcache.cache.ops import (
     Atomic,
     Clear,
@@ -105,9 +105,9 @@ def test_evaluations_with_equal_changes_keep_their_own_notifications() -> None:
 
 
 def test_recorded_evaluation_does_not_retain_values() -> None:
-    machine = Machine(table_type=Table)
+    machine = Machine(shortcuts=False)
     evaluations = Evaluations()
-    value = bytes(range(256))
+    value = bytes(range(256)) * 20  # the table copies a shorter one
     machine.apply(LogCommand(0, (), (Set(b"k", value),)))
     references = sys.getrefcount(value)
     with evaluations.recording():

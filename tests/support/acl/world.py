@@ -15,7 +15,6 @@ from typing import Any, Final, NamedTuple
 
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.cache.databases import PREFIXES
-from raftcache.native import ENABLED
 from tests.support.cluster.stage import Stage
 from tests.support.resp.wire import command, end_of_reply
 from tests.support.server.transport import Transport
@@ -273,7 +272,7 @@ def _commands_for(key: Key, lines: Sequence[str]) -> list[list[str]]:
     return [["SELECT", str(key.database)], *(line.split() for line in filled)]
 
 
-NATIVE_MODES: Final = (False, True) if ENABLED else (False,)
+NATIVE_MODES: Final = (False, True)
 
 
 @cache

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from raftcache.cache.engine.state_machine import Machine, SnapshotRestorer
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, AnyTable
 
 
-def restore_machine(data: bytes, table_type: type[AnyTable] = DEFAULT_TABLE) -> Machine:
+def restore_machine(data: bytes, shortcuts: bool = True) -> Machine:
     """Create a state machine from a complete snapshot, or raise ``SnapshotError``."""
-    restorer = SnapshotRestorer(table_type)
+    restorer = SnapshotRestorer()
     restorer.add(data)
-    return restorer.finish()
+    machine = restorer.finish()
+    machine.cache.shortcuts = shortcuts
+    return machine

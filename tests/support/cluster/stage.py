@@ -86,7 +86,7 @@ class Stage:
         if real_retention:
             self.cluster._retention_bytes = None
         if native is not None:
-            self.cluster.pure_python_nodes = set() if native else {*self.cluster.names}
+            self.cluster.python_handler_nodes = set() if native else {*self.cluster.names}
         self.cluster.wall_offsets.update(wall_errors or {})
         self.cluster.zones.update(zones or {})
         if self.loads is not None:

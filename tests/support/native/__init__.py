@@ -1,1 +1,1 @@
-"""Helpers that compare the C extension with the pure-Python implementation."""
+"""Helpers that compare the C extension with the Python rules and with small models."""

@@ -6,25 +6,28 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import decode_entry
-from raftcache.cache.keyspace.table import Table
+from raftcache.cache.ops import LogCommand
 from tests.support.cache.strategies import snapshot_of
+from tests.support.native.codecs import decode_command
 
 
 def assert_applied_identically(data: bytes) -> None:
     """Assert that C and Python produce the same results and state for the entry ``data``."""
     try:
         entry = decode_entry(data)
-        Machine(table_type=Table).apply_payload(data, None)  # also decodes the receipts
+        Machine(shortcuts=False).apply_payload(data, None)  # also decodes the receipts
     except ValueError:
-        for machine in (Machine(), Machine(table_type=Table)):
+        for machine in (Machine(), Machine(shortcuts=False)):
             before = snapshot_of(machine)
             with pytest.raises(ValueError, match="cannot decode"):
                 machine.apply_payload(data, None)
             assert snapshot_of(machine) == before
         return
+    now_ms, touched, ops, *rest = entry
+    assert LogCommand(now_ms, touched, (*ops,), *rest) == decode_command(data)
     for proposed in (None, [entry[2]]):  # follower, then leader
         native = Machine()
-        python = Machine(table_type=Table)
+        python = Machine(shortcuts=False)
         actual = native.apply_payload(data, proposed)
         expected = python.apply_payload(data, proposed)
         assert [[*each] for each in actual] == [[*each] for each in expected]

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import gc
 
-from raftcache.cache.types.btree import free_dropped
 from raftcache.native import core
 
 
 def live_blocks() -> int:
     """Return the number of allocated blocks, excluding garbage that earlier tests left behind."""
     gc.collect()
-    while free_dropped(1000):
+    while core.free_dropped(1000):
         pass
     return int(core.count_blocks())

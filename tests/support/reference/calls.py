@@ -1,8 +1,8 @@
 """The reference model's execution of Redis commands.
 
 The model calls the production handler and only applies its result. ``semantics`` compares the
-handlers with an independent model. The model's collections are pure Python and share no memory,
-which exposes aliasing bugs and bugs in the C containers.
+handlers with an independent model. The model's collections are rebuilt from lists and share no
+memory, which exposes aliasing bugs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.table import Edit, Entry
 from raftcache.cache.ops import Call, Execute, ExecuteMany, Query
-from raftcache.cache.types.btree import PythonElements
+from raftcache.cache.types.btree import Elements
 from raftcache.cache.types.collection import Collection
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
 from raftcache.compat.redis.commands.context import WRONG_TYPE, Args, Expiry, Keys
@@ -156,12 +156,12 @@ def edited_string(op: Call, old: bytes, edit: Edit) -> bytes:
 
 
 def deep_copy(value: Any) -> Any:
-    """Return a pure Python copy of ``value`` that shares no mutable state with it."""
+    """Return a copy of ``value`` that shares no mutable state with it."""
     if not isinstance(value, Collection):
         return value
     other = type(value)()
     for slot, part in zip(value.__slots__, value.parts, strict=True):
-        elements = PythonElements()
+        elements = Elements()
         elements.extend(part.keys(), part.values())
         setattr(other, slot, elements.copy())
     return other

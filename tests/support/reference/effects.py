@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from io import BytesIO
-from itertools import count
 from operator import add
 from typing import Any
 
 from msgspec.structs import replace
 
 from raftcache.cache.ops import Change, Effects, Stage
-from raftcache.cache.types.btree import PythonElements
+from raftcache.cache.types.btree import Elements
 from raftcache.cache.types.collection import TYPES
 
 
@@ -39,30 +38,35 @@ def new_value(change: Change, source: Any) -> Any:
     value = TYPES[change.kind]()
     for slot, splices in zip(value.__slots__, change.splices, strict=True):
         items = [] if change.source is None else getattr(source, slot).items()
-        _apply_splices(items, splices)
-        elements = PythonElements()
+        apply_splices(items, splices)
+        elements = Elements()
         elements.extend([key for key, _ in items], [text for _, text in items])
         setattr(value, slot, elements.copy())
     return value
 
 
-def _apply_splices(items: list[tuple[bytes, bytes]], splices: bytes) -> None:
+def apply_splices(items: list[tuple[bytes, bytes]], splices: bytes) -> None:
+    """Apply ``splices`` to ``items``, or raise ``ValueError`` if they are malformed."""
     stream = BytesIO(splices)
 
     def number() -> int:
         total = 0
-        for shift in count(0, 7):
+        for shift in range(0, 35, 7):
             (byte,) = stream.read(1)
             total += byte % 128 << shift
             if byte < 128:
-                break
-        return total
+                return total
+        raise ValueError("the number is too long")
 
     while stream.tell() < len(splices):
         start = number()
         removed = number()
         key_bytes = number() - 1
+        if start > len(items) or (key_bytes >= 0 and removed > 1):
+            raise ValueError("the range is invalid")
         del items[start : start + removed]
         if key_bytes >= 0:
             value_bytes = number()
+            if stream.tell() + key_bytes + value_bytes > len(splices):
+                raise ValueError("the element is incomplete")
             items.insert(start, (stream.read(key_bytes), stream.read(value_bytes)))

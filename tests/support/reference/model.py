@@ -1,4 +1,4 @@
-"""An executable specification of a group's state machine, in pure Python.
+"""An executable specification of a group's state machine.
 
 The model leaves two choices to the real state machine: which entry is evicted when memory is full,
 and which key ``RandomKey`` returns. It does specify when an entry must be evicted and which entries
@@ -93,7 +93,7 @@ from raftcache.cache.ops import (
     WriteUsers,
 )
 from raftcache.cache.types.collection import Collection, pack
-from raftcache.cache.types.hashing import hash_in_python
+from raftcache.cache.types.hashing import hash_of
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Expiry, StringUpdate
 from raftcache.compat.redis.commands.replies import encode_reply
 from raftcache.compat.redis.evaluation.execute import HANDLER_BUGS
@@ -1553,7 +1553,7 @@ def _grows(op: Any) -> bool:
 
 def cell_of(key: bytes, seed: int) -> int:
     """Return the hash bucket of ``key`` in ``ReferenceModel.removed_versions``."""
-    return hash_in_python(key, seed) % removal_cells()
+    return hash_of(key, seed) % removal_cells()
 
 
 def keys_of(op: Any) -> list[bytes]:

@@ -8,8 +8,12 @@ from __future__ import annotations
 
 from raftcache.cache.keyspace import table
 from raftcache.cache.keyspace.store import ENTRY_BYTES
-from raftcache.cache.types import collection
 from raftcache.cache.types.collection import Collection
+
+ELEMENT_BYTES = 4
+PART_BYTES = 4
+LEAF_PART_BYTES = 512
+LEAF_BYTES = 64
 
 
 def entry_bytes(key: bytes, value: bytes | Collection) -> int:
@@ -23,11 +27,11 @@ def value_bytes(value: bytes | Collection) -> int:
         return len(value)
     size = 0
     for elements in filter(None, [part.items() for part in value.parts]):
-        stored = sum([collection.ELEMENT_BYTES + len(key) + len(data) for key, data in elements])
-        size += collection.PART_BYTES + stored
-        if stored > collection.LEAF_PART_BYTES:
-            tree_bytes = stored * collection.LEAF_BYTES // collection.LEAF_PART_BYTES
-            size += min(tree_bytes, collection.LEAF_BYTES * len(elements))
+        stored = sum([ELEMENT_BYTES + len(key) + len(data) for key, data in elements])
+        size += PART_BYTES + stored
+        if stored > LEAF_PART_BYTES:
+            tree_bytes = stored * LEAF_BYTES // LEAF_PART_BYTES
+            size += min(tree_bytes, LEAF_BYTES * len(elements))
     return size
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftcache.compat.redis.commands.rdb import payload
+from raftcache.native import core
 
 
 def bomb(size: int, longest: int = 264) -> bytes:
@@ -21,4 +22,4 @@ def bomb(size: int, longest: int = 264) -> bytes:
         packed += bytes((remaining - 1, *b"a" * remaining))
     lengths = payload.length(len(packed)) + payload.length(size)
     data = b"\0\xc3" + lengths + packed + b"\x0a\0"
-    return data + payload.crc64(data).to_bytes(8, "little")
+    return data + core.crc64(data).to_bytes(8, "little")

@@ -5,9 +5,8 @@ Bit 0 is the most significant bit of the first byte.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial, reduce
-from operator import and_, or_, xor
+from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from raftcache.cache.errors import LimitError, RedisError
@@ -26,7 +25,7 @@ from raftcache.compat.redis.commands.encodings.bitfield import (
 )
 from raftcache.compat.redis.commands.rendering import TOO_LONG
 from raftcache.compat.redis.commands.spec import MAX_NAMES, ONE_KEY, READ, WRITE, CommandSpec
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 
 command = partial(CommandSpec, "bitmap")
 MAX_BITS: Final = 2**32
@@ -231,17 +230,6 @@ _UNIFORM_CHUNKS: Final = (b"\xff" * _CHUNK_BYTES, bytes(_CHUNK_BYTES))
 """Indexed by a bit value, the chunk that a search for that value can skip."""
 
 
-def count_in_python(value: bytes, begin: int, end: int) -> int:
-    """Return the number of set bits in ``value[begin:end]``."""
-    chunks = (
-        value[index : min(index + _CHUNK_BYTES, end)] for index in range(begin, end, _CHUNK_BYTES)
-    )
-    return sum(int.from_bytes(chunk).bit_count() for chunk in chunks)
-
-
-_count = core.count_bits if ENABLED else count_in_python
-
-
 def count_bits(value: bytes, first: int, stop: int) -> int:
     """Return the number of set bits at the offsets from ``first`` up to but excluding ``stop``."""
     if first == stop:
@@ -250,7 +238,7 @@ def count_bits(value: bytes, first: int, stop: int) -> int:
     charge(0, end - begin)
     leading = value[begin] >> 8 - first % 8
     trailing = value[end - 1] & (1 << -stop % 8) - 1
-    return _count(value, begin, end) - leading.bit_count() - trailing.bit_count()
+    return core.count_bits(value, begin, end) - leading.bit_count() - trailing.bit_count()
 
 
 def find_bit(value: bytes, bit: int, first: int, stop: int) -> int:
@@ -319,20 +307,6 @@ def bitpos(value: bytes | None, args: Args, parsed: tuple[int, _Range]) -> int:
 
 # -- bitwise operations
 
-_FOLDS: Final[dict[bytes, Callable[[int, int], int]]] = {b"AND": and_, b"OR": or_, b"XOR": xor}
-
-
-def combine_in_python(name: bytes, values: list[bytes]) -> bytes:
-    """Apply the ``BITOP`` operation ``name`` to ``values``, padding shorter ones with zeros."""
-    size = max(map(len, values))
-    # Start with the shortest, because each step costs as much as its longer operand.
-    numbers = [int.from_bytes(value, "little") for value in sorted(values, key=len)]
-    combined = numbers[0] ^ (1 << 8 * size) - 1 if name == b"NOT" else reduce(_FOLDS[name], numbers)
-    return combined.to_bytes(size, "little")
-
-
-combine = core.combine if ENABLED else combine_in_python
-
 
 @command(
     "bitop",
@@ -349,7 +323,7 @@ def bitop(keys: Keys, args: Args) -> int:
     name = args[0][:4].upper()
     destination = args[1]
     sources = args[2:]
-    if name != b"NOT" and name not in _FOLDS:
+    if name not in (b"AND", b"OR", b"XOR", b"NOT"):
         raise RedisError(SYNTAX)
     if name == b"NOT" and len(sources) > 1:
         raise RedisError("ERR BITOP NOT must be called with a single source key.")
@@ -357,7 +331,7 @@ def bitop(keys: Keys, args: Args) -> int:
     combined = b""
     for index, value in enumerate(values):
         charge(0, max(len(combined), len(value)))
-        combined = combine(name, [combined, value] if index else [value])
+        combined = core.combine(name, [combined, value] if index else [value])
     keys.store(destination, combined or None)
     if combined:
         args.notify("set", destination)

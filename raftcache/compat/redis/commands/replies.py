@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from raftcache.cache.engine.long_replies import CHUNK_BYTES, CHUNK_ELEMENTS, EncodedReply
 from raftcache.cache.types.meter import charge
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 
 
 class Array(NamedTuple):
@@ -127,35 +127,8 @@ def _open(reply: Any, resp3: bool) -> tuple[bytes, Iterable[Any] | None]:
     return b"%%%d\r\n" % reply.length, chain.from_iterable(reply.pairs)
 
 
-def encode_chunks_in_python(reply: Reply, resp3: bool) -> Iterator[bytes]:
-    stack: list[Iterator[Any]] = [iter((reply,))]
-    parts = list[bytes]()
-    size = 0
-    while stack:
-        for item in stack[-1]:
-            if len(parts) >= CHUNK_ELEMENTS or size >= CHUNK_BYTES:
-                yield b"".join(parts)
-                parts = []
-                size = 0
-            if type(item) is bytes:
-                parts.append(b"$%d\r\n%b\r\n" % (len(item), item))
-                size += len(item)
-                continue
-            text, items = _open(item, resp3)
-            parts.append(text)
-            if items is not None:
-                stack.append(iter(items))
-                break
-        else:
-            stack.pop()
-    yield b"".join(parts)
-
-
-def _encode_chunks_in_c(reply: Reply, resp3: bool) -> Iterator[bytes]:
+def encode_chunks(reply: Reply, resp3: bool) -> Iterator[bytes]:
     return core.ReplyEncoder(reply, resp3, CHUNK_ELEMENTS, CHUNK_BYTES, _open)
-
-
-encode_chunks = _encode_chunks_in_c if ENABLED else encode_chunks_in_python
 
 
 def encode_reply(reply: Reply, resp3: bool = True) -> bytes:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftcache.cache.errors import LimitError, RedisError
-from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES, glob
+from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES, Glob
 from raftcache.cache.ops import INT64_MAX
 from raftcache.cache.types.btree import Element
 from raftcache.cache.types.meter import charge
@@ -86,7 +86,7 @@ def filter_matching(found: list[Element], pattern: bytes) -> list[Element]:
     # A cached pattern is charged too, because caches differ between replicas.
     stars = pattern.count(b"*")
     charge(_COMPILE_STEPS * len(pattern) + sum(1 + min(stars, len(x)) for x, _ in found), 0)
-    matches = glob(pattern).matches
+    matches = Glob(pattern).matches
     return [each for each in found if matches(each[0])]
 
 

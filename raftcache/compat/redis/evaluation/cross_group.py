@@ -26,7 +26,6 @@ from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.errors import TrialExpiredError
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import Table
 from raftcache.cache.ops import (
     LIMITS,
     POSTPONED,
@@ -140,7 +139,8 @@ class CrossGroupCommandEvaluator(CrossGroupEvaluator):
     def overlay(self, reader: KeyReader, claim: Claim) -> ClusterOverlay:
         """Return a new overlay of all groups at the current time."""
         caches = [replica.machine.cache for replica in self.replicas.values()]
-        settings = Cache(type(caches[0].tables[0]) if caches else Table)
+        settings = Cache()
+        settings.shortcuts = any(cache.shortcuts for cache in caches)
         settings.limits = self.transactions.router.limits.work
         settings.notifies = not caches or any(cache.notifies for cache in caches)
         overlay = ClusterOverlay(reader, settings, int(self._host.wall() * 1000), claim)

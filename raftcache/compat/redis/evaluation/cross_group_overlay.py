@@ -24,7 +24,7 @@ from raftcache.cache.engine.apply import read_entry
 from raftcache.cache.engine.fiber import checkpoint, checkpointed, wait
 from raftcache.cache.engine.sessions import Sessions
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.keyspace.table import AnyTable, Entry, Table
+from raftcache.cache.keyspace.table import Entry, Table
 from raftcache.cache.ops import KEEP_TTL, Change, Effects, Export, Get, Result, Status
 from raftcache.cache.result_views import KeyRead
 from raftcache.cache.types.allowance import Claim
@@ -51,7 +51,7 @@ CATCH_UP_DELAYS_S: Final = (0.0, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1)
 """Delays for the local replica to catch up, after which a value is fetched from the leader."""
 
 _FOUND: Final = (Status.OK, Status.WRONG_TYPE)
-_NO_SESSIONS: Final = Sessions(Table)
+_NO_SESSIONS: Final = Sessions()
 
 
 class ReadFailedError(Exception):
@@ -213,7 +213,7 @@ class KeyReader:
             self._recent[group] = replica
         return replica
 
-    def table_of(self, key: bytes) -> AnyTable | None:
+    def table_of(self, key: bytes) -> Table | None:
         """Return the local table from which ``key`` may be taken unless it has an expiration.
 
         This shortcut lets a script that purges a job queue use 600,000 keys within its deadline.

@@ -42,7 +42,6 @@ from raftcache.cache.keyspace.table import (
     Chunks,
     Edit,
     Entry,
-    Table,
     new_entry,
     overwrite,
     size_of,
@@ -235,7 +234,7 @@ class Overlay(Transaction):
         """Non-evictable memory after the changes, tracked once they may exceed the budget."""
         self._native: tuple[Any, ...] | None = None
         """The context for the C extension, or None if only Python may evaluate."""
-        in_c = type(cache.table) is not Table and cache.outgoing is None
+        in_c = cache.shortcuts and cache.outgoing is None
         if in_c and not cache.notifies:  # C records no notifications
             leases = cache.refresh_leases.table
             steps = cache.limits.steps

@@ -33,7 +33,7 @@ from raftcache.compat.redis.server.commands.admin.unsupported import unsupported
 from raftcache.compat.redis.server.plans import OpsPlan
 from raftcache.compat.redis.server.replies import OK, array, bulk, error, integer
 from raftcache.compat.redis.server.session import Session
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.server.acl.rules import unpack
 from raftcache.server.acl.user import DEFAULT_USER, denial_message
@@ -169,7 +169,7 @@ class ScriptCommands:
         self._overlay = overlay
         self._read_only = read_only
         self._savepoint = overlay.script_savepoint
-        self._native = ENABLED and not op.user
+        self._native = not op.user
         """Whether C may run the commands. It checks no permissions."""
         self._last_key = overlay.keys_used + executor.max_keys
         """The script's limit on ``Overlay.keys_used``."""

@@ -1024,7 +1024,7 @@ class Program:
 
     Args:
         arguments: The command line: the two ``ScriptLimits``, the maximum size of a command or
-            reply, the Redis version, and the path of the C extension (empty in pure Python).
+            reply, the Redis version, and the path of the C extension.
         real: Whether the worker is a separate process with a clock. False in the simulator.
     """
 
@@ -1042,7 +1042,7 @@ class Program:
             lambda error: None,
             self._exit if real else None,
         )
-        extension = _load_module("_core", path) if path and real else None
+        extension = _load_module("_core", path) if real else None
         self.interpreter = Interpreter(
             self.limits, version, environment, extension, in_process=False
         )

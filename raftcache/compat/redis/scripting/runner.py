@@ -60,7 +60,7 @@ from raftcache.compat.redis.scripting import lua
 from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.replies import OK, REDIS_VERSION, error
 from raftcache.config.memory import MIN_POOL_BYTES
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 from raftcache.runtime.buggify import buggify
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.subprocess_worker import Worker, WorkerError, WorkerTimeoutError
@@ -164,7 +164,7 @@ class LuaRunner:
             _log_message,
             _error_reply,
         )
-        self._in_process = ENABLED and limits.script_isolation == "auto"
+        self._in_process = limits.script_isolation == "auto"
         self._idle: list[lua.Interpreter] = []
         self._interpreters = 0
         pool_bytes = max(limits.max_memory_clients, MIN_POOL_BYTES)
@@ -323,11 +323,14 @@ class LuaRunner:
 
 def _new_worker(backend: Backend, memory_bytes: int) -> Worker:
     limits = backend.limits
-    extension = core.__file__ if ENABLED else ""
     max_bytes = limits.max_payload_bytes
     return backend.service.runtime.worker(
         lua.__file__,
-        [*map(str, (limits.max_script_steps, memory_bytes, max_bytes)), REDIS_VERSION, extension],
+        [
+            *map(str, (limits.max_script_steps, memory_bytes, max_bytes)),
+            REDIS_VERSION,
+            core.__file__,
+        ],
         max(limits.max_command_time, _MIN_WORKER_TIMEOUT_S),
         max_bytes + _MESSAGE_OVERHEAD_BYTES,
     )

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from raftcache.cache import Machine
 from raftcache.cache.engine.effects import rebase
 from raftcache.cache.errors import CrossGroupError, KeyLockedError
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table
 from raftcache.cache.ops import (
     KEEP_TTL,
     Append,
@@ -135,13 +134,13 @@ def test_effects_are_installed_before_keys_expire() -> None:
     assert apply_ops(machine, command("hlen h"), now_ms=9)[0].value == b":2\r\n"
 
 
-@pytest.mark.parametrize("table", dict.fromkeys((DEFAULT_TABLE, Table)))
+@pytest.mark.parametrize("shortcuts", [True, False])
 @pytest.mark.parametrize("form", ["effects", "epoch", "transaction"])
 def test_key_that_exists_only_within_one_entry_is_reported_as_changed(
-    table: Any, form: str
+    shortcuts: bool, form: str
 ) -> None:
     """The reader may be a client with ``CLIENT TRACKING``, which needs an invalidation."""
-    machine = Machine(table_type=table)
+    machine = Machine(shortcuts=shortcuts)
     ops = (Set(b"k", b"v"), Get(b"k"), Delete(b"k"))
     machine.cache.table.changed = []
     epoch = Prepare(b"txn", ((0, 1000),), 1000, Atomic(ops)), Decide(b"txn", 1000, commit=True)

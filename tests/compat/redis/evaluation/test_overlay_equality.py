@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftcache.cache.engine.effects import rebase
 from raftcache.cache.engine.state_machine import Machine
-from raftcache.cache.keyspace.table import DEFAULT_TABLE, Table, rows
+from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import (
     Atomic,
     ConfigOverride,
@@ -42,14 +42,14 @@ def watches_missing_key(op: Any) -> bool:
     return type(inner) is Atomic and any(token < 0 for _, token in inner.watched)
 
 
-@pytest.mark.parametrize("table", dict.fromkeys((DEFAULT_TABLE, Table)))
+@pytest.mark.parametrize("shortcuts", [True, False])
 @settings(max_examples=15, deadline=None)
 @given(seed=st.integers(0, 2**32), budget=st.sampled_from((0, 700, 1500)))
-def test_overlay_effects_equal_direct_application(table: Any, seed: int, budget: int) -> None:
+def test_overlay_effects_equal_direct_application(shortcuts: bool, seed: int, budget: int) -> None:
     rng = random.Random(seed)
     direct = Machine()
-    leader = Machine(table_type=table)
-    follower = Machine(table_type=Table)
+    leader = Machine(shortcuts=shortcuts)
+    follower = Machine(shortcuts=False)
     configure = Configure(budget, "noeviction", 2000, 100, events="KEA")
     for machine in (direct, leader, follower):
         machine.apply(LogCommand(1, (), (configure,), clock_origin_ms=10**12))
@@ -88,14 +88,14 @@ def names_later_version(op: Any, version: int) -> bool:
     return condition is not None and any(each > version for each in condition.versions)
 
 
-@pytest.mark.parametrize("table", dict.fromkeys((DEFAULT_TABLE, Table)))
+@pytest.mark.parametrize("shortcuts", [True, False])
 @settings(max_examples=5, deadline=None)
 @given(seed=st.integers(0, 2**32))
-def test_effects_that_pass_validation_equal_a_later_evaluation(table: Any, seed: int) -> None:
+def test_effects_that_pass_validation_equal_a_later_evaluation(shortcuts: bool, seed: int) -> None:
     """Other operations are applied between the evaluation and its effects."""
     rng = random.Random(seed)
     direct = Machine()
-    leader = Machine(table_type=table)
+    leader = Machine(shortcuts=shortcuts)
     model = ReferenceModel()
     generator = EntryGenerator(rng, model)
     for _ in range(100):

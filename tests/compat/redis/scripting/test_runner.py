@@ -13,13 +13,11 @@ import pytest
 
 from raftcache.compat.redis.server.replies import bulk
 from raftcache.config.memory import MAX_POOL_BYTES
-from raftcache.native import ENABLED
 from raftcache.runtime.tick import Tick
 from tests.support.lua.driver import Lua
 from tests.support.lua.hostile import crowd
 from tests.support.paths import ROOT
 
-in_process = pytest.mark.skipif(not ENABLED, reason="pure Python runs all scripts in workers")
 both_tiers = pytest.mark.parametrize("isolated", [False, True], ids=["node", "worker"])
 
 
@@ -30,7 +28,6 @@ async def lua(request: pytest.FixtureRequest) -> AsyncIterator[Lua]:
     driver.runtime.close()
 
 
-@in_process
 async def test_ordinary_scripts_run_in_process(lua: Lua) -> None:
     for source, expected in {
         "return #redis.call('RANGE', 1e5)": b":100000\r\n",
@@ -54,7 +51,6 @@ async def test_ordinary_scripts_run_in_process(lua: Lua) -> None:
         assert lua.workers[0].process is None, source
 
 
-@in_process
 async def test_script_that_needs_a_worker_is_rolled_back_and_rerun(lua: Lua) -> None:
     """No way of catching errors can keep the script in the node's process."""
     for action in (
@@ -83,19 +79,16 @@ async def test_script_that_needs_a_worker_is_rolled_back_and_rerun(lua: Lua) -> 
             assert (reply, lua.host.restarts) == (b"*2\r\n:1\r\n:2\r\n", 1), body
 
 
-@in_process
 async def test_variadic_function_with_many_parameters_runs_in_a_worker(lua: Lua) -> None:
     source = "local x = 'a' local function g() return x, function(a, b, c, d, ...) end end return 1"
     assert (await lua.run(source), lua.host.restarts) == (b":1\r\n", 1)
 
 
-@in_process
 async def test_library_function_with_a_large_table_runs_in_a_worker(lua: Lua) -> None:
     source = "local t = {} for i = 1, 14e4 do t[i] = true end return #cmsgpack.pack(t)"
     assert (await lua.run(source), lua.host.restarts) == (b":140005\r\n", 1)
 
 
-@in_process
 async def test_compilation_can_be_suspended(lua: Lua, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Tick, "exhausted", True)
     lua.run("local a return " + "a or " * 100_000 + "(")
@@ -103,7 +96,6 @@ async def test_compilation_can_be_suspended(lua: Lua, monkeypatch: pytest.Monkey
     lua.fiber.cancel()
 
 
-@in_process
 async def test_colliding_strings_of_earlier_scripts_are_collected(lua: Lua) -> None:
     for number in range(200):  # Lua's hash function skips the digits
         reply = await lua.run("return #ARGV[1]", b"%03d" % number + bytes(2**14 - 3))
@@ -130,7 +122,6 @@ async def test_worker_sends_no_oversized_message() -> None:
         lua.runtime.close()
 
 
-@in_process
 async def test_worker_is_preferred_only_while_a_script_needs_it(lua: Lua) -> None:
     async def count_restarts(*args: bytes) -> int:
         await lua.run("return ARGV[1] and loadstring('')", *args)
@@ -151,7 +142,6 @@ async def test_script_isolation_sends_every_script_to_a_worker() -> None:
         lua.runtime.close()
 
 
-@in_process
 async def test_suspended_scripts_have_separate_interpreters(lua: Lua) -> None:
     source = "redis.call('BLOCK') return ARGV[1] + 0"
     running = [(lua.run(source, b"%d" % n), lua.host) for n in range(lua.runner.max_interpreters)]
@@ -163,7 +153,6 @@ async def test_suspended_scripts_have_separate_interpreters(lua: Lua) -> None:
         assert await reply == b":%d\r\n" % number
 
 
-@in_process
 @pytest.mark.parametrize(("kilobytes", "needs_worker"), [(20_000, False), (40_000, True)])
 async def test_script_beside_another_may_grow_as_far_as_alone(
     lua: Lua, monkeypatch: pytest.MonkeyPatch, kilobytes: int, needs_worker: bool
@@ -180,7 +169,6 @@ async def test_script_beside_another_may_grow_as_far_as_alone(
     assert await first == b":1\r\n"
 
 
-@in_process
 async def test_canceled_script_cannot_continue(lua: Lua) -> None:
     for _ in range(lua.runner.max_interpreters + 1):
         lua.run("while true do pcall(table.sort, {1, 2}, function() while true do end end) end")
@@ -296,13 +284,11 @@ def measure_stalls(*seeds: int) -> Any:
     return json.loads(completed.stdout)
 
 
-@in_process
 def test_generated_scripts_do_not_crash_the_node() -> None:
     outcomes = measure_stalls(0, 60)["outcomes"]
     assert outcomes["reply"] and outcomes["IsolationRequiredError"]
 
 
-@in_process
 @pytest.mark.nightly
 @pytest.mark.parametrize("seeds", [(), (0, 3000)], ids=["known", "generated"])
 def test_hostile_scripts_do_not_stall_the_node(seeds: tuple[int, ...]) -> None:

@@ -25,7 +25,6 @@ from raftcache.compat.redis.server.parser import Parser
 from raftcache.compat.redis.server.plans import CHUNK_KEYS
 from raftcache.compat.redis.server.replies import RedisError
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, Limits
-from raftcache.native import ENABLED
 from tests.support.cluster.stage import Stage
 from tests.support.resp.server import SMALL, Served
 from tests.support.resp.simulated_client import Client, front_end
@@ -270,7 +269,6 @@ async def test_dump_size_is_limited(served: Served, monkeypatch: pytest.MonkeyPa
     assert b"max_dump_bytes" in await served.call("DUMP", "k")
 
 
-@pytest.mark.skipif(not ENABLED, reason="pure Python has other overheads")
 @pytest.mark.parametrize("name", ["SET", "MSET"])
 async def test_large_transaction_keeps_two_copies_of_its_values(served: Served, name: str) -> None:
     size = 1000

@@ -10,7 +10,6 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.config.limits import Limits
-from raftcache.native import ENABLED
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 
@@ -152,7 +151,7 @@ def test_time_spent_blocked_does_not_count_toward_the_next_timeout(stage: Stage)
         "MSET other 1 stalled 1; LPUSH stalled a; BLPOP list 0",
     ],
 )
-@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+@pytest.mark.parametrize("native", [False, True])
 @pytest.mark.parametrize("pause_ms", [0, 500])
 def test_pipeline_times_out_with_its_first_command(
     commands: str, native: bool, pause_ms: int
@@ -184,7 +183,7 @@ def test_paused_command_without_keys_is_rejected_at_its_deadline(
     assert client.replies(1)[0].startswith(b"-CLUSTERDOWN")
 
 
-@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+@pytest.mark.parametrize("native", [False, True])
 def test_success_just_before_the_deadline_restarts_the_timeout(native: bool) -> None:
     stage = Stage(size=1, groups=2, durable=False, native=native)
     client = Client(stage, "n1", front_end(stage, "n1", native))

@@ -8,7 +8,6 @@ import pytest
 
 from raftcache.compat.redis.evaluation import evaluator as evaluation
 from raftcache.compat.redis.server.connection import Connection
-from raftcache.native import ENABLED
 from raftcache.server.acl import User
 from raftcache.server.acl.rules import with_rules
 from tests.support.cluster.stage import Stage
@@ -48,10 +47,10 @@ def expected(number: int) -> bytes:
 
 @pytest.fixture(scope="module")
 def stage() -> Iterator[Stage]:
-    yield Stage(groups=1, native=ENABLED)
+    yield Stage(groups=1, native=True)
 
 
-@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+@pytest.mark.parametrize("native", [False, True])
 @pytest.mark.parametrize("setup", SETUPS)
 def test_mixed_pipeline_takes_one_log_entry(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, setup: str, native: bool
@@ -72,7 +71,7 @@ def test_mixed_pipeline_takes_one_log_entry(
     assert sum(evaluations) == before + 1
 
 
-@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+@pytest.mark.parametrize("native", [False, True])
 def test_transactions_that_publish_take_one_log_entry(stage: Stage, native: bool) -> None:
     leader = stage.leader(0)
     client = Client(stage, leader, front_end(stage, leader, native))

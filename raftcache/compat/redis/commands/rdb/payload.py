@@ -9,7 +9,7 @@ from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.types.integers import parse_integer
 from raftcache.cache.types.meter import charge
 from raftcache.compat.redis.commands.context import TEMPORARY_BYTES
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 
 FOOTER_BYTES: Final = 10
 STRING: Final = 0
@@ -23,54 +23,12 @@ _IS_INTEGER: Final = 0xC0
 _IS_COMPRESSED: Final = 0xC3
 
 
-def crc64_in_python(data: bytes, crc: int = 0) -> int:
-    """Return the reflected CRC-64/Jones of ``data``, continuing from the checksum ``crc``."""
-    for byte in data:
-        crc = _CRC_OF_BYTE[(crc ^ byte) & 255] ^ crc >> 8
-    return crc
-
-
-def _crc_of_byte(crc: int) -> int:
-    for _ in range(8):
-        crc = crc >> 1 ^ (0x95AC9329AC4BC9B5 if crc & 1 else 0)
-    return crc
-
-
-_CRC_OF_BYTE: Final = tuple(map(_crc_of_byte, range(256)))
-
-
-def expand_in_python(data: bytes, size: int) -> bytes | None:
-    """Decompress LZF ``data`` to exactly ``size`` bytes. Return None if the data is corrupt."""
-    output = bytearray()
-    rest = iter(data)
-    try:
-        for control in rest:
-            if control < 32:
-                output += bytes(next(rest) for _ in range(control + 1))
-                continue
-            count = control >> 5
-            if count == 7:
-                count += next(rest)
-            start = len(output) - ((control & 31) << 8) - next(rest) - 1
-            if start < 0 or len(output) + count + 2 > size:
-                return None
-            for offset in range(start, start + count + 2):  # the ranges may overlap
-                output.append(output[offset])
-    except StopIteration, RuntimeError:
-        return None
-    return bytes(output) if len(output) == size else None
-
-
-crc64 = core.crc64 if ENABLED else crc64_in_python
-expand = core.expand if ENABLED else expand_in_python
-
-
 def _checksum(data: bytes, size: int, crc: int = 0) -> int:
     """Return the CRC-64 of ``data[:size]``, letting the event loop run between chunks."""
     for start in range(0, size, _CHECKED_BYTES):
         part = data[start : min(size, start + _CHECKED_BYTES)]
         charge(0, len(part))
-        crc = crc64(part, crc)
+        crc = core.crc64(part, crc)
     return crc
 
 
@@ -131,7 +89,7 @@ class PackedString(NamedTuple):
 
     def value(self) -> bytes:
         """Return the decompressed string, or raise ``RedisError`` if it is corrupt."""
-        value = expand(self.data, self.size) if self.compressed else self.data
+        value = core.expand(self.data, self.size) if self.compressed else self.data
         if value is None:
             raise RedisError(BAD_FORMAT)
         return value

@@ -5,7 +5,8 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.compat.redis.commands.bitmaps import count_bits, count_in_python, find_bit
+from raftcache.compat.redis.commands.bitmaps import count_bits, find_bit
+from raftcache.native import core
 
 fills = st.builds(
     lambda byte, size: byte * size,
@@ -26,6 +27,6 @@ def test_count_and_find_bits_in_any_range(parts: list[bytes], start: int, stop_a
     text = "".join(f"{byte:08b}" for byte in value)
     assert count_bits(value, first, stop) == text.count("1", first, stop)
     begin, end = first // 8, stop // 8
-    assert count_in_python(value, begin, end) == text.count("1", 8 * begin, 8 * end)
+    assert core.count_bits(value, begin, end) == text.count("1", 8 * begin, 8 * end)
     for bit in (0, 1):
         assert find_bit(value, bit, first, stop) == text.find(str(bit), first, stop)

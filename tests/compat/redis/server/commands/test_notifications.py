@@ -253,8 +253,6 @@ def test_first_listener_sees_no_gap_after_early_timer(command: str) -> None:
 def test_failure_to_record_change_in_c_disconnects_subscribers(attribute: str) -> None:
     stage = Stage(durable=False, size=1, groups=1, native=True, notify_keyspace_events="Kx")
     machine = stage.node("n1").replicas[0].machine
-    if not machine.native:
-        pytest.skip("requires the C extension")
     client = subscribe(stage, "n1")
     Client(stage, "n1").pipeline(("SET", "k", "v", "PX", "100"))
 

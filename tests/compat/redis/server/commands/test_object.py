@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftcache.native import ENABLED
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client, front_end
 
 
-@pytest.mark.parametrize("native", sorted({False, ENABLED}))
+@pytest.mark.parametrize("native", [False, True])
 def test_object_freq_is_rejected_even_under_an_lfu_alias(native: bool) -> None:
     stage = Stage(durable=False, size=4, replication=3, native=native, policy="cache-lfu")
     clients = [Client(stage, x, front_end(stage, x, native)) for x in stage.cluster.names]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cache, partial
 
-from raftcache.cache.keyspace.glob import glob
+from raftcache.cache.keyspace.glob import Glob
 from raftcache.compat.redis.commands.arguments import SYNTAX
 from raftcache.compat.redis.commands.sampling import pattern_argument
 from raftcache.compat.redis.commands.spec import MAX_ATOMIC_KEYS, TABLE, CommandSpec
@@ -82,7 +82,7 @@ def _list_names(args: list[bytes]) -> list[str]:
     if kind == b"ACLCAT":
         return names_in_category(value.decode(errors="replace"))
     if kind == b"PATTERN":
-        pattern = glob(pattern_argument(value))
+        pattern = Glob(pattern_argument(value))
         return [name for name in names if pattern.matches(name.encode())]
     raise RedisError(SYNTAX)
 

@@ -20,7 +20,7 @@ import structlog
 
 from raftcache.cache.databases import DATABASES
 from raftcache.cache.keyspace.eviction import RULES
-from raftcache.cache.keyspace.glob import glob
+from raftcache.cache.keyspace.glob import Glob
 from raftcache.cache.ops import ConfigOverride, Status
 from raftcache.compat.redis.commands.sampling import pattern_argument
 from raftcache.compat.redis.commands.spec import SERVER, CommandSpec
@@ -120,7 +120,7 @@ def config(session: Session, args: list[bytes]) -> Plan:
     name = args[1].upper()
     if name == b"GET":
         settings = _configuration(backend)
-        globs = [glob(pattern_argument(arg).lower()) for arg in args[2:]]
+        globs = [Glob(pattern_argument(arg).lower()) for arg in args[2:]]
         found = {k: v for k, v in settings.items() if any(g.matches(k.encode()) for g in globs)}
         return encode(found, session.resp3)
     if name == b"RESETSTAT":

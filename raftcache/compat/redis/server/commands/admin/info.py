@@ -28,7 +28,6 @@ from raftcache.compat.redis.server.replies import (
     verbatim,
 )
 from raftcache.compat.redis.server.session import Session
-from raftcache.native import ENABLED
 from raftcache.runtime.counters import Histogram
 from raftcache.runtime.process import resident_bytes, system_bytes
 
@@ -75,7 +74,7 @@ def _sections(session: Session) -> dict[str, dict[str, object]]:
         "Server": {
             "redis_version": REDIS_VERSION,
             "raftcache_version": __version__,
-            "raftcache_native": int(ENABLED),
+            "raftcache_native": 1,
             "redis_mode": "standalone",
             "os": f"{platform.system()} {platform.release()} {platform.machine()}",
             "arch_bits": 64 if sys.maxsize > 2**32 else 32,
