@@ -53,7 +53,9 @@ from typing import TYPE_CHECKING
 from raftcache.common.installation import reinstall_advice
 from raftcache.native.checksum import source_checksum
 
-__all__ = ["core"]
+__all__ = ["ENABLED", "core"]
+
+ENABLED = True
 
 
 def _load_extension() -> ModuleType:
