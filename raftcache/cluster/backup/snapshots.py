@@ -17,11 +17,12 @@ from typing import Final
 import structlog
 
 from raftcache.cache.engine.records import StoredKey, pages
-from raftcache.cache.keyspace.table import AnyFrozen, Entry, rows_in
+from raftcache.cache.keyspace.table import Entry, rows_in
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.messages import BackupReply, BackupRequest, BackupStep, YesVote
 from raftcache.cluster.replica.replica import Replica
 from raftcache.config.limits import Limits
+from raftcache.native import core
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
@@ -71,7 +72,7 @@ class FrozenGroup:
         return self._page
 
 
-def _rows_to_keep(frozen: AnyFrozen) -> Iterator[tuple[bytes, Entry | None]]:
+def _rows_to_keep(frozen: core.Frozen) -> Iterator[tuple[bytes, Entry | None]]:
     """Yield the rows, with None for condemned entries, with which the backup would not fit."""
     rows = rows_in(frozen)
     yield from islice(rows, frozen.unclassified)
