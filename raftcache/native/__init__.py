@@ -53,9 +53,7 @@ from typing import TYPE_CHECKING
 from raftcache.common.installation import reinstall_advice
 from raftcache.native.checksum import source_checksum
 
-__all__ = ["ENABLED", "core"]
-
-ENABLED = True
+__all__ = ["core"]
 
 
 def _load_extension() -> ModuleType:

@@ -657,6 +657,7 @@ class Client:
     protocol: int
     received_commands: bool
     """Set when the fast path handles a command, and cleared by ``sync_activity``."""
+    has_stored: bool
     resp3: bool
     cluster_aware: bool
     """Whether the client routes commands to the leaders itself."""

@@ -350,7 +350,7 @@ static Outcome deduct_wait(Client *client, Pipeline *pipeline)
 }
 
 /* Prepare an empty pipeline. An initializer would also clear its large arrays, for every request. */
-static inline void init_pipeline(Pipeline *pipeline, const FastPath *fastpath, const Client *client)
+static inline void init_pipeline(Pipeline *pipeline, const FastPath *fastpath, Client *client)
 {
     pipeline->client = client;
     pipeline->command_count = 0;

@@ -205,7 +205,7 @@ class AsyncioRuntime:
     """A ``Runtime`` backed by the running event loop (uvloop or asyncio) and the operating system.
 
     Args:
-        writer: The C extension's WAL writer, if it is available.
+        writer: The C extension's WAL writer. Without it, a thread of the pool writes.
     """
 
     def __init__(self, writer: NativeWriter | None = None) -> None:

@@ -140,7 +140,7 @@ class NodeProcess:
         return (
             f"{self.id} (PID {self.process.pid}) stopped: {self.exit_reason}\n"
             f"  Log file: {self.log}\n"
-            f"  To restart it, run: {shell_line(serve_command(self.config))}"
+            f"  To restart it, run: {shlex.join(serve_command(self.config))}"
         )
 
 
@@ -553,13 +553,6 @@ def _leaders(status: Mapping[str, Any]) -> tuple[str | None, ...]:
 def serve_command(config: Path, *extra_args: str) -> list[str]:
     """Return the command line that runs a node with the configuration file ``config``."""
     return [*PYTHON, "-m", "raftcache", "serve", "--config", str(config), *extra_args]
-
-
-def shell_line(command: Sequence[str]) -> str:
-    """Quote ``command`` for another terminal, which does not share this process's environment."""
-    from raftcache.native import ENABLED  # loads the C extension
-
-    return ("" if ENABLED else "env RAFTCACHE_PURE_PYTHON=1 ") + shlex.join(command)
 
 
 def cluster_status(url: str, context: ssl.SSLContext | None = None) -> dict[str, Any] | None:

@@ -43,8 +43,8 @@ def test_debugging_commands_store_a_key() -> None:
         block.text.strip().replace(":7001", f":{peer}").replace(":8001", f":{http}")
         for block in blocks(PAGE, "sh")
     )
-    serve = serve.replace(".venv/bin/raftcache", f"{shlex.quote(sys.executable)} -m raftcache")
-    with subprocess.Popen(f"exec env {serve}", shell=True) as node:
+    serve = serve.replace(".venv/bin/python", shlex.quote(sys.executable))
+    with subprocess.Popen(f"exec {serve}", shell=True) as node:
         try:
             wait_until(lambda: is_ready(f"http://127.0.0.1:{http}"), "the node is ready")
             assert subprocess.check_output(f"{put} -si", shell=True).startswith(b"HTTP/1.1 201")

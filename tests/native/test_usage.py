@@ -66,6 +66,7 @@ KNOWN_TO_C = {
     "max_value_bytes": "_execute _execute_many",
     "policy": "Cache.clear",
     "reply_bytes": "charge_entry entry_has_capacity",
+    "shortcuts": "Cache.native",
     "value_bytes": "_execute _execute_many",
 }
 """The settings of the state machine, and the functions whose use of them C applies or avoids."""

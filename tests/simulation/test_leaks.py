@@ -71,7 +71,7 @@ RETAINED = {
     """,
     "State that outlives keys and has its own limit": """
         VoteReceipts.* WriteReceipts.* RefreshLeases.table Participant.outcomes
-        Table.removals
+        Table.removals *.queues
         Ghosts.table _SourceCache.sources ScriptStore._referenced ServiceNames.*
         AllowedHosts.known DispatchWindow._rankings
     """,

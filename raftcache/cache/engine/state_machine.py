@@ -933,7 +933,7 @@ class SnapshotRestorer:
     the data is invalid. ``on_chunk`` is called after each chunk.
     """
 
-    def __init__(self, _: object = None, on_chunk: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, on_chunk: Callable[[], None] = lambda: None) -> None:
         self._reader = snapshot.SnapshotReader(valid_settings)
         self._on_chunk = on_chunk
         self.pending_bytes = 0

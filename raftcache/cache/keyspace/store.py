@@ -58,7 +58,7 @@ EXPIRED_PER_CHECK: Final = 64
 ENTRY_BYTES: Final = 108
 """Memory overhead of an entry beyond its key and value, in bytes.
 
-In the C table, the header takes 46 bytes, the allocator's rounding 8 on average, the hash table 11
+In the table, the header takes 46 bytes, the allocator's rounding 8 on average, the hash table 11
 to 21 (32 while it grows or after deletions), the ordered index up to 20 and the eviction queue 8
 to 16. A TTL adds 16. All replicas must use the same value, or they would evict different entries.
 """

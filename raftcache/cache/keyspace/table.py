@@ -37,7 +37,6 @@ neither as ``used`` nor as ``evictable``. An access or a policy change makes it 
 """
 
 Table = core.Table
-AnyTable = Table
 
 Columns = tuple[
     list[bytes],

@@ -15,7 +15,6 @@ from weakref import WeakSet
 import structlog
 
 from raftcache.cache.engine.state_machine import SnapshotRestorer
-from raftcache.cache.keyspace.table import AnyTable
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.config import Settings
 from raftcache.config.memory import MB, are_similar, reserve_bytes
@@ -83,9 +82,9 @@ class ContainerGuard:
             f" {fitting // MB} MB instead of {capacity // MB} MB"
         )
 
-    def new_restorer(self, table_type: type[AnyTable]) -> SnapshotRestorer:
+    def new_restorer(self) -> SnapshotRestorer:
         """Return a restorer that is checked after each chunk, because no timer runs at startup."""
-        restorer = SnapshotRestorer(table_type, self.check)
+        restorer = SnapshotRestorer(self.check)
         self._restorers.add(restorer)
         return restorer
 

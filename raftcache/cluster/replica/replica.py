@@ -375,7 +375,7 @@ class Replica:
         return 0.0
 
     def snapshot_reader(self) -> SnapshotRestorer:
-        return self._host.container.new_restorer(type(self.machine.cache.table))
+        return self._host.container.new_restorer()
 
     def install(self, restored: Machine, elapsed_ms: int = 0) -> None:
         """Replace the state with a restored snapshot, preserving this replica's statistics.

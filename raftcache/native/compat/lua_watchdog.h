@@ -11,8 +11,7 @@
  *
  * compat/redis/scripting/lua.py derives the longest stall from these limits.
  *
- * There is no Python equivalent. Without the C extension, all scripts run in worker processes. The
- * Lua functions are looked up in the ``lupa`` extension module, which contains the interpreter. */
+ * The Lua functions are looked up in the ``lupa`` extension module, which contains the interpreter. */
 
 #pragma once
 

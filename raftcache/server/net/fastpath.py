@@ -15,16 +15,16 @@ identical on both paths.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import Result
 from raftcache.cluster.batches import PartialResults
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.request_context import RequestContext
-from raftcache.native import ENABLED, core
+from raftcache.native import core
 from raftcache.runtime.tick import GATHER
 from raftcache.server.net.context import ServerContext
 from raftcache.server.net.output_buffer import LazyReply
@@ -54,105 +54,7 @@ Deferred = tuple[bytes, LazyReply, bytes]
 """A ``LazyReply`` with the bytes that precede and follow it."""
 
 
-class PythonClient:
-    """Pure Python substitute for the C extension's ``Client``, without a fast path."""
-
-    fastpath: core.FastPath | None = None
-    protocol = REDIS
-    received_commands = False
-    """Set when the fast path handles a command, and cleared by ``sync_activity``."""
-    last_command = 0
-    """The last fast-path command, as an index into ``native.REDIS_COMMANDS``."""
-    attempts = 0
-    """Number of earlier attempts of the current cross-group read."""
-    write: Callable[[bytes], None] | None = None
-    """The function that writes replies to the client, or None after the client has disconnected."""
-    writelines: Callable[[list[bytes]], None] | None = None
-    """Writes replies as a list of chunks, without copying large values."""
-    fastpath_eligible = False
-    """Whether the fast path may handle input. False while Python handles a request."""
-    readable: tuple[bytes, ...] | None = None
-    writable: tuple[bytes, ...] | None = None
-    """Prefixes of the keys that the user may read, and of those that it may also write.
-
-    Other keys fall back to Python. If ``readable`` is None, all keys are allowed.
-    """
-    denied: bytes | None = None
-    """One flag for each of ``fastpath_commands``. None allows all commands."""
-    authorization: bytes | None = None
-    """The last accepted ``Authorization`` value, empty if absent. None disables the fast path."""
-    session_scope: bytes | None = None
-    """The user's prefix for idempotency keys. If None, Python handles requests with one."""
-    resp3 = False
-    cluster_aware = False
-    """Whether the client routes commands to the leaders itself."""
-    has_stored = False
-    read_only = False
-    """Whether a Redis client has sent ``READONLY``."""
-    database = 0
-    """Number of the database that a Redis client has chosen with ``SELECT``."""
-    python_has_input = False
-    """Whether the fast path must call ``resume_processing`` when its operations complete."""
-    disconnected = False
-    """Whether the client has closed its side of the connection."""
-    pending_operations = 0
-    """Number of fast-path operations in flight."""
-    unparsed: bytes | None = None
-    """Input buffered by the fast path: a partial command, or commands that must wait."""
-    unparsed_target = 0
-    """The length at which ``unparsed`` will contain its incomplete value, or 0."""
-    fastpath_bytes = 0
-    """Size of ``unparsed`` and of the pipeline in flight."""
-    receive_buffer: memoryview
-
-    def get_buffer(self, size_hint: int) -> memoryview:
-        return self.limited_buffer()
-
-    def buffer_updated(self, size: int) -> None:
-        self.data_received(bytes(self.receive_buffer[:size]))
-
-    def data_received(self, data: bytes) -> None:
-        self.receive(data)
-
-    def release_input(self) -> None:
-        """Pass the input that the fast path has buffered to ``receive``."""
-
-    def receive(self, data: bytes) -> None:
-        """Handle input that the fast path declined."""
-        raise NotImplementedError
-
-    def limited_buffer(self) -> memoryview:
-        """Return the start of ``receive_buffer`` that the next read may fill."""
-        raise NotImplementedError
-
-    def on_pipeline_end(self) -> None:
-        """Handle the end of a fast-path pipeline that counts toward the client's memory."""
-        raise NotImplementedError
-
-    def check_lease(self) -> None:
-        """Check the ACL lease. After ``lease_until``, this precedes all fast-path input."""
-        raise NotImplementedError
-
-    def account_unparsed(self) -> None:
-        """Update flow control and memory accounting after ``fastpath_bytes`` has changed."""
-        raise NotImplementedError
-
-    def record_arrival(self, since: float) -> None:
-        """Record that the buffered commands arrived at ``since``.
-
-        This keeps their timeout from restarting after earlier commands have timed out.
-        """
-        raise NotImplementedError
-
-    def resume_processing(self) -> None:
-        """Process the input that arrived while fast-path operations were in flight."""
-        raise NotImplementedError
-
-
-if TYPE_CHECKING or ENABLED:
-    Client = core.Client
-else:
-    Client = PythonClient
+Client = core.Client
 
 
 class FastPath:

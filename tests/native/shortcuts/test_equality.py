@@ -1,4 +1,4 @@
-"""Differential tests of the C table against the Python table."""
+"""Differential tests of the state machine's shortcuts against its Python rules."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def test_shortcut_operation_matches_python(kind: type) -> None:
 def test_tables_have_same_entries_and_eviction_order(
     policy: str, budget: int, keep: tuple[bytes, ...], parts: list[list[LogCommand]], pace: int
 ) -> None:
-    """The Python table applies decoded operations, and the C table applies the encoded entry."""
+    """Python applies the decoded operations, and C applies the encoded entry."""
     with at_pace(pace), comparing(Machine._execute):
         compare(policy, budget, keep, parts)
 

@@ -23,7 +23,7 @@ PLAIN: Final = {
     RESP_PORT: command("SET", "first", "v"),
     MEMCACHED_PORT: WRITES[MEMCACHED_PORT]("first"),
 }
-"""Writes that the C fast path handles, if it is available."""
+"""Writes that the C fast path handles."""
 
 
 class PortClient:
