@@ -19,6 +19,7 @@ from raftcache.cli import signals
 from raftcache.cli.defragmentation import Defragmenter
 from raftcache.cli.loading import responding_to_peers
 from raftcache.cli.systemd import SystemdNotifier
+from raftcache.cluster.replica.container import ContainerLimits
 from raftcache.common.network_errors import describe_address_error
 from raftcache.config import Settings
 from raftcache.config.load import blame
@@ -28,7 +29,7 @@ from raftcache.native import core
 from raftcache.node import LayoutMismatchError, Node
 from raftcache.runtime.effects import AsyncioRuntime, Runtime
 from raftcache.runtime.huge_pages import HugePages
-from raftcache.runtime.process import resident_bytes
+from raftcache.runtime.process import cgroup_limit_bytes, resident_bytes
 from raftcache.server.frontends import FrontEnds
 
 DNS_TIMEOUT_S: Final = 60.0
@@ -49,7 +50,11 @@ class ResidentMemory:
         capacity = self._node.budgets.capacity(settings.node)
         needed = resident_bound(capacity, settings.max_memory_clients, settings.connection_bytes)
         bound = max(settings.max_memory, needed)
-        return resident_bytes() or 0, min(bound, settings.cgroup_limit or bound)
+        return resident_bytes() or 0, min(bound, self._node.container.limits.lowest or bound)
+
+
+def _container_limits() -> ContainerLimits:
+    return ContainerLimits(cgroup_limit_bytes() or 0, cgroup_limit_bytes(hard=True) or 0)
 
 
 async def _wait_for_dns(settings: Settings, runtime: Runtime, stop: asyncio.Event) -> None:
@@ -110,6 +115,8 @@ async def _run(
     with responding_to_peers(settings):
         node = Node(settings, runtime)
         node.memory_pressure.resident = ResidentMemory(settings, node).measure
+    if settings.cgroup_limit == _container_limits().lowest:  # a test may have replaced it
+        node.container.follow(_container_limits)
         front_ends = FrontEnds(node, settings, node.metrics, native=node.native)
         install(node, front_ends)
         with blame("data_dir", f"load {settings.data_dir}"):

@@ -662,6 +662,8 @@ class Client:
     cluster_aware: bool
     """Whether the client routes commands to the leaders itself."""
     read_only: bool
+    has_stored: bool
+    """Whether a memcached ``set`` has been taken as a write. Until then, one may be a login."""
     """Whether a Redis client has sent ``READONLY``."""
     database: int
     python_has_input: bool
