@@ -176,9 +176,9 @@ _TEXTS = {
     "full-cache": ("Full cache", _LOAD + """They use the Redis protocol. About half of the keys
         fit. Reading one of the others misses, and writing it evicts. etcd does not evict."""),
     "commands": ("Redis commands and scripts", _LOAD + """They are not routed. `MSET` of random keys
-        is a [transaction](../concepts/transactions.md) across groups. Hashes have 10 fields. The
-        script calls `INCR` and, for a new key, `PEXPIRE`. The hashes and the 50 KB values use 1,000
-        keys."""),
+        is a [transaction](../concepts/architecture.md#transactions) across groups. Hashes have 10
+        fields. The script calls `INCR` and, for a new key, `PEXPIRE`. The hashes and the 50 KB
+        values use 1,000 keys."""),
     "queues": ("Job queue libraries", """Each library runs trivial jobs in one process that is
         connected to the leader, in {rounds} rounds. BullMQ adds {BullMQ:,} jobs in bulk and
         processes 50 at a time. Celery ({Celery} tasks) and RQ ({RQ} jobs) handle one at a time.

@@ -1,4 +1,4 @@
-"""Fuzzer for replica placement: plans for random clusters follow ``docs/concepts/sharding.md``."""
+"""Fuzzer for replica placement: plans for random clusters follow ``control.planner``."""
 
 from __future__ import annotations
 

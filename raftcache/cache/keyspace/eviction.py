@@ -5,6 +5,17 @@ are in ``native/storage/table.c``.
 
 The eviction order is replicated state: every replica evicts the same entry at the same log
 position, and snapshots include the order.
+
+A write is an access even if it changes nothing, as with a failed condition or an aborted batch. A
+retry that only returns a recorded result is not. ``EXISTS``, ``TYPE``, the TTL queries, ``OBJECT``
+and ``MEMORY USAGE`` are accesses only in a transaction or a script, or in a pipeline with commands
+that change collections or read several groups. After a change of the policy, the evictable keys
+that have not been accessed since are evicted first.
+
+A ``cachetools.LRUCache`` cannot replace the table. It needs twice the memory, and has no public way
+to list the eviction order for a snapshot. It also blocks the node whenever Python rebuilds its
+dictionaries, which with a million keys takes about as long as the election timeout.
+``benchmarks/memory.py --cachetools`` measures the memory and the pause.
 """
 
 from __future__ import annotations
