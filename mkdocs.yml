@@ -55,6 +55,7 @@ nav:
       - Python client: develop/python.md
       - Go, Java and TypeScript clients: develop/generated-clients.md
       - Cache database results: develop/database.md
+      - Invalidate by tag: develop/tags.md
       - Compare-and-set and locks: develop/compare-and-set.md
       - Watch keys for changes: develop/watch.md
       - Idempotent retries: develop/idempotent-retries.md

@@ -36,6 +36,7 @@ DEDICATED_TESTS = {
     "docs/develop/queues.md": "tests/docs/test_recipes.py",
     "docs/develop/rate-limits.md": "tests/docs/test_recipes.py",
     "docs/develop/sessions.md": "tests/docs/test_recipes.py",
+    "docs/develop/tags.md": "tests/docs/test_tags.py",
     "docs/develop/transactions.md": "tests/docs/test_recipes.py",
     "docs/develop/watch.md": "tests/docs/test_recipes.py",
     "docs/develop/write-a-client.md": "tests/docs/test_recipes.py",
