@@ -94,7 +94,6 @@ nav:
       - Consistency guarantees: concepts/consistency.md
       - Sharding and replication: concepts/sharding.md
       - Eviction and expiration: concepts/eviction.md
-      - Transactions: concepts/transactions.md
       - Failure modes: concepts/failure-modes.md
       - Security model: concepts/security.md
       - Comparison with other systems: concepts/comparison.md
