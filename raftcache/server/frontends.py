@@ -48,6 +48,7 @@ class FrontEnds:
         memory = ClientMemoryBudget(settings.max_memory_clients)
         clients = ConnectionLimiter(settings.max_clients, memory, settings.login_timeout)
         metrics.clients = lambda: clients.count
+        metrics.refusals = clients.overload.failures
         metrics.waiting_connections = lambda: clients.waiting + len(clients.delayed)
         context = ServerContext(service, settings, clients, access, settings.tcp_keepalive, native)
         context.max_client_slots = settings.connection_bytes // settings.client_bytes

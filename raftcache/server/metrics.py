@@ -315,6 +315,8 @@ class Metrics(Collector):
         """See ``Audit.counts``."""
         self.clients: Callable[[], int] = lambda: 0
         """Returns the number of connected clients across all protocols."""
+        self.refusals: Mapping[str, int] = {}
+        """See ``Overload.failures``."""
         self.waiting_connections: Callable[[], int] = lambda: 0
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
@@ -332,7 +334,9 @@ class Metrics(Collector):
         return TrafficSummary(counts, sum(self._failures().values()), self.clients())
 
     def _failures(self) -> dict[str, int]:
-        return {"resp": self.resp.failures} | {each.name: each.failures for each in self.front_ends}
+        counts = {each.name: each.failures for each in self.front_ends}
+        counts = {"resp": self.resp.failures} | counts
+        return {name: count + self.refusals.get(name, 0) for name, count in counts.items()}
 
     def front_end(self, name: str) -> FrontEndCounters:
         """Create and register the request counters for the protocol ``name``, such as ``http``."""
@@ -360,8 +364,9 @@ class Metrics(Collector):
         failed = _Counter(
             "raftcache_failed_requests",
             "Total number of requests that failed because of the cluster, such as for lack of a"
-            " leader, disk space or memory. A miss, a failed condition or an invalid request is not"
-            " a failure. An HTTP batch counts once if any of its operations failed.",
+            " leader, disk space, memory or connection slots. A miss, a failed condition or an"
+            " invalid request is not a failure. An HTTP batch counts once if any of its operations"
+            " failed.",
             labels=["protocol"],
         )
         yield _with_samples(failed, self._failures())

@@ -18,7 +18,8 @@ and one request at a time may exceed the limit.
 
 Short values are too many to count one by one. A request that *gathers* many of them is charged for
 its estimated total with its first results, or waits before it holds any. Its client then does not
-wait for that memory again until it has its reply.
+wait for that memory again until it has its reply. The fast path is charged by batch instead. Its
+replies can need results from every group, so a group that holds none does not wait.
 """
 
 from __future__ import annotations
@@ -41,7 +42,13 @@ from raftcache.cache.ops import (
     Scan,
     Status,
 )
-from raftcache.cluster.batches import FOLLOWER_KINDS, MUTATING_KINDS, Batch, ClientRequest
+from raftcache.cluster.batches import (
+    FOLLOWER_KINDS,
+    MUTATING_KINDS,
+    Batch,
+    ClientRequest,
+    SharedRequest,
+)
 from raftcache.cluster.messages import BatchKind
 from raftcache.cluster.request_context import Caller
 from raftcache.runtime.buggify import buggify, mark
@@ -55,6 +62,7 @@ MIN_WAITING_BYTES: Final = 256 * 1024
 """Smaller results do not wait for memory, except for the pages of a scan."""
 MIN_BACKLOG_BYTES: Final = 8 * 1024
 """Replaces that for the copies of one pipeline while unread replies take most of the limit."""
+MIN_GATHERED_BYTES: Final = 32 * 1024
 GATHERING_DIVISOR: Final = 6
 """Gathered values get this fraction of the limit, because they are copied several times."""
 STALL_S: Final = 0.5
@@ -71,6 +79,12 @@ class _Waiter(NamedTuple):
 
 class _Gathered(NamedTuple):
     size: int
+    since: float
+
+
+class _Kept(NamedTuple):
+    results: Results
+    group: int
     since: float
 
 
@@ -109,6 +123,7 @@ class ClientMemory:
         self._copied_bytes = 0
         self.gathering: dict[Caller, _Gathered] = {}
         """The clients that gather short values. A connection removes itself when it replies."""
+        self._kept: list[_Kept] = []
         self._waiting_to_gather: dict[Batch, _Waiter] = {}
         self._waiting: OrderedDict[Batch, _Waiter] = OrderedDict()
         self._reserved: dict[Batch, int] = {}
@@ -181,14 +196,16 @@ class ClientMemory:
         self, batch: Batch, results: Results, retry: Callable[[Batch], object]
     ) -> Results | None:
         """Like ``admit``, for the requests in ``batch`` that gather many short values."""
+        if batch.parts and type(batch.parts[0][0]) is SharedRequest:
+            return self._gather_batch(batch, results, retry)
         postponed: list[slice] = []
         postponed_bytes = 0
         for request, indexes, span in () if results.locked else batch.parts:
             caller = request.context.caller
-            if caller is None or request.count * LARGE_RESULT_BYTES < MIN_WAITING_BYTES:
+            if caller is None or request.count * LARGE_RESULT_BYTES < MIN_GATHERED_BYTES:
                 continue
             size = total_value_bytes(results[span]) * request.count // len(indexes)
-            if not MIN_WAITING_BYTES <= size <= request.count * LARGE_RESULT_BYTES:
+            if not MIN_GATHERED_BYTES <= size <= request.count * LARGE_RESULT_BYTES:
                 continue
             if (earlier := self.gathering.get(caller)) is not None:
                 if not request.has_partial_results:
@@ -208,20 +225,37 @@ class ClientMemory:
             separated[span] = [POSTPONED] * (span.stop - span.start)
         return Results(separated)
 
+    def _gather_batch(
+        self, batch: Batch, results: Results, retry: Callable[[Batch], object]
+    ) -> Results | None:
+        """Like ``_gather``, for the fast path, which keeps ``results`` while a reply needs them."""
+        if not MIN_WAITING_BYTES <= results.size <= MIN_COPY_BYTES * len(results):
+            return results
+        if self._gathering_space() <= 0 and any(x.group == batch.group for x in self._kept):
+            self._waiting_to_gather[batch] = _Waiter(batch, results.size, retry)
+            return None
+        self._kept.append(_Kept(results, batch.group, self._now()))
+        return results
+
     def _gathering_space(self) -> int:
-        return self.limit // GATHERING_DIVISOR - sum(x.size for x in self.gathering.values())
+        oldest = self._now() - STALL_S  # the results of another group may never come
+        self._kept = [x for x in self._kept if getrefcount(x.results) > 2 and x.since > oldest]
+        size = sum(x.size for x in self.gathering.values())
+        return self.limit // GATHERING_DIVISOR - size - sum(x.results.size for x in self._kept)
 
     def _resume_gathering(self, now: float) -> None:
         for caller, gathered in [*self.gathering.items()]:
             if now - gathered.since > (STALL_S if caller.disconnected else MAX_AGE_S):
                 del self.gathering[caller]
         free_bytes = self._gathering_space()
+        groups = {each.group for each in self._kept}
         for batch, size, retry in [*self._waiting_to_gather.values()]:
             callers = [request.context.caller for request, _, _ in batch.parts]
             has_begun = any(x in self.gathering or self.is_oldest(x) for x in callers)
             if batch.is_canceled(now):
                 del self._waiting_to_gather[batch]
-            elif has_begun or free_bytes > 0:
+            elif has_begun or free_bytes > 0 or (None in callers and batch.group not in groups):
+                groups.add(batch.group)
                 free_bytes -= 0 if has_begun else size
                 del self._waiting_to_gather[batch]
                 retry(batch)
@@ -282,6 +316,10 @@ class ClientMemory:
         """Return whether large copies are being sent, so that further ones should wait."""
         return self._draining and self.copied_bytes > self.limit // 4
 
+    @property
+    def has_waiting_reads(self) -> bool:
+        return bool(self._waiting or self._waiting_to_gather)
+
     def is_waiting(self, batch: Batch) -> bool:
         return batch in self._waiting or batch in self._waiting_to_gather
 
@@ -300,7 +338,7 @@ class ClientMemory:
         """Resume the batches that wait for memory."""
         now = self._now()
         self.recent_state_bytes = self.state_bytes
-        if self.gathering or self._waiting_to_gather:
+        if self.gathering or self._kept or self._waiting_to_gather:
             self._resume_gathering(now)
         if not (self._reserved or self._waiting or self._favored or self._copies):
             return

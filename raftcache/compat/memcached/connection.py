@@ -45,8 +45,8 @@ from raftcache.server.net import cross_protocol
 from raftcache.server.net.connection import ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
 from raftcache.server.net.fastpath import MEMCACHED
-from raftcache.server.net.limits import EVICTION_MESSAGE
 from raftcache.server.net.listener import Server
+from raftcache.server.net.memory_budget import EVICTION_MESSAGE
 from raftcache.server.net.output_buffer import Rendered, join_chunks
 
 COMMANDS: Final = text.COMMANDS | meta.COMMANDS

@@ -8,6 +8,7 @@
 - ``limits``: the limit on the number of clients.
 - ``memory_budget``: the limit on their memory.
 - ``memory_queue``: the order in which requests and replies wait for that memory.
+- ``overload``: reports the limits that refuse or delay clients.
 - ``fastpath``: batches common commands from all connections of a listener in C.
 - ``scan``: paginates key scans so that cursors reveal nothing about keys hidden by ACLs.
 - ``arrival``: the arrival times of commands, from which deadlines are measured.

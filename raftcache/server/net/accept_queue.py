@@ -15,6 +15,7 @@ therefore an adaptive LIFO (Maurer, "Fail at Scale", ACM Queue 13(8), 2015):
 A full queue leaves new connections in the kernel's backlog, which is FIFO. A network is *flooding*
 once it has opened more than ``max_clients`` connections while it always had one waiting, or has
 sent more than a ClientHello to a TLS port. Its oldest are then closed to keep the backlog moving.
+So are those of a network that leaves its handshakes unanswered, without any wait.
 
 A client that has half-closed its connection cannot be distinguished from one that has left. The FIN
 of a client with a large request arrives only as that is read, so the connection checks again.
@@ -45,6 +46,7 @@ from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.server.acl.failures import network_of
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.net.limits import RESERVED_SLOTS, ConnectionLimiter
+from raftcache.server.net.overload import REFUSED
 from raftcache.server.net.tls import POLL_INTERVAL_S, TlsManager
 
 BACKLOG: Final = 16_384
@@ -160,7 +162,7 @@ class AcceptQueue:
 
     def _is_full(self) -> bool:
         if self._clients.excess >= 0 and len(self._waiting) >= RESERVED_SLOTS:
-            self._overloaded = True
+            self._set_overloaded(True)
             return True
         return self._unread_bytes >= MAX_UNREAD_BYTES
 
@@ -169,6 +171,11 @@ class AcceptQueue:
 
         It may wait ``MAX_FLOOD_WAIT_S``, unless the kernel is about to ignore all new clients.
         """
+        stalling = () if self._tls is None else self._tls.stalling_networks()
+        if sources := [self._sources[each] for each in stalling if each in self._sources]:
+            largest = max(sources, key=lambda source: len(source.sockets))
+            self._refuse(largest.sockets[_OLDEST], "max_clients")
+            return True
         if not self._flooding:
             return False
         runtime = self._runtime
@@ -177,7 +184,7 @@ class AcceptQueue:
         waited_s = max(runtime.now() - self._waiting[sock].accepted_at, runtime.silence_s(sock))
         if waited_s < MAX_FLOOD_WAIT_S and runtime.backlog_usage(self._socket) < MAX_BACKLOG_USAGE:
             return False
-        self._drop(sock)
+        self._refuse(sock, "max_clients")
         return True
 
     def _add(self, sock: socket.socket, network: str) -> None:
@@ -212,9 +219,10 @@ class AcceptQueue:
         waiting = self._waiting
         now = self._runtime.now()
         if waiting and now - waiting[self._next(_OLDEST)].accepted_at >= MAX_WAIT_S:
-            self._overloaded = True
+            self._set_overloaded(True)
         while len(waiting) > RESERVED_SLOTS and self._clients.excess > MAX_EXCESS:
-            self._drop(self._next(_OLDEST))  # clients of another port have taken the free slots
+            # Clients of another port have taken the free slots.
+            self._refuse(self._next(_OLDEST), "max_clients")
         end = next(self._ends) if self._overloaded else _OLDEST
         if self._close_departed(end):
             sock = self._next(end)
@@ -266,6 +274,14 @@ class AcceptQueue:
             self._drop(sock)
         return False
 
+    def _refuse(self, sock: socket.socket, limit: str) -> None:
+        self._clients.overload.record(REFUSED, limit)
+        self._drop(sock)
+
+    def _set_overloaded(self, overloaded: bool) -> None:
+        self._clients.overloaded_queues += overloaded - self._overloaded
+        self._overloaded = overloaded
+
     def _drop(self, sock: socket.socket) -> None:
         self._remove(sock)
         sock.close()
@@ -284,7 +300,7 @@ class AcceptQueue:
         self._unread_bytes -= arrival.unread_bytes
         self._clients.waiting -= 1
         if not self._waiting:
-            self._overloaded = False
+            self._set_overloaded(False)
 
     def _delayed_protocol(self, sock: socket.socket, since: float, overloaded: bool) -> Any:
         protocol = self._protocol()

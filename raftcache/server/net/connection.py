@@ -38,9 +38,10 @@ from raftcache.server.acl import Login, User
 from raftcache.server.acl.passwords import digest_of
 from raftcache.server.acl.user import Selector
 from raftcache.server.net.arrival import ArrivalTracker
-from raftcache.server.net.fastpath import Client
+from raftcache.server.net.fastpath import HTTP, Client
 from raftcache.server.net.memory_budget import ACCOUNTING_BYTES
 from raftcache.server.net.output_buffer import CHUNK_BYTES, LazyReply, Rendered, ReplyWriter
+from raftcache.server.net.overload import REFUSED
 
 if TYPE_CHECKING:
     from raftcache.server.net.listener import Server
@@ -799,9 +800,19 @@ class ClientConnection(Client):
         """
         unsent = self._writer or self._messages or self.unsent or self.output_bytes
         if self.input_stopped or self.busy or self.pending_operations or unsent:
+            self.count_failure()
             self.abort()
         else:
-            self.close_with(self.disconnect_message(DisconnectReason.MEMORY_LIMIT))
+            self.close_with(self._refusal(DisconnectReason.MEMORY_LIMIT))
+
+    def count_failure(self) -> None:
+        """Count a refusal of this client as a failed request."""
+        self.server.context.clients.overload.failures[self.front_end] += 1
+
+    def _refusal(self, reason: DisconnectReason) -> bytes:
+        if self.protocol != HTTP:  # every HTTP response is counted
+            self.count_failure()
+        return self.disconnect_message(reason)
 
     def claim_regular_slot(self) -> bool:
         """Try to leave a reserved slot, and return whether the client has a regular one."""
@@ -891,11 +902,13 @@ class ClientConnection(Client):
         if transport is None:
             return
         self.server.traffic.rejected += 1
+        self.server.context.clients.overload.record(REFUSED, "max_clients")
         self.stop_input()
         if self.unsent:
+            self.count_failure()
             transport.abort()
         else:
-            transport.write(self.disconnect_message(DisconnectReason.TOO_MANY_CLIENTS))
+            transport.write(self._refusal(DisconnectReason.TOO_MANY_CLIENTS))
             transport.close()
 
     def abort(self) -> None:

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import structlog
 
 from raftcache.server.acl.failures import network_of
-from raftcache.server.net.memory_budget import EVICTION_MESSAGE as EVICTION_MESSAGE
 from raftcache.server.net.memory_budget import TICK_S, ClientMemoryBudget
+from raftcache.server.net.overload import DELAYED, REFUSED, Overload
 
 if TYPE_CHECKING:
     from raftcache.server.net.connection import ClientConnection
@@ -98,6 +98,9 @@ class ConnectionLimiter:
         self.delayed: set[ClientConnection] = set()
         """Clients with a queued TLS handshake step. That wait counts toward no timeout."""
         self.congestion = Congestion()
+        self.overload = Overload()
+        self.overloaded_queues = 0
+        """Number of accept queues that are overloaded."""
         self.close_idle: Callable[[], None] = lambda: None
         self.memory = ClientMemoryBudget() if memory is None else memory
         self._login_ticks = math.ceil(login_timeout_s / TICK_S) or math.inf
@@ -139,6 +142,7 @@ class ConnectionLimiter:
         if self.count >= self.max_clients:
             self._free_slots()
         if self.count >= self.max_clients:
+            self.overload.record(REFUSED, "max_clients")
             return False
         self._reserved.pop(client, None)
         self._regular[client] = None
@@ -182,6 +186,7 @@ class ConnectionLimiter:
         self.start()
         self._ticks += 1
         self.congestion.on_tick()
+        self._sample_overload()
         self._prune_established()
         for client, arrival in list(self._unestablished.items()):
             if client in self.delayed:
@@ -192,6 +197,16 @@ class ConnectionLimiter:
         for client, arrival in list(self._reserved.items()):
             if self._ticks - arrival.tick > RESERVED_TICKS and not _is_established(client):
                 self._reject(client)
+
+    def _sample_overload(self) -> None:
+        self.overload.advance(TICK_S)
+        if self.count >= self.max_clients:
+            self.overload.prolong(REFUSED, "max_clients")
+        if self.memory.has_waiting_clients:
+            self.overload.record(DELAYED, "max_memory_clients")
+        if self.overloaded_queues:
+            limit = "max_clients" if self.excess >= 0 else "its rate of new connections"
+            self.overload.record(DELAYED, limit)
 
     def log_protocol_error(self, port: str, reason: str, client: str, now: float) -> None:
         """Log a protocol error, subject to a rate limit. ``port`` is the protocol's name."""

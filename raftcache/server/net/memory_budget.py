@@ -40,6 +40,7 @@ from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.large_writes import LARGE_BYTES
 from raftcache.config.memory import FULL_BUFFERS, MIN_POOL_BYTES
 from raftcache.server.net.memory_queue import MemoryQueue
+from raftcache.server.net.overload import REFUSED
 
 if TYPE_CHECKING:
     from raftcache.server.net.connection import ClientConnection
@@ -165,6 +166,11 @@ class ClientMemoryBudget:
         )
 
     @property
+    def has_waiting_clients(self) -> bool:
+        reads_wait = self._shared is not None and self._shared.has_waiting_reads
+        return reads_wait or any(queue.waiting for queue in self._queues)
+
+    @property
     def _limit(self) -> int:
         """The bytes that remain for connections after deducting the shared state."""
         state_bytes = 0 if self._shared is None else self._shared.recent_state_bytes
@@ -172,6 +178,7 @@ class ClientMemoryBudget:
 
     def evict(self, client: ClientConnection) -> None:
         self.evicted += 1
+        client.server.context.clients.overload.record(REFUSED, "max_memory_clients")
         client.evict()
         self.update(client, 0)
         self.responses.remove(client)

@@ -21,6 +21,7 @@ import ssl
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import structlog
@@ -32,6 +33,7 @@ from raftcache.runtime.effects import Cancellable, Runtime
 from raftcache.runtime.file_watcher import Problem, WatchedFiles
 from raftcache.server.acl.failures import network_of
 from raftcache.server.net.cross_protocol import TLS_HANDSHAKE_BYTE
+from raftcache.server.net.overload import REFUSED
 
 if TYPE_CHECKING:
     from raftcache.runtime.certificates import CertificateId
@@ -48,6 +50,8 @@ client would open yet another connection.
 """
 STALLED_S: Final = 5.0
 """A handshake that has lasted this long loses its slot to a waiting one."""
+UNANSWERED_S: Final = 1.0
+MAX_UNANSWERED: Final = 4
 POLL_INTERVAL_S: Final = 0.02
 """Interval at which waiting handshakes and the accept queue check whether they can continue."""
 MAX_WAITING: Final = 16
@@ -187,6 +191,15 @@ class TlsManager:
             return False
         return len(self._handshakes.get(network, ())) >= self._reserved
 
+    def stalling_networks(self) -> list[str]:
+        """Return the networks that leave their oldest ``MAX_UNANSWERED`` handshakes unanswered."""
+        return [
+            network
+            for network, own in self._handshakes.items()
+            if len(own) >= MAX_UNANSWERED
+            and all(client.is_unanswered for client in islice(own, MAX_UNANSWERED))
+        ]
+
     @property
     def _is_crowded(self) -> bool:
         return self._count >= max(1, self.settings.max_tls_handshakes - self._reserved)
@@ -308,6 +321,12 @@ class TlsTransport(asyncio.Transport, asyncio.BufferedProtocol):
             self._timer = None
             self._remaining_s -= self._shared.runtime.now() - self._timer_started_at
 
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether the handshake has waited for the client for ``UNANSWERED_S``."""
+        waited_s = self._shared.runtime.now() - self._timer_started_at
+        return self._timer is not None and waited_s >= UNANSWERED_S
+
     def _end_handshake(self) -> None:
         self._shared.end_handshake(self)
         self._delayed.discard(self._connection)
@@ -405,6 +424,8 @@ class TlsTransport(asyncio.Transport, asyncio.BufferedProtocol):
 
     def fail(self, reason: str) -> None:
         """Abort the connection, and log ``reason`` unless the client never sent anything."""
+        if reason is _TOO_MANY:
+            self._connection.server.context.clients.overload.record(REFUSED, "max_tls_handshakes")
         if self._handshake_started and not self._failed:
             self._report(reason)
         self._failed = True

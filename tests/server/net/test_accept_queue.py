@@ -57,6 +57,7 @@ class Port(ExitStack):
         self.listener.bind(("127.0.0.1", 0) if family == socket.AF_INET else "")
         self.backlogged = set[str]()
         tls = MagicMock(schedule=self.turns.append, is_backlogged=self.backlogged.__contains__)
+        self.stalling = tls.stalling_networks.return_value = []
         self.queue = AcceptQueue(
             runtime,
             self.clients,
@@ -251,6 +252,18 @@ async def test_network_with_waiting_handshakes_stays_in_the_queue() -> None:
         assert await port.serve() == [5]
         port.backlogged.clear()
         assert sorted(await port.serve()) == [*range(6)]
+        port.queue.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
+async def test_network_with_unanswered_handshakes_does_not_block_the_backlog() -> None:
+    with Port(socket.AF_INET, tls_only=True) as port:
+        port.clients.max_clients = 60
+        await port.connect(50, "127.9.9.8")
+        await port.connect(50, FLOOD)
+        await port.connect(1)
+        port.stalling += ["127.9.9.8", FLOOD]
+        assert await port.serve(turns=1) == [100]
         port.queue.close()
 
 

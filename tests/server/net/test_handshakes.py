@@ -93,6 +93,20 @@ def test_timeout_counts_only_the_wait_for_the_client(monkeypatch: pytest.MonkeyP
     socket.abort.assert_called_once()
 
 
+def test_network_stalls_only_by_several_unanswered_handshakes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    server = Server(monkeypatch)
+    monkeypatch.setattr(server.runtime, "now", lambda: server.scheduler.now)
+    for _ in range(tls.MAX_UNANSWERED):
+        server.connect(b"a")
+    server.connect(b"b", "10.0.0.2")
+    server.run(tls.UNANSWERED_S / 2)
+    assert server._manager.stalling_networks() == []
+    server.run(tls.UNANSWERED_S)
+    assert server._manager.stalling_networks() == ["10.0.0.1"]
+
+
 def test_burst_beyond_the_limit_waits_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     server = Server(monkeypatch)
     clients = {b"%d" % number: server.connect(b"%d" % number) for number in range(30)}

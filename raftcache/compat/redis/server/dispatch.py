@@ -214,6 +214,7 @@ def _check_connection_slot(
     elif command.group != "connection" and not connection.claim_regular_slot():
         session.closing = True
         session.backend.counters.rejected += 1
+        connection.count_failure()
         raise RedisError(TOO_MANY_CLIENTS)
 
 

@@ -41,6 +41,7 @@ from raftcache.server.http.request import (
     timeout_of,
 )
 from raftcache.server.http.results import execute
+from raftcache.server.net.overload import REFUSED
 
 _STREAM_HEADERS: Final = {
     "Content-Type": "text/event-stream",
@@ -145,10 +146,11 @@ def _open(request: web.Request, query: WatchQuery) -> Watcher:
             " stream."
         ) from None
     except TooManyWatchersError:
-        raise _too_many_watchers() from None
+        raise _too_many_watchers(request) from None
 
 
-def _too_many_watchers() -> ProblemError:
+def _too_many_watchers(request: web.Request) -> ProblemError:
+    server_of(request).context.clients.overload.record(REFUSED, "max_watchers")
     return ProblemError(
         ProblemType.TOO_MANY_WATCHERS,
         "This node has reached max_watchers. Retry on another node.",
@@ -213,5 +215,5 @@ async def read_blocking(
         async with long_lived(request, wait_ms / 1000):
             return await server.service.watches.read_when_changed(key, read, is_unchanged)
     except TooManyWatchersError:
-        raise _too_many_watchers() from None
+        raise _too_many_watchers(request) from None
     return await read()
