@@ -92,7 +92,6 @@ nav:
   - Concepts:
       - Architecture: concepts/architecture.md
       - Consistency guarantees: concepts/consistency.md
-      - Sharding and replication: concepts/sharding.md
       - Eviction and expiration: concepts/eviction.md
       - Failure modes: concepts/failure-modes.md
       - Security model: concepts/security.md
