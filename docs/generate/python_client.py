@@ -20,7 +20,8 @@ Import these names from `raftcache`. For examples, see the
 A `Key` is `str` or `bytes`, and a `Duration` is a number of seconds or a `timedelta`. `V` is the
 type of a namespace's values, which is `bytes` without a codec. The classes whose names start with
 `Async` have the same methods as their counterparts, for use with `await`, `async with` and
-`async for`.
+`async for`. A `Tag` is `str`, `bytes`, `int` or `UUID`, and `Tags` is one
+[tag](../develop/tags.md), a collection of tags, or a function that returns either.
 """
 SECTIONS: Final = {
     "Clients": "Client AsyncClient Namespace AsyncNamespace Entry Codec CachedFunction Uncached"

@@ -10,6 +10,8 @@ import raftcache
 from raftcache import Client
 from tests.support.waiting import WAIT_TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 2.0
 CALLS = {
     "delete_prefix": lambda client: client.delete_prefix("p"),
