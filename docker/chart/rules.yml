@@ -69,7 +69,7 @@ groups:
       - alert: RaftcacheUnhealthy
         expr: >-
           group by (namespace, service, code, member) (
-          raftcache_problems{job="raftcache", severity="warning", unhealthy="true", code!="not-ready"}
+          raftcache_problems{job="raftcache", severity="warning", unhealthy="true", code!~"not-ready|replica-lagging"}
           and on (namespace, service, instance) raftcache_ready{job="raftcache"} == 1)
         for: 1m
         labels: { severity: warning }
@@ -88,11 +88,11 @@ groups:
           description: "The cluster is healthy, but needs attention. Run raftcache status for the details and the remedy."
 
       - alert: RaftcacheReplicaLagging
-        expr: raftcache_group_lag_entries{job="raftcache"} > 1000
+        expr: group by (namespace, service, member) (raftcache_problems{job="raftcache", code="replica-lagging"})
         for: 30s
         labels: { severity: warning }
         annotations:
-          summary: "Node {{ $labels.instance }} is {{ $value }} entries behind in group {{ $labels.group }}"
+          summary: "Node {{ $labels.member }} is several seconds behind a leader"
           description: "The replica cannot keep up with the leader. Check the CPU, disk and network of the node."
 
       - alert: RaftcacheHighEvictionRate

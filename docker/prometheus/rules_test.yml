@@ -12,7 +12,6 @@ tests:
       - { series: 'raftcache_ready{job="raftcache", instance="n1"}', values: "1x40" }
       - { series: 'raftcache_group_is_leader{job="raftcache", instance="n1", group="0"}', values: "1x40" }
       - { series: 'raftcache_group_is_leader{job="raftcache", instance="n2", group="0"}', values: "0x40" }
-      - { series: 'raftcache_group_lag_entries{job="raftcache", instance="n1", group="0"}', values: "3x40" }
       - { series: 'raftcache_group_elections_total{job="raftcache", instance="n1", group="0"}', values: "1x40" }
       - series: 'raftcache_group_proposed_operations_total{job="raftcache", instance="n1", group="0", outcome="unknown"}'
         values: "2x40"
@@ -84,7 +83,7 @@ tests:
     input_series:
       - { series: 'raftcache_group_is_leader{job="raftcache", instance="n1", group="1"}', values: "1x40" }
       - { series: 'raftcache_group_is_leader{job="raftcache", instance="n2", group="1"}', values: "1x40" }
-      - { series: 'raftcache_group_lag_entries{job="raftcache", instance="n3", group="1"}', values: "5000x40" }
+      - { series: 'raftcache_problems{job="raftcache", instance="n1", code="replica-lagging", member="n3"}', values: "1x40" }
     alert_rule_test:
       - eval_time: 60s
         alertname: RaftcacheMultipleLeaders
@@ -96,9 +95,9 @@ tests:
       - eval_time: 60s
         alertname: RaftcacheReplicaLagging
         exp_alerts:
-          - exp_labels: { job: raftcache, instance: n3, group: "1", severity: warning }
+          - exp_labels: { member: n3, severity: warning }
             exp_annotations:
-              summary: "Node n3 is 5000 entries behind in group 1"
+              summary: "Node n3 is several seconds behind a leader"
               description: "The replica cannot keep up with the leader. Check the CPU, disk and network of the node."
 
   - name: frequent elections

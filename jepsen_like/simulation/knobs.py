@@ -59,7 +59,7 @@ KNOBS: Final[dict[str, dict[str, float]]] = {
     },
     "client.routing.pool": {"UNROUTED_REQUESTS": 0},
     "cache.keyspace.store": {"SWEEP_KEYS": 1, "_CHANGE_BUCKETS": 4},
-    "cluster.control.leader_balancer": {"MAX_LAG_ENTRIES": 5, "MIN_OPERATIONS": 3},
+    "cluster.control.leader_balancer": {"MIN_OPERATIONS": 3},
     "cluster.batches": {"MAX_BATCH_OPERATIONS": 2},
     "compat.redis.blocking.wait_queues": {
         "MAX_RESERVATIONS": 2,

@@ -21,11 +21,11 @@ from raftcache.cluster.control.round_trips import SLOW_ROUND_TRIP_S
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.memory_pressure import REMEDY
 from raftcache.cluster.messages import HealthProblem, NodeStatistics
-from raftcache.cluster.metadata.clock import WARN_OFFSET_S
 from raftcache.cluster.status import StatusReporter, StatusSources
 from raftcache.cluster.status_schema import ClusterStatus
 from raftcache.common.units import format_bytes
 from raftcache.raft.repair.fail_stop import describe_stop
+from raftcache.raft.replication.lag import MAX_LAG_S
 from raftcache.runtime.counters import SECONDS, Histogram, quantile
 
 MIN_FREE_DISK_BYTES: Final = 1024 * 1024
@@ -65,6 +65,9 @@ KINDS: Final = {
     "unreachable": _fault("warning", "Restart, reconnect or replace the node", unsafe=True),
     "broken-link": _fault("warning", "Check their network and credentials", unsafe=True),
     "disk-unresponsive": _fault("warning", "Check or replace the disk", unsafe=True),
+    "replica-lagging": _fault(
+        "warning", "Check the link between them, and the disk and CPU of the former", unsafe=True
+    ),
     "not-ready": _fault("warning", "If this lasts, see the node's log"),
     "partial-service": _fault("warning", _RECONNECT),
     "under-replicated": _fault(
@@ -284,7 +287,7 @@ class Problems:
             usage = f"{format_bytes(resident)} of {format_bytes(bound)}"
             message = f"{name} exceeds its memory limit: {usage}"
             yield self._problem("memory-exceeded", message, name)
-        if abs(ahead_s := node.clock.error_s()) > WARN_OFFSET_S:
+        if ahead_s := node.clock.skew_s():
             direction = "ahead of" if ahead_s > 0 else "behind"
             message = f"{name} has clock skew: {abs(ahead_s):,.1f} s {direction} cluster time"
             yield self._problem("clock-skew", message, name)
@@ -330,11 +333,15 @@ class Problems:
         leaderless: list[int] = []
         unwritable: list[int] = []
         lacking: dict[str | None, list[int]] = defaultdict(list)
+        lagging: dict[tuple[str, str], list[int]] = defaultdict(list)
         replication = self._reporter.effective_replication()
         for group, voters in enumerate(topology.placement):
-            if reports.leader_report(group) is None:
+            if (current := reports.leader_report(group)) is None:
                 leaderless.append(group)
                 continue
+            for node in current.report.lagging:
+                if node in usable_disks:  # otherwise, the cause is known
+                    lagging[node, current.leader].append(group)
             live = reports.live(group)
             for node in voters:
                 if node not in live or node not in usable_disks:
@@ -349,6 +356,9 @@ class Problems:
         if unwritable:
             message = f"Writes fail: too few replicas of {_name(unwritable)} have a working disk"
             yield self._problem("no-write-quorum", message, groups=unwritable)
+        for (node, leader), groups in lagging.items():
+            message = f"{node} is over {MAX_LAG_S:g} s behind {leader} in {_name(groups)}"
+            yield self._problem("replica-lagging", message, node, groups)
         for place, groups in lacking.items():
             cause = f"No usable replica on {place}" if place else "Too few replicas"
             yield self._problem("under-replicated", f"{cause} for {_name(groups)}", place, groups)

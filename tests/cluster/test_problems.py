@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+from random import Random
 
 import pytest
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from raftcache.cache.ops import Set, Status
 from raftcache.cluster.control.health import DEGRADED_S
 from raftcache.cluster.messages import HealthProblem
 from raftcache.cluster.problems import KINDS, MIN_FREE_DISK_BYTES
+from raftcache.raft.replication.lag import MAX_LAG_S
 from tests.support.cluster.stage import Stage
 from tests.support.docs.pages import read
 from tests.support.logs import discard_logs  # noqa: F401
@@ -76,6 +78,44 @@ def test_disk_is_full_only_if_it_lacks_space(
     cause = "full" if code == "disk-full" else f"failing: {os.strerror(number)}"
     assert problem.message == f"The disk of n2 is {cause}"
     assert stage.node("n1").problems.stop_verdict().stoppable == ("n2",)
+
+
+def fall_behind(stage: Stage) -> None:
+    """Write about 40 s of data for the narrow links to n3, in a few entries."""
+    for group in range(2):
+        stage.lead(group, "n1")
+    stage.cluster.network.narrow_links_to("n3", EVERYONE, 50_000)
+    for number in range(20):
+        stage.set(b"{%b}%d" % (stage.key_of(1), number), Random(number).randbytes(100_000))
+    stage.wait(MAX_LAG_S + 2)
+
+
+@pytest.mark.slow
+def test_replica_behind_narrow_link_prevents_other_stops() -> None:
+    stage = Stage(leader_placement="follow")
+    stage.until(lambda: not any(listed(stage, name) for name in EVERYONE))
+    fall_behind(stage)
+    for _ in range(25):
+        for name in ("n1", "n2"):
+            assert {*stage.node(name).problems.stop_verdict().stoppable} <= {"n3"}
+        messages = [each.message for each in stage.node("n2").status().problems]
+        assert "n3 is over 3 s behind n1 in group 1" in messages
+        assert "clock-skew" not in dict(listed(stage, "n3"))
+        stage.wait(1)
+    stage.until(lambda: stage.node().problems.stop_verdict() == (None, EVERYONE), 60)
+
+
+def test_new_leader_knows_that_replica_lags(stage: Stage) -> None:
+    fall_behind(stage)
+    stage.lead(1, "n2")
+    stage.wait(1)
+    assert "n3" not in stage.node("n2").reports.live(1)
+
+
+def test_steady_writes_permit_any_stop(stage: Stage) -> None:
+    for _ in range(8):
+        keep_writing(stage, 1)
+        assert stage.node().problems.stop_verdict() == (None, EVERYONE)
 
 
 def test_full_disk_permits_only_its_own_stop(stage: Stage) -> None:

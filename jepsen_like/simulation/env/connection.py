@@ -99,8 +99,8 @@ class Pipe:
         arrival = links.scheduler.now + links.transit_time(*self._hosts)
         if links.quantum:
             arrival = math.ceil(arrival / links.quantum) * links.quantum
-        if links.bandwidth is not None:
-            arrival = max(arrival, self._last_arrival) + size / links.bandwidth
+        if (bandwidth := links.narrow.get(self._hosts, links.bandwidth)) is not None:
+            arrival = max(arrival, self._last_arrival) + size / bandwidth
         if arrival > self._last_arrival:
             self._last_arrival = arrival
         self._size += size

@@ -43,6 +43,8 @@ class Links:
         """Probability that a chunk of data is split at a random byte."""
         self.bandwidth: float | None = None
         """Bytes per second per connection and direction, or None for no limit."""
+        self.narrow: dict[tuple[str, str], float] = {}
+        """The links that have a ``bandwidth`` of their own."""
         self.window = WINDOW
         """Maximum number of in-flight and unread bytes per connection and direction."""
         self.quantum = 0.0

@@ -27,6 +27,7 @@ from raftcache.runtime.effects import CONNECT_TIMEOUT_S
 SYN_RETRIES_S: Final = (0.0, 1.0, 2.0, 4.0, 8.0)
 """Delay before each SYN (RFC 6298), capped at ``rto_max`` and in total by ``CONNECT_TIMEOUT_S``."""
 POLL_INTERVAL_S: Final = 0.001
+NARROW_WINDOW: Final = 16 * 1024
 MAX_RECORDINGS: Final = 16
 """Maximum number of recorded connections that are retained for simulated replay attacks."""
 
@@ -300,6 +301,7 @@ class Network(Links):
         """Remove all blocks, delays and packet loss, including for data already in flight."""
         self._blocked.clear()
         self._delays.clear()
+        self.narrow.clear()
         self.loss = 0.0
         for connection in list(self.connections.values()):
             connection.expedite()
@@ -312,6 +314,12 @@ class Network(Links):
             self._delays[source, target] = seconds
         else:
             self._delays.pop((source, target), None)
+
+    def narrow_links_to(self, target: str, sources: Iterable[str], bytes_per_s: float) -> None:
+        """Limit the bandwidth to ``target``. Small windows keep such links from falling silent."""
+        self.narrow |= {(source, target): bytes_per_s for source in sources}
+        self.window = min(self.window, NARROW_WINDOW)
+        self.split_probability = 0.0  # with a full window, segments would shrink to single bytes
 
     def reset(self, host: str, other: str) -> int:
         """Reset all connections between two hosts, and return their number."""

@@ -8,7 +8,8 @@ counts from the end of the *event*, if there is one: a forced election or a rest
 The run then queries a node's verdict on stops (``/readyz?replicated=true``), and kills a node that
 it permits. Service must resume within the same limits. Some runs do so during the repair, but never
 within ``DETECTION_S`` of the fault or the event. Every node must permit any stop before the fault,
-during mere delays, and some time after everything has healed.
+during mere delays, and some time after everything has healed. A run with delays ends
+with large values behind narrow links, during which a permitted stop must not stall writes.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import nullcontext, suppress
-from itertools import cycle, permutations
+from itertools import count, cycle, permutations
 from math import inf
 from typing import Any, Final
 
@@ -71,6 +72,8 @@ ROUND_TRIPS: Final = 5
 ZONES: Final = "abc"
 MAX_MEMORY: Final = 2 * 1024 * 1024
 VALUE_BYTES: Final = (10, 100, 1_000, 4_000, 10_000, 20_000)
+NARROW_BYTES_PER_S: Final = 40_000
+BACKLOG_VALUES: Final = 100
 FILL_INTERVAL_S: Final = 0.5
 CHECK_INTERVAL_S: Final = 0.2
 MAX_PROBE_PAUSE_S: Final = 60.0
@@ -228,6 +231,8 @@ class LastingRun:
         heal(cluster)
         scheduler.log("healed", self._fault)
         await self._require_safe_stops("after the fault", DEGRADED_S)
+        if self._options.lasting == "delay":
+            await self._stop_beside_backlog(rng)
 
     async def _observe_until(self, done: Callable[[], bool]) -> None:
         while not done():
@@ -289,6 +294,37 @@ class LastingRun:
         self._fault += f", then {self._stopped_node} stopped as {asked} permitted"
         self._symptom_at = self._recoverable_at = self.scheduler.now
         kill(cluster, self._stopped_node)
+
+    async def _stop_beside_backlog(self, rng: random.Random) -> None:
+        """Let a follower fall behind by few, large entries, and stop another one if permitted."""
+        cluster = self.cluster
+        group = rng.randrange(cluster.slots.groups)
+        leader = cluster.leader(group)
+        followers = [name for name in cluster.committed(group).voters if name != leader]
+        if leader is None or len(followers) != 2:
+            return
+        slow, stopped = rng.sample(followers, 2)
+        keys = (f"backlog{number}" for number in count())
+        key = next(each for each in keys if cluster.slots.group_of(each.encode()) == group)
+        cluster.network.narrow_links_to(slow, cluster.names, NARROW_BYTES_PER_S)
+        self._target.excluded = [slow, stopped]
+        self._fault += f", then narrow links to {slow}"
+        for _ in range(BACKLOG_VALUES):
+            with suppress(Rejected, OutcomeUnknown):
+                await self._send([("SET", key, rng.randbytes(max(VALUE_BYTES) // 2).hex())])
+        await asyncio.sleep(DETECTION_S)
+        permitted = stopped in self._verdict_of(rng.choice(self._target.nodes)).stoppable
+        cluster.counts[f"{STOP_VERDICT}backlog: {'yes' if permitted else 'no'}"] += 1
+        if permitted:
+            kill(cluster, stopped)
+            deadline = self.scheduler.now + self._service_s
+            while self.scheduler.now < deadline:
+                with suppress(Rejected, OutcomeUnknown):
+                    if await self._send([("SET", key, "")]) == ["OK"]:
+                        break
+                await asyncio.sleep(CHECK_INTERVAL_S)
+            if self.scheduler.now >= deadline:
+                self._violation("unsafe stop permitted", f"writes stall without {stopped}")
 
     async def _require_safe_stops(self, when: str, expected_s: float) -> None:
         """Wait until all nodes permit any stop."""

@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Configure
-from raftcache.cluster.control.leader_balancer import MAX_LAG_ENTRIES
 from raftcache.cluster.dispatch import NodeEvent, handles, next_multiple
 from raftcache.cluster.messages import (
     GroupReport,
@@ -233,7 +232,7 @@ class Reports:
             each.node
             for each in raft.followers.voters
             if each.healthy
-            and raft.commit_index - each.match < MAX_LAG_ENTRIES
+            and not raft.replication.lags(each.node)
             and self._peers.live_incarnation(each.node)
         )
         return raft.node, *followers
@@ -381,4 +380,5 @@ def _group_report(replica: Replica, live: tuple[str, ...]) -> GroupReport:
         replica.split.progress,
         stats.entries,
         progress,
+        tuple(x.node for x in raft.followers.voters if x.healthy and raft.replication.lags(x.node)),
     )

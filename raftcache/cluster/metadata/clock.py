@@ -172,6 +172,11 @@ class ClusterClock:
         """Return how far the local wall clock is ahead of the cluster time."""
         return self._runtime.wall() - self.now()
 
+    def skew_s(self) -> float:
+        """Return ``error_s``, or 0 if that is small, or late replies could explain it."""
+        error_s = self.error_s()
+        return error_s if abs(error_s) > WARN_OFFSET_S + self.uncertainty_s() else 0.0
+
     def uncertainty_s(self) -> float:
         """Return the maximum error of ``now``, including that from keeping it monotonic."""
         return self._estimate_uncertainty_s() + max(0.0, self._last_returned - self._estimate())
@@ -291,7 +296,7 @@ class ClusterClock:
 
     def _warn(self) -> None:
         """Log a warning when the wall clock starts to deviate from the cluster time."""
-        skewed = self.known and abs(self.error_s()) > WARN_OFFSET_S
+        skewed = bool(self.skew_s())
         if skewed and not self._warned:
             _log.warning("system clock differs from cluster time", ahead_s=round(self.error_s(), 3))
         self._warned = skewed

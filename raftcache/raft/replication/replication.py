@@ -20,6 +20,7 @@ from msgspec.structs import astuple
 from raftcache.raft import messages as wire
 from raftcache.raft.log.configuration import decode_configuration
 from raftcache.raft.log.log_entries import COMMAND, CONFIGURATION, NO_OP, SKIP, Entry, decode_skip
+from raftcache.raft.replication.lag import CommitHistory
 from raftcache.raft.replication.link_delay import LinkDelay
 from raftcache.raft.replication.progress import NEVER, PROBE, REPLICATE, SNAPSHOT, Progress
 from raftcache.raft.replication.thrifty import Thrifty
@@ -56,6 +57,7 @@ class Replication:
         self._max_append_bytes = group.options.max_append_bytes
         # Leader state.
         self._followers = group.followers
+        self._commits = CommitHistory(0, group.network.slack_s)
         self._thrifty = Thrifty(group.followers, group.runtime, self._send_missing)
         self.link_delay = LinkDelay(group.runtime)
         self._elected_at = NEVER
@@ -134,6 +136,7 @@ class Replication:
         for follower in self._followers.values():
             follower.begin_term(position)
         self.link_delay = LinkDelay(self._group.runtime)
+        self._commits = CommitHistory(self._log.last_index, self._group.network.slack_s)
         self._elected_at = self._now()
         self._highest_ack = 0
         self._handled_index = self._log.last_index
@@ -254,6 +257,7 @@ class Replication:
         """Send heartbeats and deferred entries, and step down without a responsive quorum."""
         now = self._now()
         commit = self._group.commit_index
+        self._commits.record(now, commit)
         timeout_s = self._quorum_timeout_s()
         for follower in self._followers.values():
             heartbeat_due = now - follower.sent_at > 0.7 * self._heartbeat_s
@@ -264,6 +268,10 @@ class Replication:
         )
         if responsive < self._group.majority and now - self._elected_at >= timeout_s:
             self._engine.resign()
+
+    def lags(self, node: str) -> bool:
+        """Return whether the follower ``node`` is too far behind (see ``lag``)."""
+        return self._followers[node].match < self._commits.due_index(self._now())
 
     def _quorum_timeout_s(self) -> float:
         """Return the CheckQuorum timeout, which allows for a follower that is applying an entry."""
