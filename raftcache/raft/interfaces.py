@@ -166,10 +166,6 @@ class StateMachine(Protocol):
         """Return what must be equal on all replicas, but is not stored in a snapshot."""
         ...
 
-    def longest_apply_s(self) -> float:
-        """Return an upper bound on how long applying one entry blocks the event loop."""
-        ...
-
     def snapshot_reader(self) -> SnapshotReader:
         """Return a new snapshot reader. Reading does not modify the current state."""
         ...

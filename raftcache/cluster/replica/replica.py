@@ -371,9 +371,6 @@ class Replica:
         """Return the memory usage, which reveals different costs before they cause evictions."""
         return b"%d" % self.machine.stats.bytes
 
-    def longest_apply_s(self) -> float:
-        return 0.0
-
     def snapshot_reader(self) -> SnapshotRestorer:
         return self._host.container.new_restorer()
 

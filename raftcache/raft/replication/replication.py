@@ -274,9 +274,7 @@ class Replication:
         return self._followers[node].match < self._commits.due_index(self._now())
 
     def _quorum_timeout_s(self) -> float:
-        """Return the CheckQuorum timeout, which allows for a follower that is applying an entry."""
-        longest_apply_s = self._group.machine.longest_apply_s()
-        return CHECK_QUORUM_TIMEOUTS * self._group.options.election_timeout_s + longest_apply_s
+        return CHECK_QUORUM_TIMEOUTS * self._group.options.election_timeout_s
 
     def advance_commit(self) -> None:
         """Advance the commit index if a quorum may have stored an uncommitted entry."""

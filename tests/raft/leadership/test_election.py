@@ -99,29 +99,6 @@ def test_silent_leader_is_replaced_within_two_election_timeouts() -> None:
     assert 0.3 < elapsed < 0.4 * 2 + 0.4
 
 
-def test_election_timeout_allows_for_long_apply() -> None:
-    """With millions of keys, growing the state can block all replicas for a full election timeout.
-
-    A crashed leader is still replaced immediately, and a silent one after the extended timeout.
-    """
-    c = RaftCluster(options=RaftOptions(election_timeout_s=0.4))
-    c.elect("a")
-    for member in c.members.values():
-        member.machine.apply_stall_s = 1.5
-    c.isolate("a")
-    c.run_for(1.4)
-    c.held.clear()
-    c.run_for(1.0)
-    assert c.leaders == {1: "a"} and c["a"].is_leader
-    c.isolate("a")
-    assert 1.5 < c.until(lambda: c["b"].is_leader or c["c"].is_leader) < 1.5 + 2 * 0.4 + 0.4
-    c.held.clear()
-    c.until(lambda: not c["a"].is_leader)
-    leader = next(member.name for member in c.members.values() if member.is_leader)
-    c.crash(leader)
-    assert c.until(lambda: c.leader is not None) < 0.2
-
-
 def crash_with_b_behind(c: RaftCluster) -> None:
     """Crash the leader so that b campaigns first but has a shorter log than c."""
     c.elect("a")

@@ -56,7 +56,6 @@ class ListMachine:
 
     def __init__(self, cluster: RaftCluster, clock: GroupClock) -> None:
         self.state: list[bytes] = []
-        self.apply_stall_s = 0.0
         self.index = 0
         self.clock = clock
         self._cluster = cluster
@@ -82,9 +81,6 @@ class ListMachine:
 
     def advance(self, payload: bytes | memoryview, decoded: Any) -> bool:
         return True
-
-    def longest_apply_s(self) -> float:
-        return self.apply_stall_s
 
     def on_leadership(self) -> None:
         """Do nothing. ``Member`` replaces this method to track leaders."""
