@@ -657,7 +657,6 @@ class Client:
     protocol: int
     received_commands: bool
     """Set when the fast path handles a command, and cleared by ``sync_activity``."""
-    has_stored: bool
     resp3: bool
     cluster_aware: bool
     """Whether the client routes commands to the leaders itself."""
