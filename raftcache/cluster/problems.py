@@ -62,6 +62,7 @@ KINDS: Final = {
     "releases-differ": _fault("critical", "Stop the upgrade, and roll back the upgraded nodes"),
     "diverged": _fault("critical", "Repair the group manually"),
     "replica-stopped": _fault("critical", "If it is not repaired, see the node's log"),
+    "limit-lowered": _fault("critical", "Raise the limit, or run CONFIG SET maxmemory"),
     "unreachable": _fault("warning", "Restart, reconnect or replace the node", unsafe=True),
     "broken-link": _fault("warning", "Check their network and credentials", unsafe=True),
     "disk-unresponsive": _fault("warning", "Check or replace the disk", unsafe=True),
@@ -282,6 +283,8 @@ class Problems:
         if reason := self._reporter.lost_group_reason():
             message = f"{name} serves only some groups: {reason}"
             yield self._problem("partial-service", message, name)
+        if shortage := node.container.shortage(node.budgets.capacity(name)):
+            yield self._problem("limit-lowered", f"{name} may run out of memory: {shortage}", name)
         resident, bound = node.memory_pressure.resident()
         if 0 < bound < resident:
             usage = f"{format_bytes(resident)} of {format_bytes(bound)}"

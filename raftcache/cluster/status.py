@@ -33,6 +33,7 @@ from raftcache.cluster.memory_pressure import MemoryPressure
 from raftcache.cluster.messages import GroupReport
 from raftcache.cluster.metadata.clock import ClusterClock
 from raftcache.cluster.metadata.users import UserStore
+from raftcache.cluster.replica.container import ContainerGuard
 from raftcache.cluster.replica.demand import usage
 from raftcache.cluster.replica.manager import ReplicaManager, ReplicaOwner
 from raftcache.cluster.replica.replica import Replica
@@ -60,6 +61,7 @@ class StatusSources(ReplicaOwner, Protocol):
     balancer: LeaderBalancer
     bootstrapper: Bootstrap
     budgets: Budgets
+    container: ContainerGuard
     clock: ClusterClock
     controller: Controller
     forced_recovery: ForcedRecovery

@@ -103,7 +103,6 @@ class Segments:
         """Number of the latest segment that is allocated again because its first write failed."""
         self.error: BaseException | None = None
         """Why the last allocation has failed, unless one has succeeded since."""
-        """Whether the last allocation failed."""
         self.damaged_number = 0
         """Number of the newest segment that could not be read. Those up to it are not recycled."""
         self.segment_bytes = SEGMENT_BYTES
