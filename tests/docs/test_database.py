@@ -9,6 +9,7 @@ import pytest
 from raftcache.testing.local_cluster import LocalCluster
 from tests.support.docs.commands import run_python
 from tests.support.docs.pages import blocks
+from tests.support.docs.recipes import SET_UP_DJANGO
 
 pytestmark = pytest.mark.integration
 
@@ -59,25 +60,6 @@ from django.db import models
 
 class Product(models.Model):
     name, price = models.TextField(primary_key=True), models.IntegerField()
-"""
-SET_UP_DJANGO = """
-import django
-from django.conf import settings
-from django.core.management import call_command
-
-settings.configure(
-    CACHES={
-        "default": {
-            "BACKEND": "raftcache.django.Cache",
-            "LOCATION": "127.0.0.1:8001",
-            "OPTIONS": {"timeout": 30},
-        }
-    },
-    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
-    INSTALLED_APPS=["shop"],
-)
-django.setup()
-call_command("migrate", run_syncdb=True)
 """
 USE_DJANGO = """
 from django.db.models.signals import post_init

@@ -9,11 +9,12 @@ import pytest
 import redis
 
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
-from tests.docs.test_recipes import DJANGO, FAILOVER_PAGE, RECIPE_CHECKS, cache_module, recipe
 from tests.support.clients import packages
 from tests.support.docs.commands import PYTHON, run_python, with_cluster_ports
 from tests.support.docs.pages import blocks, read
+from tests.support.docs.recipes import DJANGO, FAILOVER_PAGE, RECIPE_CHECKS, cache_module, recipe
 
+FACTORY = "DJANGO_REDIS_CONNECTION_FACTORY"
 PLAIN_PROBE = "redis.Redis(port=6379)"
 WITH_CACHE_MODULE = [heading for heading in RECIPE_CHECKS if cache_module() in recipe(heading)]
 JAVASCRIPT = """
@@ -79,14 +80,18 @@ def run(cluster, command, path, text):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def run_securely(cluster, text):
+    text, count = re.subn(r"security = \{\}.*", example("py", "security"), text)
+    assert count == 1
+    run_python(cluster, text.replace(PLAIN_PROBE, "redis.Redis(port=6379, **security)"))
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize("heading", WITH_CACHE_MODULE)
 def test_redis_py_recipe_works_with_tls(heading, cluster):
     package, checks = RECIPE_CHECKS[heading]
     pytest.importorskip(package)
-    text, count = re.subn(r"security = \{\}.*", example("py", "security"), recipe(heading))
-    assert count == 1 and PLAIN_PROBE in DJANGO
-    run_python(cluster, text + checks.replace(PLAIN_PROBE, "redis.Redis(port=6379, **security)"))
+    run_securely(cluster, recipe(heading) + checks)
 
 
 @pytest.mark.e2e
@@ -112,6 +117,14 @@ def test_node_recipe_works_with_tls(package, imported, marker, start, cluster):
 def test_debian_recipe_works_with_tls(language, program, requirements, cluster, tmp_path):
     packages.debian(requirements.split())
     run(cluster, [language], tmp_path / "program", program % example(language))
+
+
+@pytest.mark.e2e
+def test_django_redis_recipe_works_with_tls(cluster, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(packages.directory("django-redis", "django-redis")))
+    engine = 'SESSION_ENGINE = "django.contrib.sessions.backends.cache"\n'
+    checks = DJANGO.replace("CACHES=CACHES,", f"CACHES=CACHES, {FACTORY}={FACTORY},")
+    run_securely(cluster, recipe("django-redis") + engine + checks)
 
 
 @pytest.mark.e2e

@@ -4,7 +4,6 @@ import subprocess
 
 import pytest
 
-from tests.docs.test_database import SET_UP_DJANGO
 from tests.support.docs.commands import (
     prepare_workdir,
     run_example,
@@ -12,6 +11,7 @@ from tests.support.docs.commands import (
     with_cluster_ports,
 )
 from tests.support.docs.pages import blocks, shell_examples
+from tests.support.docs.recipes import SET_UP_DJANGO
 from tests.support.programs import program
 
 pytestmark = pytest.mark.integration
