@@ -64,19 +64,21 @@ async def execute_batch(
     return results
 
 
-def encoding_turn(request: web.Request) -> AbstractAsyncContextManager[None]:
+def encoding_turn(
+    request: web.Request, *, may_write: bool = True
+) -> AbstractAsyncContextManager[None]:
     """Return the context in which a handler with several steps builds and returns its response."""
     if connection_of(request).unencoded_bytes < ACCOUNTING_BYTES:
         return server_of(request).encode_lock
-    return _large_turn(request)
+    return _large_turn(request, may_write)
 
 
 @asynccontextmanager
-async def _large_turn(request: web.Request) -> AsyncIterator[None]:
+async def _large_turn(request: web.Request, may_write: bool) -> AsyncIterator[None]:
     server = server_of(request)
     connection = connection_of(request)
     memory = server.service.client_memory
-    if memory.copied_bytes - connection.unencoded_bytes > memory.limit:
+    if may_write and memory.copied_bytes - connection.unencoded_bytes > memory.limit:
         server.context.clients.memory.evict(connection)  # the results of writes cannot be postponed
     await connection.take_turn()
     yield

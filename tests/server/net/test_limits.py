@@ -10,7 +10,8 @@ import pytest
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT
 from raftcache.server.http.endpoint import ENDPOINTS
 from raftcache.server.net.connection import STALL_TIMEOUT_S
-from raftcache.server.net.limits import RESERVED_SLOTS, RESERVED_TICKS, TICK_S
+from raftcache.server.net.limits import RESERVED_SLOTS, RESERVED_TICKS
+from raftcache.server.net.memory_budget import TICK_S
 from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
 from tests.support.resp.wire import command
 from tests.support.server.node import (

@@ -270,9 +270,10 @@ async def batch(request: web.Request, query: BatchQuery) -> web.Response:
     if not statuses.isdisjoint(_FAILED):
         server.counters.failed_batches += 1
     # An atomic batch that writes has already checked the response size before committing.
-    committed = atomic and any(issubclass(each, Write) for each in kinds)
+    writes = any(issubclass(each, Write) for each in set(kinds))
+    committed = atomic and writes
     returned = results if committed else trim_results(results, limits.max_response_bytes)
-    async with encoding_turn(request):
+    async with encoding_turn(request, may_write=writes):
         encoded = BytesIO()
         encoded.write(b'{"results":[')
         separator = b""

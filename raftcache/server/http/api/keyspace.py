@@ -233,7 +233,7 @@ async def list_(request: web.Request, query: ListQuery) -> web.Response:
             keys += await reader.read(taken) if query.has_entries else taken
         more = bool(found or reader.is_full or (keys and merged.prefixes and merged.is_slow))
     cursor = urlsafe_b64encode(keys[-1] + b"\0").decode().rstrip("=") if more else None
-    async with encoding_turn(request):
+    async with encoding_turn(request, may_write=False):
         if service.tick.exhausted:
             await service.tick.pause()
         listing = _page(keys, cursor)
