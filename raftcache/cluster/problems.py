@@ -11,7 +11,7 @@ time. A stop is safe if all voters of all groups are usable, and no link is brok
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -76,7 +76,9 @@ KINDS: Final = {
     ),
     "conflict": _fault("warning", "Stop the nodes of the other cluster"),
     "nearly-full": _fault("warning", REMEDY.removesuffix(".")),
+    "clients-refused": _fault("warning", "Find the clients that use it up, or raise the limit"),
     "rebalance-blocked": _fault("warning", "Resolve the other problems, or add nodes"),
+    "clients-delayed": Kind("warning", "Reduce the load on the node, or raise the limit"),
     "disk-slow": Kind("warning", "Check the disk, and what else uses it"),
     "starved": Kind("warning", "Raise its CPU limit, or move other work off its host"),
     "memory-exceeded": Kind("warning", "Check for very large commands and scripts"),
@@ -117,6 +119,8 @@ class Problems:
         self._syncs = syncs
         self._sync_counts = deque([[*syncs.counts]], maxlen=SYNC_WINDOW_STEPS)
         self._peers: dict[str, NodeStatistics] = {}
+        self.sources: list[Callable[[], Iterable[tuple[str, str]]]] = []
+        """Callbacks that return further problems: a code, and what follows the node's name."""
 
     def measure(self) -> tuple[HealthProblem, ...]:
         """Sample the sync durations, and return the problems that peers cannot see."""
@@ -278,6 +282,9 @@ class Problems:
         name = self._name
         yield from self._replica_problems()
         yield from self._speed_problems()
+        for source in self.sources:
+            for code, message in source():
+                yield self._problem(code, f"{name} {message}", name)
         if conflict := node.peers.handshake.conflicts.warning:
             yield self._problem("conflict", f"{name} reports a conflict: {conflict}", name)
         if reason := self._reporter.lost_group_reason():

@@ -49,6 +49,7 @@ class FrontEnds:
         clients = ConnectionLimiter(settings.max_clients, memory, settings.login_timeout)
         metrics.clients = lambda: clients.count
         metrics.refusals = clients.overload.failures
+        service.problems.sources.append(clients.overload.problems)
         metrics.waiting_connections = lambda: clients.waiting + len(clients.delayed)
         context = ServerContext(service, settings, clients, access, settings.tcp_keepalive, native)
         context.max_client_slots = settings.connection_bytes // settings.client_bytes

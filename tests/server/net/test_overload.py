@@ -40,6 +40,27 @@ def test_refused_client_counts_as_one_failed_request(port):
     assert failures == dict.fromkeys(PROTOCOLS.values(), "0") | {PROTOCOLS[port]: "3"}
 
 
+@pytest.mark.parametrize("port", PROTOCOLS)
+def test_full_node_is_a_problem_until_it_has_free_slots(port):
+    server, leaked = fill_slots()
+    assert REFUSED not in fetch(server, b"/v1/cluster")
+    refuse(server, port, PLAIN[port], 2)
+    server.wait(30)
+    assert "n1 refuses clients: it has reached max_clients" in fetch(server, b"/v1/cluster")
+    leaked[0].disconnect()
+    leaked[1].disconnect()
+    server.wait(11)
+    assert REFUSED not in fetch(server, b"/v1/cluster")
+
+
+def test_refused_watchers_are_a_problem():
+    server = ServedNode(max_watchers=1)
+    request = b"GET /v1/watch?prefix= HTTP/1.1\r\nHost: a\r\n\r\n"
+    server.connect(HTTP_PORT, request)
+    refuse(server, HTTP_PORT, request, 7)
+    assert "it has reached max_watchers" in fetch(server, b"/v1/cluster")
+
+
 def test_brief_refusals_and_interrupted_delays_are_no_problem():
     overload = Overload()
     for _ in range(10):
