@@ -17,7 +17,6 @@ CALLS = {
     "delete_prefix": lambda client: client.delete_prefix("p"),
     "delete_prefix with timeout": lambda client: client.delete_prefix("p", timeout=600),
     "asyncio": lambda client: asyncio.run(client.aio.delete_prefix("p")),
-    "flush": lambda client: client.flush(),
 }
 
 
@@ -80,6 +79,13 @@ def test_flush_is_not_left_with_node_that_already_hangs(node):
     connect(hung, healthy).flush()
     resumed.set()
     assert (len(writes(hung)), len(writes(healthy))) == (0, 1)
+
+
+def test_flush_is_not_repeated_after_its_node_hangs(node, hang):
+    hung, healthy = hang(node()), node()
+    with pytest.raises(raftcache.OutcomeUnknown):
+        connect(hung, healthy).flush()
+    assert (len(writes(hung)), len(writes(healthy))) == (1, 0)
 
 
 def test_long_deletion_on_healthy_node_is_sent_once(node):

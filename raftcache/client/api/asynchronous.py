@@ -321,13 +321,13 @@ class AsyncClient(AsyncNamespace[bytes]):
     async def flush(self) -> None:
         """Delete all keys of the cluster, including sessions and queues, but not locks.
 
-        Sends `POST /v1/flush`. If its node fails or hangs, the flush is repeated on another. A node
-        that hangs in the middle of the request may still apply it when it resumes.
+        Sends `POST /v1/flush`. It avoids a node that hangs, but is sent only once, because a late
+        copy would delete newer keys.
 
         Raises:
             OutcomeUnknown: Keys may remain. Call the method again to delete them.
         """
-        request = Request(Retry.REPEATABLE, b"POST", b"/v1/flush", body=b"").named("flush")
+        request = Request(Retry.NEVER, b"POST", b"/v1/flush", body=b"").named("flush")
         request.is_lengthy = True
         await self._send(request)
 
