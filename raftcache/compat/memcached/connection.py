@@ -66,7 +66,7 @@ _UNAUTHENTICATED: Final = b"CLIENT_ERROR unauthenticated\r\n"
 _AUTH_FAILED: Final = b"CLIENT_ERROR authentication failure\r\n"
 _BUSY: Final = "SERVER_ERROR too many pending authentication attempts; try again"
 LOGIN_KEY: Final = b"login"
-"""Any ``set`` of this key may be a login. Of other keys, only a connection's first may."""
+"""Any ``set`` of this key may be a login. Of other keys, only those before the first write may."""
 
 _log: Any = structlog.get_logger("raftcache.compat.memcached")
 
@@ -324,7 +324,7 @@ class MemcachedConnection(ClientConnection):
             self._send_reply(binary.auth_reply(frame, True) if frame else (b"STORED\r\n",))
         elif outcome is LoginFailure.INVALID_CREDENTIALS:
             self.record_auth_failure(name)
-            if frame is None and self.authenticated:
+            if frame is None and self.authenticated and command.args[1] != LOGIN_KEY:
                 self.has_stored = True
                 self._deferred = self._not_a_login = command
                 self._send_reply(())

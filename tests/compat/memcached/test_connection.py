@@ -178,7 +178,6 @@ def set_command(key, value):
         (set_command("a", "billing sesame"), "any", "billing sesame", True),
         ("", "login", "default sesame", True),
         ("", "any", "billing address", False),
-        ("", "login", "billing address", False),
         ("", "any", "default theme", False),
         ("", "login", "nobody sesame", False),
     ],
@@ -194,3 +193,10 @@ async def test_login_of_authenticated_client_is_not_stored(served, earlier, key,
     assert await wire.exchange(f"get {key}\r\n") == (b"END\r\n" if is_login else stored)
     (connection,) = served.server.connections
     assert connection.user.name == (value.split()[0].encode() if is_login else b"default")
+
+
+async def test_wrong_login_of_authenticated_client_is_not_stored(served):
+    billing = with_rules(User(b"billing"), [b"on", b">sesame", b"~*", b"+@all"])
+    served.server.context.access.set_users({b"billing": billing})
+    replies = await served.exchange(set_command("login", "billing outdated") + "get login\r\n")
+    assert replies == b"CLIENT_ERROR authentication failure\r\nEND\r\n"
