@@ -514,9 +514,14 @@ class Connection(ClientConnection):
         self.sync_activity()
         return self.received_bytes, self._fastpath_activity, self.fastpath_bytes, self._started_at
 
+    @property
+    def answers(self) -> object:
+        """A value that changes when the client is sent a reply, or starts a fast-path request."""
+        return self._writer.sent_bytes, self._fastpath_activity
+
     def remind(self, notification: bytes) -> None:
         """Restart the client's timeout with ``notification``, or else with a withheld reply."""
-        if self.transport is None or self._writer:
+        if self.transport is None or self._writer or not (notification or self._withheld):
             return
         if self._withheld:
             self._withheld -= 1

@@ -44,9 +44,11 @@ _NOTIFICATION: Final = b"".join(
 class _Wait:
     activity: object
     """``Connection.activity``, or None while the node is not reading from the client."""
-    silent_polls: int = 0
+    answers: object
+    """``Connection.answers``."""
+    silent_polls: int
     """Polls for which the client has sent nothing."""
-    unanswered_polls: int = 0
+    unanswered_polls: int
     """Polls for which the client has received nothing."""
 
 
@@ -82,17 +84,17 @@ class SlowRequests:
             if client.allowance is not None or client.input_stopped:
                 continue
             activity = None if client.throttled or client.backlog_full else client.activity
-            wait = earlier.get(client)
-            if wait is None or wait.activity not in (None, activity):
-                wait = _Wait(activity)
-            else:
-                wait.silent_polls = 0 if wait.activity is None else wait.silent_polls + 1
-                wait.unanswered_polls += 1
-                wait.activity = activity
-            self._waits[client] = wait
+            wait = self._waits[client] = earlier.get(client) or _Wait(None, None, 0, -1)
+            was_reading = wait.activity is not None
+            is_silent = was_reading and activity == wait.activity
+            is_answered = was_reading and client.answers != wait.answers
+            wait.silent_polls = wait.silent_polls + 1 if is_silent else 0
+            wait.unanswered_polls = 0 if is_answered else wait.unanswered_polls + 1
             if wait.unanswered_polls >= REMINDER_POLLS:
                 wait.unanswered_polls = 0
                 client.remind(_NOTIFICATION if _takes_notifications(client.session) else b"")
+            wait.activity = activity
+            wait.answers = client.answers
 
 
 def _takes_notifications(session: Session) -> bool:
