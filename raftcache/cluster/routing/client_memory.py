@@ -63,10 +63,12 @@ MIN_WAITING_BYTES: Final = 256 * 1024
 MIN_BACKLOG_BYTES: Final = 8 * 1024
 """Replaces that for the copies of one pipeline while unread replies take most of the limit."""
 MIN_GATHERED_BYTES: Final = 32 * 1024
-GATHERING_DIVISOR: Final = 6
+GATHERING_DIVISOR: Final = 8
 """Gathered values get this fraction of the limit, because they are copied several times."""
 STALL_S: Final = 0.5
 """Time without progress after which stalled clients are disconnected and one read resumes."""
+MAX_KEPT_S: Final = 3.0
+"""Maximum time for which a fast-path batch counts, because another group may never reply."""
 MAX_AGE_S: Final = 30.0
 """Maximum time for which a copy counts, because a command may have stored it in the cache."""
 
@@ -238,7 +240,7 @@ class ClientMemory:
         return results
 
     def _gathering_space(self) -> int:
-        oldest = self._now() - STALL_S  # the results of another group may never come
+        oldest = self._now() - MAX_KEPT_S
         self._kept = [x for x in self._kept if getrefcount(x.results) > 2 and x.since > oldest]
         size = sum(x.size for x in self.gathering.values())
         return self.limit // GATHERING_DIVISOR - size - sum(x.results.size for x in self._kept)

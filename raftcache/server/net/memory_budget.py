@@ -141,7 +141,13 @@ class ClientMemoryBudget:
         shared.has_slow_clients = lambda: bool(self.slow or self.responses.held)
         shared.is_oldest = self.requests.is_oldest
         shared.evict_slow_clients = self._evict_slow
-        shared.has_unread_backlog = lambda: self._reply_bytes > shared.reply_limit
+        shared.has_unread_backlog = self._has_unread_backlog
+
+    def _has_unread_backlog(self) -> bool:
+        """While replies wait to be written, further ones could only add to their memory."""
+        assert self._shared is not None
+        limit = self.output.limit if self.output.waiting else self._shared.reply_limit
+        return self._reply_bytes > limit
 
     def resize(self, max_bytes: int) -> None:
         """Change the size of the whole pool."""

@@ -158,7 +158,7 @@ class Reader(Client):
         size = sum(map(len, chunks))
         self.received += size
         self.errors += sum(chunk.startswith(b"-") or b"\r\n-" in chunk[-200:] for chunk in chunks)
-        if not self.reads:
+        if size and not self.reads:  # a real transport is not filled by an empty write
             self.unread += size
             self.buffer = [*getattr(self, "buffer", ()), *chunks]
             self.connection.pause_writing()
