@@ -13,7 +13,7 @@ from raftcache.config.reference import rows
 from raftcache.config.types import DURATION, SIZE, format_value, syntax_of
 from raftcache.raft.transport.credentials import NodeCredentials
 from raftcache.runtime.effects import AsyncioRuntime
-from raftcache.runtime.file_watcher import Problem, UnusableFileError
+from raftcache.runtime.file_watcher import NO_FINAL_NEWLINE, Problem, UnusableFileError
 from raftcache.server.acl.file import watch_passwords, watch_users
 from raftcache.server.net.tls import TlsManager
 from raftcache.tools.errors import EXIT_USAGE, CommandError
@@ -48,6 +48,8 @@ def _load_passwords(runtime: AsyncioRuntime, settings: Settings) -> Iterator[Pro
 def _load_users(runtime: AsyncioRuntime, settings: Settings) -> Iterator[Problem]:
     if settings.users_file is not None:
         yield from watch_users(runtime, settings, _ignore).problems()
+        if not settings.users_file.read_bytes().endswith(b"\n"):
+            yield "reload", f"a running node will not reload users_file: {NO_FINAL_NEWLINE}"
 
 
 def _load_peer_files(runtime: AsyncioRuntime, settings: Settings) -> Iterator[Problem]:

@@ -103,3 +103,10 @@ def test_ambiguous_users_file_is_rejected_without_password(config, tmp_path, con
     result = check(config, "--users-file", file)
     assert f"{file}{error}" in result.stderr
     assert "sesame" not in result.stderr.replace(str(file), "")
+
+
+def test_check_warns_of_users_file_that_a_reload_rejects(config, tmp_path):
+    (file := tmp_path / "users").write_text("user shop on >sesame ~* +@all")
+    result = check(config, f"--users-file={file}")
+    assert result.exit_code == 0
+    assert "will not reload users_file: the file does not end with a newline" in result.stderr

@@ -70,7 +70,10 @@ MAX_POLL_INTERVAL_S: Final = 0.25
 """Time after which a waiting process checks whether the refresh lease has ended."""
 _UNDECODABLE: Final = object()
 _NO_KEY: Final = "the key has no stable text; use a field such as {user.id}"
-_NO_TAGS: Final = f"the tags cannot be computed, or there are more than {tagging.MAX_TAGS}"
+_NO_TAGS: Final = (
+    "the tags cannot be computed; a template's field must be a single value, so use a function for"
+    f" a collection, with at most {tagging.MAX_TAGS} tags"
+)
 
 
 class Uncached[R]:
