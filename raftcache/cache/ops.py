@@ -1143,7 +1143,6 @@ _keys_decoder: Final = msgspec.msgpack.Decoder(list[bytes])
 
 encode_command: Final[Callable[[LogCommand], bytes]] = _encoder.encode
 """Encode a MessagePack array of the fields. Each operation is an array with its tag first."""
-"""Decode the output of ``encode_command``. Raises ``msgspec.MsgspecError`` on malformed input."""
 encode_receipts: Final[Callable[[EntryReceipts], bytes]] = _encoder.encode
 decode_receipts: Final[Callable[[bytes], EntryReceipts]] = msgspec.msgpack.Decoder(
     EntryReceipts

@@ -104,6 +104,7 @@ def test_decodable_batch_gets_one_result_per_operation(log: list[LogCommand]) ->
     st.binary(max_size=200) | st.one_of(anything, almost_valid_batches).map(msgspec.msgpack.encode)
 )
 @example(b"\x91" * 100_000)
+@example(b"\x93\x00\x90\x90")
 def test_undecodable_entry_is_rejected_without_effect(payload: bytes) -> None:
     machine = Machine()
     machine.apply(LogCommand(1, (), (Set(b"k", b"v"),)))
@@ -121,7 +122,8 @@ def decodes(payload: bytes) -> bool:
         msgspec.msgpack.decode(payload, type=LogCommand)
     except msgspec.MsgspecError, ValueError, RecursionError:
         return False
-    return True
+    fields = msgspec.msgpack.decode(payload, type=list[msgspec.Raw])
+    return len(fields) == len(LogCommand.__struct_fields__)  # every encoder writes all of them
 
 
 @given(wild_logs(), st.integers(0, 300), st.integers(0, 255))
