@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -59,6 +60,8 @@ def generate_traffic(cluster: LocalCluster) -> None:
         urllib.request.urlopen(f"{url}/v1/keys/{i}", timeout=10).close()
         with contextlib.suppress(urllib.error.HTTPError):
             urllib.request.urlopen(f"{url}/v1/keys/none-{i}", timeout=10)
+    with redis.Redis.from_url(f"redis://{cluster.resp[0]}") as client:
+        client.get("0")
 
 
 @pytest.mark.e2e

@@ -655,16 +655,22 @@ static bool put_problem(Buffer *out, PyObject *document, HttpStatus status, cons
         && put_bytes(out, PyBytes_AS_STRING(document), length) && put_text(out, end);
 }
 
+/* Append the header fields that describe an entry, in a 200 or a 304. */
+static inline bool put_metadata(Buffer *out, const OpResult *res)
+{
+    uint32_t flags = flags_of(res->flags);
+    return put_versions(out, res)
+        && (res->ttl_ms < 0 || put_field(out, "\r\nRaftcache-TTL-Ms: ", (uint64_t)res->ttl_ms, ""))
+        && (flags == 0 || put_field(out, "\r\nRaftcache-Flags: ", flags, ""));
+}
+
 /* Append the rest of the response to a successful ``GET``. */
 static bool put_entry(Output *out, const Results *results, const OpResult *res)
 {
     Buffer *text = &out->text;
-    uint32_t flags = flags_of(res->flags);
     return put_text(text, "\r\nContent-Type: application/octet-stream\r\nX-Content-Type-Options: nosniff")
-        && put_versions(text, res)
-        && (res->ttl_ms < 0 || put_field(text, "\r\nRaftcache-TTL-Ms: ", (uint64_t)res->ttl_ms, ""))
-        && (flags == 0 || put_field(text, "\r\nRaftcache-Flags: ", flags, ""))
-        && put_length(text, result_value(results, res).length) && put_value(out, results, res);
+        && put_metadata(text, res) && put_length(text, result_value(results, res).length)
+        && put_value(out, results, res);
 }
 
 /* Append the rest of the response to a successful ``GET_MANY``, omitting values as ``trim_results`` does. */
@@ -735,7 +741,7 @@ static inline bool put_success(const FastPath *fastpath, const Command *command,
     const OpResult *res = deref_result(ref);
     Buffer *text = &out->text;
     if (status == HTTP_304)
-        return put_etag(text, res) && put_text(text, "\r\n\r\n");
+        return put_metadata(text, res) && put_text(text, "\r\n\r\n");
     switch (command->kind) {
     case GET:
         return put_entry(out, ref->results, res);

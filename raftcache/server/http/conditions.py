@@ -100,7 +100,8 @@ def parse_tags(text: str, *, strong: bool) -> Tags:
             position = following
     if not seen or position < len(text):
         raise bad_request(
-            'If-Match and If-None-Match must be * or a list of entity tags, such as "17", "18".'
+            "If-Match and If-None-Match must be * or a list of entity tags. Add quotes around each"
+            ' version, as in "17", "18".'
         )
     return tuple(versions)
 

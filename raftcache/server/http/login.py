@@ -16,16 +16,12 @@ from raftcache.cache.ops import Result, Status
 from raftcache.runtime.callbacks import set_result_if_pending
 from raftcache.server.acl import LoginFailure, User
 from raftcache.server.http.problems import ProblemError, ProblemType, problem_for_result
-from raftcache.server.http.request import connection_of, server_of
+from raftcache.server.http.request import connection_of, opens_page, server_of
 
 MAX_RETAINED_BYTES: Final = 4096
 """A connection does not keep a longer ``Authorization`` value for the fast path."""
 _BASIC: Final = 'Basic realm="raftcache", charset="UTF-8"'
-_BEARER: Final = f'{_BASIC}, Bearer realm="raftcache", error="invalid_token"'
-_AUTH_HINT: Final = (
-    "Use Basic authentication (curl -u USER:PASSWORD) or the bearer token USER:PASSWORD. The"
-    " password in the node's settings belongs to the user default."
-)
+_BEARER: Final = 'Bearer realm="raftcache"'
 
 
 async def authenticate(request: web.Request) -> None:
@@ -40,8 +36,7 @@ async def authenticate(request: web.Request) -> None:
         if user is None and not access.current:
             raise problem_for_result(Result(Status.UNAVAILABLE))
         if user is None:
-            text = f"Authentication is required. {_AUTH_HINT}"
-            raise ProblemError(ProblemType.UNAUTHORIZED, text, headers={"WWW-Authenticate": _BASIC})
+            raise _unauthorized(request, "Authentication is required.")
     else:
         user, password = await _verify_credentials(request, authorization)
         if authorization != connection.authorization:
@@ -72,9 +67,20 @@ async def _verify_credentials(request: web.Request, authorization: bytes) -> tup
         )
         raise ProblemError(ProblemType.TOO_MANY_CLIENTS, text, headers={"Retry-After": "1"})
     connection.record_auth_failure(name)
-    challenge = _BEARER if authorization[:7].lower() == b"bearer " else _BASIC
-    text = f"The user name or password is invalid, or the user is disabled. {_AUTH_HINT}"
-    raise ProblemError(ProblemType.UNAUTHORIZED, text, headers={"WWW-Authenticate": challenge})
+    raise _unauthorized(request, "The user name or password is invalid, or the user is disabled.")
+
+
+def _unauthorized(request: web.Request, cause: str) -> ProblemError:
+    challenge = _BASIC
+    remedy = "Use Basic authentication (curl -u USER:PASSWORD) or the bearer token USER:PASSWORD."
+    if "X-Requested-With" in request.headers:
+        challenge = _BEARER  # with Basic, a browser would prompt at each request of a script
+    elif request.headers.get("Authorization", "").lower().startswith("bearer "):
+        challenge = f'{_BASIC}, {_BEARER}, error="invalid_token"'
+    if opens_page(request):
+        remedy = "Reload this page to sign in."
+    text = f"{cause} {remedy} The password in the node's settings belongs to the user default."
+    return ProblemError(ProblemType.UNAUTHORIZED, text, headers={"WWW-Authenticate": challenge})
 
 
 async def wait_for_user_table(request: web.Request, accesses_data: bool, deadline: float) -> None:

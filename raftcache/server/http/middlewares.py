@@ -19,9 +19,11 @@ from raftcache.server.http.login import authenticate, wait_for_user_table
 from raftcache.server.http.problems import ProblemError, ProblemType, bad_request
 from raftcache.server.http.query import TimeoutQuery, parse_query, split_target
 from raftcache.server.http.request import (
+    PAGES,
     authorize,
     connection_of,
     context_of,
+    opens_page,
     reject_body,
     reject_if_revoked,
     server_of,
@@ -46,6 +48,10 @@ _RESTRICTING_HEADERS: Final = (
     "Idempotency-Time",
 )
 """Headers that restrict when a write is applied."""
+_PLAIN_TEXT: Final = {
+    "Content-Type": "text/plain; charset=utf-8",
+    "X-Content-Type-Options": "nosniff",
+}
 _METHOD_ORDER: Final = ("GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS")
 
 _log: Any = structlog.get_logger("raftcache.server.http")
@@ -93,6 +99,9 @@ async def render_problems(request: web.Request, handler: Handler) -> web.StreamR
     except ProblemError as problem:
         problem.explain_unavailability(server_of(request).service.reporter.no_cluster_reason)
         response = problem.response()
+        if opens_page(request):
+            response.headers.update(_PLAIN_TEXT)
+            response.body = problem.detail.encode()
     except web.HTTPRedirection as redirect:
         response = web.Response(status=redirect.status, headers=redirect.headers)
     except web.HTTPClientError as error:
@@ -129,6 +138,8 @@ async def identify_endpoint(request: web.Request, handler: Handler) -> web.Strea
     split_target(request.raw_path)  # rejects a fragment, which the router ignores
     match = request.match_info
     if (error := match.http_exception) is not None:
+        if isinstance(error, web.HTTPNotFound) and request.path.removesuffix("/") in PAGES:
+            raise web.HTTPFound(request.path.removesuffix("/"))
         assert isinstance(error, web.HTTPClientError)
         raise _problem_for(error)
     request[ENDPOINT] = request.app[ROUTES][match.route]

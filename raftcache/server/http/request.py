@@ -35,6 +35,9 @@ if TYPE_CHECKING:
     from raftcache.server.http.server import HttpServer
     from raftcache.server.http.transport.connection import HttpConnection
 
+PAGES: Final = ("/", "/ui", "/docs")
+"""The paths that people open in a browser."""
+
 _NO_BODY: Final = (
     "This endpoint takes no body, so nothing was applied. Pass parameters in the query string."
 )
@@ -51,6 +54,11 @@ def caller_of(request: web.Request) -> HttpConnection:
     connection = connection_of(request)
     connection.access.check_lease()
     return connection
+
+
+def opens_page(request: web.Request) -> bool:
+    """Return whether a browser is opening one of the node's web pages."""
+    return request.path in PAGES and "text/html" in request.headers.get("Accept", "").lower()
 
 
 def server_of(request: web.Request) -> HttpServer:

@@ -59,3 +59,18 @@ def test_other_statuses_set_cache_control(native: bool, line: str, field: str, s
     connection.disconnect()
     assert reply.startswith(b"HTTP/1.1 %d" % status)
     assert cache_control(reply) == expected(line, reply)
+
+
+@pytest.mark.parametrize("native", NATIVE_MODES)
+def test_not_modified_repeats_the_metadata_of_the_entry(native: bool) -> None:
+    connection = WorldConnection(world(native), "http")
+    connection.exchange(request("PUT", "/v1/keys/a:cached?ttl=1h&flags=7", "v", AS_ADMIN))
+    reply = connection.exchange(
+        request("GET", "/v1/keys/a:cached", "", AS_ADMIN, "If-None-Match: *")
+    )
+    connection.exchange(request("DELETE", "/v1/keys/a:cached", "", AS_ADMIN))
+    connection.disconnect()
+    fields = dict(re.findall(rb"\r\nRaftcache-([\w-]+): (\d+)", reply))
+    assert reply.startswith(b"HTTP/1.1 304")
+    assert fields.keys() == {b"Fencing-Token", b"TTL-Ms", b"Flags"}
+    assert 3_500_000 < int(fields[b"TTL-Ms"]) <= 3_600_000

@@ -100,6 +100,19 @@ def test_dashboard_browses_hostile_keys_within_permissions(node: Callable[..., s
         assert HOSTILE_NAMES.keys() - client.get_many(HOSTILE_NAMES).keys() == {b".."}
 
 
+def test_dashboard_reloads_old_data_or_shows_its_age(node: Callable[..., str]) -> None:
+    chromium = program("chromium", "chromium")
+    with Cluster(1, memory=True) as cluster:
+        node("freshness.mjs", chromium, cluster.http_url)
+
+
+def test_pages_check_credentials_and_prompt_once(node: Callable[..., str]) -> None:
+    chromium = program("chromium", "chromium")
+    with Cluster(1, memory=True, password="sésame") as cluster:
+        cluster.client().command("ACL", "SETUSER", "guest", "on", ">grün:пароль")
+        node("sign_in.mjs", chromium, cluster.http_url, "sésame", "guest", "grün:пароль")
+
+
 def test_dashboard_explains_why_a_cluster_has_not_formed(tmp_path: Path) -> None:
     with LocalCluster(ClusterSpec(port=0, memory=True)) as cluster:
         for node in cluster.nodes[1:]:
@@ -108,7 +121,7 @@ def test_dashboard_explains_why_a_cluster_has_not_formed(tmp_path: Path) -> None
         flags = "--virtual-time-budget=1000", "--dump-dom", f"{cluster.urls[0]}/ui"
         page = subprocess.check_output([*browser(tmp_path), *flags], text=True, timeout=60)
         cluster.keep_directory = False
-    assert re.search(r">no-leader</b>[^<]*bootstrap", page)
+    assert re.search(r">no-leader</b>((?!</li>).)*bootstrap", page)
     assert '<td class="down">no leader</td>' in page
 
 

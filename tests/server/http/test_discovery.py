@@ -21,6 +21,20 @@ async def test_index_redirects_only_browsers(http: RunningServer) -> None:
         assert (await http.send("GET", path)).code == 200, path
 
 
+@pytest.mark.parametrize("page", ["/ui", "/docs"])
+async def test_page_accepts_trailing_slash_and_query(http: RunningServer, page: str) -> None:
+    response = await http.send("GET", f"{page}/?x=1")
+    assert (response.code, response.headers["location"]) == (302, page)
+    assert (await http.send("GET", f"{page}?x=1")).code == 200
+
+
+async def test_only_pages_have_plain_text_errors(http: RunningServer) -> None:
+    headers = {"Accept": "text/html", "Origin": "null"}
+    page = await http.send("GET", "/ui", **headers)
+    assert (page.code, page.headers["content-type"]) == (403, "text/plain; charset=utf-8")
+    assert page.body.decode() == (await http.send("GET", "/v1/keys", **headers)).json()["detail"]
+
+
 async def test_docs_page_uses_only_local_files_that_its_policy_allows(http: RunningServer) -> None:
     response = await http.send("GET", "/docs")
     page = response.body.decode()

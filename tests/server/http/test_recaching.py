@@ -46,6 +46,12 @@ async def test_recache_header_is_sent_with_failed_precondition(http: RunningServ
     assert await recache_status(http, "?recache=2m") == (200, "pending")
 
 
+async def test_recache_lease_may_not_be_stored(http: RunningServer) -> None:
+    await http.send("PUT", "/v1/keys/k?ttl=60s", b"old")
+    response = await http.send("GET", "/v1/keys/k?recache=2m")
+    assert (response.code, response.headers["cache-control"]) == (200, "no-store")
+
+
 async def test_recache_ignores_key_without_ttl(http: RunningServer) -> None:
     etag = (await http.send("PUT", "/v1/keys/k", b"old")).headers["etag"]
     assert await recache_status(http) == (200, "")

@@ -449,6 +449,6 @@ async def openapi(request: web.Request, query: Query) -> web.Response:
 
 
 @endpoint("getDashboard", "GET /ui", acl_command="info", responses={200: Content("text/html")})
-async def ui(request: web.Request, query: Query) -> web.Response:
+async def ui(request: web.Request, query: AnyQuery) -> web.Response:
     """Get the web dashboard."""
     return web.Response(headers=_HTML, body=PAGE)

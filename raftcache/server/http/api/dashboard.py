@@ -1,8 +1,8 @@
 """The web dashboard at ``/ui``.
 
 The page polls ``/v1/cluster/overview`` every 2 seconds, and more often during rebalancing, and
-``/v1/usage`` every 5 seconds. It is assembled from the files in ``ui`` and loads no other
-resources; its content security policy blocks all other scripts and styles.
+``/v1/usage`` and ``/v1/keys`` every 5 seconds. It is assembled from the files in ``ui`` and loads
+no other resources; its content security policy blocks all other scripts and styles.
 """
 
 from __future__ import annotations

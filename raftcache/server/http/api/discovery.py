@@ -51,19 +51,53 @@ const firstMessage = url => new Promise((resolve, reject) => {
     socket.close();
   };
 });
+const encodeUtf8 = text => unescape(encodeURIComponent(String(text).toWellFormed()));
+const encodeValues = object =>
+  Object.fromEntries(Object.entries(object).map(([name, text]) => [name, encodeUtf8(text)]));
 async function userFetch(target, request) {
   // The page's own URL may contain credentials, which fetch rejects.
   const {pathname, search} = new URL(target, location), url = location.origin + pathname + search;
-  const response = await fetch(url, request);
+  const headers = encodeValues(request.headers);
+  // Prevent the browser's password prompt, whose answer could not replace these credentials.
+  if (headers.Authorization) headers["X-Requested-With"] = "XMLHttpRequest";
+  const response = await fetch(url, {...request, headers});
   // A WebSocket would hide the response to a denied request. 400 means that it is permitted.
   if (pathname === "/v1/leases" && response.status === 400) return firstMessage(url);
   return pathname === "/v1/watch" && response.ok ? startOfStream(response) : response;
 }
-SwaggerUIBundle({
+// Swagger UI accepts any credentials, so have the node check them first.
+const authorizeWithPersistOption = (original, {errActions}) => async schemes => {
+  errActions.clear({type: "auth"});
+  for (const [authId, {value}] of Object.entries(schemes)) {
+    if (!value) continue;
+    const Authorization = authId === "token" ? `Bearer ${value}`
+      : `Basic ${btoa(encodeUtf8(`${value.username ?? ""}:${value.password ?? ""}`))}`;
+    const message = await userFetch("/", {headers: {Authorization}})
+      .then(async response => response.ok ? "" : (await response.json()).detail).catch(String);
+    if (message) {
+      return errActions.newAuthErr({authId, source: "Authorization", level: "failed. ", message});
+    }
+  }
+  original(schemes);
+};
+// Swagger UI encodes Basic credentials as Latin-1.
+const executeRequest = original => request => {
+  const basic = request.securities.authorized?.password;
+  if (basic) basic.value = encodeValues(basic.value);
+  return original(request);
+};
+// Swagger UI rejects a value by quoting the regular expression. The node's errors are clearer.
+const updateJsonSpec = original => spec => original(JSON.parse(JSON.stringify(spec),
+  (name, value) => name === "pattern" && typeof value === "string" ? undefined : value));
+const statePlugins = {
+  auth: {wrapActions: {authorizeWithPersistOption}},
+  spec: {wrapActions: {executeRequest, updateJsonSpec}},
+};
+const ui = SwaggerUIBundle({
   requestInterceptor: request => Object.assign(request, {userFetch}),
   syntaxHighlight: false,  // it blocks the page while it renders a large response
   url: "/openapi.json", dom_id: "#reference", deepLinking: true, defaultModelsExpandDepth: 0,
-  validatorUrl: null, plugins: [() => ({wrapComponents: {responseBody}})],
+  validatorUrl: null, plugins: [() => ({wrapComponents: {responseBody}, statePlugins})],
 });
 """
 _PAGE: Final = """\

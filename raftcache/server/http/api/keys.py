@@ -70,7 +70,6 @@ from raftcache.server.recaching import MAX_FLAGS, flags_of, is_stale
 _VALUE_HEADERS: Final = {
     "Content-Type": "application/octet-stream",
     "X-Content-Type-Options": "nosniff",  # otherwise a web page could load the value as a script
-    "Cache-Control": "no-cache",
 }
 
 _IDEMPOTENCY_KEY: Final[Json] = {
@@ -333,11 +332,7 @@ class ReleaseQuery(TimeoutQuery, frozen=True, kw_only=True):
         200: Content(
             "application/octet-stream", "The key's value, exactly as it was stored", _ENTRY_HEADERS
         ),
-        304: Content(
-            None,
-            "The key's current version matches `If-None-Match`",
-            ETAG | _RECACHE | LEASE_HEADER,
-        ),
+        304: Content(None, "The key's current version matches `If-None-Match`", _ENTRY_HEADERS),
     },
     problems=(
         *OPERATION_PROBLEMS,
@@ -382,20 +377,20 @@ async def get(request: web.Request, query: ReadQuery) -> web.Response:
         result = await execute(request, context, Get(key))
     if early_ms and _needs_recaching(result, early_ms):
         headers |= await _take_refresh_lease(request, query, key, result.version, early_ms)
+        headers["Cache-Control"] = "no-store"  # a cache would replay the lease to other clients
     if result.status is not Status.OK:
         raise problem_for_result(result, headers)
     status = read_status(request.headers, result.version)
     if status == 412:
         raise _precondition_failed(request, result.version, headers)
-    if status == 304:
-        headers = {"Cache-Control": "no-cache"} | headers | _etag(result)
-        return web.Response(status=304, headers=headers)
-    entry_headers = _VALUE_HEADERS | _version_headers(result)
+    entry_headers = {"Cache-Control": "no-cache"} | _version_headers(result)
     if result.ttl_ms >= 0:
         entry_headers["Raftcache-TTL-Ms"] = str(result.ttl_ms)
     if flags := flags_of(result):
         entry_headers["Raftcache-Flags"] = str(flags)
-    return web.Response(headers=entry_headers | headers, body=result.value or b"")
+    if status == 304:  # a cache keeps each stored header that a 304 omits (RFC 9111 section 3.2)
+        return web.Response(status=304, headers=entry_headers | headers)
+    return web.Response(headers=_VALUE_HEADERS | entry_headers | headers, body=result.value or b"")
 
 
 @endpoint(

@@ -11,6 +11,10 @@ const create = (tag, attributes = {}, ...children) => {
 const setText = (element, text) => {
   if (element.textContent !== String(text)) element.textContent = text;
 };
+// Text between backticks becomes code.
+const renderCode = text =>
+  text.split(/`([^`]+)`/).map((part, i) => i % 2 ? create("code", {}, part) : part);
+const secondsSince = time => (Date.now() - time) / 1000;  // performance.now() stops during sleep
 const formatInteger = number => Math.round(number).toLocaleString("en");
 const formatBytes = bytes => {
   let unit = 0;
@@ -36,13 +40,18 @@ const formatList = names => names.length < 2 ? names.join("")
 async function request(path, method = "GET", body = undefined) {
   // Use an absolute URL: the page's own URL may contain credentials, which fetch rejects.
   const response = await fetch(location.origin + path, {
-    method, body: JSON.stringify(body), headers: body && {"Content-Type": "application/json"},
+    method, body: JSON.stringify(body),
+    // X-Requested-With prevents the browser's password prompt.
+    headers: {"X-Requested-With": "XMLHttpRequest", ...body && {"Content-Type": "application/json"}},
     signal: AbortSignal.timeout(path.endsWith("/overview") ? 5000 : 30_000)});
   if (response.ok) return response.status === 204 ? null : response.json();
   const {status} = response, {detail} = await response.json().catch(() => ({}));
   throw Object.assign(new Error(detail ?? `HTTP status ${status}`), {status});
 }
-const describeError = error => (error.status ? "" : "Request failed: ") + error.message;
+const SIGN_IN = "Reload this page to sign in. The password in the node's settings belongs to the" +
+  " user default.";
+const describeError = error => error.status === 401 ? "You are signed out."
+  : (error.status ? "" : "Request failed: ") + error.message;
 
 // -- cluster health
 
@@ -70,14 +79,20 @@ function assessHealth({node: localId, nodes, groups, problems}) {
 
 function renderHealth(severity, summary, details) {
   byId("state").className = severity;
-  setText(byId("summary"), summary);
+  setText(byId("summary"), summary.replace(/`([^`]+)`/g, "$1"));
   setText(byId("details"), details);
+  const name = byId("cluster").textContent;
+  document.title = `${severity === "good" ? "" : "⚠ "}raftcache ${name}`;
 }
 
-function renderProblems({problems = []}) {
+function renderProblems({node: localId, problems = []}) {
   const list = byId("problem-list");
-  const items = problems.map(({code, severity, message, remedy}) =>
-    create("li", {}, create("b", {className: severity}, code), ` ${message}. ${remedy}.`));
+  // Both ends report a broken link, each with its own name first. The local end has the cause.
+  const reports = Map.groupBy(problems, problem =>
+    problem.code === "broken-link" ? problem.message.split(" ").sort().join(" ") : problem);
+  const distinct = [...reports.values()].map(same => same.find(x => x.node === localId) ?? same[0]);
+  const items = distinct.map(({code, severity, message, remedy}) => create("li", {},
+    create("b", {className: severity}, code), ...renderCode(` ${message}. ${remedy}.`)));
   byId("problems").hidden = !items.length;
   if (list.textContent !== items.map(item => item.textContent).join("")) {
     list.replaceChildren(...items);
@@ -88,7 +103,7 @@ function renderProblems({problems = []}) {
 
 const SVG = "http://www.w3.org/2000/svg";
 
-function renderChart(container, series, {steps, step_s}, format, title, minHeight = 0) {
+function renderChart(container, series, {steps, step_s, ageS}, format, title, minHeight = 0) {
   if (!container.firstChild) {
     const svg = document.createElementNS(SVG, "svg");
     svg.setAttribute("viewBox", "0 0 100 100");
@@ -100,16 +115,17 @@ function renderChart(container, series, {steps, step_s}, format, title, minHeigh
       svg.lastChild.setAttribute("class", name);
     }
     container.append(create("div", {className: "axis"}, create("span"), create("span")), svg,
-      create("div", {className: "axis"}, create("span"), create("span", {}, "now")));
+      create("div", {className: "axis"}, create("span"), create("span")));
   }
   const [top, svg, bottom] = container.children;
   const length = series[0].length, visible = Math.min(steps, Math.max(length, 60 / step_s));
-  setText(bottom.firstChild, formatDuration(visible * step_s) + " ago");
+  setText(bottom.firstChild, formatDuration(visible * step_s + ageS) + " ago");
+  setText(bottom.lastChild, ageS ? formatDuration(ageS) + " ago" : "now");
   svg.onpointermove = event => {
     const stepsAgo = Math.round((visible - 1) * (1 - event.offsetX / svg.clientWidth));
     const values = series.map(each => each[length - 1 - stepsAgo]);
     setText(top.lastChild, values[0] === undefined ? ""
-      : `${formatDuration(stepsAgo * step_s)} ago: ${values.map(format).join(", ")}`);
+      : `${formatDuration(stepsAgo * step_s + ageS)} ago: ${values.map(format).join(", ")}`);
   };
   svg.onpointerleave = () => setText(top.lastChild, "");
   const peak = Math.max(...series.flat().map(Number), 0);
@@ -135,7 +151,8 @@ function renderChart(container, series, {steps, step_s}, format, title, minHeigh
   });
 }
 
-function renderCharts({history}) {
+function renderCharts(overview, ageS) {
+  const history = {...overview.history, ageS};
   const latest = values => values.at(-1) ?? null;
   for (const [id, values, format] of [["hit-ratio", history.hit_ratio, formatRatio],
     ["eviction-rate", history.evictions_per_s, formatRate]]) {
@@ -363,8 +380,16 @@ const fromText = text => encodeUtf8(text)
 // Shows the characters in their stored order, so that a prefix is always on the left.
 function renderName(bytes, limit = 300) {
   const parts = toText(bytes.slice(0, limit)).split(/((?:\\\\|\\x..)+)/);
-  return create("bdo", {dir: "ltr"}, ...parts.map((x, i) => i % 2 ? create("mark", {}, x) : x),
+  const mark = text => create("mark", {title: "\\\\ is a backslash, and \\xNN a byte"}, text);
+  return create("bdo", {dir: "ltr"}, ...parts.map((x, i) => i % 2 ? mark(x) : x),
     bytes.length > limit ? "…" : "");
+}
+
+// Unlike a name, a value is never typed back, so its backslashes stay as they are stored.
+function renderValue(bytes) {
+  const parts = bytes.replace(/[^ \t\n]+/g, toText).split(/(\\\\|(?:\\x..)+)/);
+  return create("pre", {tabIndex: 0},
+    ...parts.map((x, i) => x === "\\\\" ? "\\" : i % 2 ? create("mark", {}, x) : x));
 }
 
 const renderNote = (text, className = "muted") => create("p", {className}, text);
@@ -375,33 +400,51 @@ const renderTable = (id, titles, rows) => create("div", {id, className: "card ta
   create("table", {}, create("thead", {}, renderRow("th", titles)),
     create("tbody", {}, ...(rows.length ? rows : [["None"]]).map(row => renderRow("td", row)))));
 
-// Fills an element with the result of `load`, unless a newer call has started meanwhile.
-async function show(id, load) {
-  const container = byId(id);
-  Object.assign(container, {load, ariaBusy: true});
-  const children = await load().catch(error => [renderNote(describeError(error), "down")]);
-  if (container.load !== load) return;
+const RELOAD_S = 5;
+const renderError = error => [renderNote(describeError(error), "down")];
+
+// Returns a function that focuses the button that has replaced the focused one.
+function rememberFocus(container) {
   const identify = button => button.closest("[id]")?.id + button.textContent;
   const focused = container.contains(document.activeElement) && identify(document.activeElement);
+  return () => [...container.querySelectorAll("button")]
+    .find(button => identify(button) === focused)?.focus({preventScroll: true});
+}
+
+// For each element that `show` fills: its latest request, and when its content was loaded.
+const views = {usage: {}, keys: {}, value: {}};
+
+// Fills an element with the result of `load`, unless a newer call has started meanwhile.
+async function show(id, load, onError = renderError, isReload = false) {
+  const container = byId(id);
+  const view = views[id] = {load, onError, loadedAt: views[id].loadedAt, canReload: false};
+  container.ariaBusy = !isReload;
+  let status;
+  const children = await load().catch(error => {
+    ({status} = error);
+    return onError(error);
+  });
+  if (views[id] !== view) return;
+  // Do not repeat a denied request, which would fill the audit log.
+  Object.assign(view, {loadedAt: Date.now(), canReload: !(status < 500) || status === 429});
+  const restoreFocus = rememberFocus(container);
+  const offsets = [...container.querySelectorAll(".table")].map(x => [x.id, x.scrollLeft]);
   container.replaceChildren(...children);
   container.ariaBusy = false;
-  [...container.querySelectorAll("button")].find(button => identify(button) === focused)
-    ?.focus({preventScroll: true});
+  for (const [table, left] of offsets) byId(table)?.scrollTo({left});
+  restoreFocus();
+  renderAges();
 }
+const reload = id => show(id, views[id].load, views[id].onError, true);
 
 // -- prefixes
 
+const MAX_USAGE_PREFIX_BYTES = 200;
 const currentPrefix = () => unescape(location.hash.match(/^#prefix=(.*)/)?.[1] ?? "");
-let usageDueAt = 0;
 
 async function loadUsage() {
-  usageDueAt = Infinity;
-  const usage = await request(`/v1/usage?prefix=${percentEncode(currentPrefix())}`).catch(error => {
-    // Do not repeat a denied request, which would fill the audit log.
-    if (![400, 403].includes(error.status)) usageDueAt = performance.now() + 5000;
-    throw error;
-  });
-  usageDueAt = performance.now() + 5000;
+  if (currentPrefix().length > MAX_USAGE_PREFIX_BYTES) return [];
+  const usage = await request(`/v1/usage?prefix=${percentEncode(currentPrefix())}`);
   const row = (name, figures) => {
     const cell = (field, format = formatInteger) => figures[field] === null ? "–"
       : (usage.estimated.includes(field) ? "~" : "") + format(figures[field]);
@@ -439,7 +482,7 @@ function openPrefix(bytes) {
 function showPrefix() {
   byId("key").value = toText(currentPrefix());
   byId("all-keys").hidden = !currentPrefix();
-  show("usage", () => loadUsage());
+  show("usage", loadUsage);
   showKeys([""]);
 }
 
@@ -449,27 +492,32 @@ const PAGE_SIZE = 50;
 const KEYS_PER_PAGE = 20;
 const formatTtl = (ms = -1) => ms < 0 ? "none" : formatDuration(Math.ceil(ms / 1000));
 
+const renderButton = (label, enabled, onclick) =>
+  create("button", {disabled: !enabled, onclick}, label);
+
 // `cursors` has the cursor of each page up to the one to show.
-const showKeys = cursors => show("keys", async () => {
+function showKeys(cursors) {
   const prefix = currentPrefix();
-  const page = await request(`/v1/keys?metadata=true&limit=${KEYS_PER_PAGE}` +
-    `&prefix=${percentEncode(prefix)}&cursor=${cursors.at(-1)}`).catch(error => ({error}));
-  const button = (label, enabled, onclick) => create("button", {disabled: !enabled, onclick}, label);
-  if (page.error) {  // the user may still be able to read a key by its name
-    return [renderNote(`Cannot list keys. ${describeError(page.error)}`, "down"),
-      button("Retry", true, () => showKeys(cursors)), " ",
-      prefix && button("Open as a key", true, () => openKey(prefix))];
-  }
-  return [
-    renderTable("listing", ["Key", "Type", "Memory", "TTL"], page.entries.map(x => [
-      renderLink(bytesOf(x, "key"), openKey), x.type, formatBytes(x.memory_bytes),
-      formatTtl(x.ttl_ms)])),
-    create("div", {className: "row"},
-      button("Previous", cursors.length > 1, () => showKeys(cursors.slice(0, -1))),
-      create("span", {}, `Page ${cursors.length}`),
-      button("Next", page.cursor, () => showKeys([...cursors, page.cursor]))),
+  const onError = error => [
+    renderNote(`Cannot list keys. ${describeError(error)}`, "down"),
+    renderButton("Retry", true, () => showKeys(cursors)), " ",
+    // The user may still be able to read a key by its name.
+    prefix && renderButton("Open as a key", true, () => openKey(prefix)),
   ];
-});
+  show("keys", async () => {
+    const page = await request(`/v1/keys?metadata=true&limit=${KEYS_PER_PAGE}` +
+      `&prefix=${percentEncode(prefix)}&cursor=${cursors.at(-1)}`);
+    return [
+      renderTable("listing", ["Key", "Type", "Memory", "TTL"], page.entries.map(x => [
+        renderLink(bytesOf(x, "key"), openKey), x.type, formatBytes(x.memory_bytes),
+        formatTtl(x.ttl_ms)])),
+      create("div", {className: "row"},
+        renderButton("Previous", cursors.length > 1, () => showKeys(cursors.slice(0, -1))),
+        create("span", {}, `Page ${cursors.length}`),
+        renderButton("Next", page.cursor, () => showKeys([...cursors, page.cursor]))),
+    ];
+  }, onError);
+}
 
 // The key travels in the body, because a browser would resolve the keys "." and ".." in a path.
 async function operate(op, key) {
@@ -510,19 +558,23 @@ async function readKey(key) {
 function openKey(key) {
   byId("key-name").replaceChildren(renderName(key, MAX_PREVIEW_LENGTH));
   setText(byId("value"), "Loading…");
+  views.value = {};
+  renderAges();
+  byId("dialog").onclose = rememberFocus(byId("dialog").parentNode);
   byId("dialog").showModal();
   const onclick = () => confirm("Delete this key?") && show("value", async () => {
     await operate("delete", key);
-    await show("keys", byId("keys").load);
+    await reload("keys");
     return [renderNote("Deleted.")];
   });
   show("value", async () => {
     const [description, ttlMs, lines, isPartial] = await readKey(key);
     if (!lines) return [renderNote("The key does not exist.")];
     const value = lines.join("\n"), isCut = isPartial || value.length > MAX_PREVIEW_LENGTH;
-    const text = value.slice(0, MAX_PREVIEW_LENGTH).replace(/[^ \t\n]+/g, toText);
+    const preview = renderValue(value.slice(0, MAX_PREVIEW_LENGTH) || "(empty)");
     return [renderNote(`${description} · TTL: ${formatTtl(ttlMs)}${isCut ? " · truncated" : ""}`),
-      create("pre", {tabIndex: 0}, text || "(empty)"),
+      preview,
+      preview.firstElementChild ? renderNote("A highlighted \\xNN is an unprintable byte.") : "",
       create("button", {className: "danger", onclick}, "Delete")];
   });
 }
@@ -548,42 +600,66 @@ for (const link of document.querySelectorAll("nav a[href^='#']")) {
 
 // -- polling
 
-let overview = null;
+const MAX_OVERVIEW_AGE_S = 8;
+let overview = null, overviewAt = 0, failure = null;
+
+// Marks whatever is old, also while a request hangs or after the computer has slept.
+function renderAges() {
+  const ageS = secondsSince(overviewAt);
+  const isStale = Boolean(overview && (failure || ageS > MAX_OVERVIEW_AGE_S));
+  document.body.className = isStale ? "stale" : "";
+  byId("age").hidden = !isStale;
+  setText(byId("age"), `Last updated ${formatDuration(ageS)} ago`);
+  for (const [id, {loadedAt}] of Object.entries(views)) {
+    // A value is not reloaded, because a read counts as a use of the key.
+    const isOld = secondsSince(loadedAt) > (id === "value" ? 1 : 2) * RELOAD_S;
+    byId(id).classList.toggle("old", isOld);
+    byId(id + "-age").hidden = !isOld || !byId(id).firstChild;
+    if (isOld) setText(byId(id + "-age"), `Loaded ${formatDuration(secondsSince(loadedAt))} ago`);
+  }
+  if (overview) renderCharts(overview, isStale ? ageS : 0);
+}
+
+function renderFailure(error) {
+  if (error.status === 401) return renderHealth("bad", describeError(error), SIGN_IN);
+  if (error.status < 500) return renderHealth("bad", "The request was rejected.", error.message);
+  if (overview && cells.has(overview.node)) {
+    setText(cells.get(overview.node), "unreachable");
+    cells.get(overview.node).className = "down";
+  }
+  renderHealth("bad", `${overview ? overview.node : "This node"} is unreachable.`,
+    "Showing the last known state." + (overview && overview.nodes.length > 1
+      ? " Select another node to open its dashboard." : ""));
+  console.warn(error);
+}
 
 async function refresh() {
   try {
     overview = await request("/v1/cluster/overview");
-    if (!document.hidden && performance.now() >= usageDueAt) show("usage", () => loadUsage());
-    const health = assessHealth(overview);
-    renderHealth(...health);
-    document.body.className = "";
+    overviewAt = Date.now();
+    failure = null;
+    for (const id of document.hidden ? [] : ["usage", "keys"]) {
+      if (views[id].canReload && secondsSince(views[id].loadedAt) >= RELOAD_S) reload(id);
+    }
     setText(byId("cluster"), overview.cluster === "raftcache" ? "" : overview.cluster);
-    document.title = `${health[0] === "good" ? "" : "⚠ "}raftcache ${overview.cluster}`;
+    renderHealth(...assessHealth(overview));
     setText(byId("served-by"), `Served by ${overview.node}, version ${overview.version}.`);
     renderProblems(overview);
     renderRebalance(overview);
     renderSplit(overview);
-    renderCharts(overview);
     renderNodes(overview);
     renderMemory(overview);
     renderGroups(overview);
   } catch (error) {
-    document.body.className = "stale";
-    if (error.status < 500) return renderHealth("bad", "The request was rejected.", error.message);
-    if (overview && cells.has(overview.node)) {
-      setText(cells.get(overview.node), "unreachable");
-      cells.get(overview.node).className = "down";
-    }
-    renderHealth("bad", `${overview ? overview.node : "This node"} is unreachable.`,
-      "Showing the last known state." + (overview && overview.nodes.length > 1
-        ? " Select another node to open its dashboard." : ""));
-    document.title = "⚠ raftcache";
-    console.warn(error);
+    failure = error;
+    renderFailure(error);
   }
+  renderAges();
 }
 
+setInterval(renderAges, 1000);
 (async () => {
-  for (;;) {
+  while (failure?.status !== 401) {  // each further request would be a failed login
     await refresh();
     const isChanging = overview?.move || overview?.split?.due;
     await new Promise(resolve => setTimeout(resolve, isChanging ? 500 : 2000));
