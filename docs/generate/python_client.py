@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -52,7 +53,7 @@ def _docstring(text: str | None) -> Iterator[str]:
 
 def _signature(name: str, function: Any) -> str:
     """Format a function's signature as a code block, without ``self``."""
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     signature = signature.replace(
         parameters=[x for x in signature.parameters.values() if x.name != "self"]
     )

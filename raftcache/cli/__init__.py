@@ -26,13 +26,11 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+
+lazy import typer
 
 from raftcache.cli import signals
 from raftcache.common.installation import server_problem
-
-if TYPE_CHECKING:
-    import typer
 
 
 def _print_version(requested: bool) -> None:

@@ -5,18 +5,15 @@ from __future__ import annotations
 import json
 import re
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from collections.abc import Callable
 
 import typer
 
 from raftcache.common.terminal import echo
 from raftcache.tools import http_client
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raftcache.tools.loadgen.load import ServerAddress
-    from raftcache.tools.loadgen.report import LoadResult
+lazy from raftcache.tools.loadgen.load import ServerAddress
+lazy from raftcache.tools.loadgen.report import LoadResult
 
 DEFAULT_ADDRESSES = {"resp": "127.0.0.1:6379", "http": "127.0.0.1:8001"}
 _ENVIRONMENT = {"resp": "RAFTCACHE_RESP", "http": "RAFTCACHE_URLS"}

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -21,9 +21,7 @@ from raftcache.common.interrupts import Interrupt, interrupt
 from raftcache.common.terminal import echo
 from raftcache.tools.errors import CommandError
 from raftcache.tools.http_client import configured_password
-
-if TYPE_CHECKING:
-    from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
+lazy from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 
 _POLL_INTERVAL_S = 0.2
 NEAR_CACHE_PREFIX = "flags:"

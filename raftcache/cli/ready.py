@@ -10,12 +10,11 @@ from __future__ import annotations
 import os
 import socket
 import sys
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
+
+lazy import typer
 
 from raftcache.common.terminal import echo
-
-if TYPE_CHECKING:
-    import typer
 
 HELP: Final = """Check whether the local node is ready. Intended for health checks.
 

@@ -11,15 +11,13 @@ import signal
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from raftcache.tools.errors import EXIT_USAGE, CommandError
-
-if TYPE_CHECKING:
-    from raftcache.config import Settings
-    from raftcache.config.reference import SettingDoc
+lazy from raftcache.config import Settings
+lazy from raftcache.config.reference import SettingDoc
 
 HELP = """Run a node.
 

@@ -7,9 +7,12 @@ import json
 import math
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+lazy from rich.console import Console
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from raftcache.cli.health import (
     ClusterView,
@@ -26,11 +29,6 @@ from raftcache.common.units import format_bytes
 from raftcache.tools import formatting, http_client
 from raftcache.tools.errors import EXIT_FAILURE, EXIT_UNAVAILABLE
 from raftcache.tools.formatting import pluralize
-
-if TYPE_CHECKING:
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
 
 POLL_INTERVAL_S = 0.2
 SETTLE_TIME_S = 0.4

@@ -8,10 +8,11 @@ import re
 import time
 from base64 import b64decode
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 from urllib.parse import urlencode
 
 import typer
+lazy from rich.console import RenderableType
 
 from raftcache.cli.options import UrlsOption
 from raftcache.cli.status import new_console, new_table
@@ -20,9 +21,6 @@ from raftcache.common.units import format_bytes
 from raftcache.tools import http_client
 from raftcache.tools.errors import EXIT_FAILURE, CommandError, UsageError
 from raftcache.tools.formatting import format_list
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
 
 REFRESH_S: Final = 2.0
 _COLUMNS: Final = ("keys", "bytes", "protected_bytes", "reads", "writes", "hit_ratio", "evictions")

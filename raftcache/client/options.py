@@ -7,18 +7,18 @@ import operator
 import os
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import Any, Final, TypedDict
 from urllib.parse import unquote, urlsplit
+lazy import ssl
+
+lazy from cachetools import Cache
 
 from raftcache.client.errors import InvalidRequest
 
-if TYPE_CHECKING:
-    import ssl
-
-    from cachetools import Cache
-
 type Duration = float | timedelta
 """A number of seconds or a ``timedelta``."""
+type _TlsContext = ssl.SSLContext
+type _Cache = Cache[Any, Any]
 DEFAULT_URL: Final = "http://127.0.0.1:8001"
 DEFAULT_TIMEOUT_S: Final = 10.0
 """Long enough for a write that waits behind a command for all of ``max_command_time``."""
@@ -36,9 +36,9 @@ class Options(TypedDict, total=False):
     ca_file: str | os.PathLike[str] | None
     cert_file: str | os.PathLike[str] | None
     key_file: str | os.PathLike[str] | None
-    tls: ssl.SSLContext | None
+    tls: _TlsContext | None
     max_connections: int
-    near: Cache[Any, Any] | None
+    near: _Cache | None
     tracer_provider: Any
 
 

@@ -22,8 +22,6 @@ C may return shortly and AB would not tolerate a failure. The rules are:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import structlog
 
 from raftcache.raft.log.configuration import Configuration
@@ -31,9 +29,7 @@ from raftcache.raft.log.log_entries import NO_OP
 from raftcache.raft.replication.progress import NEVER
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.fatal import aborts_on_error
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 _logger = structlog.get_logger()
 

@@ -10,6 +10,7 @@ A file system may lack any call except those that read, write, resize, sync and 
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import errno
 import fcntl
@@ -255,7 +256,7 @@ class Disk:
         else:
             self._sync_entry(path)
 
-    def list(self, directory: str) -> list[str]:
+    def list(self, directory: str) -> builtins.list[str]:
         """Return the sorted names in ``directory``."""
         return sorted(self._calls.listdir(directory))
 

@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from functools import partial
+from random import Random
 from typing import Any, Final, Protocol
 
 from raftcache.common.lease_clock import LEASE_CLOCK, clock_gettime
@@ -78,7 +79,7 @@ class Runtime(Protocol):
     """Whether this is the simulator, where computation takes no time."""
 
     @property
-    def random(self) -> random.Random: ...
+    def random(self) -> Random: ...
 
     @property
     def disk(self) -> Disk: ...

@@ -9,21 +9,20 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Concatenate, Final, Protocol
+from typing import Concatenate, Final, Protocol
 
 import structlog
 
 from raftcache.runtime import output
-
-if TYPE_CHECKING:
-    from raftcache.runtime.effects import Runtime
+lazy from raftcache.runtime.effects import Runtime
 
 EXIT_STATUS: Final = 70
 """``EX_SOFTWARE`` from ``sysexits.h``."""
 
 
 class _HasRuntime(Protocol):
-    _runtime: Runtime
+    @property
+    def _runtime(self) -> Runtime: ...
 
 
 def exit_process(event: str, error: BaseException, **fields: object) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftcache.cluster.service import Service
 from raftcache.config import Settings
@@ -20,9 +20,7 @@ from raftcache.server.net.context import ServerContext
 from raftcache.server.net.limits import ConnectionLimiter
 from raftcache.server.net.memory_budget import ClientMemoryBudget
 from raftcache.server.net.tls import TlsManager
-
-if TYPE_CHECKING:
-    from raftcache.runtime.tls_files import TlsFiles
+lazy from raftcache.runtime.tls_files import TlsFiles
 
 
 class FrontEnds:

@@ -6,14 +6,11 @@ Each request is authorized as the equivalent Redis command on the same keys (``s
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from raftcache.cache.databases import database_of, name_of
 from raftcache.server.acl import Denial, RequiredPermissions
 from raftcache.server.acl.user import KEY_MODES
-
-if TYPE_CHECKING:
-    from raftcache.server.net.connection import ClientConnection
+lazy from raftcache.server.net.connection import ClientConnection
 
 
 def permissions_for_keys(command: str, keys: Iterable[bytes]) -> list[RequiredPermissions]:

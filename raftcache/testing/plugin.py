@@ -9,6 +9,7 @@ import pytest
 
 from raftcache.common.installation import server_problem
 
+# pytest reads the signatures of fixtures in every run, which would resolve lazy imports.
 if TYPE_CHECKING:
     from raftcache.client import Client
     from raftcache.testing.cluster import Cluster
@@ -26,7 +27,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.fixture
 def raftcache_cluster(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Cluster]:
+) -> "Iterator[Cluster]":
     """Provide a new three-node ``Cluster`` for each test, ready for requests.
 
     Connect with ``redis_url``, ``http_url`` or ``memcached_address``. Inject faults with
@@ -47,7 +48,7 @@ def raftcache_cluster(
 
 
 @pytest.fixture
-def raftcache_client(raftcache_cluster: Cluster) -> Client:
+def raftcache_client(raftcache_cluster: "Cluster") -> "Client":
     """Provide a ``raftcache.Client`` that is connected to ``raftcache_cluster``.
 
     It uses node 1 until that node fails, and has a near cache if the cluster has

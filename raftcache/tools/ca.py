@@ -7,12 +7,10 @@ import re
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.tools.errors import CommandError
-
-if TYPE_CHECKING:
-    from raftcache.runtime.certificates import KeyPair
+lazy from raftcache.runtime.certificates import KeyPair
 
 CA_DAYS: Final = 3650
 CERT_DAYS: Final = 365

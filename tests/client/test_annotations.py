@@ -1,4 +1,4 @@
-"""Tests of deferred annotations, which the ``__future__`` import would disable."""
+"""Tests of deferred annotations."""
 
 import enum
 import functools

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from annotationlib import Format, get_annotations
+
 from raftcache.cluster.dispatch import Dispatcher, NodeEvent, handles
 from raftcache.cluster.messages import Message, PinLeader
 from tests.support.cluster.stage import Stage
@@ -19,7 +21,9 @@ class Component:
 def test_dispatcher_has_one_handler_for_each_message_type(stage: Stage) -> None:
     for kind in Message.__subclasses__():
         ((component, name),) = stage.node().dispatcher.handlers[kind]
-        _, message, _ = getattr(type(component), name).__annotations__.values()
+        _, message, _ = get_annotations(
+            getattr(type(component), name), format=Format.STRING
+        ).values()
         assert kind.__name__ in message.split(" | ")
 
 

@@ -199,7 +199,7 @@ def test_every_corrected_defect_has_a_test() -> None:
 
 def test_journal_signatures_match_base_class() -> None:
     for name, override in vars(Journal).items():
-        if callable(override) and name != "__init__":
+        if callable(override) and name not in ("__init__", "__annotate_func__"):
             base = getattr(pysyncobj.journal.Journal, name)
             arguments = [list(inspect.signature(method).parameters) for method in (override, base)]
             assert arguments[0] == arguments[1], name

@@ -41,6 +41,7 @@ from raftcache.cache.engine.reply_limit import (
     entry_has_capacity,
 )
 from raftcache.cache.engine.sessions import MAX_UNIT_BYTES, Sessions, fingerprint, is_repeatable
+from raftcache.cache.engine.snapshot import MachineState
 from raftcache.cache.engine.transaction import Transaction, limit_result, run_atomic
 from raftcache.cache.errors import LimitError
 from raftcache.cache.keyspace.eviction import DEFAULT_POLICY, RULES
@@ -165,9 +166,7 @@ class MachineStats(NamedTuple):
 class Machine:
     """The state machine of one group. Not thread-safe."""
 
-    def __init__(
-        self, state: snapshot.MachineState | None = None, *, shortcuts: bool = True
-    ) -> None:
+    def __init__(self, state: MachineState | None = None, *, shortcuts: bool = True) -> None:
         """Initialize from a snapshot's ``state``, or as an empty cache without a memory limit."""
         if state is None:
             settings = Configure(

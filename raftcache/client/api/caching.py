@@ -52,9 +52,9 @@ from raftcache.client.options import Duration, milliseconds
 from raftcache.client.routing.request import Request, Retry
 from raftcache.client.transport.connection import Response
 from raftcache.client.transport.drivers import BLOCKING, Driver, propagate_interruption
+lazy from raftcache.client.api.key_format import KeyFormat
 
 if TYPE_CHECKING:
-    from raftcache.client.api.key_format import KeyFormat
     from raftcache.client.routing.tracing import Tracer
 
 
@@ -157,7 +157,7 @@ class Recaching:
         return await self.get(None, function, ())
 
     async def _get_in_span(
-        self, tracer: Tracer, name: bytes, function: Callable[[], Any], tags: Sequence[str]
+        self, tracer: "Tracer", name: bytes, function: Callable[[], Any], tags: Sequence[str]
     ) -> Any:
         outcome = {"raftcache.hit": True}
 

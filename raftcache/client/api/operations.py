@@ -10,7 +10,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import (
-    TYPE_CHECKING,
     Any,
     Final,
     Literal,
@@ -38,9 +37,7 @@ from raftcache.client.routing.fast_path import attempt_with
 from raftcache.client.routing.request import Request, Retry
 from raftcache.client.transport.connection import Response
 from raftcache.client.transport.drivers import Driver, back_off
-
-if TYPE_CHECKING:
-    from raftcache.client.near.cache import Copy, NearCache
+lazy from raftcache.client.near.cache import Copy, NearCache
 
 type Key = str | bytes
 type Json = dict[str, Any]

@@ -18,7 +18,8 @@ import contextlib
 import string
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
+lazy from uuid import UUID
 
 from raftcache.client.api.codecs import to_bytes
 from raftcache.client.api.operations import (
@@ -37,12 +38,8 @@ from raftcache.client.errors import (
     Unavailable,
 )
 from raftcache.client.routing.request import Retry
-
-if TYPE_CHECKING:
-    from uuid import UUID
-
-    from raftcache.client.api.key_format import KeyFormat
-    from raftcache.client.near.cache import NearCache
+lazy from raftcache.client.api.key_format import KeyFormat
+lazy from raftcache.client.near.cache import NearCache
 
 type Tag = str | bytes | int | UUID
 type Tags = Tag | Iterable[Tag] | Callable[..., Tag | Iterable[Tag]]

@@ -25,9 +25,9 @@ from raftcache.client.routing.pool import MIN_DISCOVERY_INTERVAL_S, Pool, Proces
 from raftcache.client.routing.request import Request
 from raftcache.client.transport.connection import Node, Response
 from raftcache.client.transport.drivers import BACKGROUND, Driver
+lazy from raftcache.client.near.listener import NearListener
 
 if TYPE_CHECKING:
-    from raftcache.client.near.listener import NearListener
     from raftcache.client.routing.tracing import Tracer
 
 TRACING_API: Final = "opentelemetry.trace"
@@ -66,7 +66,7 @@ class Dispatcher(Pool):
             self._asyncio = AsyncioDriver(self.max_connections)
         return self._asyncio
 
-    def tracer(self) -> Tracer | None:
+    def tracer(self) -> "Tracer | None":
         """Return the tracer, if any. An application may set its provider at any time."""
         if not self._has_provider:
             # ``get_tracer_provider`` would read the environment on every request.

@@ -13,8 +13,9 @@ import os
 import socket
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
+lazy import ssl
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
@@ -26,11 +27,7 @@ from raftcache.common.network_errors import (
     describe_tls_failure,
     rejects_certificate,
 )
-
-if TYPE_CHECKING:
-    import ssl
-
-    from raftcache.client.transport.tls import TlsSocket
+lazy from raftcache.client.transport.tls import TlsSocket
 
 _RECEIVE_BYTES: Final = 65_536
 _PROBLEM_PREFIX: Final = "urn:raftcache:problem:"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import binascii
 import os
-from typing import TYPE_CHECKING
+lazy import ssl
 
 from raftcache.client.errors import log_warning
 from raftcache.client.options import Options, getenv
@@ -14,9 +14,6 @@ from raftcache.common.credential_format import (
     first_credential,
     first_credential_in_file,
 )
-
-if TYPE_CHECKING:
-    import ssl
 
 
 class Credentials:

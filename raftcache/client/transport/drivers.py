@@ -50,6 +50,9 @@ class Event(Protocol):
     def is_set(self) -> bool: ...
 
 
+type _Socket = socket.socket  # within a driver, ``socket`` is a method
+
+
 class Driver(Protocol):
     """What differs between threads, asyncio tasks and the simulator. Times are in seconds."""
 
@@ -64,7 +67,7 @@ class Driver(Protocol):
 
     def process_name(self) -> str: ...
 
-    def socket(self, family: int) -> socket.socket: ...
+    def socket(self, family: int) -> _Socket: ...
 
     async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
         """Wait for any of the (descriptor, write) pairs, and return whether one is ready.
@@ -140,7 +143,7 @@ class System:
     def process_name(self) -> str:
         return f"{socket.gethostname()}:{os.getpid()}"
 
-    def socket(self, family: int) -> socket.socket:
+    def socket(self, family: int) -> _Socket:
         # A gevent socket belongs to one thread. Only the waits have to yield to other greenlets.
         return unpatched(socket).socket(family)  # type: ignore[no-any-return]
 

@@ -9,16 +9,12 @@ its unapplied entries, a replica can neither continue nor restart, so the proces
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import structlog
 
 from raftcache.raft.log.log_entries import CorruptDataError, Entry
 from raftcache.raft.replication.progress import Progress
 from raftcache.runtime.buggify import buggify, mark
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 WINDOW_BYTES = 4 * 1024 * 1024
 """Unacknowledged bytes at which reading pauses. A follower drops what it cannot store."""

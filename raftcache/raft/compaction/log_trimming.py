@@ -19,12 +19,10 @@ without pipelining. With 1 group: 12% more pipelined writes.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.runtime.buggify import buggify
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 SLACK: Final = 1.25
 """The in-memory log is trimmed only when it exceeds its target size by this factor."""

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 from msgspec.structs import astuple
@@ -35,9 +35,7 @@ from raftcache.raft.repair.recovery import SKIPPED_TERMS
 from raftcache.raft.replication.replication import check_commands, check_configuration
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.fatal import aborts_on_error
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 RETRY_S: Final = 0.5
 """Delay before the next transfer after a failed or aborted one."""

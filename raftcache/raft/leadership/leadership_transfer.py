@@ -7,13 +7,11 @@ replaying its log transfers it to a replica that is not (see ``fail_stop``), and
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.raft import messages as wire
 from raftcache.runtime.buggify import buggify
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 TRANSFER_TIMEOUTS: Final = 2.0
 """Election timeouts for which a transfer may last once a quorum has synced the log."""

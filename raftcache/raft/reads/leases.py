@@ -116,15 +116,13 @@ from __future__ import annotations
 import math
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.config.tuning import MAX_LEASE_S
 from raftcache.raft import messages as wire
 from raftcache.raft.replication.progress import NEVER
 from raftcache.runtime.buggify import buggify, mark
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 IDLE_S: Final = 1.0
 """Time after its last read for which a replica renews its lease."""

@@ -51,7 +51,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -60,9 +60,7 @@ from raftcache.raft.replication.progress import NEVER
 from raftcache.raft.replication.thrifty import PeerRanking
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 HEDGE_DELAY_S: Final = 0.005
 """Time without a quorum's replies after which a leader checks all voters."""

@@ -25,7 +25,7 @@ repaired.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 
@@ -34,9 +34,7 @@ from raftcache.raft.log.log_entries import NO_OP, Skip
 from raftcache.raft.messages import ReplicaStop, StopCause
 from raftcache.raft.replication.progress import Progress
 from raftcache.runtime.buggify import buggify, mark
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 _REASONS: Final = {
     StopCause.DIVERGED: "its state differs from that of the other replicas",

@@ -40,7 +40,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 from msgspec.structs import replace
@@ -49,9 +49,7 @@ from raftcache.raft import messages as wire
 from raftcache.raft.log.configuration import Configuration
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.fatal import aborts_on_error
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 QUERY_INTERVAL_S: Final = 0.1
 ROUND_TIMEOUT_S: Final = 0.6

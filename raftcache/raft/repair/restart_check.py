@@ -35,16 +35,14 @@ loss for which there is evidence starts a ``recovery`` instead, which has no tim
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from raftcache.raft import messages as wire
 from raftcache.raft.repair.recovery import QUERY_INTERVAL_S, RecoveryPhase, is_confirmed
 from raftcache.runtime.buggify import mark
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 LOG_AFTER_S: Final = 1.0
 _WITHOUT_STATE: Final = (RecoveryPhase.QUERYING, RecoveryPhase.CATCHING_UP)

@@ -21,16 +21,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import mmh3
 import structlog
 
 from raftcache.raft import messages as wire
 from raftcache.runtime.buggify import buggify, mark
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 STAGGERED_GROUPS: Final = 16
 """Number of time slots, within half the check interval, over which groups spread their checks."""

@@ -14,14 +14,12 @@ exchanges one frame per direction and heartbeat interval (CockroachDB's coalesce
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.raft import messages as wire
 from raftcache.raft.replication.progress import REPLICATE
 from raftcache.runtime.buggify import mark
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 SILENT_HEARTBEATS: Final = 2.0
 """Intervals without contact that end quiescence. The election timeout is longer than 3."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import astuple
 
@@ -25,9 +25,7 @@ from raftcache.raft.replication.link_delay import LinkDelay
 from raftcache.raft.replication.progress import NEVER, PROBE, REPLICATE, SNAPSHOT, Progress
 from raftcache.raft.replication.thrifty import Thrifty
 from raftcache.runtime.buggify import buggify, mark
-
-if TYPE_CHECKING:
-    from raftcache.raft.group import RaftGroup
+lazy from raftcache.raft.group import RaftGroup
 
 CHECK_QUORUM_TIMEOUTS: Final = 2.0
 """Election timeouts without replies from a quorum after which a leader steps down."""

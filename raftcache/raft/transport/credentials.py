@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftcache.common.credential_format import parse_credentials, significant_lines
 from raftcache.config import Settings
@@ -12,9 +12,9 @@ from raftcache.config.schema import MIN_SECRET_LENGTH
 from raftcache.runtime.effects import Runtime
 from raftcache.runtime.file_watcher import Problem, WatchedFiles, check_last_line, read_credentials
 from raftcache.runtime.mutual_tls import Credentials, Tls
+lazy from raftcache.runtime.tls_files import TlsFiles
 
-if TYPE_CHECKING:
-    from raftcache.runtime.tls_files import TlsFiles
+type _Files = TlsFiles
 
 FILE_SETTINGS: Final = (
     "secret_file",
@@ -27,7 +27,7 @@ FILE_SETTINGS: Final = (
 
 class _Loaded(NamedTuple):
     tls: Tls
-    files: TlsFiles | None
+    files: _Files | None
 
 
 class NodeCredentials:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache import __version__
 from raftcache.raft import messages as wire
@@ -11,9 +11,7 @@ from raftcache.raft.transport.addresses import AddressBook
 from raftcache.raft.transport.conflicts import ConflictDetector
 from raftcache.runtime import cluster_version
 from raftcache.runtime.buggify import buggify, mark
-
-if TYPE_CHECKING:
-    from raftcache.raft.transport.peers import Peers
+lazy from raftcache.raft.transport.peers import Peers
 
 BOOTSTRAP_HOLD_OFF_S: Final = 1.0
 """Time for which a blank node does not bootstrap after an existing cluster has contacted it."""

@@ -7,7 +7,7 @@ import enum
 import struct
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import structlog
 
@@ -15,9 +15,7 @@ from raftcache.raft import messages as wire
 from raftcache.raft.messages import Message, WireError
 from raftcache.raft.transport.secure_stream import PeerAuthError, SecureStream
 from raftcache.runtime.buggify import buggify, mark
-
-if TYPE_CHECKING:
-    from raftcache.raft.transport.peers import Peers
+lazy from raftcache.raft.transport.peers import Peers
 
 HANDSHAKE_TIMEOUT_S: Final = 1.5
 """Timeout for each of ``Hello``, TLS and ``Introduction``. Allows round trips of 1 s."""

@@ -12,18 +12,16 @@ import enum
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from raftcache.common.credential_format import parse_credentials
 from raftcache.server.acl.failures import FailureLog, network_of
 from raftcache.server.acl.passwords import MAX_HTTP_WAIT_S, AuthAttempt, PasswordVerifier, digest_of
 from raftcache.server.acl.rules import MAX_PASSWORD_BYTES, unpack_all
 from raftcache.server.acl.user import DEFAULT, DEFAULT_USER, User
-
-if TYPE_CHECKING:
-    from raftcache.cluster.metadata.users import UserStore
-    from raftcache.cluster.service import Service
-    from raftcache.server.acl.client import ClientInfo
+lazy from raftcache.cluster.metadata.users import UserStore
+lazy from raftcache.cluster.service import Service
+lazy from raftcache.server.acl.client import ClientInfo
 
 
 class LoginFailure(enum.Enum):

@@ -15,15 +15,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from raftcache.runtime.logs import RateLimit
-
-if TYPE_CHECKING:
-    from raftcache.cluster.service import Service
-    from raftcache.server.acl.client import ClientInfo
+lazy from raftcache.cluster.service import Service
+lazy from raftcache.server.acl.client import ClientInfo
 
 EVENTS: Final = ("login", "auth_failure", "denial", "change")
 MAX_ENTRIES: Final = 128

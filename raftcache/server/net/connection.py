@@ -28,7 +28,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import structlog
 
@@ -42,9 +42,7 @@ from raftcache.server.net.fastpath import HTTP, Client
 from raftcache.server.net.memory_budget import ACCOUNTING_BYTES
 from raftcache.server.net.output_buffer import CHUNK_BYTES, LazyReply, Rendered, ReplyWriter
 from raftcache.server.net.overload import REFUSED
-
-if TYPE_CHECKING:
-    from raftcache.server.net.listener import Server
+lazy from raftcache.server.net.listener import Server
 
 MAX_BACKLOG_BYTES: Final = 1024 * 1024
 """Input that may be buffered behind in-flight requests before reading pauses."""

@@ -11,10 +11,12 @@ from raftcache.config.memory import MAX_DEFAULT_CLIENTS
 from raftcache.server.acl import Access
 from raftcache.server.acl.audit import Audit
 from raftcache.server.net.limits import ConnectionLimiter
+lazy from raftcache.server.net.listener import Server
 
 if TYPE_CHECKING:
-    from raftcache.server.net.listener import Server
     from raftcache.server.traces import Traces
+
+type _Servers = dict[str, Server[Any]]
 
 
 @dataclass(slots=True)
@@ -29,7 +31,7 @@ class ServerContext:
     max_client_slots: int = MAX_DEFAULT_CLIENTS
     """The highest ``max_clients`` for which ``max_memory`` has a share."""
     traces: Traces | None = None
-    servers: dict[str, Server[Any]] = field(default_factory=dict)
+    servers: _Servers = field(default_factory=dict)
     """The node's servers, by protocol."""
     audit: Audit = field(init=False)
 

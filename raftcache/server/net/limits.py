@@ -10,16 +10,14 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
 
 from raftcache.server.acl.failures import network_of
 from raftcache.server.net.memory_budget import TICK_S, ClientMemoryBudget
 from raftcache.server.net.overload import DELAYED, REFUSED, Overload
-
-if TYPE_CHECKING:
-    from raftcache.server.net.connection import ClientConnection
+lazy from raftcache.server.net.connection import ClientConnection
 
 RESERVED_SLOTS: Final = 32
 """Slots beyond ``max_clients`` for administrators, like PostgreSQL's ``reserved_connections``."""

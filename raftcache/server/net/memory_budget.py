@@ -34,16 +34,14 @@ import math
 from bisect import bisect_left, insort
 from collections.abc import Callable, Mapping
 from operator import methodcaller
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.large_writes import LARGE_BYTES
 from raftcache.config.memory import FULL_BUFFERS, MIN_POOL_BYTES
 from raftcache.server.net.memory_queue import MemoryQueue
 from raftcache.server.net.overload import REFUSED
-
-if TYPE_CHECKING:
-    from raftcache.server.net.connection import ClientConnection
+lazy from raftcache.server.net.connection import ClientConnection
 
 ACCOUNTING_BYTES: Final = 8 * 1024
 """Granularity of memory accounting, which is too slow per request. Smaller amounts count as 0."""
@@ -75,6 +73,9 @@ EVICTION_MESSAGE: Final = (
 )
 
 
+type _Client = ClientConnection
+
+
 class _Rank(NamedTuple):
     """A client's position in the eviction order. The lowest is evicted first.
 
@@ -86,7 +87,7 @@ class _Rank(NamedTuple):
     """False if the client has stalled."""
     negated_bytes: int
     arrival: int
-    client: ClientConnection
+    client: _Client
 
 
 class _Progress(NamedTuple):

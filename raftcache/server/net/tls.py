@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 import structlog
 
@@ -34,11 +34,9 @@ from raftcache.runtime.file_watcher import Problem, WatchedFiles
 from raftcache.server.acl.failures import network_of
 from raftcache.server.net.cross_protocol import TLS_HANDSHAKE_BYTE
 from raftcache.server.net.overload import REFUSED
-
-if TYPE_CHECKING:
-    from raftcache.runtime.certificates import CertificateId
-    from raftcache.runtime.tls_files import TlsFiles
-    from raftcache.server.net.connection import ClientConnection
+lazy from raftcache.runtime.certificates import CertificateId
+lazy from raftcache.runtime.tls_files import TlsFiles
+lazy from raftcache.server.net.connection import ClientConnection
 
 SLICE_BYTES: Final = 2 * tls.RECORD_BYTES
 """Limits each call to OpenSSL, and so the ciphertext beyond a full write buffer."""
@@ -64,10 +62,14 @@ _MODES: Final = {"no": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "yes": ssl.
 _log: Final = structlog.get_logger()
 
 
+type _Files = TlsFiles
+type _CasByIssuer = dict[object, set[CertificateId]]
+
+
 class _Loaded(NamedTuple):
     context: ssl.SSLContext
-    files: TlsFiles
-    cas: dict[object, set[CertificateId]]
+    files: _Files
+    cas: _CasByIssuer
     """The CAs in the chains of clients, by issuer, because a resumed session has no chain."""
 
 

@@ -13,7 +13,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from itertools import cycle
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 import raftcache
@@ -23,9 +23,7 @@ from raftcache.server.http.endpoint import ENDPOINTS
 from tests.support.acl import calls
 from tests.support.acl.world import ADMIN_PASSWORD, AREAS, PASSWORD, Key, World, WorldConnection
 from tests.support.resp.wire import command
-
-if TYPE_CHECKING:
-    from tests.support.acl.oracle import ModelPermissions
+lazy from tests.support.acl.oracle import ModelPermissions
 
 CALLS: Final = {
     "resp": dict.fromkeys(calls.REDIS),

@@ -12,14 +12,11 @@ import shutil
 import subprocess
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support.programs import PYTHON_VERSION, apt_lock, install_python, program
-
-if TYPE_CHECKING:
-    from tests.support.deploy.docker_engine import DockerEngine
+lazy from tests.support.deploy.docker_engine import DockerEngine
 
 BASE_RELEASE = "bookworm"
 COMPOSE_RELEASE = "trixie"
