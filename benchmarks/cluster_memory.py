@@ -11,8 +11,6 @@ The exit status is 1 if a node's peak (VmHWM, including child processes) exceeds
 only.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -5,8 +5,6 @@ whose key `program` is the absolute path of a server. Any other name starts raft
 selects a checkout, `protocol` is http or resp, and every other key is a setting.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import random

@@ -6,8 +6,6 @@ The counts are sums over three nodes. They depend on the Python version, but not
 its load. ``measuring/counting.py`` defines the workloads and what is counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -8,8 +8,6 @@ writes with a 250 ms timeout. The result of a trial is the longest time for whic
 acknowledged no write.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import dataclasses

@@ -9,8 +9,6 @@ from the scheduled send time of a request, even if no connection was idle then, 
 omission.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import bisect

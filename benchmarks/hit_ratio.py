@@ -5,8 +5,6 @@
 ``--write`` updates the table in ``docs/concepts/eviction.md``.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -6,8 +6,6 @@ The groups split automatically. The rates are per simulated second, so they do n
 machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter

@@ -15,8 +15,6 @@ prints the command that displays the profile. Instruction counts are not affecte
 load. C functions appear by name, and all Python code appears as a single function.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import atexit

@@ -1,7 +1,5 @@
 """Compare the throughput of BullMQ, Celery and RQ on raftcache and on Valkey, without WAIT."""
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

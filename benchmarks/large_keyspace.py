@@ -9,8 +9,6 @@ Only ``split``, which doubles the groups, has no such limit, because its pauses 
 minutes, so it runs only if ``--cases`` names it. It makes the cache full, and mixes value sizes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -16,8 +16,6 @@ This benchmark calibrates ``ENTRY_BYTES`` and ``Collection.size``. Linux only.
     python benchmarks/memory.py --cachetools [--entries 1000000] [--value 100]
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import gc

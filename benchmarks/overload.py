@@ -6,8 +6,6 @@ A connection pool offers a rising load, and then the lowest one again. Each roun
 servers. Their CPU quotas, which require root, keep the load generator from being the bottleneck.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

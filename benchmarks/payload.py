@@ -8,8 +8,6 @@ raftcache has no memory settings. A peer gets the highest setting with which it 
 nor stalled. Requires Linux and root.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

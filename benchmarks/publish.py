@@ -8,8 +8,6 @@ Nothing is published if the tree has uncommitted changes, the machine is busy, o
 unless --force is given. The page then carries a warning.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -12,8 +12,6 @@ Valkey replies before the client starts to wait. raftcache needs a round trip be
 after which the client's CPU caches are colder, especially on a machine with few cores.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

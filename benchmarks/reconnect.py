@@ -6,8 +6,6 @@ Each new client connects to the same node and completes one ``GET``. Meanwhile, 
 in another process write as fast as they can. Linux only.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import select

@@ -8,8 +8,6 @@ Other clients send any key to any node. Each load runs with a constant total of 
 constant number per node. The quotas require root and cgroups.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

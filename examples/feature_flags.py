@@ -8,8 +8,6 @@ reader from the cluster. A read is stale if it returns a revision below one that
 acknowledged before the read began.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

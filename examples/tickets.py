@@ -7,8 +7,6 @@ one decrement with ``min=0``, so buyers never conflict, however many there are. 
 sale, the example kills the leader.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Fault-injection tests for raftcache. See jepsen_like/README.md."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

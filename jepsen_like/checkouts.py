@@ -1,7 +1,5 @@
 """Runnable copies of other commits, for comparisons with the working tree."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import shutil

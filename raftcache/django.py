@@ -1,7 +1,5 @@
 """A cache backend (``raftcache.django.Cache``) and a session engine for Django."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

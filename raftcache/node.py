@@ -7,8 +7,6 @@
 provides the client listeners, and ``cli.process`` runs the node as a process.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Every test belongs to exactly one tier (docs/development/contributing.md). The d
 ``make test`` runs, has the unmarked tests of the files in ``default_tier.txt``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import gc

@@ -1,7 +1,5 @@
 """Tests of ``default_tier.txt``, and of the selection of tiers in ``conftest.py``."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Longer runs of the component fuzzers, and of the Hypothesis tests outside the other tiers."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ introduces what follows and needs no citation. Security tests that belong in no 
 here.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import urllib.request

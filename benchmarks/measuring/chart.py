@@ -1,7 +1,5 @@
 """Charts of medians and ranges, as SVG images."""
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 from collections.abc import Iterator, Mapping, Sequence

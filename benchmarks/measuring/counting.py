@@ -9,8 +9,6 @@ other periodic work. They omit C code, and what the simulator replaces: the even
 disk threads. Resuming a generator or coroutine counts as a call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re

@@ -1,7 +1,5 @@
 """TCP relays that delay the traffic between nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

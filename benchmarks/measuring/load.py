@@ -1,7 +1,5 @@
 """Request encoding for each protocol, and the driver of the load generator in ``load.c``."""
 
-from __future__ import annotations
-
 import atexit
 import base64
 import functools

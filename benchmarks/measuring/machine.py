@@ -1,7 +1,5 @@
 """Description of the benchmark host, CPU quotas, and CPU accounting."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

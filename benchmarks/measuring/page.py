@@ -3,8 +3,6 @@
 The text in this module describes only the method. Every result must come from the data.
 """
 
-from __future__ import annotations
-
 import re
 import statistics
 import textwrap

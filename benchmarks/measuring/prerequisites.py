@@ -4,8 +4,6 @@ On Debian, they are unpacked from the unstable distribution with all their libra
 root and does not change the system. Elsewhere, they must be on ``PATH``.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -4,8 +4,6 @@ Each function takes ``quick``, which selects one short round. It returns the run
 that the page states. Together, the full runs must take less than 30 minutes on 2 cores.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Values of every type and size, and a state machine that stores them, for memory measurements."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """Interleaved benchmark rounds, their aggregation, and table formatting."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 from collections.abc import Callable, Mapping, Sequence

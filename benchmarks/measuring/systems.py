@@ -1,7 +1,5 @@
 """Clusters of raftcache, etcd and Valkey on loopback. Each runs until its ``ExitStack`` closes."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -4,8 +4,6 @@ A request is a line with ``check``, ``snapshot``, ``split``, ``expiry`` or ``set
 only wait. The reply is one byte, which is sent when the work has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import runpy

@@ -15,8 +15,6 @@ A pod keeps the old image until the updated pods have passed their state checks.
 image are replaced first, and regardless of these checks, so that they never block a rollback.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import http.server

@@ -1,7 +1,5 @@
 """Rewrite the generated pages."""
 
-from __future__ import annotations
-
 from docs.generate import ROOT
 from docs.generate.missing import UndocumentedError
 from docs.generate.pages import GENERATORS, render_page

@@ -1,7 +1,5 @@
 """The command-line reference, from the Typer application."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The configuration reference, from the settings schema."""
 
-from __future__ import annotations
-
 import re
 from itertools import groupby
 from typing import Final

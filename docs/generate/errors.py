@@ -4,8 +4,6 @@ Problem types, error texts and exit statuses come from their declarations. The c
 are maintained here, and rendering fails if a problem type has none.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

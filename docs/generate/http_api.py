@@ -1,7 +1,5 @@
 """The HTTP API reference, from the OpenAPI document."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

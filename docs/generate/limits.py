@@ -1,7 +1,5 @@
 """The reference of limits: settings from the schema, and constants from their modules."""
 
-from __future__ import annotations
-
 import pkgutil
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Markdown formatting shared by the generators."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections import Counter

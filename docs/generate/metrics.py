@@ -1,7 +1,5 @@
 """The metrics reference, from the collector and the Prometheus rules."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The error for a declaration that the reference cannot describe."""
 
-from __future__ import annotations
-
 
 class UndocumentedError(Exception):
     """A section or description is missing. The message names the declaration and the remedy."""

@@ -1,7 +1,5 @@
 """The list of generated pages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

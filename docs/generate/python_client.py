@@ -1,7 +1,5 @@
 """The API reference of the Python client, from its signatures and docstrings."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from annotationlib import Format

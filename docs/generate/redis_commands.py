@@ -1,7 +1,5 @@
 """Generator of the Redis command reference, from the command declarations."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Final
 

@@ -15,8 +15,6 @@ completion time, finds the shortest prefix that contains a cycle, and reports th
 that prefix.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from collections.abc import Collection, Sequence

@@ -18,8 +18,6 @@ listed in ``skipped``.
 Sources: Kingsbury and Alvaro, Elle (VLDB 2020); Adya, Weak Consistency (1999), chapter 4.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 from collections.abc import Mapping, Sequence

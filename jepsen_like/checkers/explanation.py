@@ -5,8 +5,6 @@ before it shows which write it missed. Clients cannot always tell whether that w
 only hidden by a stale read, so a description names one cause only if later operations confirm it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

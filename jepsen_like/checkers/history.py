@@ -1,7 +1,5 @@
 """Operations as observed by clients, and the history file format."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

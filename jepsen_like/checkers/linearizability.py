@@ -29,8 +29,6 @@ linearizations with 0, 1, 2 and so on.
 **Limits.** If time or memory runs out, the verdict is ``UNDECIDED``, never ``VALID``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import math

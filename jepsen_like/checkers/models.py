@@ -12,8 +12,6 @@ keys. It is a violation after ``Tolerance.strict_expiry_from``. Expiration is al
 value must never reappear.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence

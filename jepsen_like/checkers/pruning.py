@@ -5,8 +5,6 @@ the search would try every permutation of the operations between a premature wri
 ``known``, ``low`` and ``mask`` are those of ``linearizability._Search``.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -11,8 +11,6 @@ are accepted, so there are no false positives. If all written values are unique,
 replica that returns a value that was overwritten before the window.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence

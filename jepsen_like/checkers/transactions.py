@@ -6,8 +6,6 @@ be consistent with every result and with real time. The state is stored as JSON 
 hashable and readable in reports.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import lru_cache

@@ -6,8 +6,6 @@ and across groups. Only a few member and field names are used, so that clients c
 Values and list elements are unique.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final

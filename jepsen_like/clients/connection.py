@@ -1,7 +1,5 @@
 """Client connections for all protocols."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections import deque

@@ -1,7 +1,5 @@
 """Parser for the server-sent events of ``GET /v1/watch``."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The environment in which feature workloads run, in the simulator or against a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

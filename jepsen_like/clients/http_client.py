@@ -1,7 +1,5 @@
 """Client for the raftcache HTTP API."""
 
-from __future__ import annotations
-
 import json
 from collections import OrderedDict
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Minimal HTTP/1.1 client over a ``RequestConnection``, used for raftcache and etcd."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from jepsen_like.clients.connection import RequestConnection

@@ -7,8 +7,6 @@ deleted, and its history is passed to the checker. Even a run of several hours t
 about one minute of history.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections import deque

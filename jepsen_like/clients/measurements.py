@@ -6,8 +6,6 @@ requests would hide an outage, because a waiting client sends none (coordinated 
 spent behind the worker's earlier requests, which may have gone to another node.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, field

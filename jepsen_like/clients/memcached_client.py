@@ -1,7 +1,5 @@
 """Client for the memcached text protocol."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Existing client libraries are blocking and hide the server's raw replies, so they are not used.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

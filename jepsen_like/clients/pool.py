@@ -1,7 +1,5 @@
 """An application with aiohttp's connection pool, whose load does not depend on the replies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

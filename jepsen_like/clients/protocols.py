@@ -1,7 +1,5 @@
 """Client factory and unsupported operations for each of raftcache's client protocols."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

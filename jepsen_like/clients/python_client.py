@@ -4,8 +4,6 @@ The library performs its own failover and retries. Its results enter the history
 the check covers reads from the near cache and writes that the library has sent more than once.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import raftcache

@@ -4,8 +4,6 @@ Bulk strings decode to ``bytes``, integers to ``int`` and arrays to ``list``. Th
 have distinct Python types, so that a reply of the wrong type is detected.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """RESP clients for raftcache and Redis."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Simulated and real clusters implement the same interface.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, Protocol
 

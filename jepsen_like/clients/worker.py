@@ -6,8 +6,6 @@ A node that failed is avoided for a while. All attempts form one operation in th
 start of the first attempt to the end of the last.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

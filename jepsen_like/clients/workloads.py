@@ -1,7 +1,5 @@
 """Workload definitions and random request generation."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

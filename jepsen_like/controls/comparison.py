@@ -5,8 +5,6 @@ rate, the client writes a new key and reads the key that was last acknowledged t
 neither retries nor waits for earlier requests, so client timeouts do not delay the recovery.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -8,8 +8,6 @@ requires the keys read to be unchanged.
 ``--setting NAME=VALUE`` passes the flag ``--NAME=VALUE`` to every member.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from base64 import b64decode, b64encode

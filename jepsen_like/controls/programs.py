@@ -4,8 +4,6 @@ Debian packages are unpacked into a cache directory, because installing them wou
 start a system service. Other systems use conda-forge.
 """
 
-from __future__ import annotations
-
 import fcntl
 import shutil
 import subprocess

@@ -17,8 +17,6 @@ always``), so only a failover can lose writes, and a restart cannot.
 - ``wait``: a write counts as acknowledged only once ``WAIT`` reports this many replicas.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path

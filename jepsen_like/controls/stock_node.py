@@ -10,8 +10,6 @@ default settings. Requests and responses are JSON lines, and each connection has
     {"op": "status"}                                         {"ready": true, "leader": "n2"}
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import socketserver

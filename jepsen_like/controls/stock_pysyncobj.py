@@ -9,8 +9,6 @@ accepts:
 - ``compaction=N``: sets PySyncObj's ``logCompactionMinEntries`` (default 5,000).
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

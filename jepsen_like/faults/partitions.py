@@ -6,8 +6,6 @@ different majority. With three nodes, that cuts one direction between every pair
 connection survives.
 """
 
-from __future__ import annotations
-
 import enum
 import random
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A *family* is a type of fault. A schedule is generated from the seed before the 
 can be printed, replayed and shrunk. An injector executes it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

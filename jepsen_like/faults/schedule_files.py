@@ -1,7 +1,5 @@
 """Schedule file format: JSON Lines, with one ``Fault`` per line."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

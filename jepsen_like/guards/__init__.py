@@ -15,8 +15,6 @@ their handlers at construction.
 - ``peers``: guards for peer connections.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from functools import cache

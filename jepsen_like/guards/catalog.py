@@ -3,8 +3,6 @@
 Each defect was reproduced with a script.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Guards for the WAL and the data directory. The patches mimic PySyncObj's journal."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

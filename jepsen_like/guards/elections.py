@@ -1,7 +1,5 @@
 """Guards for elections and diskless restarts. The patches mimic basic Raft or PySyncObj."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from jepsen_like.guards.catalog import Guard, noop

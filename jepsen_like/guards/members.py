@@ -1,7 +1,5 @@
 """Guards for membership changes. ``raftcache.raft.reconfiguration`` describes the rules."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from jepsen_like.guards.catalog import Guard

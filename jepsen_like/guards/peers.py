@@ -1,7 +1,5 @@
 """Guards for peer connections. The patches mimic PySyncObj's transport."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from jepsen_like.guards.catalog import Guard, noop

@@ -1,7 +1,5 @@
 """Guards for replication, durability and snapshots. The patches mimic PySyncObj."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from jepsen_like.guards.catalog import Guard, noop

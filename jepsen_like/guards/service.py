@@ -1,7 +1,5 @@
 """Guards for reads, leases, proposals and eviction. The patches mimic naive implementations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 The check allows for the clock inaccuracy of the system that produced the history.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Iterator

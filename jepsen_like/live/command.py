@@ -1,7 +1,5 @@
 """The ``run`` subcommand, which tests a cluster of real processes under injected faults."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -4,8 +4,6 @@ Four nodes have three replicas of each of four groups, so every node lacks one g
 killed, paused or isolated while each other node has a busy client for each of ``REQUESTS``.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -5,8 +5,6 @@ restarted only when no fault keeps it down. The number of nodes that have lost t
 same time never exceeds ``System.tolerated_losses``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

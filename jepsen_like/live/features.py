@@ -5,8 +5,6 @@ and users are deleted afterward. Neither the harness nor the cluster therefore a
 however long the run is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -12,8 +12,6 @@ Before a soak test measures memory, the client overwrites these keys with small 
 the recent log and the watch history, whose slow growth under a light load would resemble a leak.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Execution of a fault schedule, one *episode* (a set of overlapping faults) at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

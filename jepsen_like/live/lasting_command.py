@@ -34,8 +34,6 @@ second for values that never change. It closes a connection after a timeout of 1
 three nodes. From 15 s after each fault starts, 95% of its requests must succeed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -8,8 +8,6 @@ permanently failed node counts as having lost its data until it has been removed
 A change that has started always completes, even after the fault injection phase has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable

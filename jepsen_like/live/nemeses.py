@@ -4,8 +4,6 @@ Each fault family has a nemesis. A schedule consists of episodes of one to three
 separated by fault-free periods in which the cluster must recover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence

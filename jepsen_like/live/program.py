@@ -1,7 +1,5 @@
 """A user-supplied program (``--command``) that runs against the cluster during faults."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

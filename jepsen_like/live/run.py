@@ -10,8 +10,6 @@
 6. The remaining history is checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

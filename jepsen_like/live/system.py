@@ -7,8 +7,6 @@ the same workloads, faults and checkers. All methods run on the run's event loop
 injects network faults. Any system can be combined with any network.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The ``python -m jepsen_like mutants`` command, which checks that each mutant is killed."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from concurrent.futures import ThreadPoolExecutor

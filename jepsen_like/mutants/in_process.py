@@ -1,7 +1,5 @@
 """Injection of a mutant into the running interpreter, without copying the source tree."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Iterator

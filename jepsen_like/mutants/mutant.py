@@ -16,8 +16,6 @@ Hunks have no line numbers, so they tolerate code movement. The text that a hunk
 exactly once in its file.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Execution of a mutant's test on a patched copy of the checkout."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """SVG time-series charts of a run, overlaid with its faults."""
 
-from __future__ import annotations
-
 import html
 import math
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ A record has one JSON object per line and is only appended to. A command that is
 loses only its unfinished work, and several commands can share a file.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

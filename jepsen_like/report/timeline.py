@@ -4,8 +4,6 @@ The axis keeps the order of events but not their distances, because operations t
 and may be a minute apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from html import escape
 from typing import Final, Protocol

@@ -4,8 +4,6 @@ A seed therefore cannot affect a later one, and an exception, a crash or an infi
 that seed.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import traceback

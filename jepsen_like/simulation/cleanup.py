@@ -1,7 +1,5 @@
 """Freeing of a finished run, so that one process can execute many."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ for log compaction, segment rotation and snapshots, so that these happen often. 
 memory to force evictions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """The ``python -m jepsen_like sim`` command: runs seeds, or replays, traces or shrinks one."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -4,8 +4,6 @@ A fault that never takes effect tests nothing, so ``sim --coverage`` reports eve
 lists how many runs reached each coverage mark and buggify point.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from statistics import median

@@ -5,8 +5,6 @@ chosen independently. Each ``Focus`` therefore declares them together. Seeds rot
 declarations (see ``CYCLE``).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

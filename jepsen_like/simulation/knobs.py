@@ -9,8 +9,6 @@ The state machine's fuzzers use the same knobs. A limit is therefore never reduc
 reference model does the limited work in a single step, as it does for ``PURGES_PER_BATCH``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Iterator, Sequence

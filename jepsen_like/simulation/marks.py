@@ -1,7 +1,5 @@
 """Handling of the buggify points and coverage marks of ``raftcache.runtime.buggify`` in a run."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections import Counter

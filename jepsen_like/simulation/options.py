@@ -10,8 +10,6 @@ Each option has its own random generator. Fixing one with a flag changes only th
 it.
 """
 
-from __future__ import annotations
-
 import random
 import shlex
 from collections.abc import Callable, Mapping, Sequence

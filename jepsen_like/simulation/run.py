@@ -11,8 +11,6 @@ A run has these phases:
 5. The history is checked for linearizability and bounded staleness.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -1,7 +1,5 @@
 """``python -m jepsen_like same-trace``: checks that a refactoring changes no simulated event."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """A log limit far below any memory reserve, so that a few missed entries cause a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -6,8 +6,6 @@ reduces the number of clients, and repeats ddmin. A candidate is accepted if it 
 kind of violation, although the root cause may differ. Runs are deterministic, so the result is too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

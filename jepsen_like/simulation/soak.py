@@ -1,7 +1,5 @@
 """Recording and summary of simulator results (see ``jepsen_like.report.record``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

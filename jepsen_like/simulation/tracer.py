@@ -3,8 +3,6 @@
 ``same_trace`` runs this file against the packages of other commits, so it uses few of their names.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import sys

@@ -1,7 +1,5 @@
 """The scenarios and conditions of the model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Check that each scenario of the model is safe, and that each condition is necessary."""
 
-from __future__ import annotations
-
 import argparse
 import time
 

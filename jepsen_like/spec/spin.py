@@ -1,7 +1,5 @@
 """Exhaustive search of the model with Spin."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

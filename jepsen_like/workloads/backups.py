@@ -9,8 +9,6 @@ write, it must also contain every write that was acknowledged before that write 
 contain a write that started after the request that created the backup returned.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ second counter, the *tally*. Each unit may be sold once, and a buyer may be reje
 units remain. A rejection must change neither counter, even if it is retried after a reset.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter, defaultdict

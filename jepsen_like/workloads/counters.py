@@ -4,8 +4,6 @@ A client repeats one of ``REQUESTS`` on two private keys, which are in different
 several. Every number in the replies to its nth request must be n.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from itertools import count

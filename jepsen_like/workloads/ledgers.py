@@ -11,8 +11,6 @@ that ran on stale data. A token that is in one collection but not in another rev
 applied script.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from contextlib import suppress

@@ -17,8 +17,6 @@ A script that appends to a string also derives the string's expiration time from
 the simulator verifies after each log entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

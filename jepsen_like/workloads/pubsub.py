@@ -9,8 +9,6 @@ cached value must reflect the client's own writes. It may lag behind other ackno
 most ``readonly_staleness`` or 4 heartbeat intervals, whichever is longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

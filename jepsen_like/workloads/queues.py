@@ -12,8 +12,6 @@ elements, as long as their nodes serve writes to it. While the first of them is 
 the leader's wait queue, neither the other consumer nor a nonblocking pop may receive an element.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

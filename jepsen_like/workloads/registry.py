@@ -1,7 +1,5 @@
 """The feature workloads by name, with the node settings that they need."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, Protocol
 

@@ -10,8 +10,6 @@ which can slightly set back the clock by which the group expires its keys.
 ``Filler`` writes large values that are never read, to force evictions in runs with little memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

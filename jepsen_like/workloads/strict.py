@@ -1,7 +1,5 @@
 """Base classes of the test clients whose requests must succeed once the cluster has recovered."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from abc import ABC, abstractmethod

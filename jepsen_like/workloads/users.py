@@ -5,8 +5,6 @@ revocation, on both new and existing connections. A permission is never granted 
 hold until the end of the run.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from base64 import b64encode

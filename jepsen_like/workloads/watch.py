@@ -9,8 +9,6 @@ A blocking read races with one write to its key. It must return the change, and 
 unchanged key before its wait has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import urlsafe_b64decode
 from collections import deque

@@ -3,8 +3,6 @@
 Both store encoded bytes, and create Python objects only on access (see ``native/_core.pyi``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

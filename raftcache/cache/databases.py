@@ -8,8 +8,6 @@ Redis and memcached clients of database 0 cannot use keys that start with such a
 those keys belong to another database.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 DATABASES: Final = 16

@@ -3,8 +3,6 @@
 A state machine does not know the ID of its group, so the router adds it (see ``with_group``).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -14,8 +14,6 @@ An entry's *fencing token* identifies the holder of a lock. It equals the versio
 later holder of the key therefore has a greater token.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Sequence
 from typing import Annotated, Final

@@ -1,7 +1,5 @@
 """Enforcement of the size limit on results."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -9,8 +9,6 @@ properties read it, as in ``ScanPage(result).cursor``. A view does not check the
 see ``memory_errors``, ``engine.long_replies`` and ``compat.redis.scripting.outcomes``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

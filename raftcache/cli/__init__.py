@@ -21,8 +21,6 @@ Reusable code is in ``raftcache.tools`` and ``raftcache.testing``. Commands impo
 dependencies when they run, so ``raftcache get`` does not load the server.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable

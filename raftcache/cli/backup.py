@@ -1,7 +1,5 @@
 """The ``backup``, ``restore`` and ``verify-backup`` commands (docs/operate/backup-restore.md)."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Annotated, Final

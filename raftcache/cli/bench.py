@@ -1,7 +1,5 @@
 """The ``bench`` command, which benchmarks a cluster or any Redis-compatible server."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """The ``bootstrap`` command, which creates a cluster from its initial members."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated, Final
 

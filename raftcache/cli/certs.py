@@ -1,7 +1,5 @@
 """The ``certs`` command, which manages a private CA and node and client certificates."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

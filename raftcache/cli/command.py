@@ -1,7 +1,5 @@
 """Command classes that report errors, and omit the ``<bool>`` beside a flag in their help."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any

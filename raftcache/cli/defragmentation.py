@@ -6,8 +6,6 @@ resident. Entries and the nodes of collections are in slabs, and are moved out o
 them are released (``native/base/extents.h``).
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

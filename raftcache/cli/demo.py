@@ -1,7 +1,5 @@
 """The ``demo`` command, which runs a local cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

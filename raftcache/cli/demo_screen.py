@@ -1,7 +1,5 @@
 """The output and the keys of a running ``demo``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The ``force-recovery`` command, which recovers groups that have permanently lost quorum."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The verdict of ``status``: the problems that the members report, and those that only it sees."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The ``init`` command, which generates a configuration directory for each node of a cluster."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import math

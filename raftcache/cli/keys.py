@@ -1,7 +1,5 @@
 """Binary-safe key commands: ``get``, ``set``, ``del``, ``keys`` and others."""
 
-from __future__ import annotations
-
 import base64
 import json
 import logging

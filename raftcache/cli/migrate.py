@@ -1,7 +1,5 @@
 """The ``import`` and ``export`` commands, which run ``compat.redis.migrate.session``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Final
 

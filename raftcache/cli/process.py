@@ -4,8 +4,6 @@ A graceful shutdown transfers leadership of every group that the node leads, com
 in flight, and then closes the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

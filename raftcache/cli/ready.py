@@ -5,8 +5,6 @@ and ``http_client`` would make it several times slower. Like a Kubernetes probe,
 the node's certificate, which is not valid for the probed address. It sends no password.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -4,8 +4,6 @@ The cluster performs the removal and continues even if this command exits. The r
 idempotent, so it is retried if its outcome is unknown.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The ``serve`` command, which runs one node and has a flag for each setting."""
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import gc

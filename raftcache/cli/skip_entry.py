@@ -1,7 +1,5 @@
 """The ``skip-entry`` command, which resumes a group whose replicas all fail on one log entry."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated, Final
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """The ``status`` command, which shows members, groups, memory usage and rebalancing."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

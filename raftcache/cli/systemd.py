@@ -8,8 +8,6 @@ is therefore also reported as complete if the node stays *stalled*: one of its g
 or its lowered ``max_memory`` awaits approval. ``systemctl status`` shows the reason.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """The ``top`` command, which shows the usage report."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

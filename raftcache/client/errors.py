@@ -1,7 +1,5 @@
 """The exceptions of the client, which distinguish *not applied* from *outcome unknown*."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

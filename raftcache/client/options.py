@@ -1,7 +1,5 @@
 """The arguments of a client, and their defaults from the environment."""
 
-from __future__ import annotations
-
 import math
 import operator
 import os

@@ -1,7 +1,5 @@
 """The counters of a client."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

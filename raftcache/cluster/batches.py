@@ -7,8 +7,6 @@ wait (see ``sub_batch``). A request that spans several groups has a part in one 
 completes when the last of those batches does.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

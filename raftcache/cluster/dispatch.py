@@ -5,8 +5,6 @@ sender and the message, and may return a reply. A ``NodeEvent`` has any number o
 run in the order in which their components were registered.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Best-effort files for local copies of scripts, ACL users and the replica placement."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -5,8 +5,6 @@ A group is compared with its *limit* instead, the largest budget that it can rea
 normal for a cache. Only rejected writes, and non-evictable data near the limit, raise an alarm.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final

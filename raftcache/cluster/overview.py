@@ -5,8 +5,6 @@ broadcasts its request statistics (see ``messages.NodeStatistics``). The state o
 from the status reports.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -7,8 +7,6 @@ them one at a time. The node that evaluates the transaction decodes them in its 
 the results in chunks as well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 

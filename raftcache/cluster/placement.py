@@ -3,8 +3,6 @@
 After bootstrap, ``control.planner`` moves replicas.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from functools import lru_cache

@@ -10,8 +10,6 @@ therefore finds every key that existed when it began, despite failovers, replica
 Concurrent writes cannot keep it from ending (see ``FullScan``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """An index that finds all stored prefixes of a name."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 
 

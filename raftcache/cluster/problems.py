@@ -8,8 +8,6 @@ A replica is *usable* if it is reachable, caught up and running, on a disk that 
 time. A stop is safe if all voters of all groups are usable, and no link is broken.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple

@@ -20,8 +20,6 @@ A request can end early in three ways:
   that has timed out is treated in the same way (see ``compat.redis.server.slow_requests``).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final, Protocol

@@ -8,8 +8,6 @@ may still be). They do so earlier if the Raft group has no leader and is unlikel
 ``STORAGE_FULL`` (not applied) is returned immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

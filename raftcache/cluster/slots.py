@@ -1,7 +1,5 @@
 """Mapping of keys to hash slots and Raft groups (see ``cache.keyspace.ring``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Final

@@ -5,8 +5,6 @@ needs all of its groups. A load balancer needs the best nodes that there are, so
 been ready ignores the groups that are lost to its peers as well.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterable
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """The response bodies of ``GET /v1/cluster`` and ``GET /v1/cluster/overview``."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -4,8 +4,6 @@ This is the node's single source of that information. Other components query it 
 listen for changes; they keep no copies.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain

@@ -4,8 +4,6 @@ Each node derives its own warnings, and sends them to its peers when they change
 fingerprints of its authentication settings. Fingerprints never leave the peer connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

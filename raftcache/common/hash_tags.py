@@ -1,7 +1,5 @@
 """The part of a key that determines its hash slot. The client and the server share this module."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Final

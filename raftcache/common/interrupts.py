@@ -8,8 +8,6 @@ Python runs a handler between any two calls, and two places need care:
 Python passes both exceptions to ``sys.unraisablehook``.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """The clock of lease holders, which must also count the time that the machine is suspended."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

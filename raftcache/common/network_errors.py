@@ -1,7 +1,5 @@
 """Readable messages for connection, bind and TLS errors, shared by the client and the server."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Output that cannot control a terminal, although it quotes keys, values or a server's replies."""
 
-from __future__ import annotations
-
 import sys
 
 

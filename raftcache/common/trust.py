@@ -1,7 +1,5 @@
 """Verification of certificates, shared by the client and the server."""
 
-from __future__ import annotations
-
 import ssl
 
 

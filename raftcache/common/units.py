@@ -1,7 +1,5 @@
 """Parsing and formatting of durations and sizes. Arithmetic is exact: ``0.1s`` is 100 ms."""
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from typing import Final

@@ -1,7 +1,5 @@
 """Attachment of Redis and memcached to a node."""
 
-from __future__ import annotations
-
 from raftcache.compat.memcached import MemcachedServer
 from raftcache.compat.redis.components import RedisComponents
 from raftcache.compat.redis.server import http_commands  # noqa: F401  (declares /v1/commands)

@@ -1,7 +1,5 @@
 """Settings and constants that limit requests."""
 
-from __future__ import annotations
-
 from typing import Final, Literal, NamedTuple
 
 from raftcache.config.memory import FEATURE_DIVISOR, MIN_POOL_BYTES, POOL_PER_REQUEST

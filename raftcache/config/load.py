@@ -1,7 +1,5 @@
 """Loading of settings from flags, environment and file, with readable validation errors."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ idempotency records and fragmentation. Eviction depends only on the capacity, so
 all replicas.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 MB: Final = 1024**2

@@ -1,7 +1,5 @@
 """Documentation of the settings, for ``--help`` and the configuration reference."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 

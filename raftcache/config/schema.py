@@ -1,7 +1,5 @@
 """Declarations of all node settings."""
 
-from __future__ import annotations
-
 import socket
 from typing import Annotated, Final
 

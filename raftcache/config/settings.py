@@ -1,7 +1,5 @@
 """Validation across settings, and values derived from them."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import socket

@@ -5,8 +5,6 @@ They are not settings and have no stability guarantee. Tests override them with
 ``Settings``.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Final
 
 from pydantic import BaseModel, Field

@@ -1,7 +1,5 @@
 """Value types of settings: their syntax, validation and error descriptions."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import lru_cache

@@ -43,8 +43,6 @@ only those listed after it, which ``make lint`` checks.
   functions, MessagePack, helpers for the Python bindings, and limits that the simulator tunes.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType

@@ -30,8 +30,6 @@ of a replica without slots is ``stopped`` at 0. A follower that receives command
 could be ahead of them, so it returns to its state machine time (``rewind``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -8,8 +8,6 @@ result. A proposal may remain pending while this node is partitioned, so the cal
 deadline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final

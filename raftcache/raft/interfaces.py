@@ -1,7 +1,5 @@
 """The network and state machine interfaces on which a Raft group depends."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Any, Protocol
 

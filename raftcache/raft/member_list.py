@@ -5,8 +5,6 @@ persists the newest list that it has received and propagates it to its peers (se
 voters of each group are recorded in that group's own log (see ``configuration``).
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from statistics import median_low

@@ -9,8 +9,6 @@ Large log entries, payloads and snapshot chunks follow their frame as raw *attac
 neither side copies them into or out of the body (see ``Attachments``).
 """
 
-from __future__ import annotations
-
 import enum
 from functools import reduce
 from operator import or_

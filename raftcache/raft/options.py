@@ -1,7 +1,5 @@
 """Timeouts and size limits of a Raft group, in seconds and bytes."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -20,8 +20,6 @@ C may return shortly and AB would not tolerate a failure. The rules are:
   candidates with shorter logs.
 """
 
-from __future__ import annotations
-
 import structlog
 
 from raftcache.raft.log.configuration import Configuration

@@ -8,8 +8,6 @@ Without clients, or after ``hurry``, steps run in every event-loop iteration and
 of the time. Without jobs, the scheduler has no timer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

@@ -14,8 +14,6 @@ Each name must be a literal that is used in only one place. A call takes 50 ns, 
 belongs on a path that every operation takes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Protocol

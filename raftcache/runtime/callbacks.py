@@ -1,7 +1,5 @@
 """Helpers for callbacks that may raise and futures that may be canceled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

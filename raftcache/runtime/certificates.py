@@ -4,8 +4,6 @@ The certificates have the extensions that RFC 5280 and strict verifiers require:
 critical basic constraints, and key usages. Times are Unix times in seconds.
 """
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import ssl

@@ -1,7 +1,5 @@
 """CRC-32 from the fastest installed library."""
 
-from __future__ import annotations
-
 try:
     # Same result as zlib, about 4 times faster.
     from isal.isal_zlib import crc32 as crc32

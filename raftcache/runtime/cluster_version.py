@@ -11,8 +11,6 @@ New operations and message types must therefore not be used until the cluster re
 A new message field must come last and have a default, because earlier releases ignore it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -9,8 +9,6 @@ after a disconnect. Otherwise the garbage collector would run the cleanup at an 
 end a wait early, the coroutine's owner calls the ``Reply`` itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any
 

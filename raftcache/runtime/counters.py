@@ -4,8 +4,6 @@ They are plain integers and lists. ``observe`` takes 0.1 to 0.4 us, compared wit
 prometheus_client, whose locks a single event loop does not need.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections import Counter, defaultdict

@@ -8,8 +8,6 @@ contains no logic.
 A file system may lack any call except those that read, write, resize, sync and rename files.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import errno

@@ -7,8 +7,6 @@ module), so a single seed determines the behavior of a whole cluster. No other m
 ``time``, ``random``, ``open`` or ``asyncio``'s network functions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

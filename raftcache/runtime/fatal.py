@@ -4,8 +4,6 @@ The event loop only logs an exception, so the node would continue with a partial
 term or vote. Raft tolerates a crash at any point, so the process exits instead.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable

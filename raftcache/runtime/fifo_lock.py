@@ -1,7 +1,5 @@
 """A lock for tasks. ``asyncio.Lock`` searches all waiters for each one that is canceled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 

@@ -6,8 +6,6 @@ Kubernetes. A change takes effect only when a second read returns the same conte
 loaded while it is being written. Rejected files cause a warning, and are retried on every check.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

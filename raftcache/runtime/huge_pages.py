@@ -14,8 +14,6 @@ page, and so refill the memory that a node has released. The process therefore f
 except during its own requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

@@ -8,8 +8,6 @@ Clients can trigger log lines and must not be able to fill the disk, so each eve
 (see ``RateLimit``). An event must therefore be a constant string, with variable data in fields.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

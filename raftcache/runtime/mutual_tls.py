@@ -8,8 +8,6 @@ The event loop's TLS support is not used, because it can neither start a second 
 connection nor run in the simulator.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import hashlib

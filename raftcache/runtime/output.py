@@ -8,8 +8,6 @@ with its lock held when the interpreter exits. Writers only append to the buffer
 removes from its start, and the GIL makes both atomic.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import io

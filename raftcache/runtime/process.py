@@ -1,7 +1,5 @@
 """Resource limits and memory usage of this process, and the environment of its children."""
 
-from __future__ import annotations
-
 import ctypes
 import math
 import os

@@ -6,8 +6,6 @@ finishes with a result (``!``, or ``.`` if it also exits). If the child exits wi
 is killed, the next request starts a new process. An idle child is killed to free its memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import select

@@ -8,8 +8,6 @@ The WAL has a dedicated thread in C (see ``BlockWriter``). A Python thread would
 three times per block and stall the event loop each time.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import contextlib

@@ -13,8 +13,6 @@ for 500 ms, including its Raft traffic. All client requests therefore share one 
 tick. Once the budget is exhausted, the remaining work continues in later ticks, in FIFO order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import operator

@@ -1,7 +1,5 @@
 """Helpers for Python's ``ssl``: contexts from PEM data, and decryption."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

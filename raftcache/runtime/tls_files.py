@@ -7,8 +7,6 @@ leaves its key, validity and usage to check.
 This module is slow to import, and only needed with certificates.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import hashlib

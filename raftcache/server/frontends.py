@@ -1,7 +1,5 @@
 """Startup and shutdown of a node's client listeners."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

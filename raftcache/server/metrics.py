@@ -5,8 +5,6 @@ node tracks anyway, such as terms, indexes, hits and memory usage, is read from 
 each scrape. A prometheus_client registry adds process metrics and renders the output.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Each request is authorized as the equivalent Redis command on the same keys (``server.acl``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftcache.cache.databases import database_of, name_of

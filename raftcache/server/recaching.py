@@ -4,8 +4,6 @@ One client gets a refresh lease and recomputes the value (``cache.keyspace.refre
 Meanwhile, other clients keep using the old value or wait.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcache.cache.ops import PLACEHOLDER, STALE, Result

@@ -9,8 +9,6 @@ not accept.
 If a node forwards a traced request, the recipient adds a child span for each attempt.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from typing import Final

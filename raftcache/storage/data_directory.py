@@ -13,8 +13,6 @@
   complete. Only that file remains after the replica has moved to another node.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Final
 

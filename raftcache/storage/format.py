@@ -14,8 +14,6 @@ blocks.
 A payload is MessagePack and contains one ``LogRecord`` for each group that had changes.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter

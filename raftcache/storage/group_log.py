@@ -15,8 +15,6 @@ A durable entry can be paged out (see ``paging``). While the log has applied ent
 out, the WAL keeps their segments, even if a snapshot covers them.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterable, Iterable
 from typing import Final

@@ -5,8 +5,6 @@ new incarnation even if the disk is full. Writes alternate between the two halve
 version numbers. After a torn write, the other half still has the previous version.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Callable

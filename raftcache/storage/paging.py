@@ -6,8 +6,6 @@ it before a leader has reported the commit index. A running replica pages out th
 keeps for a lagging replica, or cannot apply soon (see ``raft.compaction.log_trimming``).
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ intact. A final WAL record then empties the group's log, so that the group no lo
 segment, and the snapshots are deleted. The WAL continues to list the group with an empty log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -13,8 +13,6 @@ block may exist only in the page cache. It does not count as durable until it ha
 the same offset (``UnsyncedTail``).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import structlog

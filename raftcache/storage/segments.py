@@ -19,8 +19,6 @@ until space is freed or an election drops them (see ``raft.leadership.election``
 segment is reserved for the records that groups need to elect a leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from itertools import takewhile

@@ -4,8 +4,6 @@ A snapshot is valid only once it is durable and a WAL record references it. An u
 be incomplete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

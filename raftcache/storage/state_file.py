@@ -4,8 +4,6 @@ The first line is a ``LogState`` value. It is followed by a block (see ``format`
 configuration at the time of writing. Later configurations are in the log and in snapshots.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

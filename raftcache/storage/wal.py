@@ -20,8 +20,6 @@ given up, oldest first, when the WAL exceeds ``max_history_bytes``, and entirely
 low on space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

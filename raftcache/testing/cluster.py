@@ -1,7 +1,5 @@
 """A local cluster with fault injection, for testing how applications handle failures."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import itertools

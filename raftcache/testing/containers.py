@@ -1,7 +1,5 @@
 """Testcontainers support. Requires the ``testcontainers`` package (https://testcontainers.com)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from testcontainers.core.container import DockerContainer

@@ -1,7 +1,5 @@
 """Starts server processes for local clusters and for the fault-injection harness."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -3,8 +3,6 @@
 Each node is a ``ServerProcess`` with its own configuration file, data directory and log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

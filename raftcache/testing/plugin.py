@@ -1,7 +1,5 @@
 """pytest plugin with the ``raftcache_cluster`` and ``raftcache_client`` fixtures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

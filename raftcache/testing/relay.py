@@ -7,8 +7,6 @@ the port ``target``. While ``target`` is ``null``, nothing is forwarded, not eve
 close, which simulates an unplugged cable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

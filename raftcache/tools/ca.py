@@ -1,7 +1,5 @@
 """A file-based certificate authority that issues node and client certificates."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

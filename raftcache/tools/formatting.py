@@ -1,7 +1,5 @@
 """Text formatting for lists, counts and rebalancing progress."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -8,8 +8,6 @@ Credentials and TLS options are read from environment variables. Command-line fl
 node's configuration are copied into the environment first.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools

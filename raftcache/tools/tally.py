@@ -18,8 +18,6 @@ The Python client is not used, because it retries and avoids the nodes that are 
 ``python -m raftcache.tools.tally`` runs the workload against ``RAFTCACHE_URLS``, for Compose.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

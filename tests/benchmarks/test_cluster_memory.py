@@ -1,7 +1,5 @@
 """Tests that real nodes stay below the documented bound on resident memory."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of the benchmark that counts calls, bytecodes and messages."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests that the benchmarks use default settings and count only successful requests."""
 
-from __future__ import annotations
-
 import tomllib
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Tests that the memory charged for each type and size is close to the memory allocated."""
 
-from __future__ import annotations
-
 import sys
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Tests of the generated benchmark page, and of the conditions for publishing it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

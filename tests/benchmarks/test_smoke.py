@@ -1,7 +1,5 @@
 """Smoke tests: every benchmark script starts, and a short comparison completes."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Functions that rewrite the nested results of an operation."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftcache.cache.engine.long_replies import PLACEHOLDER, resolve_placeholders

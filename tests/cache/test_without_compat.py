@@ -1,7 +1,5 @@
 """The state machine in a process that cannot import ``raftcache.compat``."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

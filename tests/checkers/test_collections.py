@@ -1,7 +1,5 @@
 """Tests that the collections model matches Valkey and detects non-linearizable histories."""
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import suppress

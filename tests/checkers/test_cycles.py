@@ -1,7 +1,5 @@
 """Tests of the dependency-cycle checker for transactions on arbitrary keys."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Any

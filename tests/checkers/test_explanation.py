@@ -1,7 +1,5 @@
 """Tests that a violation is described in plain words, and only as far as the history proves."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of history files, the ``check`` command and the HTML report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the linearizability checker: against brute force, on known cases, and at scale."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tests that the staleness checker flags exactly the reads that exceed their bound."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of strict serializability checking for transactions on the keys of one hash tag."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of ``raftcache backup`` and ``restore`` against real nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Tests of how CLI commands resolve addresses and credentials."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

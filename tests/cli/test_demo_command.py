@@ -1,7 +1,5 @@
 """Tests of ``raftcache demo`` with real processes and sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of ``raftcache demo`` in a terminal."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Keys, values and a server's replies cannot control the terminal."""
 
-from __future__ import annotations
-
 import json
 import sys
 

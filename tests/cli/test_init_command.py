@@ -1,7 +1,5 @@
 """Tests that ``raftcache init`` generates a working cluster and never overwrites files."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests of which nodes can join a cluster, as specified in docs/concepts/security.md."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the key commands: binary safety, failover and exit statuses."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 ``tests/docs`` runs both commands against real nodes.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

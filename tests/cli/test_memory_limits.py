@@ -1,7 +1,5 @@
 """Tests for the division of ``max_memory`` and the memory limits that are derived from it."""
 
-from __future__ import annotations
-
 import math
 import re
 import tomllib

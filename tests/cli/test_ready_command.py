@@ -1,7 +1,5 @@
 """Tests of ``raftcache ready``. TLS is covered in ``tests/packages``."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The bound on resident memory that a node process reports, in virtual time."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

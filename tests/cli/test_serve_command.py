@@ -1,7 +1,5 @@
 """Tests of ``raftcache serve``: help text, startup errors and resource limits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shlex

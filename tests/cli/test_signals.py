@@ -1,7 +1,5 @@
 """The effects of signals in each phase of a command, also as process 1 of a container."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests of the output and exit status of ``raftcache status``."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

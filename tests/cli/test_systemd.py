@@ -1,7 +1,5 @@
 """Tests of systemd notifications, using a real ``NOTIFY_SOCKET``."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import uuid

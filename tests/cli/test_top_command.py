@@ -1,7 +1,5 @@
 """Tests of ``raftcache top``."""
 
-from __future__ import annotations
-
 import json
 from unittest.mock import Mock
 

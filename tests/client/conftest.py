@@ -1,7 +1,5 @@
 """A cluster that the tests of the Python client share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that cached functions never return an invalidated value, and never wait without bound."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

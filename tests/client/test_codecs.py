@@ -1,7 +1,5 @@
 """Tests that cached functions return their own results, and of compression."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Tests of when the conflict loops end, on a clock that advances with each attempt."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

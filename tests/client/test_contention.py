@@ -1,7 +1,5 @@
 """Contended transactions in a simulated cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of wrong credentials, and of the rotation procedures in docs/operate/."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socketserver

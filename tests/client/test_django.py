@@ -1,7 +1,5 @@
 """Tests of invalidation, isolation and failures in the Django backend."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the client's arguments, and of how it classifies failures, against stub servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import pickle

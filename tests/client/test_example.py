@@ -1,7 +1,5 @@
 """Tests of the programs in examples/."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that a node failure is invisible to users of the client and of the Django backend."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the client in servers and job queues, under green threads and on emulated systems."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

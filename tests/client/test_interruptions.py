@@ -1,7 +1,5 @@
 """Tests for signal handlers, finalizers and cancellation, and for disconnected streams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

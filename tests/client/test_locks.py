@@ -1,7 +1,5 @@
 """Tests of the client's locks on a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Tests for the client's side of the lease protocol, without I/O."""
 
-from __future__ import annotations
-
 import json
 import os
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Tests for near caches and ``/v1/leases`` on real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

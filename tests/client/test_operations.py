@@ -1,7 +1,5 @@
 """Tests of the client's operations on a real cluster, most of them for both client classes."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -1,7 +1,5 @@
 """A client moves to another cluster only if no URL leads to its own."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 from urllib.parse import urlsplit

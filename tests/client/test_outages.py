@@ -1,7 +1,5 @@
 """Tests of overlapping attempts and of outages, against stub servers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The client neither multiplies the load of a slow cluster nor stays at a failed node."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock
 

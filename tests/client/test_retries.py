@@ -1,7 +1,5 @@
 """Tests of the client's dated writes, on a node whose groups retain only two records."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

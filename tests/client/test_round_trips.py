@@ -1,7 +1,5 @@
 """Tests that a multi-key call sends one request per batch."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from functools import partial

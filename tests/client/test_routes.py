@@ -1,7 +1,5 @@
 """The client sends requests to nodes that can serve them."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.simulation.cluster import PORTS

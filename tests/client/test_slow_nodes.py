@@ -1,7 +1,5 @@
 """The client leaves a node that is slower than another one, and only such a node."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

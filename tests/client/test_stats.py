@@ -1,7 +1,5 @@
 """Tests of ``Client.stats``."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

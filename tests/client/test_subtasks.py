@@ -1,7 +1,5 @@
 """Tests of the attempts and probes that a call advances itself."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

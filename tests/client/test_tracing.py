@@ -1,7 +1,5 @@
 """Tests of the client's spans. ``tests/server/test_traces.py`` follows a trace to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

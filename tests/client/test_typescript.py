@@ -1,7 +1,5 @@
 """Tests of examples/typescript, with a password and mutual TLS."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

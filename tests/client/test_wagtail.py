@@ -4,8 +4,6 @@ Each listing is compared with the result of the test's own SQL. It is stale if t
 no change was in progress during the request.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests for the client's errors when a URL refers to a port that does not serve HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Fixtures for tests of a simulated cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster.stage import Stage

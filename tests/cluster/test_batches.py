@@ -1,7 +1,5 @@
 """Batching of the requests that arrive in one event-loop tick."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Clients that choose colliding keys, members, operations and scripts."""
 
-from __future__ import annotations
-
 import _imp
 import random
 from collections.abc import Iterator

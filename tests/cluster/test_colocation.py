@@ -1,7 +1,5 @@
 """Key colocation by the ``colocate_prefixes`` setting."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The evaluators that a node has without ``compat``."""
 
-from __future__ import annotations
-
 from raftcache.cache.ops import Execute, Move, Result, Set, Status
 from raftcache.cluster.replica.evaluator import Evaluator
 from raftcache.cluster.request_context import RequestContext

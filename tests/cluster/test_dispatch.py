@@ -1,7 +1,5 @@
 """Tests of the delivery of messages and events to components."""
 
-from __future__ import annotations
-
 from annotationlib import Format, get_annotations
 
 from raftcache.cluster.dispatch import Dispatcher, NodeEvent, handles

@@ -2,8 +2,6 @@
 ``tests/compat/redis/server``.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

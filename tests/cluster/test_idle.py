@@ -1,7 +1,5 @@
 """Tests of what an idle node does, and of what wakes it."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from raftcache.cluster.dispatch import CONTROL_INTERVAL_S, SETTLE_S

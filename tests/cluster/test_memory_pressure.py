@@ -1,7 +1,5 @@
 """The reports on the fullest group, evictions and rejected writes, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Delete, Status

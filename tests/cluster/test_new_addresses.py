@@ -1,7 +1,5 @@
 """A cluster returns after all of its addresses change, given correct settings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

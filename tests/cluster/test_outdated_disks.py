@@ -1,7 +1,5 @@
 """The restart check of whole nodes, with the default ``restart_wait``."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cluster.slots import SlotMap

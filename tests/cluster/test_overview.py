@@ -1,7 +1,5 @@
 """The cluster overview that every node provides."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

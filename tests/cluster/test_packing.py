@@ -1,7 +1,5 @@
 """Very large commands and transactions, which are planned, forwarded and decoded in chunks."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Generator
 from typing import Any

@@ -1,7 +1,5 @@
 """A broken link, a slow link or a lost group affects only the requests that depend on it."""
 
-from __future__ import annotations
-
 from itertools import permutations
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Initial placement of groups on nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given, settings

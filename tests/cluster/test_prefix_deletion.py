@@ -1,7 +1,5 @@
 """Tests of deletion by prefix on a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

@@ -1,7 +1,5 @@
 """The index of patterns and tracked prefixes."""
 
-from __future__ import annotations
-
 import random
 
 from raftcache.cluster.prefixes import PrefixIndex

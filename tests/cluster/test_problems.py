@@ -1,7 +1,5 @@
 """The list of problems, and the verdict on stopping a node."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

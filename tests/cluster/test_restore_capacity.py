@@ -1,7 +1,5 @@
 """The capacity check that precedes a restore, against what the groups then accept."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Listings, deletions by prefix, ``KEYS`` and ``SCAN`` miss no key when groups split."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

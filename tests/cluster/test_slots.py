@@ -1,7 +1,5 @@
 """Properties of the key-to-slot and slot-to-group mappings that routing and clients rely on."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

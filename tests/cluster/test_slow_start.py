@@ -1,7 +1,5 @@
 """A node that takes long to load its data, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Watches, leases, blocked clients, backups and whole-keyspace commands across a split."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

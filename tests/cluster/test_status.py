@@ -1,7 +1,5 @@
 """Readiness during leader and membership changes, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs

@@ -1,7 +1,5 @@
 """Leader tracking and address lookup in ``Topology``."""
 
-from __future__ import annotations
-
 from tests.support.cluster.stage import topology_of
 
 

@@ -1,7 +1,5 @@
 """A waiting node reports which peers are unreachable, and why."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.simulation.cluster import Cluster

@@ -1,7 +1,5 @@
 """Versions keep increasing when a group loses its log."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache import Machine

@@ -1,7 +1,5 @@
 """The comparison of authentication settings, and the places that show warnings."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A credential means the same to the server, the CLI and the client, whatever its source."""
 
-from __future__ import annotations
-
 import codecs
 import os
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Parsing and formatting of durations and sizes."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The seeded loop of the component fuzzers that do not use Hypothesis."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Fuzzer for ACL users: every shortcut agrees with the check of a single request."""
 
-from __future__ import annotations
-
 from itertools import permutations, product
 
 from hypothesis import given, settings

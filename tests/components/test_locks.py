@@ -4,8 +4,6 @@ Clients with drifting clocks are paused, cut off and canceled in simulated time.
 rejects, delays and drops their requests and responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -4,8 +4,6 @@ They cover what the reference model leaves open: every eviction order, and clean
 several log entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import islice

@@ -1,7 +1,5 @@
 """Fuzzers and examples in which the state machine must match the reference model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import product
 from random import Random

@@ -4,8 +4,6 @@ Modeled leaders follow ``raftcache.cluster.replica.near_leases``, and write each
 protocol allows it. Messages are delayed and reordered.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from base64 import b64encode

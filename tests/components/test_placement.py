@@ -1,7 +1,5 @@
 """Fuzzer for replica placement: plans for random clusters follow ``control.planner``."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import combinations, product

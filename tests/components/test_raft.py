@@ -1,7 +1,5 @@
 """Runs of the fuzzer for whole Raft groups (``tests.support.raft.fuzzer``)."""
 
-from __future__ import annotations
-
 import ast
 from random import Random
 

@@ -4,8 +4,6 @@ Two nodes copy the histories of two groups in pages, which are delayed and dupli
 slowly, disconnect after any event, and resume on either node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Sources, precedence and validation of settings."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

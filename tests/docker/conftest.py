@@ -1,7 +1,5 @@
 """A Docker engine and cluster shared by the tests in this package, and torn down after them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

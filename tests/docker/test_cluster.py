@@ -1,7 +1,5 @@
 """Tests of a containerized cluster: its layout, hardening, and consistency under faults."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Static checks of the Compose file and its node settings. No container is started."""
 
-from __future__ import annotations
-
 import re
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the Prometheus service in ``docker/compose.yaml``."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

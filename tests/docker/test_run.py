@@ -1,7 +1,5 @@
 """Tests of ``python -m jepsen_like run --system docker``, which injects faults through Docker."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the commands of the Docker tutorial run verbatim and keep the cluster consistent."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

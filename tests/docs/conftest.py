@@ -1,7 +1,5 @@
 """A cluster shared by the examples of all documentation pages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

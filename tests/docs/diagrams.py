@@ -4,8 +4,6 @@
 are legible in light and dark mode.
 """
 
-from __future__ import annotations
-
 from html import escape
 from typing import Final
 

@@ -4,8 +4,6 @@
 chromium and an idle machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import io

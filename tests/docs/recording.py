@@ -4,8 +4,6 @@
 demo's default ports.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the reading order and the debugging commands in code-layout.md."""
 
-from __future__ import annotations
-
 import pkgutil
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests that the shell and Python examples in the documentation behave as documented."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

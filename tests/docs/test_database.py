@@ -1,7 +1,5 @@
 """Runs the examples of the database guide, and reproduces the limits that it states."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that warnings about lost, repeated or stale data refer to a list of exceptions."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.paths import ROOT

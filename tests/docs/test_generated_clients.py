@@ -3,8 +3,6 @@
 The programs in ``generated_clients/`` use the guide's connection code to call more endpoints.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -4,8 +4,6 @@ Most commands on these pages run for minutes or require root. The quick ones are
 flags of all of them are checked.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """Runs the documented nginx and HAProxy configurations, with a password and TLS."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

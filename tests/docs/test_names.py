@@ -1,7 +1,5 @@
 """Tests that the files, headings, make targets and modules named in the documentation exist."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from functools import cache

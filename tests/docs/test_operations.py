@@ -3,8 +3,6 @@
 ``systemctl`` commands are emulated by starting and stopping local processes.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

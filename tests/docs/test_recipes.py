@@ -1,7 +1,5 @@
 """Tests that run the examples in docs/develop with real clients and frameworks."""
 
-from __future__ import annotations
-
 import http.cookiejar
 import re
 import shutil

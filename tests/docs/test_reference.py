@@ -1,7 +1,5 @@
 """Tests that the generated reference pages match the code."""
 
-from __future__ import annotations
-
 import pkgutil
 import re
 import runpy

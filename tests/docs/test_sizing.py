@@ -1,7 +1,5 @@
 """Tests the figures of the sizing guide against the code."""
 
-from __future__ import annotations
-
 from raftcache.cluster.control.splitter import automatic_target
 from raftcache.common.units import parse_size
 from raftcache.config import memory

@@ -1,7 +1,5 @@
 """Writes the recordings of the current cluster version. It never overwrites a file."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The parts of the format that a replay cannot show completely."""
 
-from __future__ import annotations
-
 import ast
 import hashlib
 from collections.abc import Iterator

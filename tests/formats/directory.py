@@ -1,7 +1,5 @@
 """The data directory of a node that joined another, received snapshots, and then ran alone."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

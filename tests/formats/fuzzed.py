@@ -1,7 +1,5 @@
 """Logs from the generators of the fuzzers, with the production limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import product

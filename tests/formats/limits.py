@@ -1,7 +1,5 @@
 """Logs that reach the production limits, which random operations on a few keys never do."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, product
 from random import Random

@@ -3,8 +3,6 @@
 A replay reads only the recorded bytes, so the generators may change freely.
 """
 
-from __future__ import annotations
-
 import lzma
 import re
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The location of the recordings, and the advice after a failure."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Replies to the Redis commands and scripts that a state machine cannot evaluate alone."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

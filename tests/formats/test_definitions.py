@@ -1,7 +1,5 @@
 """The encoded types, constants and shared functions equal the recorded ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

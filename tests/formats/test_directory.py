@@ -1,7 +1,5 @@
 """A node starts from the recorded data directory of each supported cluster version."""
 
-from __future__ import annotations
-
 import json
 from hashlib import sha1
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The recorded logs produce the recorded results and states, with and without shortcuts."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any, Final, get_args
 

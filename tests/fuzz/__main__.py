@@ -1,7 +1,5 @@
 """Fuzz a target for a given time, or replay saved inputs."""
 
-from __future__ import annotations
-
 import argparse
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Coverage-guided mutation fuzzer. Inputs that reach new lines of raftcache join the pool."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import pkgutil

@@ -1,7 +1,5 @@
 """Runs of every fuzz target on its saved corpus and on new inputs."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

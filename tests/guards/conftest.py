@@ -1,7 +1,5 @@
 """Disable a scenario's guards for the duration of its unguarded run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Scenarios for entry acknowledgments (guarantees 1 and 4)."""
 
-from __future__ import annotations
-
 from raftcache.raft import messages as wire
 from raftcache.raft.log.proposals import ProposalOutcome
 from tests.support.raft.harness import outcomes

@@ -1,7 +1,5 @@
 """Scenarios for log appends (guarantees 2 and 7)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.raft import messages as wire

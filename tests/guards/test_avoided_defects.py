@@ -4,8 +4,6 @@
 in ``test_outcomes``.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 from pathlib import Path

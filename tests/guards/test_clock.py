@@ -1,7 +1,5 @@
 """Scenarios for the group clock (guarantee 9, applied to TTLs)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Get

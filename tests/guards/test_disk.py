@@ -4,8 +4,6 @@
 lose without them.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.simulation.env.runtime import SimRuntime

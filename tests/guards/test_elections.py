@@ -3,8 +3,6 @@
 See Raft dissertation, sections 4.2.3 (disruptive servers), 6.2 (CheckQuorum) and 9.6 (PreVote).
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.raft.log.proposals import ProposalOutcome

@@ -1,7 +1,5 @@
 """Scenario for entries that a full cache must not evict."""
 
-from __future__ import annotations
-
 from raftcache.cache import Machine
 from raftcache.cache.ops import Condition, Configure, LogCommand, Match, Set, Status
 from tests.support.raft.scenario import scenario

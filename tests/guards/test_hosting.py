@@ -1,7 +1,5 @@
 """Scenarios for creating and deleting replicas on full nodes (``cluster.replica.manager``)."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

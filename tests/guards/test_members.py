@@ -4,8 +4,6 @@ There is one scenario for each rule and one for each node that can fail during a
 that need full nodes are in ``test_hosting``.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.config.tuning import MAX_LEASE_S

@@ -1,7 +1,5 @@
 """Scenarios for clients that compute a value for a missing key."""
 
-from __future__ import annotations
-
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch
 from raftcache.cache.ops import (

@@ -1,7 +1,5 @@
 """Scenarios for proposal outcomes (guarantee 10)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Scenarios for peer connections (guarantees 1, 6, 11 and 12)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.raft import messages as wire

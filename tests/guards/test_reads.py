@@ -1,7 +1,5 @@
 """Scenarios for linearizable reads and leases (guarantee 9; Raft dissertation, section 6.4)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcache.config.tuning import MAX_LEASE_S

@@ -4,8 +4,6 @@ See "Viewstamped Replication Revisited", section 4.3, the crash vector of Michae
 2017), and ``raftcache.raft.repair.recovery``. Clusters are in-memory unless stated otherwise.
 """
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that every guard has a scenario, and that every defect and guarantee is covered."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from pathlib import Path

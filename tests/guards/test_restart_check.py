@@ -1,7 +1,5 @@
 """A replica whose disk has lost its last writes unnoticed erases nothing on the others."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Scenarios for snapshot transfers (guarantees 1 and 2)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 They use full nodes with disks. See ``raftcache.raft.transport.identity``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

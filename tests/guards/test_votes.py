@@ -1,7 +1,5 @@
 """Scenarios for votes (guarantees 3 to 5; Election Safety in Raft figure 3)."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

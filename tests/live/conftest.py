@@ -1,7 +1,5 @@
 """Configuration for the live harness tests, which use uvloop like real runs."""
 
-from __future__ import annotations
-
 import os
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Tests of batch generation, retries, and the recording of each part in the history."""
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of which operations count as evidence for a check."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.checkers.history import Operation

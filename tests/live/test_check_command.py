@@ -1,7 +1,5 @@
 """Tests of ``python -m jepsen_like check DIR``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

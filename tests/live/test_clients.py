@@ -1,7 +1,5 @@
 """Tests that clients classify errors as rejected, rejected for a full disk, or unknown."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -4,8 +4,6 @@ Each run takes 10 to 30 s. A system must fail because of its responses, not beca
 recover.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of ``run --url`` against a full cache that requires a password and a client certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

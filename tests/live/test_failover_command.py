@@ -1,7 +1,5 @@
 """Failovers of real processes, as the clients of the surviving nodes see them."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.__main__ import main

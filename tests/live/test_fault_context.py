@@ -1,7 +1,5 @@
 """Tests of overlapping faults on one node."""
 
-from __future__ import annotations
-
 import asyncio
 
 from jepsen_like.live.fault_context import FaultContext

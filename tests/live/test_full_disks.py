@@ -1,7 +1,5 @@
 """Tests of disk-full faults: injection, statistics, and the behavior of a real cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The large test, at a small size."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

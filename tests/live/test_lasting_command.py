@@ -1,7 +1,5 @@
 """A full cluster of real processes under each lasting fault."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of real raftcache processes under ``python -m jepsen_like run``."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

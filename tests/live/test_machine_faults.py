@@ -1,7 +1,5 @@
 """Tests of clock jumps, slow disks and full disks on real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

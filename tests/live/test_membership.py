@@ -1,7 +1,5 @@
 """Tests of the membership and upgrade nemeses."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

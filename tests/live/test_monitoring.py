@@ -1,7 +1,5 @@
 """Under each lasting fault, the monitoring reports what the guide's table of faults states."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the effect of namespace network faults on real packets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests of ``run --command`` and ``run --system package.module:function``."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """Tests that each proxy fault affects exactly the intended direction."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

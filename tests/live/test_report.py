@@ -1,7 +1,5 @@
 """Tests of a run's statistics and HTML report."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """Tests of complete runs against an in-process system, with and without defects."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """The sample of the fault-injection harness in the default tier."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the feature workload selection, and of the checks and the report of a soak test."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import inspect

@@ -1,7 +1,5 @@
 """Tests of a worker's figures and of the bounded key pool, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

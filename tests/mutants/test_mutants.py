@@ -1,7 +1,5 @@
 """Tests of the mutant patches and of ``python -m jepsen_like mutants``."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that every declared shortcut exists, and that every shortcut is declared."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

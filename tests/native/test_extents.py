@@ -1,7 +1,5 @@
 """Tests of a server's allocator. Each runs in its own process, since it cannot be uninstalled."""
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Memory errors often leave results unchanged, so the other tests cannot detect th
 also the only build without ``NDEBUG``, so only these tests check the C assertions.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 A comparison cannot detect a setting that is off by default, so these tests analyze the code.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A release build shared by all tests that install it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

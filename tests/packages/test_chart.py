@@ -1,7 +1,5 @@
 """Tests that the Helm chart renders valid Kubernetes objects whose pods form a cluster."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that pyproject.toml declares every imported package, and that constraints.txt pins it."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

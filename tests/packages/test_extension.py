@@ -1,7 +1,5 @@
 """Tests that the C extension builds and loads or fails clearly."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

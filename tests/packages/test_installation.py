@@ -1,7 +1,5 @@
 """Installation without root, with pip and uv, from a checkout, a Git URL and a wheel."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

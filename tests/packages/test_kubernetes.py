@@ -1,7 +1,5 @@
 """Tests that run the commands of docs/operate/kubernetes.md on a real cluster and image."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Tests of version consistency and of the artifacts that ``make dist`` builds."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests of the decisions of the chart's rollout controller."""
 
-from __future__ import annotations
-
 import runpy
 import ssl
 from functools import partial

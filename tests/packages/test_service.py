@@ -4,8 +4,6 @@ The five pages that lead to a production deployment are followed on three contai
 real systemd.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

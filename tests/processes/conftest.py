@@ -1,7 +1,5 @@
 """Fixtures for tests of clusters of real processes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 

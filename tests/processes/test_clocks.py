@@ -1,7 +1,5 @@
 """TTLs and the cluster time on real processes."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

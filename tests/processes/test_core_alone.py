@@ -1,7 +1,5 @@
 """Three real nodes and the CLI, run from a copy of the package that has no ``compat``."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

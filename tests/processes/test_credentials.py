@@ -2,8 +2,6 @@
 docs/operate/tls.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence

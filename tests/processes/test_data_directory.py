@@ -1,7 +1,5 @@
 """A node rejects an unusable data directory with a clear error."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

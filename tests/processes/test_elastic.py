@@ -5,8 +5,6 @@ replica moves. Each *span* is a generator that starts an interaction before the 
 it afterward.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

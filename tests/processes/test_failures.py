@@ -1,7 +1,5 @@
 """Nodes crash, stop and restart under load without losing acknowledged writes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -1,7 +1,5 @@
 """Full disks on real processes, with a small tmpfs as each node's data directory."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -3,8 +3,6 @@
 A collection is built and changed by commands with the most arguments allowed, and read as a whole.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import time

@@ -1,7 +1,5 @@
 """Tests for the demo and the pytest fixture's cluster on an emulated macOS."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Adding a command takes only one function in one new file."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each node has a reserved share of a core, which is larger on a slow machine. The
 overload the nodes, and other processes hardly disturb them.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -1,7 +1,5 @@
 """With five nodes and three replicas, nodes serve groups that they do not host."""
 
-from __future__ import annotations
-
 import aiohttp
 import pytest
 

@@ -1,7 +1,5 @@
 """The documented recovery from a log entry that fails on every replica, on real processes."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

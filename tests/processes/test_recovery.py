@@ -1,7 +1,5 @@
 """No data is lost silently when nodes lose their memory or restart from a stale directory."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Rolling upgrades: to the next cluster version, to an incompatible build and from the baseline."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Moving a full node to a smaller container."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Requests and replies near the default size limits, on a cluster of real processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

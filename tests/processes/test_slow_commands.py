@@ -1,7 +1,5 @@
 """Writes on every protocol outlast a script that blocks their group, with default timeouts."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

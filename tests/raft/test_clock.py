@@ -1,7 +1,5 @@
 """Tests for the group clock: state machine time never runs faster than real time."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -5,8 +5,6 @@ absence in the engine (``Host``). If a new release fixes the defect, the test fa
 can be removed.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import importlib.metadata

@@ -3,8 +3,6 @@
 A rejected proposal is in no log. An accepted proposal is never lost or reported as not applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -3,8 +3,6 @@
 PySyncObj reports failures for commands that may still be applied, and sometimes reports nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any

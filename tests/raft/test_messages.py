@@ -1,7 +1,5 @@
 """Tests for message decoding: any input yields typed messages or a ``WireError``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pickle

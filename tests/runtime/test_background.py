@@ -1,7 +1,5 @@
 """Tests of the background scheduler, on a clock that only the work advances."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that ``buggify`` never fires in production and is determined by the seed in simulations."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that child processes do not inherit secrets from the environment."""
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

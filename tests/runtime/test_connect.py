@@ -1,7 +1,5 @@
 """Tests of ``AsyncioRuntime.connect`` with real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Tests of ``Disk`` on real, failing and simulated system calls, including power failures."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

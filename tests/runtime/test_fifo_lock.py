@@ -1,7 +1,5 @@
 """Mutual exclusion, order and cancellation of ``FifoLock``."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that resident memory is collapsed into huge pages and sparsely used memory is not."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import mmap

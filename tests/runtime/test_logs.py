@@ -1,7 +1,5 @@
 """Tests that each event produces one log line, from structlog or from a library."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that output for operators never blocks a node, and that lost lines are counted."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

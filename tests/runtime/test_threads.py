@@ -1,7 +1,5 @@
 """Tests of the thread pool: results, errors, concurrency and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Decryption of TLS records with OpenSSL."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import random

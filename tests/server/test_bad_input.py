@@ -1,7 +1,5 @@
 """Hostile input of the maximum size, for every endpoint and command with the default limits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

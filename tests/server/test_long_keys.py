@@ -1,7 +1,5 @@
 """Keys of the default maximum length, in virtual time."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from typing import Any

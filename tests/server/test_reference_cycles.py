@@ -3,8 +3,6 @@
 A node runs the garbage collector rarely, and almost never on old objects (see ``GC_THRESHOLDS``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

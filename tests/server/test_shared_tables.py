@@ -1,7 +1,5 @@
 """Tests that fill the node's tables with the largest and the most entries that input can cause."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from itertools import product

@@ -1,7 +1,5 @@
 """Tests that spans reach a collector, which decodes them with OpenTelemetry's own definitions."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Fixtures for the simulator tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.jepsen.world import World

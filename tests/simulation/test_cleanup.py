@@ -1,7 +1,5 @@
 """Tests that a finished run is freed."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

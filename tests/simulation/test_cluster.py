@@ -3,8 +3,6 @@
 These tests check the simulator itself. Use ``python -m jepsen_like sim`` to run thousands of seeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the options, output and replay commands of ``python -m jepsen_like sim``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

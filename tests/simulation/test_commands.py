@@ -5,8 +5,6 @@ replies as one node with one group and no shortcuts, which receives one request 
 cannot reveal a bug in code that both execute.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """Tests that a seed determines its run byte for byte, regardless of ``PYTHONHASHSEED``."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

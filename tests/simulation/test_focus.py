@@ -1,7 +1,5 @@
 """Tests that short ranges of default seeds cover every feature together with its faults."""
 
-from __future__ import annotations
-
 import shlex
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Tests of the check that a healthy node replies within the request timeout."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

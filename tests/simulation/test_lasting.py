@@ -1,7 +1,5 @@
 """Runs with a fault that never heals, and their selection."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

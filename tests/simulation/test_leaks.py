@@ -4,8 +4,6 @@ Clients use every feature during a few faults. Then they disconnect, and all key
 node may now hold only what a new node holds, and what ``RETAINED`` and ``BOUNDS`` permit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import Counter

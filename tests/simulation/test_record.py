@@ -1,7 +1,5 @@
 """Tests for the record files of the ``sim`` command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

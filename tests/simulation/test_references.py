@@ -3,8 +3,6 @@
 A stale reference raises no error during a run. It silently disables a check or a fault.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from functools import cache

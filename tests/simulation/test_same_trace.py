@@ -1,7 +1,5 @@
 """Tests of the comparison of simulator traces between commits."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

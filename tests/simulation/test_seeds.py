@@ -4,8 +4,6 @@ The sample is bounded by seed count instead of time, so it is the same on every 
 failure is printed with the command that replays it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the log-based checkers detect anomalies and accept correct histories."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any

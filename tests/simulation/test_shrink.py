@@ -1,7 +1,5 @@
 """Tests for fault schedule files and for shrinking failing runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

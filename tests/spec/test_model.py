@@ -1,7 +1,5 @@
 """Tests of the protocol specification and its runner."""
 
-from __future__ import annotations
-
 import pkgutil
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Use small WAL segments, so that a few entries span several of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

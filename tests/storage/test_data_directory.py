@@ -1,7 +1,5 @@
 """Tests for ``identity.json``, including the checksum seed without which the WAL appears empty."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Final

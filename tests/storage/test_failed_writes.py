@@ -1,7 +1,5 @@
 """Tests of failed disk writes that coincide with restarts, recovery or the removal of a replica."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 

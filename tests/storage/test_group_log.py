@@ -6,8 +6,6 @@ responding to RPCs". ``GroupLog`` reports what is stable through ``durable_index
 ``jepsen_like/guards/catalog.py``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

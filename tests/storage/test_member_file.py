@@ -1,7 +1,5 @@
 """Tests that the ``members`` file survives disk faults, or that its corruption is detected."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

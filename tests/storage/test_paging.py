@@ -1,7 +1,5 @@
 """Tests that paged-out entries stay readable for as long as the log has them, and no longer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator
 from typing import Any

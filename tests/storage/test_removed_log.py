@@ -1,7 +1,5 @@
 """Tests for atomically removing and recreating a replica, and for the ``state`` file."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from typing import Final

@@ -1,7 +1,5 @@
 """Tests that a kill or power failure at any point during startup is recoverable."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.storage import NodeStorageHost, commands, fill

@@ -1,7 +1,5 @@
 """Tests for the shared WAL: all groups share one write and fdatasync, and durable data survives."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -5,8 +5,6 @@ contention and frequency scaling still inflate CPU time, so results are normaliz
 machine by timing a fixed calibration workload.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -1,7 +1,5 @@
 """Fixtures that discard or capture log events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A TCP proxy that loses responses, after the node has processed their requests."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

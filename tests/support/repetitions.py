@@ -1,7 +1,5 @@
 """Repetition counts of randomized tests. The nightly tier runs more repetitions than the others."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

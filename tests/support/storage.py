@@ -1,7 +1,5 @@
 """Storage test helpers: a simulated host whose disk can lose power at any point."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ tests.
 Valkey replies like Redis 7.2 and also supports the newer commands.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import socket

@@ -1,7 +1,5 @@
 """Polling with a timeout, for tests that use real processes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

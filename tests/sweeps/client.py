@@ -1,7 +1,5 @@
 """A client of all three protocols that returns the documented errors as a ``Failure``."""
 
-from __future__ import annotations
-
 import enum
 import json
 from collections.abc import Callable

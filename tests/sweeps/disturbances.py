@@ -1,7 +1,5 @@
 """The disturbances. Each calls ``World.strike`` once, and verifies that it has had an effect."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final

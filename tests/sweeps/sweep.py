@@ -7,8 +7,6 @@ request N steps before that instant, until the reply arrives too early to be dis
 Each case runs in a forked copy of one cluster, and so does not depend on any other case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """Sweeps of the requests that visit every group."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Sweeps of the requests whose effect must reach another client or node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Sweeps of cross-group transactions, which must be atomic and serializable."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from tests.sweeps.client import failed

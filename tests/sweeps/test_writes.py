@@ -1,7 +1,5 @@
 """Sweeps of forwarded writes, pipelines and retries."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

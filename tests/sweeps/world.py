@@ -10,8 +10,6 @@ Group   Leader                   Followers
 The nodes have disks and production timeouts. All messages of a *step* arrive at the same instant.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Tests of the ``raftcache_cluster`` fixture and the examples in docs/develop/testing.md."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of port allocation for nodes that may be restarted."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Shared cluster fixture that requests client certificates and has every type of listener."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of certificate generation, and of reloading certificates and passwords at run time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

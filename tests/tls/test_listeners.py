@@ -1,7 +1,5 @@
 """Tests of TLS, plaintext and Unix socket listeners on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

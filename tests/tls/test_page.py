@@ -1,7 +1,5 @@
 """Execution of the commands and settings in ``docs/operate/tls.md``."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of third-party clients and the ``raftcache`` CLI over TLS."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The message for each defect of a certificate names what to change."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Reloads of each TLS file on each port, intermediate CAs, and the resulting warnings."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """Tests that each count of the demos' tally rises for its cause, and for no other."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shlex

@@ -4,8 +4,6 @@ The cluster is configured like that of make demo. If names are given, only progr
 contains one of them are run.
 """
 
-from __future__ import annotations
-
 import argparse
 
 import pytest

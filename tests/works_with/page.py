@@ -1,7 +1,5 @@
 """Reader and writer of the tables in docs/reference/client-compatibility.md."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -4,8 +4,6 @@ Each program in ``backlog`` takes the number of jobs as its argument, and checks
 All limits have the default values for the size of the node.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ With the argument ``enqueue``, a program in ``full_cache`` enqueues jobs 0 to 9 
 creates the file ``active``, waits for the file ``filled``, and appends its number to ``done``.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

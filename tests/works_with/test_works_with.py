@@ -1,7 +1,5 @@
 """Tests that docs/reference/client-compatibility.md matches the actual results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Discovery of the example programs, which are described by their first line."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

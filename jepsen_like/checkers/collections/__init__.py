@@ -9,8 +9,6 @@ checker uses it through ``run``, where all keys form one object and an operation
 - ``streams``: stream commands and consumer groups.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Model of the hash commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.checkers.collections.keyspace import (

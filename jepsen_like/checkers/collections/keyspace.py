@@ -4,8 +4,6 @@ A value is a list ``[type, data]`` that JSON can represent. The module of each t
 data. A command's function takes a ``Keyspace`` and the arguments, and returns the reply.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Model of the list commands. A list holds its elements from left to right."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from jepsen_like.checkers.collections.keyspace import (

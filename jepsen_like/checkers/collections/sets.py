@@ -1,7 +1,5 @@
 """Model of the set commands. A set maps each member to 1."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from jepsen_like.checkers.collections.keyspace import (

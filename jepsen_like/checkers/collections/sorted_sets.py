@@ -3,8 +3,6 @@
 Only scores with an exact, short decimal representation are supported.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final

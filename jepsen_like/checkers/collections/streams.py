@@ -13,8 +13,6 @@ milliseconds.
 The ``entries-read`` counter and approximate trimming are not modeled.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ The margin is the limit minus the peak of the resident memory, kernel memory and
 The page cache does not count, because the kernel reclaims it, but the node's mapped code does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

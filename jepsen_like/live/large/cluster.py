@@ -1,7 +1,5 @@
 """The nodes of the large test, and the figures that are collected from them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """``python -m jepsen_like large``."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The cgroup test: the large test with each node in its own cgroup, and with large requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

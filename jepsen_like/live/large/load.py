@@ -3,8 +3,6 @@
 Sizes and rates count *payload*: keys and values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -4,8 +4,6 @@ A *stall* is the CPU time of the event loop's thread between two ticks of a time
 longest iteration by up to ``TICK_S``, and excludes the time that other processes take.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import runpy

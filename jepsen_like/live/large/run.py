@@ -1,7 +1,5 @@
 """The steps of the large test. The workers of a ``LiveRun`` record the history meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

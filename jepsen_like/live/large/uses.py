@@ -1,7 +1,5 @@
 """The *uses* of the cgroup test: large requests that ordinary applications send."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

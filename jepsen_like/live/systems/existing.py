@@ -4,8 +4,6 @@ The clients use only the given HTTP addresses, since the nodes' own may be unrea
 unique prefix to every key. Credentials come from the environment, as for the ``raftcache`` command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -11,8 +11,6 @@ Each fault may require a tool or privilege that is unavailable. ``MachineFaults.
 reports which.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

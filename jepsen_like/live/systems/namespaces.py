@@ -13,8 +13,6 @@ Delays, rate limits and half-open connections are not supported, because they ne
 discipline that not every kernel has. ``proxy`` supports them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -5,8 +5,6 @@ check (``is_serving``). The processes are started by ``raftcache.testing.launche
 outlive the run, even if the run is killed with SIGKILL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -12,8 +12,6 @@ proxy is involved, but no data arrives. Delays preserve order within a connectio
 connections. A lost packet delays its chunk, and all later chunks, by one retransmission timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

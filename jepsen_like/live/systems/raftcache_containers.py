@@ -9,8 +9,6 @@ If ``RAFTCACHE_IMAGE`` is set, that image is used. Otherwise, one is built. No c
 the run, because a watcher shell removes them when the run exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

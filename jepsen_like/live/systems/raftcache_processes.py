@@ -8,8 +8,6 @@ lower-numbered nodes in ``members``. Of any two nodes, at least one is therefore
 other's address, so a node that starts without data always gets in contact with the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ A system's module is imported on demand, so a missing dependency of one system d
 others.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Final
 

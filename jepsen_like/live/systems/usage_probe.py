@@ -4,8 +4,6 @@ This module imports only the standard library, because its source also runs insi
 a process ID and a directory as arguments.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Counting of *cases*: completed operations that could have exposed a violation of their check."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter

@@ -1,7 +1,5 @@
 """What a run checked, how much of it, and with which result. Most checks are workloads."""
 
-from __future__ import annotations
-
 from collections import Counter
 from string import digits
 from typing import Final

@@ -4,8 +4,6 @@ During the run, checking uses one process at idle priority. The keys that remain
 checked on all cores. A key that is not checked in time is reported as undecided, never as valid.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Generation of ``report.html``, a self-contained page that explains a run's verdict."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Sequence

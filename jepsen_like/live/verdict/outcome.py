@@ -1,7 +1,5 @@
 """The parameters and the outcome of a test run, from which reports are generated."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final

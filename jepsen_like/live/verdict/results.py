@@ -1,7 +1,5 @@
 """The results of a run: the contents of ``verdict.json`` and the other report files."""
 
-from __future__ import annotations
-
 import json
 import math
 import signal

@@ -1,7 +1,5 @@
 """Detection of a machine that is too busy for times and availability to be meaningful."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Generation of ``soak.md`` and ``soak.svg``, the report in the directory of a soak test."""
 
-from __future__ import annotations
-
 import math
 import os
 import platform

@@ -6,8 +6,6 @@ exposes leaks within a process. Each phase is divided into quarters, and the fir
 ignored as a warm-up.
 """
 
-from __future__ import annotations
-
 import csv
 import math
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ The commands run against values of every type, across groups and inside transact
 are checked in ``tests/compat/redis/same_as_valkey``.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -6,8 +6,6 @@ They favor operations that read some keys and write others: scripts, transaction
 Critique of ANSI SQL Isolation Levels", 1995).
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Base class of the request generators."""
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence

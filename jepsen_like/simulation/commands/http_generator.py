@@ -1,7 +1,5 @@
 """Generator of HTTP requests. It takes the endpoints without data from the server's table."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 A command that the generator does not know gets a key followed by numeric arguments.
 """
 
-from __future__ import annotations
-
 import base64
 import struct
 from collections.abc import Callable

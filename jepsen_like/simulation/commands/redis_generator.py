@@ -8,8 +8,6 @@ command is not in ``SYNTAX``, for example because it is new, the generator puts 
 key positions and arbitrary values elsewhere.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 import re

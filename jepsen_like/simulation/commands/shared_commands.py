@@ -1,7 +1,5 @@
 """The few Redis commands that contending clients send, and their sequential specification."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple

@@ -13,8 +13,6 @@ with an unknown outcome may have caused any later change, or none. The keys neve
 never evicted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final

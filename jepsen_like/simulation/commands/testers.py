@@ -5,8 +5,6 @@ fail once the cluster has recovered. The contents of the replies are checked wit
 ``tests/simulation/test_commands.py``.
 """
 
-from __future__ import annotations
-
 import json
 from abc import abstractmethod
 from collections.abc import Sequence

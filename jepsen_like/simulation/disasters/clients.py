@@ -3,8 +3,6 @@
 The clients check only the guarantees that still hold after a Raft group loses acknowledged writes.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Awaitable, Callable, Collection

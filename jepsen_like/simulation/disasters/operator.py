@@ -1,7 +1,5 @@
 """A simulated operator that wipes nodes and performs the documented recovery procedure."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Collection

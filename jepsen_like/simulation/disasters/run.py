@@ -1,7 +1,5 @@
 """A single run in which the cluster suffers one or two disasters and recovers from each."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections import Counter

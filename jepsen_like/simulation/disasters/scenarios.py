@@ -3,8 +3,6 @@
 Each scenario function returns when the simulated operator can begin the recovery procedure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Watches of the Python client during disaster scenarios. One starts at each node."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count

@@ -4,8 +4,6 @@ A connection that closes its socket in a finalizer does so deterministically, be
 the cycle collector.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -10,8 +10,6 @@ Urgent data and keep-alive probes are not modeled, so an endpoint that only read
 the remote machine is down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

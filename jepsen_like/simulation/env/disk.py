@@ -16,8 +16,6 @@ is a POSIX file system with a page cache and the weakest guarantees that the sta
 - ``pwrite`` may perform a short write.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

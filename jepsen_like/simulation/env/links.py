@@ -5,8 +5,6 @@
 in simulated seconds, and all random choices come from one generator.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Final

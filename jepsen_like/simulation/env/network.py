@@ -6,8 +6,6 @@ after ``tcp_timeout``. On a refusing link, existing connections are reset and ne
 immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -6,8 +6,6 @@ runs them in order, like SIGSTOP and SIGCONT. Callbacks take no simulated time u
 slowed down (``Process.slow``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

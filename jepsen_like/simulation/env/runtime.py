@@ -1,7 +1,5 @@
 """The simulated implementation of ``raftcache.runtime.effects.Runtime``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util

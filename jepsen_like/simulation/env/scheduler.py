@@ -6,8 +6,6 @@ disks and faults), which crashes and pauses do not affect. An exception in a pro
 always reported as a violation, with its traceback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import random

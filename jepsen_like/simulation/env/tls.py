@@ -6,8 +6,6 @@ same certificates as real TLS, and rejects replayed handshakes. It provides no s
 encrypted and certificates can be forged.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import struct

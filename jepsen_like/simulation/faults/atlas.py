@@ -1,7 +1,5 @@
 """Tracks which nodes store each group's data, so that faults never destroy a majority of it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 

@@ -7,8 +7,6 @@ directory or its peers must then reject it before it does any harm.
 Every setting in ``raftcache.config.schema`` is listed in ``VARIED``, ``MUST_MATCH`` or ``FIXED``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence

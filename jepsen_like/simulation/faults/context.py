@@ -6,8 +6,6 @@ disks, only a minority of each group's replicas may be without their data. Only 
 exceeds these limits, and no further data is lost until that recovery completes.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol

@@ -7,8 +7,6 @@ An older copy and a corrupt last WAL block may go undetected, so they affect one
 That node's ``restart_wait`` outlasts the other faults (see ``Cluster.settings``).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Final

@@ -10,8 +10,6 @@ The simulated operator calls ``ForcedRecovery.force`` directly. It also repeats 
 arbitrary times, as a real operator would after a timeout. The node must reject a repeated request.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from typing import Final

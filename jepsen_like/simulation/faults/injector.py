@@ -1,7 +1,5 @@
 """The fault injector, which starts each fault on schedule and heals all faults at the end."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Final

@@ -5,8 +5,6 @@ For 50% of them, another fault is injected just as a node reaches one of the ste
 replica (see the ``triggered`` module).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Network faults: partitions, resets, delays, packet loss and replayed connections."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

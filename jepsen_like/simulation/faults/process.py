@@ -1,7 +1,5 @@
 """Process and machine faults: crashes, restarts, pauses, suspends, slow CPUs and clock skew."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import Final

@@ -5,8 +5,6 @@ stream never does this, but Raft's safety must not depend on that. Forwarded cli
 their replies are not duplicated, because they do rely on the stream's guarantees.
 """
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import Final

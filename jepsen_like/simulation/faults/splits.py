@@ -1,7 +1,5 @@
 """Splits of groups, and faults at each of their steps."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ corrupted the value of a key, the replica would serve that value until the repli
 their state digests, and the other checkers would correctly report a violation.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from typing import Final

@@ -3,8 +3,6 @@
 Rare states last only milliseconds, so randomly timed faults almost never coincide with them.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

@@ -6,8 +6,6 @@ operations share one counter. An ``Idempotent`` may be submitted and logged any 
 all its successful results must be those of one execution.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

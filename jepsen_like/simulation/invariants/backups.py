@@ -4,8 +4,6 @@ A wrong confirmation is visible in the backup only if other groups also change i
 order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from jepsen_like.simulation.cluster import SimNode

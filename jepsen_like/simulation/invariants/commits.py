@@ -9,8 +9,6 @@ Bernstein, Hadzilacos and Goodman, 1987, section 7.3). Clients would observe a w
 if another node also reached the opposite decision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

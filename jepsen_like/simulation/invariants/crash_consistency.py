@@ -8,8 +8,6 @@ because the writes that follow a failed one are the least tested. They also run 
 file was deleted or recycled, especially by a node that has rebuilt its bookkeeping at a restart.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from typing import Final

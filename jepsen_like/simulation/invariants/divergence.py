@@ -5,8 +5,6 @@
 - After the last fault, no replica remains stopped or differs from the majority.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from jepsen_like.simulation.cluster import Cluster, SimNode

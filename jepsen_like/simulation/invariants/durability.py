@@ -8,8 +8,6 @@ The simulated disk tracks which data would survive. An entry counts as durable i
 in a durable file, regardless of the rest of that file, or if a snapshot covers its index.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """A record of the client operations behind each logged ``Effects``, for ``at_most_once``."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

@@ -18,8 +18,6 @@ down, and to the lease holders when a key changes or expires. It occasionally re
 replica as well.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ Such a replica could help elect a leader that lacks a committed write. Clients w
 only after two more faults, so this checker detects the cause directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

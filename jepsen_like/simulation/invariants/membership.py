@@ -18,8 +18,6 @@ An unsafe change affects clients only after two or three more faults, so the rul
   explicit confirmation.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 

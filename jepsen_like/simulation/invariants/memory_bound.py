@@ -5,8 +5,6 @@ it, the other entries may exceed the space that they last had by only 1/10 of th
 per path, and what cross-group transactions hold.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ A client that switches between nodes must never see cluster time decrease by mor
 ``raftcache.cluster.metadata.clock``.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from jepsen_like.simulation.cluster import Cluster

@@ -4,8 +4,6 @@ A node hides a missing entry from clients by sending a snapshot instead, so no o
 notice that its WAL segment was released too early.
 """
 
-from __future__ import annotations
-
 from jepsen_like.simulation.cluster import Cluster, SimNode
 from raftcache.raft.log.log_entries import PAGED_OUT, CorruptDataError, Entry
 from raftcache.storage.group_log import GroupLog

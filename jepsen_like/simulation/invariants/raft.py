@@ -18,8 +18,6 @@
 ``InvariantChecker.check`` runs at short intervals. Leader changes are checked as they occur.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Callable, Iterable, Iterator

@@ -9,8 +9,6 @@ It directly detects two bugs that would affect clients only after several furthe
   near cache grants may not use a lease.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Check that a group's replicated settings converge to those of a majority of the nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ It applies an entry as soon as the first replica has. The replicas cannot serve 
 the proposer keeps the results, and collecting notifications would disable the fast path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -6,8 +6,6 @@ timeline. No entry may operate on a locked key. The component fuzzers check that
 itself is correct.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import SimpleNamespace

@@ -6,8 +6,6 @@ in ``commits``, a cross-group transaction takes effect in all groups at its last
 group installs its writes only later.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The check of the usage report at the end of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from jepsen_like.simulation.cluster import Cluster

@@ -1,7 +1,5 @@
 """Faults that last until a run has been judged, and that leave each group a connected majority."""
 
-from __future__ import annotations
-
 import random
 from itertools import permutations
 from typing import Final

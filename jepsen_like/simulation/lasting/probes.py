@@ -3,8 +3,6 @@
 A probe has its own keys, so contention never excuses a failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping

@@ -12,8 +12,6 @@ during mere delays, and some time after everything has healed. A run with delays
 with large values behind narrow links, during which a permitted stop must not stall writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -4,8 +4,6 @@ Each application is a process with a wrong clock, whose tasks share one client a
 random. It is paused or cut off while it holds the lock, and between a commit and its response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

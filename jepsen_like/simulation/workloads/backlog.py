@@ -1,7 +1,5 @@
 """A client whose demand for memory moves between groups, so that their budgets change."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import islice

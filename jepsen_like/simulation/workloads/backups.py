@@ -7,8 +7,6 @@ group paused may be missing. Some keys of each backup are then restored under ne
 equal the originals.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from functools import reduce

@@ -1,7 +1,5 @@
 """The workers (``jepsen_like.clients``) of a simulated run, and their history."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

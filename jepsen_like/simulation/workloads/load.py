@@ -6,8 +6,6 @@ seeds per CPU second as 140. Some seeds still use a high rate, for bugs that app
 Other seeds have *bursts*, in which all clients briefly run without delays.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

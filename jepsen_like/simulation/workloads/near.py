@@ -11,8 +11,6 @@ With little memory, each holder also fills a group with near keys, so that its c
 Bursts of other keys then cause backpressure (see ``invariants.memory_bound``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

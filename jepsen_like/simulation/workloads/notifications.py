@@ -5,8 +5,6 @@ must include every event that was committed after the subscription began, until 
 disconnected.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each write appends a unique value to a string, and no such value may occur twice
 the expiration time that was set by the last script that appended to it.
 """
 
-from __future__ import annotations
-
 import re
 
 from jepsen_like.simulation.invariants.shadow import AppliedEntry

@@ -1,7 +1,5 @@
 """Conversion of stored values and backup records to the form of ``checkers.collections``."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

@@ -4,8 +4,6 @@ A client cannot observe whether its script's messages were published. The record
 also whether the reply to ``PUBLISH`` was correct.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial

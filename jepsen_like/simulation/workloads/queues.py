@@ -2,8 +2,6 @@
 contending workers all make progress.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The simulated cluster as clients see it, and the host on which all clients run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -5,8 +5,6 @@ its cause, and also while the client is blocked. In the default modes, the inval
 client's own write must precede its next reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The TTL workload, which knows each group's term and so also detects a TTL that is too high."""
 
-from __future__ import annotations
-
 import math
 
 from jepsen_like.simulation.cluster import Cluster

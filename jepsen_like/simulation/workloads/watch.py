@@ -4,8 +4,6 @@ The cursors reveal which log entries an event covers, so every event is compared
 that the shadow made in exactly those entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

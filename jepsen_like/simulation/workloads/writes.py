@@ -6,8 +6,6 @@ It checks the guarantees that hold for all writes.
 - A value is stored unchanged, and never if its write was reported as not applied.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator

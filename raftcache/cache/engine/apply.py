@@ -4,8 +4,6 @@ A handler computes the result and the effect but does not modify the cache, so t
 can apply all of its effects or none.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The size of the operation itself is not included, because it has separate limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

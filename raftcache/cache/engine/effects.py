@@ -5,8 +5,6 @@ normally evaluates while no log entry is in flight, so validation succeeds. Safe
 on that: effects that were computed from an outdated state change nothing.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Any, Final

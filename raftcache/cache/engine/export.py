@@ -1,7 +1,5 @@
 """The ``Export`` operation, which reads a value of any type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

@@ -23,8 +23,6 @@ Starting a fiber moves nothing, and is allowed anywhere. So are waking it, cance
 because freeing it would unwind it on the spot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The *growth* of a write: the bytes that it adds to the entries that are not pinned."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

@@ -9,8 +9,6 @@ If the cluster time jumps ahead, the new dates start another span. When it retur
 therefore lies in an open gap, while the dates of the excursion remain closed.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

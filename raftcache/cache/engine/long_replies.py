@@ -3,8 +3,6 @@
 Stored values are immutable, so such a reply still reflects a single point in time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final, Protocol, Self

@@ -11,8 +11,6 @@ already have received its reply (see ``cluster.replica.lock_table``). A vote nev
 matter how often it is requested.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

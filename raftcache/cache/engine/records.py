@@ -10,8 +10,6 @@ the methods of each type. A page therefore cannot create a value that violates t
 type.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from itertools import chain

@@ -7,8 +7,6 @@ Higher layers register the handlers of Redis commands and scripts. An operation 
 gets the result ``INVALID``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ The reply of a committed write is never dropped, because it may be the only copy
 write whose reply is too large must therefore fail before it commits, identically on every replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -28,8 +28,6 @@ stored apart, where they displace only each other. ``native/shortcuts/sessions.c
 the same records.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from hashlib import sha256

@@ -62,8 +62,6 @@ Later releases must be able to read this version, and any format change requires
 number. Entries are stored as columns so that the per-entry work happens in MessagePack's C code.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager

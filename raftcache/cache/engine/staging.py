@@ -10,8 +10,6 @@ an abandoned transfer is cleaned up by the next write. Effects whose stages are 
 validation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import Any, Final

@@ -9,8 +9,6 @@ So that the event loop is never blocked for long, each log entry and read batch 
 work. The operations beyond it get the result ``POSTPONED``, and the router resubmits them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 

@@ -7,8 +7,6 @@ The state machine runs an ``Atomic`` as a transaction on the group's cache. One 
 commands or scripts runs on the leader instead (see ``overlay.Overlay``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

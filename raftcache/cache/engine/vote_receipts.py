@@ -3,8 +3,6 @@
 A *vote receipt* outlives its transaction. ``cluster.txn.resolver`` describes the protocol.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final

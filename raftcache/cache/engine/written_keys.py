@@ -1,7 +1,5 @@
 """The keys that an operation may change, as far as they can be determined before it is applied."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -8,8 +8,6 @@ The eviction rule does not change during a sweep, so an unclassified entry is st
 pinned or evictable. Neither eviction nor the memory budget has to wait for the sweep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Final

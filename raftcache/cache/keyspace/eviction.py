@@ -18,8 +18,6 @@ dictionaries, which with a million keys takes about as long as the election time
 ``benchmarks/memory.py --cachetools`` measures the memory and the pause.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

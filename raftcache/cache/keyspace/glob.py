@@ -1,7 +1,5 @@
 """Redis glob-style patterns. ``native/storage/glob.c`` matches them in linear time."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import Final

@@ -3,8 +3,6 @@
 See "Key distribution model" and "Hash tags" in the Redis Cluster specification.
 """
 
-from __future__ import annotations
-
 from binascii import crc_hqx
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@ This module names the events and filters them by the ``notify_keyspace_events`` 
 not replicated state. A replica collects them in ``Table.events`` while there are subscribers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -11,8 +11,6 @@ specific to one library or purpose and must not match common words such as ``dea
 ``retry-count:``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final

@@ -13,8 +13,6 @@ The C fast path leaves writes to a leased key to Python, which calls ``revoke``.
 The number of leases is bounded. If a lease is displaced, two clients may compute the same value.
 """
 
-from __future__ import annotations
-
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 

@@ -6,8 +6,6 @@ takes the upper half of one of the longest arcs, and no other key moves. Hashing
 give Redis Cluster clients thousands of slot ranges to fetch.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import mmh3

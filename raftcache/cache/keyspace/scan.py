@@ -8,8 +8,6 @@ therefore continue on another leader, and returns every key that exists througho
   The hash table cannot provide this order, because each replica has its own secret seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final

@@ -11,8 +11,6 @@ rejected. As in Redis, ``RENAME`` is exempt, unless longer key names would excee
 than the fraction ``1 / RENAME_SLACK_DIVISOR``.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@
 module has the types that it exchanges with Python.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from io import BytesIO

@@ -7,8 +7,6 @@ One evaluation may use all of the memory. Once several use half of it, all but t
 they are rolled back and scheduled again, like those that exceed a trial.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

@@ -18,8 +18,6 @@ them on the original (see ``compat.redis.evaluation.overlay``).
 module iterates over it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain
 from sys import maxsize

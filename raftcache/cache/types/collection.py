@@ -6,8 +6,6 @@ stored collection is immutable: a write modifies a copy that shares almost all i
 store collections in a more compact form (see ``native/storage/packed.h``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
 

@@ -1,7 +1,5 @@
 """The hash type."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from raftcache.cache.types.btree import walk_keys, walk_values

@@ -4,8 +4,6 @@ A group draws its *hash seed* when it starts empty, and its children inherit it.
 cannot choose keys that collide with each other or with those of another user.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcache.native import core

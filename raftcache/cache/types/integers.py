@@ -1,7 +1,5 @@
 """Integers stored as decimal strings."""
 
-from __future__ import annotations
-
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
 
 

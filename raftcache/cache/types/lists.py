@@ -1,7 +1,5 @@
 """The list type."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcache.cache.types.btree import Elements, keys_between

@@ -10,8 +10,6 @@ A page cannot end between equal hashes. Collections move between groups and clus
 has no seed. It is cryptographic instead: each member with a given hash takes 2**48 attempts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from hashlib import blake2b
 from itertools import chain

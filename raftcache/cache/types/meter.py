@@ -15,8 +15,6 @@ Only code that runs inside ``Meter.run`` is metered. Snapshots, expiration and d
 the same containers and are never rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from io import BytesIO
 from typing import Final

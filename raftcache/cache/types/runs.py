@@ -5,8 +5,6 @@ A command is suspended only when it charges work to its meter (see ``meter``). C
 every method, but loops over lists and built-in functions such as ``sorted`` do not.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """The sorted set type and the encoding of its scores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, repeat
 from math import copysign

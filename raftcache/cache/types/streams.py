@@ -19,8 +19,6 @@ An ID is a 128-bit integer, with the milliseconds in the high half and the seque
 low half. It is stored big-endian, so byte order matches ID order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from struct import Struct
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """``AsyncClient`` and ``AsyncNamespace``. The blocking classes execute the same coroutines."""
 
-from __future__ import annotations
-
 import binascii
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable

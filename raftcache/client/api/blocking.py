@@ -4,8 +4,6 @@ The methods exist so that type checkers and editors see real signatures. Only ``
 contain logic, because a coroutine costs more than a near cache hit or the fast path.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Concatenate, Self, Unpack, overload

@@ -17,8 +17,6 @@ Each caller requests and releases the lease under its own random number, the *ow
 request thus receives the same lease, and no release, however late, ends that of another caller.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

@@ -12,8 +12,6 @@ It sends one batch at a time, and a node waits at most 25% of the TTL for a slow
 other groups thus survive both the batch that they wait for and their own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

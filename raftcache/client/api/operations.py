@@ -1,7 +1,5 @@
 """The operations on keys, shared by the blocking and asyncio clients."""
 
-from __future__ import annotations
-
 import binascii
 import copy
 import math

@@ -4,8 +4,6 @@ Reads go to the cluster, and writes are buffered. The commit is an atomic batch 
 the version of every key that was read, so the transaction takes effect at a single point in time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, overload

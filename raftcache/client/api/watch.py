@@ -4,8 +4,6 @@ The events are server-sent events. A node writes each field on one line, and a f
 event, so this module needs no general parser for the format.
 """
 
-from __future__ import annotations
-
 import binascii
 from collections import deque
 from typing import Any, Final, NamedTuple, Self

@@ -11,8 +11,6 @@ exception, in the middle of any of them. A revocation therefore only has to mark
 the ``cachetools`` cache are optional, and are skipped while another one is in progress.
 """
 
-from __future__ import annotations
-
 import binascii
 import contextlib
 import json

@@ -4,8 +4,6 @@ A thread is used even under asyncio, so that a blocked event loop does not delay
 processes. wsproto implements the WebSocket protocol.
 """
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import logging

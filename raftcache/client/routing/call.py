@@ -23,8 +23,6 @@ group of a key. In such a *group outage*, a call therefore follows the rules of 
 first ``unavailable`` response on. A node holds requests during a normal election.
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from typing import Final, cast

@@ -6,8 +6,6 @@ and to a *rival* at the same time, so such causes affect both or neither. The re
 and thus includes each node's path to the leader, unless the node has a read lease.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Coroutine
 from typing import Any, Final

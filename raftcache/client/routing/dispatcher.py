@@ -8,8 +8,6 @@ The caller of an *optional* request has another source, such as a database. The 
 timeout, after which a follow-up waits in its place, and other optional requests fail at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import weakref

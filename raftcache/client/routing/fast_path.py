@@ -9,8 +9,6 @@ sends all requests of an application with tracing.
 Without this path, a request takes 2.5 times the client CPU.
 """
 
-from __future__ import annotations
-
 import re
 from os import getpid
 from sys import modules

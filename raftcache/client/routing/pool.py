@@ -7,8 +7,6 @@ A client uses one cluster at a time. Every new connection begins with ``GET /hea
 credentials, and anything but a node of that cluster counts as a failed node.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -6,8 +6,6 @@ other one is in doubt, a write can end only with its recorded result or with ``O
 Otherwise, a rejected date is replaced.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from typing import Any, Final

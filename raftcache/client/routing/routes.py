@@ -4,8 +4,6 @@ Writes go to a group's leader. Reads go to the replica that comes first in a ran
 members, so clients spread over the replicas while each needs few connections.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import crc_hqx
 from collections.abc import Mapping

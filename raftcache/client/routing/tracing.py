@@ -4,8 +4,6 @@ This module is imported only once the application has a tracer provider. A span 
 exception, but neither its message nor its traceback, which can contain keys and values.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final

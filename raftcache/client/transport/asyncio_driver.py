@@ -1,7 +1,5 @@
 """The I/O driver of ``AsyncClient``. It is a separate module because asyncio is slow to import."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

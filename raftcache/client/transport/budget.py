@@ -1,7 +1,5 @@
 """The token bucket that limits a client's retries and its new connections to each node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

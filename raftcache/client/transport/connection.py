@@ -5,8 +5,6 @@ several times the CPU per request that redis-py does, and none of them reports w
 request was sent.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """The password and the TLS context of a client, which follow changes to their files."""
 
-from __future__ import annotations
-
 import binascii
 import os
 lazy import ssl

@@ -6,8 +6,6 @@ the blocking driver never suspend, so ``run`` executes such a coroutine without 
 Clocks, randomness and sockets also come from the driver, so that the simulator can run the client.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

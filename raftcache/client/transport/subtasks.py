@@ -4,8 +4,6 @@ A subtask suspends where it would wait for a socket, and advances only when its 
 ``step``. Between steps, it is bound to no thread and no event loop.
 """
 
-from __future__ import annotations
-
 import socket
 import types
 from collections.abc import Callable, Coroutine, Generator, Iterable

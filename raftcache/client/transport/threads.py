@@ -4,8 +4,6 @@ A greenlet would stop renewing locks and acknowledging revocations while the app
 or blocks, and would survive a fork. These threads must wait only through ``unpatched`` modules.
 """
 
-from __future__ import annotations
-
 import _thread
 import sys
 import threading

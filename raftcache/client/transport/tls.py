@@ -4,8 +4,6 @@
 preloaded Gunicorn worker. They do not change ``ssl.SSLObject``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

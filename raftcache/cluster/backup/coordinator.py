@@ -19,8 +19,6 @@ Pages are read from the nodes that froze the groups, even if leadership has chan
 coordinator keeps no state, so each request may go to a different node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple

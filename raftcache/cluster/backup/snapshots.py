@@ -7,8 +7,6 @@ unused frozen state time out on the leader, so a failed coordinator cannot block
 memory indefinitely.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice

@@ -13,8 +13,6 @@ A wrong setting on one node must not remove data. Each node therefore reports it
   ``dead_node_timeout`` values of a majority of the connected members.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

@@ -25,8 +25,6 @@ and sets ``Membership.confirmed``. That finishes an interrupted bootstrap, and a
 any replica to restart after most members have lost their state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from typing import Final

@@ -12,8 +12,6 @@ spare. Planning has two parts:
   applied the change and evicted the excess. Only then can another group's budget grow.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -10,8 +10,6 @@ Every node receives the same reports as the controller. A leader can therefore p
 group will get more memory, and delays writes only in that case (see ``replica.demand``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

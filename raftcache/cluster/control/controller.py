@@ -22,8 +22,6 @@ The controller also divides each node's memory among its groups (see ``budgets``
 operator confirms it with ``confirm_max_memory`` (see ``agreement``).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf

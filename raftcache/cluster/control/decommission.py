@@ -1,7 +1,5 @@
 """Node removal: safety checks and requests to the controller."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final

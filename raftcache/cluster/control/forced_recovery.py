@@ -4,8 +4,6 @@ The groups continue from this node's data, so writes that only the lost nodes st
 ``raft.repair.recovery`` describes the protocol.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 

@@ -14,8 +14,6 @@ A node has a *broken link* to a node that one of its peers reaches, if messages 
 lost in either direction. That causes no election, because a leader needs only a majority.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final

@@ -23,8 +23,6 @@ A group whose zones are distinct gives up a zone only for a leaving or draining 
 outage of a zone would evict keys, and the group could still not tolerate the loss of another zone.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, combinations

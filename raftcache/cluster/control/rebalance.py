@@ -5,8 +5,6 @@ leader of the affected group to execute the first move of the new plan. A move t
 deferred, so that the group can use another target and does not block the other groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ removal from a group (see ``replica.manager``). The reports are also the only in
 controller, which manages membership and rebalancing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping
 from typing import Final, NamedTuple
 

@@ -18,8 +18,6 @@ high estimates of its peers'. There are two such pairs, based on each interval's
   window, so that an earlier fault or overload does not hide a slow node.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import chain

@@ -7,8 +7,6 @@ cluster is being stopped. With ``leave_on_stop``, the node first waits until it 
 from the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -29,8 +29,6 @@ A split cannot be undone, so replacing a node must not cause one. The cluster th
 ``groups`` setting only after its membership has been stable for ``dead_node_timeout``.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

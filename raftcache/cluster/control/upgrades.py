@@ -13,8 +13,6 @@ The controller records both facts in the membership list, where they survive res
 changes. They stop an upgrade procedure, but do not affect readiness.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace

@@ -22,8 +22,6 @@ since the group was created. To convert between the two, the group's log records
 which that clock read 0 (see ``Cache.clock_origin_ms``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import Final

@@ -20,8 +20,6 @@ a running node renews its own lease, any node with a valid lease may grant one t
 the leader does not wait for unreachable members after a loss of the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

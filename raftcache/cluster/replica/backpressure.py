@@ -16,8 +16,6 @@ Whichever ``WritePath`` runs first could use all new room. Each one that has rec
 therefore gets a quantum of its own, which it may use even while eviction lags.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto

@@ -6,8 +6,6 @@ groups in which a connected follower lags therefore share a token bucket. Their 
 it, and the entries and snapshots that their followers receive refill it.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftcache.raft.compaction.log_trimming import required_index

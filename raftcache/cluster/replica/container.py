@@ -6,8 +6,6 @@ node then reports a problem, and keeps serving. Just before the kernel would kil
 explanation, it exits and logs the remedy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 from weakref import WeakSet

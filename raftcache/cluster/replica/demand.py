@@ -7,8 +7,6 @@ reports the demand at once and proposes no writes until the budget has grown. If
 long, the writes proceed within the present budget.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol

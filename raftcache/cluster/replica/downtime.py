@@ -14,8 +14,6 @@ idle time before it. The log also has the *clock origin*, the Unix time at which
    write and confirms no read, not even for a follower.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -3,8 +3,6 @@
 Such operations are never logged. The leader evaluates them and logs their ``Effects``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

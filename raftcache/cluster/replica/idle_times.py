@@ -5,8 +5,6 @@ controller compares the samples of the groups, and moves memory to the group who
 soonest. Together, the groups then behave like one cache. The sample is not replicated.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """A replica's options, and the interfaces through which its components reach shared state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 

@@ -15,8 +15,6 @@ have different keys, and any copy can be the one that votes, so their locks last
 ended. A new leader proposes nothing until it has applied the entries of earlier terms.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -19,8 +19,6 @@ other reason for deletion is a forced recovery that has superseded the replica (
 ``raft.repair.recovery``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

@@ -27,8 +27,6 @@ others. Once they may fill 1/4 of the budget, the second chance therefore also r
 like the reference bit of CLOCK. A client that still uses such a key reads it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

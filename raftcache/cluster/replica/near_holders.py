@@ -6,8 +6,6 @@ connection acknowledges nothing, because the holder may not have noticed and may
 copies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sized
 from typing import Final, Protocol

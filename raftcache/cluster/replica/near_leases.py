@@ -16,8 +16,6 @@ Any message may be lost, which only makes a write wait. ``client.near`` is the h
 ``near_eviction`` describes how these keys are evicted.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, chain, pairwise

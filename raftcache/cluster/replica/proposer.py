@@ -9,8 +9,6 @@
 5. ``_entry_ended`` delivers the results after ``Replica.apply``, or reports the failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from functools import partial

@@ -5,8 +5,6 @@ and ``serve`` then queries the state machine. Reads are not logged, but their ke
 later log entry so that all replicas share one eviction order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final

@@ -12,8 +12,6 @@
    leader may lack receipts that were logged after the attempt began, their outcome is unknown.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final

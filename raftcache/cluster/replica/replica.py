@@ -5,8 +5,6 @@ read batch to the ``Reader``. Once an entry is committed, Raft calls ``Replica.a
 replica of the group. Redis commands and scripts go through the ``Evaluator`` first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Mapping
 from typing import Final, Protocol
 

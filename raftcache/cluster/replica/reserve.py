@@ -20,8 +20,6 @@ applies a backlog pauses, but only for its own snapshot or deleted data. Heartbe
 replies never wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Execution of ``Scan`` operations, over several ticks if needed."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final

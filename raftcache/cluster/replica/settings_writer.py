@@ -1,7 +1,5 @@
 """Updates of a group's replicated settings, including its memory budget."""
 
-from __future__ import annotations
-
 from math import inf
 
 from msgspec.structs import replace

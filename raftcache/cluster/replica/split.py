@@ -27,8 +27,6 @@ has lost ``Detach`` repeats the split before it serves again. That produces a di
 ``Adopt`` names its handoff by a random ID. A child whose handoff is lost skips that ``Adopt``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from math import inf

@@ -9,8 +9,6 @@ The cost is bounded per node, regardless of its number of groups. Time is divide
 Updates beyond a rate limit are dropped, in which case eviction relies on a sample of the reads.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, islice

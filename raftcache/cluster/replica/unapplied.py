@@ -11,8 +11,6 @@ because an entry changes a key only in these ways:
   (see ``near_eviction``). No listing, notification or script can thus see the eviction earlier.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from raftcache.cache.command_batch import LIGHT, CommandBatch, decode_entry, find_locked

@@ -22,8 +22,6 @@ wait for that memory again until it has its reply. The fast path is charged by b
 replies can need results from every group, so a group that holds none does not wait.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -9,8 +9,6 @@ large is sent in fragments for the same reason. If possible, these are the chunk
 operation (see ``cluster.packing``), so that no node has to copy the whole message.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial

@@ -15,8 +15,6 @@ Each ``Reserve`` lists all reservations of its sender and is repeated, so messag
 Up to ``UNRESERVED_BYTES`` in the whole cluster need no reservation, and so no round trip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final

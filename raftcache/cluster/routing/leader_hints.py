@@ -11,8 +11,6 @@ rejects a batch or stalls, that batch goes to the leader, as do the group's read
 A batch that has fallen back to the leader never returns to the read replica, so it cannot loop.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -5,8 +5,6 @@ one. While a group's latest batch is unanswered, later reads therefore gather in
 never join a batch that was sent, which may have been confirmed before they began.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -8,8 +8,6 @@ A state machine returns ``TOO_LARGE`` for a write that exceeds the group's prese
 write would fit once the other groups are empty, the client receives ``OUT_OF_MEMORY`` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace

@@ -12,8 +12,6 @@ An ACL change or ``CLIENT KILL`` returns only once the node is *drained*, that i
 operation is outstanding. A queue that ignores a recall therefore only delays that reply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

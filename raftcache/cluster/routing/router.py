@@ -33,8 +33,6 @@ arc (``matches_arc``). After a split, operations that were submitted by key are 
 is first resolved at the parent, which keeps the receipts and votes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, groupby, islice
 from operator import itemgetter

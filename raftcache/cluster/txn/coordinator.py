@@ -10,8 +10,6 @@ If a coordinator fails midway, the leader of any group that has voted queries th
 completes the transaction accordingly (see ``Transactions.recover``).
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial

@@ -8,8 +8,6 @@ An epoch commits or aborts as a whole. It therefore takes only transactions that
 themselves, except by exceeding a limit or the memory budget.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import starmap
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The sequencer's interface to the evaluation of Redis commands whose keys span groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

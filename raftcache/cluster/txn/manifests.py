@@ -1,7 +1,5 @@
 """Manifests, which map the votes of a commit to the forwarded batches in it (see ``resolver``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

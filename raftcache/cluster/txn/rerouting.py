@@ -6,8 +6,6 @@ a transaction in a step of its own. Consecutive ``Get`` operations count as one 
 they may belong to an ``MGET``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from itertools import groupby

@@ -20,8 +20,6 @@ and Wroclawski, "Efficient at-most-once messages based on synchronized clocks", 
 also rejects the older batches of other nodes, which the sequencer returns to their senders.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

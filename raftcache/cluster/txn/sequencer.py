@@ -11,8 +11,6 @@ protect every transaction. A node that cannot reach the leader of group 0 uses i
 If the sequencer fails, each sender determines the outcome of its transactions (see ``resolver``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

@@ -6,8 +6,6 @@ blocking for long while preserving atomicity. Evaluating such a transaction as a
 1.2 to 1.6 times the server CPU (5,000 or 50,000 strings, 1 client).
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ The collecting node assigns the keys of each group to one replica, preferably th
 is needed. Nodes compute their parts one at a time, as background work.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Mapping

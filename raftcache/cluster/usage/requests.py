@@ -8,8 +8,6 @@ To avoid decoding them, each operation of a request gets the same number of *lan
 are dealt to the lanes in turn. The sampler selects lanes. Their number affects only the variance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

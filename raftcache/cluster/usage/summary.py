@@ -8,8 +8,6 @@ A *scope* is a prefix in one database that the user may read entirely. Nothing o
 enters a summary.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence

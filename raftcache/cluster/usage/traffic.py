@@ -9,8 +9,6 @@ Two steps bound the cost, and both preserve the expected total of every prefix:
    less than one distance, however many prefixes there are.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from math import log, log1p

@@ -12,8 +12,6 @@ The checksum detects accidents, not attacks. A client gains nothing from forging
 its permissions apply to all events.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ A group also reuses terms if all its disks are restored from older copies. A pos
 includes the key version counter, which each leader raises to the current time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from operator import attrgetter
 from typing import Final

@@ -22,8 +22,6 @@ while a feed needs them, because they disable the C apply path. Without watchers
 is collected or sent.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

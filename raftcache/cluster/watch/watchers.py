@@ -12,8 +12,6 @@ If a split changes the groups of a watcher, it leaves its topic and starts again
 decoded only after all groups are confirmed, so the node's slot map is then at least as new as it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import math

@@ -1,7 +1,5 @@
 """The adapter through which memcached commands access the node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ request gets no reply in the common case: a successful write or a read miss.
 Specification: https://github.com/memcached/memcached/wiki/BinaryProtocolRevamped
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any, Final

@@ -5,8 +5,6 @@ command that must run alone or must wait for an earlier command. The operations 
 submitted together, and its replies are written in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Counters behind the memcached ``stats`` command."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final

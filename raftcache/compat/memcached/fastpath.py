@@ -1,7 +1,5 @@
 """The C fast path for common memcached text commands (``native/compat/memcached.c``)."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Final
 
 from raftcache.cache.ops import Delete, Expire, Get, Incr, Result, Set, Status

@@ -4,8 +4,6 @@ Flags are single letters, some with an argument. A reply includes the flags that
 the order of the request.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ returns the reply. Each yield is one step. The first steps of all commands in a 
 submitted together. That is why commands are not coroutines, which would each submit their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from typing import Any, Final, NamedTuple
 

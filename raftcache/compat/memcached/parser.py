@@ -5,8 +5,6 @@ a frame. Memory use depends on the bytes received, not on the announced length, 
 value is discarded as it arrives.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

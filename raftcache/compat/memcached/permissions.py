@@ -4,8 +4,6 @@ Keys are taken from a command's operations just before each submission. The key 
 therefore always the key that is used, however the arguments encode it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftcache.cache.ops import Clear, TakeRefreshLease

@@ -1,7 +1,5 @@
 """The memcached listener."""
 
-from __future__ import annotations
-
 from raftcache.compat.memcached.backend import MemcachedBackend
 from raftcache.compat.memcached.connection import MemcachedConnection
 from raftcache.compat.memcached.fastpath import MemcachedFastPath

@@ -5,8 +5,6 @@ connection counts cover this node's memcached clients; item and memory statistic
 replicas.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from itertools import islice

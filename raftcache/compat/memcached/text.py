@@ -1,7 +1,5 @@
 """The classic memcached text commands, such as ``get`` and ``set``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The Redis components that every node runs, even without Redis clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -4,8 +4,6 @@ Any name is accepted. A client may look up a name on one node and subscribe to i
 another, so nodes share the names.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

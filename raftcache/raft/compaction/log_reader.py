@@ -7,8 +7,6 @@ If applied entries cannot be read, they are dropped, and the follower receives a
 its unapplied entries, a replica can neither continue nor restart, so the process exits.
 """
 
-from __future__ import annotations
-
 import structlog
 
 from raftcache.raft.log.log_entries import CorruptDataError, Entry

@@ -16,8 +16,6 @@ groups and 2 MB of log instead of 64 MB: 33% more writes with a pipeline depth o
 without pipelining. With 1 group: 12% more pipelined writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -15,8 +15,6 @@ Taking or decoding a snapshot does not modify the replica, so an error in either
 the attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Generator, Iterator

@@ -5,8 +5,6 @@ leader whose disk is full transfers leadership to a replica with free space. A l
 replaying its log transfers it to a replica that is not (see ``fail_stop``), and never vice versa.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcache.raft import messages as wire

@@ -4,8 +4,6 @@ With a data directory, the record is part of a memory-mapped file that is never 
 in a power failure can only delay a diagnosis or cause an unnecessary repair.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 APPLYING, CRASH_INDEX, CRASHES, DIVERGED = range(4)

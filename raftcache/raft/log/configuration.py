@@ -6,8 +6,6 @@ again. A snapshot includes the last configuration that it covers. See ``reconfig
 leader changes the configuration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

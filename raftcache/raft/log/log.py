@@ -4,8 +4,6 @@
 diskless cluster. ``storage.group_log`` extends it with a write-ahead log.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Callable, Iterable
 from operator import itemgetter
 from typing import Final

@@ -1,7 +1,5 @@
 """Log entry and snapshot types."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final

@@ -4,8 +4,6 @@ A proposal is not applied if it never entered a log, or if a different entry was
 index. Its outcome is unknown if a snapshot covers its index.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import defaultdict
 from collections.abc import Callable

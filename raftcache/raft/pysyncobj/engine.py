@@ -24,8 +24,6 @@ Rules for changing the engine:
 """
 
 # ruff: noqa: N802
-from __future__ import annotations
-
 import math
 import queue
 from collections.abc import Callable, Iterable

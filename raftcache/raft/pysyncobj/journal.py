@@ -1,8 +1,6 @@
 """PySyncObj's journal interface, implemented on ``Log``."""
 
 # ruff: noqa: N802, N803
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pysyncobj.journal

@@ -1,7 +1,5 @@
 """PySyncObj's transport interface, implemented without any I/O."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pysyncobj.transport import Transport

@@ -111,8 +111,6 @@ leader's lease can outlast its term.
 The mutants in ``jepsen_like/mutants/patches/leases/`` remove the rules one at a time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from functools import partial

@@ -44,8 +44,6 @@ The conditions also hold in these situations:
 The mutants in ``jepsen_like/mutants/patches/reads/`` remove these conditions one at a time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ only carries their checks and requests: each group is confirmed separately (see 
 no round waits for another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

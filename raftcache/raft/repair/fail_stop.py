@@ -23,8 +23,6 @@ replica that has already applied the skipped entry stops when it reaches the ``S
 repaired.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import structlog

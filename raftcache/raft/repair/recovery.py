@@ -36,8 +36,6 @@ term is committed:
 - A replica ignores peers that have not reported its recovery term (``RaftGroup.ignored_peers``).
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Final

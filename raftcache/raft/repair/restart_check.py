@@ -32,8 +32,6 @@ paused and not reset, so that a peer that keeps crashing as it loads is eventual
 loss for which there is evidence starts a ``recovery`` instead, which has no time limit.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -16,8 +16,6 @@ A replica can also request a check (see ``cluster.control.upgrades``). A state t
 proves nothing about the replica's rules, so it first follows the log for ``TRIAL_S``.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from math import inf

@@ -20,8 +20,6 @@ dispatched in the same event-loop iteration (tick) and share network frames, whi
 of the receiving process.
 """
 
-from __future__ import annotations
-
 import operator
 from collections import deque
 from collections.abc import Callable, Sequence

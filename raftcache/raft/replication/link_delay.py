@@ -5,8 +5,6 @@ only make it slower. The *link delay* is therefore the time for which the leader
 storing an entry and committing it. It affects only the timing of messages.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Per-follower flow control and health. The engine tracks nextIndex and matchIndex."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import Final

@@ -12,8 +12,6 @@ exchanges one frame per direction and heartbeat interval (CockroachDB's coalesce
 - Silence ends quiescence before any timeout, so elections and CheckQuorum run on their usual timer.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcache.raft import messages as wire

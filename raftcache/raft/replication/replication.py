@@ -9,8 +9,6 @@ follower is sent one, validates incoming messages, and adds these guarantees:
   leader does not backtrack one entry at a time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final

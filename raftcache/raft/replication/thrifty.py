@@ -13,8 +13,6 @@ Without thrifty replication, peer rankings and hedged read rounds, a request tak
 the server CPU with 1 client, and up to 1.16 times with 48.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 

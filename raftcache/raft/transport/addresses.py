@@ -15,8 +15,6 @@ dialed in turn. Nodes also *relay* the new addresses of their connected peers, s
 that are not seeds find each other through a third.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 

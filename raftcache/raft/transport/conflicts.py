@@ -7,8 +7,6 @@ replaced on purpose, and must not take this node out of service. The conflict is
 majority of the other cluster's members list this node.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import structlog

@@ -1,7 +1,5 @@
 """Loading and reloading of the secrets and certificates used for peer authentication."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The ``Introduction`` that authenticated peers exchange, and the checks that it must pass."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftcache import __version__

@@ -19,8 +19,6 @@ A peer can learn a new incarnation from a third node, or in a handshake that fai
 also keeps all *superseded* incarnations until the restarted node has completed a handshake with it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """One peer connection: its framing and the phases of its handshake (see ``peers``)."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import struct

@@ -10,8 +10,6 @@ A newer connection replaces an older one, but a second process with the same nod
 while the first is alive. A silent connection is closed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple, Protocol

@@ -17,8 +17,6 @@ Both sides therefore end the TLS session and start a new one on the same connect
 buffered in the meantime, and none are lost.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Users come from the Raft log (``cluster.metadata.users``), or from ``users_file`
 The user ``default`` always exists, and the passwords in the node's settings belong to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import enum

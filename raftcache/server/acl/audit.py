@@ -8,8 +8,6 @@ Clients can cause any number of logins, failures and denials, so those lines are
 user (``runtime.logs.RateLimit``). Changes are not rate limited.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

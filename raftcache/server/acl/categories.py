@@ -5,8 +5,6 @@ lists all Redis commands, supported or not, so that a rule has the same meaning 
 are loaded. A test compares it with the command declarations in ``compat.redis``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

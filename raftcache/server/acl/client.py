@@ -1,7 +1,5 @@
 """The attributes of a client connection that are needed for authentication and auditing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 Rejections are not delayed: a client would take the node for failed, and an attacker would not wait.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Loading of ``password_file``, and of ``users_file``, which replaces the replicated user table."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Callable

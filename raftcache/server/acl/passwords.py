@@ -5,8 +5,6 @@ A stored hash is either a *digest*, the hexadecimal SHA-256 that Redis uses, or 
 digest matches both forms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

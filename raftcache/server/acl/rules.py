@@ -5,8 +5,6 @@ In addition to Redis's rules, ``cert=NAME`` and ``resetcerts`` manage client cer
 the rule ``#HASH`` also accepts scrypt hashes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Users are immutable: applying rules creates a new object.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The aiohttp application, with a route for each endpoint declaration."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from aiohttp import web

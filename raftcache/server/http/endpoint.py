@@ -4,8 +4,6 @@ Each endpoint is declared once, on its handler. The declaration defines its rout
 permissions, query parameters, metric label and OpenAPI operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, get_type_hints

@@ -4,8 +4,6 @@ msgspec decodes in one step. It accepts a field any number of times, and its err
 field or ``op`` needs up to 12 times the size of the name.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

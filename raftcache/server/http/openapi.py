@@ -10,8 +10,6 @@ described in text, and responses have no closed objects or enums. ``test_generat
 ``tests/server/http/`` lists the rules.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable
 from functools import lru_cache

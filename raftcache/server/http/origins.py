@@ -11,8 +11,6 @@ Non-browser clients send neither ``Sec-Fetch-Site`` nor ``Origin``, so only the 
 affects them.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -5,8 +5,6 @@ OpenAPI document. Handlers raise ``ProblemError`` for an invalid request or a fa
 (``problem_for_result``), and a middleware turns it into the response.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Mapping
 from typing import Annotated, Final

@@ -5,8 +5,6 @@ The key is everything after ``/v1/keys/``, percent-decoded (RFC 3986 section 2.1
 error, so that a typo such as ``?tll=30s`` does not store a key that never expires.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Annotated, Any, Final

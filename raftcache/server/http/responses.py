@@ -1,7 +1,5 @@
 """Helpers for building responses."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from email.utils import formatdate

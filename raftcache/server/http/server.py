@@ -1,7 +1,5 @@
 """The HTTP server: the state that the connections of a node share, and connection draining."""
 
-from __future__ import annotations
-
 import math
 from functools import cache, cached_property
 from typing import Final

@@ -1,7 +1,5 @@
 """Validation errors that name a field and its form, instead of msgspec's types and paths."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -27,8 +27,6 @@ congested (see ``limits.Congestion``), it also lasts until the requests before i
 since those may be waiting at another node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

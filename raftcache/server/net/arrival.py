@@ -6,8 +6,6 @@ whenever an earlier command gets a timely reply, because a client that receives 
 waiting. A wait for the pool normally does not count (see ``ClientConnection.throttle_reading``).
 """
 
-from __future__ import annotations
-
 
 class ArrivalTracker:
     """Tracks when a client's pending commands arrived, in seconds on the monotonic clock."""

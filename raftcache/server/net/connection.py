@@ -18,8 +18,6 @@ the shared client memory budget (``memory_budget``).
   transport.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

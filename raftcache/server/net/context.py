@@ -1,7 +1,5 @@
 """State shared by all listeners of a node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 

@@ -6,8 +6,6 @@ session ticket of a TLS ClientHello, or the user name of a STUN message (WebRTC)
 not execute any line of such input as a command.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 TLS_HANDSHAKE_BYTE: Final = 0x16

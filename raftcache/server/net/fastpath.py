@@ -13,8 +13,6 @@ For some Redis commands, Python builds the operations, which then join the fast 
 identical on both paths.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, ClassVar, Final

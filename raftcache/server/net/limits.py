@@ -4,8 +4,6 @@ The number of clients is limited because each connection uses a file descriptor,
 snapshots and peer connections need descriptors too (see ``runtime.process``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

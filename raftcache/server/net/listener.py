@@ -1,7 +1,5 @@
 """Base class of the protocol servers, which listen on TCP, TLS and Unix sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

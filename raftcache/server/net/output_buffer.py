@@ -5,8 +5,6 @@ it. Until then, the reply references large values in the cache instead of copyin
 little memory of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

@@ -9,8 +9,6 @@ second is a fixed distance from the start of the page. That distance reveals onl
 of keys, rounded to a power of two.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from itertools import accumulate
 

@@ -13,8 +13,6 @@ Both must be empty before another connection runs, and thus before any callback,
 error. OpenSSL keeps an incomplete record in a buffer of the session, which it frees afterward.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """Backup creation: writes the pages of each group's snapshot (``cluster.backup.coordinator``)."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

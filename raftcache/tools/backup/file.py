@@ -4,8 +4,6 @@ Each frame has its own checksum, so corrupt data is never used. The last frame c
 all preceding bytes, which detects missing or reordered frames.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable, Iterator

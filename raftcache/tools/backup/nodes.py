@@ -1,7 +1,5 @@
 """HTTP client with retries and failover between nodes."""
 
-from __future__ import annotations
-
 import http.client
 import time
 from collections.abc import Sequence

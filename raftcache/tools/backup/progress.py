@@ -1,7 +1,5 @@
 """Progress display for backup and restore, written to standard error."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Final

@@ -8,8 +8,6 @@ capacity, but not beside the headroom of read leases or near cache keys (``Cache
 backup of a full cache of release 0.1 is an example, because it includes condemned keys.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections import Counter

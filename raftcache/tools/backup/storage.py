@@ -4,8 +4,6 @@ A backup receives its final name only when it is complete. Until then, an existi
 name is left intact, even if the process is killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Benchmark execution: populate the keyspace, warm up and measure."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

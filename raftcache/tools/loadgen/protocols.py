@@ -1,7 +1,5 @@
 """Request encoding and response parsing for each protocol that the load generator supports."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

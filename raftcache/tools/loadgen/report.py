@@ -1,7 +1,5 @@
 """Benchmark results: latency, errors and throughput."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

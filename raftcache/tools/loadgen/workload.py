@@ -4,8 +4,6 @@ Requests of one type differ only in the 12-digit key number, so each is formatte
 it is sent, entirely in C-implemented iterators. Every key is sampled independently.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import itertools

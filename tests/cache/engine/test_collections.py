@@ -1,7 +1,5 @@
 """Tests of behavior common to all collection types: snapshots, the budget and long replies."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache import Machine, SnapshotRestorer

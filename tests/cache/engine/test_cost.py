@@ -1,7 +1,5 @@
 """Tests that work estimates reflect the actual cost of applying operations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

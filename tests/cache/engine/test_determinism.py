@@ -1,7 +1,5 @@
 """Tests that replicas that apply the same log are byte-identical, and that no operation raises."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import example, given, settings

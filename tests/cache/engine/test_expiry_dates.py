@@ -1,7 +1,5 @@
 """Tests that absolute expiration times are reported and compared exactly as they were set."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache import Machine

@@ -1,7 +1,5 @@
 """Tests of fencing tokens, and of the operations that locks and rate limits use."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache import Machine

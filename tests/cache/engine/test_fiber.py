@@ -1,7 +1,5 @@
 """Tests that a fiber suspends, resumes and unwinds, and keeps its own work meter."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """A ``Clear`` that keeps locks."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache import Machine

@@ -1,7 +1,5 @@
 """Dated writes with hostile dates, and with a cluster time that jumps."""
 
-from __future__ import annotations
-
 import random
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Tests that a small edit of a long value is cheap and does not affect earlier reads."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The keyspace notifications of writes that take effect after they were evaluated."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of each operation's result and effect, by example and against a model without eviction."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

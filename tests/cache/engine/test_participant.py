@@ -1,7 +1,5 @@
 """Tests of the locks that a group holds for a cross-group transaction."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that values of any size round-trip through backup pages and ``Restore``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a retried write is applied at most once, and when it returns its first result."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

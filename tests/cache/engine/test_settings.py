@@ -1,7 +1,5 @@
 """Tests of how run-time overrides (``ConfigOverride``) interact with the configured settings."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftcache.cache import Machine

@@ -2,8 +2,6 @@
 corrupt.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import islice
 from typing import Any

@@ -1,7 +1,5 @@
 """The state machine's side of a split: ``Divide``, the sweep and ``Detach``."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests of work outside a command's meter: lazy replies and string edits."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that memory is freed during snapshots, and without further writes."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable, Iterator

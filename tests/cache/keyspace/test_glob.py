@@ -3,8 +3,6 @@
 ``tests/compat/redis/server`` compares them with a real server.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES, Glob

@@ -1,7 +1,5 @@
 """Tests that the memory budget holds after every batch, and that a failed batch evicts nothing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

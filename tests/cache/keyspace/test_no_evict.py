@@ -2,8 +2,6 @@
 rejected.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

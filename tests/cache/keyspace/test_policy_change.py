@@ -2,8 +2,6 @@
 victims.
 """
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the keys that each eviction policy protects, in C and in Python."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Tests of which client is granted the lease to recompute a value, and of when the lease ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache import Machine

@@ -1,7 +1,5 @@
 """Tests of ``Elements`` against a plain list as the model."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from random import Random

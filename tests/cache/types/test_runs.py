@@ -1,7 +1,5 @@
 """Tests of iteration and sorting in runs, and of the pauses of a meter."""
 
-from __future__ import annotations
-
 from operator import itemgetter
 from random import Random
 

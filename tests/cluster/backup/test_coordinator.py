@@ -1,7 +1,5 @@
 """Point-in-time backups, and cleanup after node failures."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from itertools import count

@@ -1,7 +1,5 @@
 """The settings of a single node cannot remove data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

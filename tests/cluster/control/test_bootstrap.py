@@ -1,7 +1,5 @@
 """Bootstrap and the rejoining of blank nodes, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

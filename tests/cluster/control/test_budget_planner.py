@@ -4,8 +4,6 @@ The model has controllers, leaders and followers that learn of each other's step
 order, or never. It has no Raft: a log is a list, and a follower is an index into it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random

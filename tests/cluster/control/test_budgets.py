@@ -1,7 +1,5 @@
 """Memory budgets that follow demand, on simulated nodes in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Any

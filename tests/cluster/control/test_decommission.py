@@ -1,7 +1,5 @@
 """Rejection of node removals."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcache.cluster.control.decommission import eviction_estimate, rejection_reason

@@ -1,7 +1,5 @@
 """Graceful stops and readiness in clusters without disks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A degraded node stops leading, without making leadership oscillate."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cluster.control import health

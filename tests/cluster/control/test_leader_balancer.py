@@ -1,7 +1,5 @@
 """Leadership follows the clients and avoids unhealthy nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Set, Status

@@ -1,7 +1,5 @@
 """Examples of rebalancing plans. ``tests/components/test_placement.py`` checks random ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

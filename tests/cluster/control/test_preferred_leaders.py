@@ -1,7 +1,5 @@
 """Leader placement follows sustained changes in the client distribution."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Progress reports of replica moves."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Repairs and removals in a cache that writes keep full, on simulated nodes in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import count, permutations
 from typing import Any

@@ -1,7 +1,5 @@
 """A split of a full group delays no repair, removal, drain or change of the memory budget."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import permutations
 from typing import Any

@@ -1,7 +1,5 @@
 """A node that replaces a failed one becomes ready only when the next node may fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Get, Set

@@ -1,7 +1,5 @@
 """A slow node stops leading, and equal nodes keep their groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import combinations
 

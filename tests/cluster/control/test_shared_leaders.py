@@ -1,7 +1,5 @@
 """Groups with the same replicas share a leader, unless that unbalances a larger cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

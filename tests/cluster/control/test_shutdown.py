@@ -1,7 +1,5 @@
 """Leadership transfer and data safety during graceful shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

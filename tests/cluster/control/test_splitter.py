@@ -1,7 +1,5 @@
 """When groups split, and how the controller completes a split despite failures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Upgrades and rollbacks in a simulated cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """All nodes report the same cluster time, regardless of their system clocks."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.simulation.env.process import START_TIME

@@ -1,7 +1,5 @@
 """After wrong wall clocks are corrected, the cluster time returns, and nothing stays ahead."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Fence, Set, Status

@@ -1,7 +1,5 @@
 """Which requests count as accesses, and so keep a key from being evicted as idle."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """No step of applying a log entry does work in proportion to the stored keys."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

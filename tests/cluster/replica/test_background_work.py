@@ -1,7 +1,5 @@
 """Tests that the work of replicas goes through the background scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests that a replica catches up without needless snapshots, also across a change of leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Status

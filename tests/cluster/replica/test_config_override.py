@@ -1,7 +1,5 @@
 """Changing the eviction policy at runtime."""
 
-from __future__ import annotations
-
 from raftcache.cache.ops import ConfigOverride, Status
 from tests.support.cluster.stage import Stage
 

@@ -1,7 +1,5 @@
 """A TTL counts real time across restarts, and wrong clocks do not shorten it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

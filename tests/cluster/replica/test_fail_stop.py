@@ -1,7 +1,5 @@
 """Fail-stop after errors, repair from a snapshot, and skipping an entry that fails everywhere."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Client-visible behavior when disks are full."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Idempotent, Incr, Set, Status

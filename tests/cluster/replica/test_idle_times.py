@@ -1,7 +1,5 @@
 """Tests for the leader's sample of idle times."""
 
-from __future__ import annotations
-
 import math
 
 from raftcache.cache import Machine

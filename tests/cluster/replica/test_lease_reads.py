@@ -1,7 +1,5 @@
 """Reads with ``reads = "lease"``: which of them use the lease, and what writes pay for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The leader knows the locks of all votes in flight, so no write overtakes one on a locked key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the eviction of near keys, in virtual time. Holders never acknowledge."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 Unless a test registers a ``Holder``, the holder never acknowledges a revocation.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Log entries are pipelined across slow links, and only there. All times are virtual."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from statistics import median

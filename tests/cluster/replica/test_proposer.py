@@ -1,7 +1,5 @@
 """The reasons for which a leader does not propose its queued writes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Set, Status

@@ -1,7 +1,5 @@
 """A node determines the outcome of forwarded writes whose reply was lost."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Replica behavior beyond replication: the group clock, touches, settings and read freshness."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -2,8 +2,6 @@
 catch up.
 """
 
-from __future__ import annotations
-
 import itertools
 from unittest.mock import AsyncMock, Mock
 

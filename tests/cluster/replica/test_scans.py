@@ -1,7 +1,5 @@
 """Scans of a group's keys across leader changes and state changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Writes that arrive at about the same time share log entries and frames."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftcache.cache.ops import Result, Set, Status

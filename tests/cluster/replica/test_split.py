@@ -1,7 +1,5 @@
 """The handoff of a split survives lag, crashes and the loss of logs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from unittest.mock import ANY
 

@@ -1,7 +1,5 @@
 """Large effects, which span several log entries and are applied in steps, and their timeouts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

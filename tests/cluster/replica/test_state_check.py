@@ -1,7 +1,5 @@
 """Comparison of state digests between replicas, and repair of the one that differs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

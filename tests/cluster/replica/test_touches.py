@@ -1,7 +1,5 @@
 """Recording, batching and rate limiting of touches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftcache.cache.keyspace.table import Entry, Ghosts, Table

@@ -1,7 +1,5 @@
 """Reads from the fast path: their shared rounds, their limits, and what can delay them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Reads of remote groups: the choice of a replica, its failures, and shared batches."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace

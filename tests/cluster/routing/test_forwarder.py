@@ -1,7 +1,5 @@
 """Reply addressing and detection of unresponsive nodes in ``Forwarder``."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import Any, cast

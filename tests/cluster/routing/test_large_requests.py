@@ -1,7 +1,5 @@
 """A request above ``max_frame`` is rejected, and no accepted request disconnects a peer."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import pytest

@@ -1,7 +1,5 @@
 """Responses that exceed one message or ``max_response_bytes``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

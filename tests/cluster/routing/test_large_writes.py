@@ -1,7 +1,5 @@
 """Large writes wait until all their replicas have memory, and delay no small request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

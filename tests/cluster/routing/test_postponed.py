@@ -1,7 +1,5 @@
 """Resubmission of operations that exceed the work budget of a log entry or read batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

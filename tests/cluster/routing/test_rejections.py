@@ -1,7 +1,5 @@
 """Errors and counters for writes that lack memory, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Delete, Idempotent, Set, Status

@@ -1,7 +1,5 @@
 """Routing from any node to the leader and back, including during leader changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.keyspace.table import rows

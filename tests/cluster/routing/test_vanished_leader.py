@@ -1,7 +1,5 @@
 """Writes complete promptly when the leader's host disappears without closing its connections."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

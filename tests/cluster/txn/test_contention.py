@@ -1,7 +1,5 @@
 """Cross-group commands under a continuous stream of conflicting writes, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Cross-group transactions and key locking."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

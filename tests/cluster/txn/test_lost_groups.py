@@ -1,7 +1,5 @@
 """Writes whose group stays unreachable for longer than their timeouts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Requests that are planned before a split and executed after it, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

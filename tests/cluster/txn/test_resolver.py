@@ -1,7 +1,5 @@
 """Definite results for cross-group transactions during a failover, in virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

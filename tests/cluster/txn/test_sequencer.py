@@ -1,7 +1,5 @@
 """The sequencer and its epochs, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.engine.fiber import wait

@@ -1,7 +1,5 @@
 """Transactions that are split into slices remain atomic, regardless of their outcome."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import (

@@ -1,7 +1,5 @@
 """Timeouts of requests that depend on a large value or a large transaction, in virtual time."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

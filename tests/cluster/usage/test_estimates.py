@@ -1,7 +1,5 @@
 """The figures of the usage report, compared with exact counts. All seeds are fixed."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterable, Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """``GET /v1/usage`` on simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Change histories and the cursors that refer to them."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cluster.messages import ChangeRecord, LogPosition

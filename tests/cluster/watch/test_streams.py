@@ -1,7 +1,5 @@
 """Watch streams across failures, replica moves and limits, in a simulated cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

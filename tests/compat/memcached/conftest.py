@@ -1,7 +1,5 @@
 """An in-process node that serves the memcached protocol, and a real memcached."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Tests that binary protocol requests get the same replies as from memcached."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 

@@ -1,7 +1,5 @@
 """Tests for memcached command behavior beyond the replies in ``script.txt``."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

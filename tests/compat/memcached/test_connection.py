@@ -1,7 +1,5 @@
 """Tests for memcached connection shutdown, limits and misbehaving clients."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Tests that a command with an invalid key changes nothing."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

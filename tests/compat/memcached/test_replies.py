@@ -2,8 +2,6 @@
 memcached.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands that derive a value from the stored one take one step, so they cannot lose a race."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

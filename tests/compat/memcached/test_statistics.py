@@ -1,7 +1,5 @@
 """Tests that ``stats`` accurately reports what memcached monitoring tools expect."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.memcached.binary import OK, STAT, exchange, request

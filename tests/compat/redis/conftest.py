@@ -1,7 +1,5 @@
 """Fixtures: an in-process node with a RESP port on loopback, and a real Redis if installed."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

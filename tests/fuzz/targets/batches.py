@@ -4,8 +4,6 @@ A body must yield either a descriptive error or operations that respect the limi
 can decode and apply.
 """
 
-from __future__ import annotations
-
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import LogCommand, encode_command

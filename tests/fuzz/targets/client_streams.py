@@ -1,7 +1,5 @@
 """Fuzz target: RESP, memcached and HTTP replies are identical with and without the fast path."""
 
-from __future__ import annotations
-
 from tests.support.native import http, memcached
 from tests.support.native import resp as redis
 

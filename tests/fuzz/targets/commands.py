@@ -3,8 +3,6 @@
 Every command must get a reply, whatever its arguments, and none may cause an internal error.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import Any, cast

@@ -3,8 +3,6 @@
 The first zero byte of the input separates the pattern from the key.
 """
 
-from __future__ import annotations
-
 from raftcache.cache.keyspace.glob import Glob
 
 

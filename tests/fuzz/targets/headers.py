@@ -1,7 +1,5 @@
 """Fuzz target for the ``Authorization`` and ``Host`` headers: only valid values are accepted."""
 
-from __future__ import annotations
-
 import base64
 import re
 

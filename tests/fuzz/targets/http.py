@@ -1,7 +1,5 @@
 """Fuzz target for HTTP request framing: the result does not depend on chunk boundaries."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import cache
 

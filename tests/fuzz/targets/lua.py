@@ -4,8 +4,6 @@ The input is compiled as a script, and also passed as an argument to a script th
 not executed, because stopping a runaway script requires a separate process.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from raftcache.compat.redis.scripting.lua import Program

@@ -3,8 +3,6 @@
 The input is the peer's introduction, optionally followed by two 0xFF bytes and its messages.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -4,8 +4,6 @@ Their input must never be delivered, and must cause only minimal output and memo
 covers authenticated peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

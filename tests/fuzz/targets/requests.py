@@ -4,8 +4,6 @@ No request may cause an internal error. After EOF, the client must get its respo
 disconnected. The outcome must not depend on chunk boundaries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import cache

@@ -3,8 +3,6 @@
 The result must not depend on chunk boundaries, and memory use must be bounded by the input size.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 

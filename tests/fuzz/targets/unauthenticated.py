@@ -3,8 +3,6 @@
 No input may read or modify a key, either on a fresh node or after another client has authenticated.
 """
 
-from __future__ import annotations
-
 import random
 
 from tests.support.server.node import PASSWORD, READ, TOKEN, VALUE, node

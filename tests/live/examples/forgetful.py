@@ -10,8 +10,6 @@ client connects to it (``connect``). ``ProcessSystem`` handles processes, logs a
 ``jepsen_like/live/system.py`` describes the full interface.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -7,8 +7,6 @@ detect retries. Without it, some visits would be counted twice, as ``--no-idempo
 demonstrates.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

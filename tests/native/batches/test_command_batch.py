@@ -1,7 +1,5 @@
 """Tests of the encodings of operations, results and log entries, with msgspec as the model."""
 
-from __future__ import annotations
-
 import sys
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of forwarding fast-path commands from a non-leader node."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cluster.routing import forwarder

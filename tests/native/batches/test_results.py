@@ -1,7 +1,5 @@
 """Tests that C and Python encode outcomes with the same numbers."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

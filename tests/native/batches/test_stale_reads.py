@@ -1,7 +1,5 @@
 """Tests that stale reads take the fast path, and are as fresh there as they are in Python."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

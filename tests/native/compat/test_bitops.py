@@ -1,7 +1,5 @@
 """Tests of ``BITOP``, CRC-64 and LZF decompression against their definitions."""
 
-from __future__ import annotations
-
 from functools import reduce
 from operator import and_, or_, xor
 

@@ -1,7 +1,5 @@
 """Tests that the C implementations of collection commands match the Python ones."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

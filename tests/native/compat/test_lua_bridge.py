@@ -1,7 +1,5 @@
 """Tests that the C versions of Lua functions match the Python ones."""
 
-from __future__ import annotations
-
 import contextlib
 from random import Random
 from typing import Any

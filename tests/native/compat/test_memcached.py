@@ -1,7 +1,5 @@
 """Tests that memcached replies and statistics are identical with and without the fast path."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise, product
 

@@ -1,7 +1,5 @@
 """Tests that C evaluates operations on an overlay exactly as Python does."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from itertools import product

@@ -1,7 +1,5 @@
 """Tests of the reply encoder against a recursive one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

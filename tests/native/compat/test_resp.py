@@ -1,7 +1,5 @@
 """Tests that RESP replies are identical with and without the fast path."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Callable, Sequence

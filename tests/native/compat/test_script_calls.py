@@ -1,7 +1,5 @@
 """Tests that scripts and their commands have the same results with and without the fast path."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tests that cross-group reads are atomic on the fast path."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster.stage import Stage

@@ -1,7 +1,5 @@
 """Differential tests of the state machine's shortcuts against its Python rules."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from itertools import product

@@ -1,7 +1,5 @@
 """Tests that HTTP responses are identical with and without the fast path."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

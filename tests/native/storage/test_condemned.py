@@ -1,7 +1,5 @@
 """Protected keys can be written regardless of condemned entries."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from raftcache.cache import Machine

@@ -1,7 +1,5 @@
 """Tests of the slab allocator, defragmentation, and the entries that snapshots retain."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of partial value updates: against a ``bytearray``, and with and without shortcuts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Tests of ``Elements``: equivalence with a list, the journal, and memory usage."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Tests of glob matching against regular expressions."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import re

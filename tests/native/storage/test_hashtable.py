@@ -1,7 +1,5 @@
 """Tests of the C table's hash table."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Iterator
 from itertools import count, islice

@@ -1,7 +1,5 @@
 """Tests that the C table uses little more memory per key than ``ENTRY_BYTES``."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable, Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of the inline form of collections, and that packing is not observable."""
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Iterator

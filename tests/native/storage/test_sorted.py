@@ -1,7 +1,5 @@
 """Tests of the C table's ordered index."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import suppress

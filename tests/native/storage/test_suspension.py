@@ -1,7 +1,5 @@
 """Eviction can be suspended while other code uses the table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the WAL writer thread: durability of completed writes, and error reporting."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import time

@@ -1,7 +1,5 @@
 """Tests for catching up from the leader's disk, and for the waits that a backlog causes."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for log retention: entries are kept only for lagging replicas, and only up to a limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.raft.log import log as log_module

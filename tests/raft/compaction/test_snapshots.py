@@ -4,8 +4,6 @@ PySyncObj's own transfer applies a deposed leader's uncommitted tail, acknowledg
 installations, and overwrites newer state with older state.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterator
 

@@ -5,8 +5,6 @@ See Raft section 5.2 and dissertation sections 3.10 (transfer), 4.2.3 (disruptiv
 mechanisms.
 """
 
-from __future__ import annotations
-
 from raftcache.raft import messages as wire
 from raftcache.raft.leadership.election import CRASH_STAGGER_S, FIRST_ELECTION_WAIT_S
 from raftcache.raft.log.proposals import ProposalOutcome

@@ -1,7 +1,5 @@
 """Tests that a replica without a current state does not delay its group after a failover."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.raft.replication.progress import MAX_UNAPPLIED_ENTRIES

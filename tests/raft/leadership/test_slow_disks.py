@@ -1,7 +1,5 @@
 """Tests for elections whose syncs outlast the election timeout. All times are simulated."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.raft import messages as wire

@@ -1,7 +1,5 @@
 """Elections after an entry did not fit on full disks: which entries a replica may drop."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.raft import messages as wire

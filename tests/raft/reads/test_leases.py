@@ -3,8 +3,6 @@
 The fuzzer and ``tests/guards`` cover the safety rules under combined faults.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ PySyncObj has none of these. A deposed PySyncObj leader serves stale reads until
 timeout.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.raft import messages as wire

@@ -1,7 +1,5 @@
 """The conditions under which a message of a ReadIndex round counts."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.raft import messages as wire

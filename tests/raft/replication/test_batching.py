@@ -1,7 +1,5 @@
 """Tests for batch dispatch: lingering, sharing ticks across groups, and bounded delays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

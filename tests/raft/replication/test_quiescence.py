@@ -1,7 +1,5 @@
 """Tests of the heartbeats of groups that have nothing to replicate."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.raft import messages as wire

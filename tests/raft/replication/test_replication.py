@@ -4,8 +4,6 @@
 and without its guard.
 """
 
-from __future__ import annotations
-
 from raftcache.raft import messages as wire
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions

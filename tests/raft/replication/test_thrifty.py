@@ -1,7 +1,5 @@
 """Tests for thrifty replication: a quorum gets entries immediately, and the rest in batches."""
 
-from __future__ import annotations
-
 from raftcache.raft import messages as wire
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.options import RaftOptions

@@ -5,8 +5,6 @@ superseded connections, and does not limit frame sizes. All tests use the simula
 the one for real sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import pickle

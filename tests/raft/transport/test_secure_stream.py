@@ -4,8 +4,6 @@ The tests use the simulated network with OpenSSL. Where applicable, they also ru
 simulator's fake TLS, to verify that it behaves the same.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import ssl

@@ -1,7 +1,5 @@
 """Tests for connections with new nodes, changed addresses, and different lists or releases."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the audit log, ``ACL LOG`` and their metrics."""
 
-from __future__ import annotations
-
 import json
 import stat
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests that replicated users stay consistent across nodes under faults."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

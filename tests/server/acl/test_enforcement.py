@@ -1,7 +1,5 @@
 """Tests that ACLs are enforced on every code path."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Tests for the logging of failed authentication attempts."""
 
-from __future__ import annotations
-
 from structlog.testing import capture_logs
 
 from raftcache.server.acl import Access

@@ -1,7 +1,5 @@
 """Tests for ``users_file`` and redis-py's ACL methods against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator

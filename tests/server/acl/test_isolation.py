@@ -1,7 +1,5 @@
 """Tests that a client cannot forge server messages or write to another user's connection."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.compat.redis.pubsub import channels

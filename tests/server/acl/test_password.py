@@ -1,7 +1,5 @@
 """Tests that a password protects every client protocol."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT

@@ -1,7 +1,5 @@
 """Tests for password hashing, its cost, and the passwords in the settings."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from typing import Any

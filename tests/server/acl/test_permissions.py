@@ -1,7 +1,5 @@
 """Tests for RESP permission checks, including those on operations already in progress."""
 
-from __future__ import annotations
-
 import base64
 import re
 from fnmatch import fnmatch

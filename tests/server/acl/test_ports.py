@@ -1,7 +1,5 @@
 """Tests for ACL users over HTTP and memcached."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

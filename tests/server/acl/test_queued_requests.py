@@ -1,7 +1,5 @@
 """Tests that a revocation ends the requests that its user has queued, and no others."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

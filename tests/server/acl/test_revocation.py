@@ -1,7 +1,5 @@
 """Tests that revocations hold on suspended nodes and after group 0 has lost its log."""
 
-from __future__ import annotations
-
 import base64
 import socket
 import time

@@ -1,7 +1,5 @@
 """Differential tests of ACL rules, replies and errors against a real Valkey."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The commands, paths and opcodes are taken from the server's own tables.
 """
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

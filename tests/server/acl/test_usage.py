@@ -1,7 +1,5 @@
 """The usage report reveals nothing about the keys that a user may not read."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.acl.http import body, http_request, status

@@ -1,7 +1,5 @@
 """Fixtures for the HTTP API tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the cluster, health, metrics and documentation endpoints, and for routing errors."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -1,7 +1,5 @@
 """Tests for the way in which the server uses aiohttp."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

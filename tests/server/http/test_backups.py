@@ -1,7 +1,5 @@
 """Tests for the backup endpoints of a single node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Tests for ``POST /v1/batch``."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from typing import Any

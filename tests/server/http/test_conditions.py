@@ -1,7 +1,5 @@
 """Tests for conditional requests (RFC 9110 section 13), with versions as ETags (section 8.8.3)."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Timeouts of pipelined HTTP requests, which start when the requests arrive."""
 
-from __future__ import annotations
-
 import json
 import re
 

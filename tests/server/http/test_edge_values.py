@@ -1,7 +1,5 @@
 """Zero, false, empty, quoted and repeated values never do the opposite of what they appear to."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the defaults and examples in the OpenAPI document, which ``/docs`` sends."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Iterator
 from typing import Any

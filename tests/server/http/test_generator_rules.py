@@ -3,8 +3,6 @@
 ``tests/docs/test_generated_clients.py`` runs the generated clients, which needs three compilers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

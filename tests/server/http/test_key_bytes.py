@@ -1,7 +1,5 @@
 """Tests that a key is exactly the percent-decoded bytes after ``/v1/keys/``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from urllib.parse import quote_from_bytes
 

@@ -1,7 +1,5 @@
 """Tests for ``/v1/keys/{key}``: get, put, delete, increment and expire."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

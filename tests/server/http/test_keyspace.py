@@ -1,7 +1,5 @@
 """Tests for listing keys with ``/v1/keys`` and deleting them by prefix or with ``/v1/flush``."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for starting, draining and closing the HTTP server."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

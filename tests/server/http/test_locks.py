@@ -1,7 +1,5 @@
 """Tests for fencing tokens, ``check`` operations and increments with a TTL."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for event streams, long polls and WebSockets, with endpoints that exist only here."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

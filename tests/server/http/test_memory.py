@@ -1,7 +1,5 @@
 """Tests that HTTP client memory is bounded and that only the largest clients are evicted."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections.abc import Callable

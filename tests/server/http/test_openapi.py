@@ -10,8 +10,6 @@ except POST. A request that matches the schema may be rejected only for one of t
 ``tests.support.http.openapi_hooks``.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that cross-site browser requests are rejected on every endpoint."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for HTTP authentication on a node with a configured password."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator
 from pathlib import Path

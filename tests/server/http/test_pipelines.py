@@ -1,7 +1,5 @@
 """Tests that pipelined requests, split at any byte, get the same responses as separate ones."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import pairwise

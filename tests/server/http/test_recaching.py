@@ -2,8 +2,6 @@
 value.
 """
 
-from __future__ import annotations
-
 import json
 
 from raftcache.cache.ops import TakeRefreshLease

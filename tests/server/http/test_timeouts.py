@@ -1,7 +1,5 @@
 """Tests that idle and half-closed clients hold few resources and still get their responses."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Tests for the error messages of all endpoints that accept a JSON body."""
 
-from __future__ import annotations
-
 import aiohttp
 import pytest
 

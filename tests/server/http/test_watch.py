@@ -1,7 +1,5 @@
 """``GET /v1/watch`` and blocking reads: requests, permissions, shutdown and metrics."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Delete

@@ -1,7 +1,5 @@
 """Tests for input that no client library sends: unusual framing, pipelines and garbage."""
 
-from __future__ import annotations
-
 import gzip
 
 import pytest

@@ -4,8 +4,6 @@ Otherwise every retry of such a client would eventually be applied. A write with
 complete instead.
 """
 
-from __future__ import annotations
-
 import cProfile
 import json
 from unittest.mock import patch

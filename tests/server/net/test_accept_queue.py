@@ -1,7 +1,5 @@
 """The order in which new connections are served, on real sockets and with a manual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import select

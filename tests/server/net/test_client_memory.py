@@ -1,7 +1,5 @@
 """Tests that memory held for a client counts toward ``max_memory_clients`` at its real size."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

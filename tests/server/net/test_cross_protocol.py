@@ -4,8 +4,6 @@ A web page controls parts of what a browser sends: the target and body of a requ
 ticket in a TLS ClientHello, and the user name in a WebRTC message.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT

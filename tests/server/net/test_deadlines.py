@@ -4,8 +4,6 @@ A command that has timed out before it can run is not applied, because its clien
 and retried.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import pytest

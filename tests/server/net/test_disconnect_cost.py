@@ -1,7 +1,5 @@
 """Tests that the cost of ending a request does not depend on the other requests in flight."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

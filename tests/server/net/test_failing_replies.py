@@ -1,7 +1,5 @@
 """Tests that an exception while building a reply affects only the client that it was for."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT

@@ -4,8 +4,6 @@ On every port, one client's pipeline must not delay others, and many clients tog
 within one tick's time budget.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The scheduling of TLS handshakes, with a TLS library that only records its input."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from unittest.mock import MagicMock

@@ -1,7 +1,5 @@
 """Large requests wait in their sockets until they fit in the pool, and pipelines are shortened."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, Final

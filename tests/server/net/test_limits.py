@@ -3,8 +3,6 @@
 Unauthenticated clients must not lock others out, and an operator must always be able to connect.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.simulation.cluster import HTTP_PORT, RESP_PORT

@@ -1,7 +1,5 @@
 """Listeners on uvloop."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

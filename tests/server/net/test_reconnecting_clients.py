@@ -1,7 +1,5 @@
 """A simulated cluster recovers from a surge of pooled clients that time out and reconnect."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from unittest.mock import patch

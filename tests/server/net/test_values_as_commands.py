@@ -3,8 +3,6 @@
 Otherwise anyone who controls a value could read and modify all data.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

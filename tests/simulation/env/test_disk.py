@@ -1,7 +1,5 @@
 """Tests for what the simulated disk preserves, tears and loses."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import random

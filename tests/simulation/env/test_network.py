@@ -1,7 +1,5 @@
 """Tests for simulated connections and their faults, as observed by an asyncio protocol."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

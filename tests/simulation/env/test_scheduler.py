@@ -1,7 +1,5 @@
 """Tests for simulated time, tasks, crashes, pauses and clocks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for runs that vary settings and limits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import chain
 

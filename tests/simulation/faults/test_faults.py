@@ -1,7 +1,5 @@
 """Tests that faults have their intended effect and that nodes handle them correctly."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

@@ -3,8 +3,6 @@
 Those writes must be lost consistently on all nodes.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Status

@@ -1,7 +1,5 @@
 """Membership change scenarios, run with all invariant checkers enabled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Scripted splits under the simulator's invariants, after bugs of TiKV and CockroachDB."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import patch

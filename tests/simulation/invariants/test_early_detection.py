@@ -1,7 +1,5 @@
 """Tests that latent bugs are detected when they occur, before any client is affected."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

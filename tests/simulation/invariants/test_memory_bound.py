@@ -1,7 +1,5 @@
 """Tests of the checker that writes do not outrun eviction."""
 
-from __future__ import annotations
-
 from jepsen_like.simulation.invariants.memory_bound import largest_write
 from raftcache.cache.ops import Atomic, Effects, Set
 

@@ -1,7 +1,5 @@
 """Tests of the shadows, and of the attribution of logged effects to client operations."""
 
-from __future__ import annotations
-
 import sys
 
 from jepsen_like.simulation.cluster import Cluster

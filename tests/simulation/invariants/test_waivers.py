@@ -1,7 +1,5 @@
 """Tests that waivers are counted, and end where the documented exceptions do."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 

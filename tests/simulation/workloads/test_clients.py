@@ -1,7 +1,5 @@
 """Tests for the workers of a simulated run."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.simulation.options import Options

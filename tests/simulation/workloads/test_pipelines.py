@@ -1,7 +1,5 @@
 """Tests that the pipeline workload runs, and that its checker detects anomalies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the Pub/Sub and client-side caching workloads report only real violations."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the writers and observers of the common keys report only real violations."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -6,8 +6,6 @@ area, and similarly for the other types (``world.CREATE_COMMANDS``). ``<c>`` is 
 calls.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Final
 

@@ -3,8 +3,6 @@
 A code path is a function that takes an unconnected ``Client`` and returns the replies to the call.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

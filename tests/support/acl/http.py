@@ -1,7 +1,5 @@
 """HTTP client for the simulated cluster of the ACL tests."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 The model never queries the node. Tests generate the permissions and derive the ACL rules from them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """RESP clients for simulated nodes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ Each value contains a secret that identifies its area and database. Changes to k
 directly from the leaders' tables, not through a client protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """A real access trace, and hit counts of caches that replay it."""
 
-from __future__ import annotations
-
 import lzma
 import struct
 from collections import Counter

@@ -1,7 +1,5 @@
 """Execution of Redis commands on a bare ``Machine``, without a node."""
 
-from __future__ import annotations
-
 from itertools import count
 from types import SimpleNamespace
 from typing import Any

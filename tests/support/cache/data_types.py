@@ -1,7 +1,5 @@
 """Parameters for tests that run once per collection type."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.types.collection import TYPES

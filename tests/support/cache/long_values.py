@@ -1,7 +1,5 @@
 """Operations on long string values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcache.cache import Machine

@@ -1,7 +1,5 @@
 """Application of operations directly to a state machine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcache.cache import Machine

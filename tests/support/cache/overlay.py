@@ -1,7 +1,5 @@
 """Application of log entries whose operations the leader must evaluate first."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Any

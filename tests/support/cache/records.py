@@ -1,7 +1,5 @@
 """Sample data of every type, and its encoding as backup records."""
 
-from __future__ import annotations
-
 from raftcache.cache.engine.records import pages
 from raftcache.cache.keyspace.table import rows
 from raftcache.cache.ops import Set

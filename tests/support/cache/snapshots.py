@@ -1,7 +1,5 @@
 """Restoring a state machine in one step."""
 
-from __future__ import annotations
-
 from raftcache.cache.engine.state_machine import Machine, SnapshotRestorer
 
 

@@ -1,7 +1,5 @@
 """Hypothesis strategies for operations and logs, both valid and arbitrary ("wild")."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

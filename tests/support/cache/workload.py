@@ -1,7 +1,5 @@
 """Generator of log entries for the fuzzers that need no model."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

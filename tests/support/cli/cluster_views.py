@@ -1,7 +1,5 @@
 """Builders for fake ``GET /v1/cluster`` responses. Node lists are written as ``"n1 n2"``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

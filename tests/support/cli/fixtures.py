@@ -1,7 +1,5 @@
 """Fixtures for command-line tests. A ``conftest.py`` imports them to make them available."""
 
-from __future__ import annotations
-
 import socket
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Helpers that run the CLI in this process, in a subprocess or on a pseudo-terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

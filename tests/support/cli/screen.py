@@ -1,7 +1,5 @@
 """An interactive shell on an emulated terminal of 80 columns and 24 lines."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

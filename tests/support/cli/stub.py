@@ -1,7 +1,5 @@
 """An HTTP stub that replaces a node in command-line tests."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

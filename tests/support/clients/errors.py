@@ -1,7 +1,5 @@
 """Proxy that captures a Redis server's error replies, even those that a library hides."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import socketserver

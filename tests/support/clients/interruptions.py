@@ -1,7 +1,5 @@
 """Calls a function between any two lines of an operation, as a signal handler or finalizer can."""
 
-from __future__ import annotations
-
 import contextlib
 import opcode
 import signal

@@ -1,7 +1,5 @@
 """Modeled HTTP nodes with a limited CPU, for tests of the Python client in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

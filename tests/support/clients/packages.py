@@ -1,7 +1,5 @@
 """Cached installation of the example programs' dependencies. A failure skips the test."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

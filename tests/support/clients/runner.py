@@ -1,7 +1,5 @@
 """Runner for programs that use a third-party client library against a cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """A tracer provider that keeps its spans in memory."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from opentelemetry.sdk.trace import TracerProvider

@@ -5,8 +5,6 @@ worker whose jobs append their numbers to the file ``done``. All processes conne
 node.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

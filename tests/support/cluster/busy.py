@@ -11,8 +11,6 @@ about 0.4 CPU seconds. Give no busy run to a test that counts all keys or log en
 of a node, or loses a majority's data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

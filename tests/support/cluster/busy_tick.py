@@ -1,7 +1,5 @@
 """A ``Tick`` that tests advance manually."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftcache.runtime.tick import Tick

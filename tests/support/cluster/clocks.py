@@ -1,7 +1,5 @@
 """Wall clock faults and restarts for a ``Stage``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from jepsen_like.simulation.env.process import START_TIME

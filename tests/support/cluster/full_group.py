@@ -1,7 +1,5 @@
 """Simulated clusters whose memory is easy to fill."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftcache.cache.ops import Status

@@ -1,7 +1,5 @@
 """Inputs for the rebalancing planner."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from raftcache.cluster.control.planner import ClusterState, NodeState, ReplicaMove, Voters, plan

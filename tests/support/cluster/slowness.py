@@ -1,7 +1,5 @@
 """Faults that make a node of a ``Stage`` slow."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from jepsen_like.faults.partitions import bidirectional_links

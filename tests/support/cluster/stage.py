@@ -1,7 +1,5 @@
 """A simulated cluster of real nodes that a test drives step by step."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence

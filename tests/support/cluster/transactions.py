@@ -1,7 +1,5 @@
 """Helpers to start and inspect transactions in a simulated cluster."""
 
-from __future__ import annotations
-
 from raftcache.cache.ops import Atomic, Idempotent, Result, Set
 from raftcache.cluster.request_context import RequestContext
 from tests.support.cluster.stage import Stage

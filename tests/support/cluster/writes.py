@@ -1,7 +1,5 @@
 """Helpers to generate and count writes in a simulated cluster."""
 
-from __future__ import annotations
-
 from raftcache.cache.ops import Status
 from tests.support.cluster.stage import Stage
 

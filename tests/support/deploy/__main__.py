@@ -7,8 +7,6 @@ image cannot be pulled, a substitute is built from Debian packages. The command 
 the image in ``RAFTCACHE_IMAGE``.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

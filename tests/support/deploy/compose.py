@@ -1,7 +1,5 @@
 """Test fixture for the cluster defined in docker/compose.yaml."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

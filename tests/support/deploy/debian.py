@@ -5,8 +5,6 @@ extracted from the package of a newer Debian release. Both use the host's config
 The image's Python comes from conda-forge.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

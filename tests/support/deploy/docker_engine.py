@@ -5,8 +5,6 @@ nor firewall rules. Containers communicate over their own bridge networks, clien
 ports through Docker's userland proxy, and images are built on the host network.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Properties of the container image, read from its Dockerfile."""
 
-from __future__ import annotations
-
 from tests.support.paths import ROOT
 
 DOCKER = ROOT / "docker"

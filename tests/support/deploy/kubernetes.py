@@ -4,8 +4,6 @@ The cluster runs in its own network, mount and PID namespaces, so it leaves the 
 stops with its init process. Services, RBAC and DNS caching work as with kubeadm. Requires root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Helpers that run and query a Prometheus server with the shipped configuration and dashboard."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

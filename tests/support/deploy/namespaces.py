@@ -1,7 +1,5 @@
 """Network namespaces on an isolated bridge, with addresses 10.0.0.1, 10.0.0.2 and so on."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import subprocess

@@ -4,8 +4,6 @@ Each process gets the host name, ports, environment and files that Kubernetes an
 provide. It runs in its own network namespace with a read-only root file system. Requires root.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

@@ -2,8 +2,6 @@
 RESP.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

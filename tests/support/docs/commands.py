@@ -1,7 +1,5 @@
 """Execution of documentation examples against a test cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -14,8 +14,6 @@ Shell examples have two forms:
 Blocks may be indented, as they are in tabs and numbered steps.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """An HTTP server that records how it parses each request, for tests of request framing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple, cast

@@ -1,7 +1,5 @@
 """A fake node for HTTP tests: one state machine, no Raft, and controllable results."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Schemathesis runner for a server's OpenAPI document."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

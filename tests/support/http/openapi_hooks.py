@@ -1,7 +1,5 @@
 """Schemathesis hooks, with the valid reasons to reject a request that matches its schema."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

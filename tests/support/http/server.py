@@ -1,7 +1,5 @@
 """An HTTP server that is backed by the fake node and listens on a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """HTTP clients of a simulated cluster, for requests that do not complete at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """A raw HTTP/1.1 client, which sends input that a client library would normalize."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

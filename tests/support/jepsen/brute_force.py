@@ -1,7 +1,5 @@
 """A brute-force linearizability checker, used as an oracle for the real one."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 The traversal is generic, so new attributes are covered automatically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import gc

@@ -1,7 +1,5 @@
 """An in-process system that is either correct or has one defect for the harness to detect."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ It is a program, because a full disk needs a mount namespace. Its arguments are 
 row of the monitoring guide's table of faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

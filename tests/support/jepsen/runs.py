@@ -1,7 +1,5 @@
 """Helpers that start and inspect live fault-injection runs."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fault schedule files for tests that need specific faults."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

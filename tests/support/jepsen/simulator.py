@@ -1,7 +1,5 @@
 """Helpers that parse simulator options and capture the trace of a run."""
 
-from __future__ import annotations
-
 import argparse
 
 from jepsen_like.simulation import command

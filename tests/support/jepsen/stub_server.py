@@ -1,7 +1,5 @@
 """A scriptable TCP server for testing the requests and response handling of clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

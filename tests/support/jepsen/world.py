@@ -1,7 +1,5 @@
 """A minimal simulation of processes that each have a disk and share a network."""
 
-from __future__ import annotations
-
 import asyncio
 
 from jepsen_like.simulation.env.disk import SimDisk

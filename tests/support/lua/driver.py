@@ -1,7 +1,5 @@
 """Runs scripts through a ``LuaRunner``, with commands that need no cache."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

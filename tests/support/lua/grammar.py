@@ -4,8 +4,6 @@ A script is a sequence of statements, each in its own ``pcall``, so that an erro
 The statements pass extreme values to every operator and library function.
 """
 
-from __future__ import annotations
-
 import random
 import re
 

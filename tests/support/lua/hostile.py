@@ -1,7 +1,5 @@
 """Scripts that try to crash or stall the interpreter. Each gets ``BIG`` as ``ARGV[1]``."""
 
-from __future__ import annotations
-
 BIG = b"a" * 1_000_000
 
 _MANY = "local t = {} for i = 1, 7000 do t[i] = ARGV[1] end "

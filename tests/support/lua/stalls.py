@@ -7,8 +7,6 @@ The output is a JSON object with the outcomes and the longest stalls in seconds.
 crashes, the last line on standard error names the script.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import signal

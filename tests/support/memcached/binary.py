@@ -1,7 +1,5 @@
 """A client for the memcached binary protocol."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftcache.compat.memcached.parser import FRAME

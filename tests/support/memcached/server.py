@@ -1,7 +1,5 @@
 """An in-process memcached server and a byte-level client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Helper that applies a log entry in C and in Python and compares the outcomes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache import Machine

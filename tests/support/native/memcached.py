@@ -1,7 +1,5 @@
 """Helpers that send a byte stream to the memcached server, with or without the C fast path."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Memory accounting of the C extension."""
 
-from __future__ import annotations
-
 import gc
 
 from raftcache.native import core

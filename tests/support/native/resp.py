@@ -1,7 +1,5 @@
 """Helpers that send a byte stream to the RESP server, with or without the C fast path."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Lookup of the shortcuts that a Python rule declares (docs/development/shortcuts.md)."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

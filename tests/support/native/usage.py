@@ -3,8 +3,6 @@
 A method or an attribute is recognized by its name alone, so the analysis can report too much.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Iterator
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Helpers to write to, verify and kill the nodes of a cluster of real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Observation of the leaders of a cluster of real processes."""
 
-from __future__ import annotations
-
 import re
 import urllib.request
 

@@ -1,7 +1,5 @@
 """A cluster with production settings: a password and mutual TLS."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any, Final

@@ -2,8 +2,6 @@
 comparison.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import signal

@@ -1,7 +1,5 @@
 """A cluster that uses TLS on every kind of listener, and clients for it."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

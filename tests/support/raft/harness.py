@@ -10,8 +10,6 @@ index, no state goes backward, no term has two leaders, and no callback raises. 
 ``allow_violations``, the cluster continues after a violation and records it in ``violations``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Peer connections on a simulated network, and peers that violate the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

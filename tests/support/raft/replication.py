@@ -1,7 +1,5 @@
 """Set up Raft groups with divergent logs."""
 
-from __future__ import annotations
-
 from tests.support.raft.harness import RaftCluster
 from tests.support.raft.scenario import wait_for_new_leader
 

@@ -5,8 +5,6 @@ the same schedule must violate the guarantee. This shows that the guard is neces
 ``@avoided_defect("name")`` marks a test for a defect that is avoided by design.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Any

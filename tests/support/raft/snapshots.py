@@ -1,7 +1,5 @@
 """Delay or reject snapshot transfers in a Raft group."""
 
-from __future__ import annotations
-
 from raftcache.raft import messages as wire
 from tests.support.raft.harness import ListSnapshotReader, Member, RaftCluster
 

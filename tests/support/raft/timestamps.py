@@ -3,8 +3,6 @@
 The committed log thus shows state machine time, and the test records the real time of each entry.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.raft.harness import ListMachine, Member, RaftCluster

@@ -5,8 +5,6 @@ handlers with an independent model. The model's collections are rebuilt from lis
 memory, which exposes aliasing bugs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """A state machine that is compared with the reference model after every log entry."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The reference model's decoding of the values in an ``Effects``, with plain lists."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from operator import add
 from typing import Any

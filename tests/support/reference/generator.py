@@ -5,8 +5,6 @@ operation is generated automatically and the model must support it. Keys and val
 same few short lists, so that operations collide often.
 """
 
-from __future__ import annotations
-
 import enum
 import random
 import types

@@ -14,8 +14,6 @@ Nor does it support transaction replies that are encoded lazily or exceed the si
 entry (``engine.reply_limit``).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Evaluation of commands as by a leader, and comparison of the effects with a replay on a model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

@@ -6,8 +6,6 @@ model, and compares replies, new values and keyspace notifications. It does the 
 records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The reference model of idempotency sessions (``raftcache.cache.engine.sessions``)."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from raftcache.cache.engine import sessions as real

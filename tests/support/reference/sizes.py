@@ -4,8 +4,6 @@ These are implementation details, so the model takes them from the production co
 their consequences: which writes are rejected and when entries are evicted.
 """
 
-from __future__ import annotations
-
 from raftcache.cache.keyspace import table
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.types.collection import Collection

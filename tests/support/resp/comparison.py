@@ -1,7 +1,5 @@
 """Record replies and compare them with those of a real Redis server."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.resp.wire import Wire, command

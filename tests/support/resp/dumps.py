@@ -1,7 +1,5 @@
 """Highly compressed ``DUMP`` payloads."""
 
-from __future__ import annotations
-
 from raftcache.compat.redis.commands.rdb import payload
 from raftcache.native import core
 

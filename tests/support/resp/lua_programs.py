@@ -1,7 +1,5 @@
 """Random valid and invalid Lua programs whose results do not depend on table iteration order."""
 
-from __future__ import annotations
-
 import random
 
 NUMBERS = ["0", "1", "2", "-3", "7.5", "0.1", "1e3", "2^53", "0x1F", "1/0", "-0.5", "12345678"]

@@ -1,7 +1,5 @@
 """An in-process node that serves RESP on the loopback interface."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

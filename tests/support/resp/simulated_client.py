@@ -1,7 +1,5 @@
 """RESP clients for a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

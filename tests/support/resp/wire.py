@@ -1,7 +1,5 @@
 """A minimal RESP client that returns replies as raw bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Client connections to each port of a simulated node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

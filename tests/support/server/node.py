@@ -1,7 +1,5 @@
 """A simulated node with one key and an optional password, and clients for all its ports."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import Callable

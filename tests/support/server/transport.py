@@ -1,7 +1,5 @@
 """Fake transports for client connections."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

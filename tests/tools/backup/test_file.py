@@ -1,7 +1,5 @@
 """Tests of the backup file format and storage back ends. They need no cluster."""
 
-from __future__ import annotations
-
 import io
 import os
 import stat

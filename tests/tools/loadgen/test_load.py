@@ -1,7 +1,5 @@
 """Tests that the load generator reports what its clients observe."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests that generated requests are well formed and cover exactly the requested keys."""
 
-from __future__ import annotations
-
 import collections
 import itertools
 import random

@@ -10,8 +10,6 @@ table that the node had between the request and the reply. In addition:
 - Once a change is acknowledged, no queued write that it forbids is applied.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

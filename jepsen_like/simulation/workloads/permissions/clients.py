@@ -5,8 +5,6 @@ which ``<MODE>`` stands for a key prefix on which the request needs that access 
 channel prefix, and ``$`` for a unique value. The modes follow the documentation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

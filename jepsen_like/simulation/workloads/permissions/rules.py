@@ -1,7 +1,5 @@
 """Random ACL rules, and a model of what they permit that shares no code with the server."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ A split closes the parent's queues. Its clients finish any pop in progress and t
 wait. A leader accepts only waits that were planned for its current arc.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Final

@@ -14,8 +14,6 @@ cross-group commit, are served at the start of the next one.
 The queues are not replicated. The client's node registers its clients with each new leader.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator

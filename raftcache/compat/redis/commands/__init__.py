@@ -37,8 +37,6 @@ They share ``spec`` (the registry), ``arguments`` (validation),
 and the replies to them) and ``sampling`` (cursors and random members).
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from pkgutil import iter_modules
 from typing import NamedTuple

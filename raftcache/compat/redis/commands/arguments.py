@@ -1,7 +1,5 @@
 """Argument parsing for Redis commands, with Redis's validation rules and error messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 Bit 0 is the most significant bit of the first byte.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

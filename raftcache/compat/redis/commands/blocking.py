@@ -5,8 +5,6 @@ finds nothing, the ``compat.redis.blocking.blocked_clients`` module does the wai
 ``WaitCondition`` describes what the client waits for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from math import ceil

@@ -1,7 +1,5 @@
 """The inputs of a command handler: ``Args`` and ``Keys``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """``DUMP`` and ``RESTORE``, which use the same RDB encoding as Redis (see the ``rdb`` package)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -3,8 +3,6 @@
 An index is a sorted set whose scores encode coordinates (see ``encodings.geohash``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Hash commands (https://redis.io/docs/latest/commands/?group=hash)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain

@@ -3,8 +3,6 @@
 A HyperLogLog is a string in the format of ``compat.redis.commands.encodings.hyperloglog``.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

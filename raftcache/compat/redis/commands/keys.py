@@ -1,7 +1,5 @@
 """Generic key commands (https://redis.io/docs/latest/commands/?group=generic)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final

@@ -8,8 +8,6 @@ integer with one bit per byte of the second string, which is 0 where the length 
 the next row takes one addition (Hyyrö, "Bit-Parallel LCS-length Computation Revisited", 2004).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import reduce
 from operator import and_

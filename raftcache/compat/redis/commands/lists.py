@@ -1,7 +1,5 @@
 """List commands (https://redis.io/docs/latest/commands/?group=list), except the blocking ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """Plans: the operations that a command submits, and the function that renders its reply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Conversion of operation results to RESP replies and Redis errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

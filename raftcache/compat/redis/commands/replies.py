@@ -7,8 +7,6 @@ point in time (``LongReplies``). The limit on a command's CPU cost does not cove
 encoding, so a lazy reply must copy only the bytes that it returns.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Cursor iteration and random sampling for hashes, sets and sorted sets."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

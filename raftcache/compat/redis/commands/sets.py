@@ -1,7 +1,5 @@
 """Set commands (https://redis.io/docs/latest/commands/?group=set)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain, islice

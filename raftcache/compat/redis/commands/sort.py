@@ -4,8 +4,6 @@ Patterns (``BY weight_*``, ``GET user:*->name``) refer to undeclared keys that c
 A ``SORT`` with patterns therefore runs on an ``Overlay``, like a script, even if it only reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -5,8 +5,6 @@ handler. Dispatch, ACL checks, ``COMMAND`` and the command reference are all der
 declarations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any, Final, Literal

@@ -1,7 +1,5 @@
 """String commands (https://redis.io/docs/latest/commands/?group=string)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final

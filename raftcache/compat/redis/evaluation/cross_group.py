@@ -10,8 +10,6 @@ the next attempt first locks the keys with a read-only transaction. The vote on 
 those locks (``Prepare.unlocks``), so no write can come between them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -11,8 +11,6 @@ It reads them in batches, and the evaluation is repeated (the reconnaissance que
 al., "Calvin", SIGMOD 2012).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial

@@ -21,8 +21,6 @@ arrived before the end of the rest get only a trial. Those that exceed it move t
 from which one is *promoted* to a full evaluation after each rest.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

@@ -4,8 +4,6 @@
 ``compat.redis.commands`` and convert its outcome to a result and new cache entries.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 The work is spread over many event-loop ticks so that other clients are served in between.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

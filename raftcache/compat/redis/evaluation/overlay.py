@@ -9,8 +9,6 @@ An overlay never modifies the cache. Its results must not be sent to a client un
 been installed, even if the operations only read.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial

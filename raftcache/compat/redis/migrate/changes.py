@@ -5,8 +5,6 @@ it leaves no state on the server. Invalidation messages do not identify the key'
 and Valkey send none for consumer groups, ``SWAPDB`` or functions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -6,8 +6,6 @@ changes, and every step is idempotent. If changes may have been missed, a *sweep
 procedure to every key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -3,8 +3,6 @@
 Only Redis itself can read every version of the RDB format.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import re

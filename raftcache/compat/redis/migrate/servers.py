@@ -5,8 +5,6 @@ command, and because it retries individual commands after a failure, whereas all
 must be retried together.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Execution of ``import`` and ``export``: endpoints, signals, progress and exit status."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

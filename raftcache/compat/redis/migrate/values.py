@@ -5,8 +5,6 @@ can share each round trip. A value that is modified while being read may be inco
 tracking reports the modification, and the key is read again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain

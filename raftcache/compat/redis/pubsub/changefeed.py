@@ -5,8 +5,6 @@ disconnected, and clients that use ``CLIENT TRACKING`` must invalidate all keys.
 invalidate all keys when the recorder cannot confirm that it is up to date.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -17,8 +17,6 @@ messages that the receiver has not yet delivered. Further publishers wait. Only 
 stopped responding is skipped, and that node later detects the gap.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

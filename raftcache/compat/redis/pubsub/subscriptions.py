@@ -9,8 +9,6 @@ whose prefix matches its channel name. ``max_user_pattern_bytes`` limits the cos
 that matching (see ``pattern_cost``).
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Sequence

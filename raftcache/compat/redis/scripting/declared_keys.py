@@ -16,8 +16,6 @@ A script is known to use only declared keys if it meets all of these conditions:
 - It has at most 32 KB and 4,096 Lua tokens.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from typing import Final

@@ -6,8 +6,6 @@ those of the operations before it. C parses and renders the commands that the fa
 (``native/compat/script_calls.c``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn

@@ -5,8 +5,6 @@ with the uncommitted changes of the ``Overlay``. The keys that it finds do not j
 can therefore miss a concurrent write, but it never conflicts with one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final

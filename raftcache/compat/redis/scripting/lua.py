@@ -113,8 +113,6 @@ instead, which takes about 5 minutes.
 
 # To minimize the attack surface, the worker loads only ``lua_libraries`` and the C extension.
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import hashlib

@@ -8,8 +8,6 @@ In the node's process, ``native/compat/lua_bridge.c`` handles ``cmsgpack.unpack`
 value.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import operator

@@ -5,8 +5,6 @@ must stay in order with the client's other messages. It returns them in the resu
 the events for the client's ``ACL LOG`` and audit log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Any, Final

@@ -41,8 +41,6 @@ one per 48 MB of ``max_memory_clients``, and at most 8. A script that needs more
 rolled back and waits for the first worker. A worker exits after 30 s without a script.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

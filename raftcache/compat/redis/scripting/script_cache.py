@@ -9,8 +9,6 @@ A call reaches the leader of its keys without the source code. If the leader doe
 source, it fetches it from the client's node, which retains it until the call has completed.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import Any, Final

@@ -4,8 +4,6 @@ A call becomes one ``Eval`` operation, which is batched like any other write. Th
 runs the script (see ``executor``) and replicates the effects, so replicas do not run scripts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The node interface for Redis commands: limits, routing checks and submission of operations."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Sequence

@@ -11,8 +11,6 @@ several event-loop iterations (see ``runtime.tick``), so that other clients are 
 A command with several steps runs alone, as a coroutine (see ``_run_exclusive``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

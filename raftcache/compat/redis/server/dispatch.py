@@ -1,7 +1,5 @@
 """Command dispatch: validates and authorizes a command, and returns its plan."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The C extension parses common commands and batches them. For other commands that
 batch, it calls back into Python to obtain their operations and to encode their replies.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Final
 
 from raftcache.cache.engine.registry import needs_evaluation

@@ -5,8 +5,6 @@ converted to JSON. The formats follow the Upstash REST API
 (https://upstash.com/docs/redis/features/restapi).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from io import BytesIO
 from typing import Annotated, Any, Final, cast

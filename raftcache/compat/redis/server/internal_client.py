@@ -3,8 +3,6 @@
 It uses the regular RESP connection, so commands behave identically over HTTP and RESP.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any, Final

@@ -6,8 +6,6 @@ commands. It accepts and rejects the same input as Redis, with the same error te
 a client uses memory only for the bytes that it has actually sent.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

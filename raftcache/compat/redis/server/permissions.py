@@ -5,8 +5,6 @@ running it, and ``scripting`` checks each command that a script calls. Unrestric
 checks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache

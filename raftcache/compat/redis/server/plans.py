@@ -1,7 +1,5 @@
 """Plans, the return values of command handlers. A plan is a reply or the work that produces one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial, wraps
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 The encoders that ``compat.redis.commands`` also needs are in its ``rendering`` module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

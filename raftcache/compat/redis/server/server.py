@@ -1,7 +1,5 @@
 """The RESP listener of a node."""
 
-from __future__ import annotations
-
 from raftcache.compat.redis.components import RedisComponents
 from raftcache.compat.redis.scripting.executor import ScriptExecutor
 from raftcache.compat.redis.server.backend import Backend

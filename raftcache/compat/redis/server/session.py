@@ -1,7 +1,5 @@
 """Per-client state of the RESP server."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final

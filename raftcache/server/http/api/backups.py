@@ -4,8 +4,6 @@ Keys are transferred in pages of records (``cache.engine.records``). Each reques
 node and is safe to retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence

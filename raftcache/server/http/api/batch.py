@@ -4,8 +4,6 @@ For speed, msgspec decodes, validates and encodes. Python code handles each oper
 input and once on output.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator, Sequence
 from io import BytesIO
 from typing import Annotated, Any, Final, Literal

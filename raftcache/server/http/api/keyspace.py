@@ -5,8 +5,6 @@ successor of the last key that was returned, so it is independent of nodes and g
 no other key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from bisect import bisect_right

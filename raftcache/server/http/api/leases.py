@@ -4,8 +4,6 @@
 specifies the messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

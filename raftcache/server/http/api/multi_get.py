@@ -1,7 +1,5 @@
 """``POST /v1/batch/get``: many values in one response, without an object or an encoding per key."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any, Final
 

@@ -3,8 +3,6 @@
 A field that is unknown, of the wrong type, out of range or ``null`` causes an error that names it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any, ClassVar, Final
 

@@ -1,7 +1,5 @@
 """``GET /v1/usage``: the usage report (see ``cluster.usage``)."""
 
-from __future__ import annotations
-
 import asyncio
 from codecs import utf_8_decode
 from typing import Annotated, Any, Final

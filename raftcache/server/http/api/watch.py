@@ -4,8 +4,6 @@
 encodes the events (HTML Standard, section 9.2).
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Annotated, Final
 

@@ -5,8 +5,6 @@ The connection owns the socket, and passes each request that the C fast path dec
 the connection open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

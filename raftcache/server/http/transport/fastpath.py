@@ -8,8 +8,6 @@ HTTP/2 do not matter. The fast path does not verify credentials. It therefore re
 ``Authorization`` header to equal the value that Python last accepted on the connection.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Final
 
 from raftcache.cache.ops import Result, Status

@@ -5,8 +5,6 @@ is rejected: bare LF line endings, folded lines, multiple lengths, and a length 
 transfer coding. After a rejection, no further input on the connection is parsed.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -9,8 +9,6 @@ This module uses two private names of aiohttp: ``RequestHandler._messages`` and
 ``Application._handle``. ``tests/server/http/test_application.py`` fails if either changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

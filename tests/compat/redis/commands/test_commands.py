@@ -1,7 +1,5 @@
 """Tests of how the state machine executes declared commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache import Machine

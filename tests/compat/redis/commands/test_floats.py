@@ -2,8 +2,6 @@
 platform.
 """
 
-from __future__ import annotations
-
 import contextlib
 from decimal import Decimal
 

@@ -2,8 +2,6 @@
 limits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

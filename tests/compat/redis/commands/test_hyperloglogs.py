@@ -1,7 +1,5 @@
 """Tests that HyperLogLogs match Valkey's bytes and counts at every size, and of invalid values."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.ops import Get, Set

@@ -1,7 +1,5 @@
 """Tests of long lists. ``same_as_valkey`` covers reply compatibility."""
 
-from __future__ import annotations
-
 from raftcache.compat.redis.commands.lists import SEARCH_CHUNK
 from raftcache.config.limits import WorkLimits
 from tests.support.cache.commands import Server

@@ -1,7 +1,5 @@
 """Tests for the conversion of results to Redis errors."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

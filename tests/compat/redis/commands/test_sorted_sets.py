@@ -1,7 +1,5 @@
 """Tests of sorted sets and geospatial commands that ``same_as_valkey`` does not cover."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -3,8 +3,6 @@
 ``same_as_valkey`` covers reply compatibility.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

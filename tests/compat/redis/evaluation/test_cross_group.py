@@ -1,7 +1,5 @@
 """Evaluation over several groups at the sequencer, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Evaluation of commands at the leader: scheduling, suspension, locks and failures."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """``max_command_time``, ``max_work_bytes``, and the scheduling of slow commands."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Evaluation on an overlay, and the validation and installation of its effects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Operations have the same outcome on an overlay as when they are applied one at a time."""
 
-from __future__ import annotations
-
 import random
 from typing import Any, get_args
 

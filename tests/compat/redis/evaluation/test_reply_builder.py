@@ -1,7 +1,5 @@
 """Long replies of many batches are built within one memory limit."""
 
-from __future__ import annotations
-
 from itertools import repeat
 
 from raftcache.cache.ops import Result

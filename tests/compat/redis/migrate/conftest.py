@@ -1,7 +1,5 @@
 """Fixtures: one raftcache cluster for the whole package, and a new Redis server per test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

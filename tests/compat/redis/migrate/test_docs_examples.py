@@ -1,7 +1,5 @@
 """Tests that the commands in docs/operate/migration.md behave as documented."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

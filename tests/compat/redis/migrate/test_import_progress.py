@@ -1,7 +1,5 @@
 """Tests of the progress line of ``raftcache import``."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of ``import`` and ``export`` (docs/operate/migration.md) with real servers."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import signal

@@ -1,7 +1,5 @@
 """Failover of the client that ``raftcache import`` uses for a Redis Cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """A publisher or subscriber cannot disconnect or delay the others."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cluster.messages import LastPublished, Publication, PublishRequest, Topic

@@ -1,7 +1,5 @@
 """Runs of random commands against both servers, and shrinking of failed runs."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter

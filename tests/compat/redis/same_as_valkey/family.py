@@ -4,8 +4,6 @@ A generator returns the arguments after the command name, which are mostly valid
 mutates some commands by dropping, inserting, swapping or replacing arguments.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple

@@ -2,8 +2,6 @@
 share.
 """
 
-from __future__ import annotations
-
 import re
 
 from tests.compat.redis.same_as_valkey.family import (

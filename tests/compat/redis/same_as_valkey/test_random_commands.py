@@ -1,7 +1,5 @@
 """Tests that every declared command replies like Valkey, in RESP2 and RESP3."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

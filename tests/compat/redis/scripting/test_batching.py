@@ -1,7 +1,5 @@
 """Pipelines of scripts: log entries, order, and the work on the client's node."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Sequence
 

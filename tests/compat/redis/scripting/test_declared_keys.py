@@ -1,7 +1,5 @@
 """The lexical check for scripts that use only declared keys."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.compat.redis.scripting.declared_keys import (

@@ -1,7 +1,5 @@
 """Commands without keys, such as ``DBSIZE`` and ``PUBSUB``, in scripts and transactions."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.compat.redis.commands.spec import TABLE

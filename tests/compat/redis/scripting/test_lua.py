@@ -3,8 +3,6 @@
 ``test_same_as_redis`` compares their replies with those of a real Redis.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 

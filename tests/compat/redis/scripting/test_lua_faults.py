@@ -1,7 +1,5 @@
 """Concurrent scripts on all nodes of a simulated cluster, with leader changes and crashes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.config.limits import Limits

@@ -4,8 +4,6 @@ Cycles would have to be freed by Python's garbage collector, which pauses the no
 all objects.
 """
 
-from __future__ import annotations
-
 import gc
 
 from tests.support.resp.server import Served

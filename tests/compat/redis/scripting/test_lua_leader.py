@@ -1,7 +1,5 @@
 """Scripts run on the leader of their keys, in a simulated cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

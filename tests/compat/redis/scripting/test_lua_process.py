@@ -1,7 +1,5 @@
 """Lua worker processes: every script terminates, and none escapes the sandbox."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -1,7 +1,5 @@
 """``LuaRunner``: the Lua environment, and the choice between the node's process and a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The commands that a script calls share one limit on work."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.cluster.stage import Stage

@@ -1,7 +1,5 @@
 """The tables in ``server.acl`` agree with the declarations of the Redis commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.compat.redis.commands.spec import TABLE

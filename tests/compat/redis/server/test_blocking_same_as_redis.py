@@ -1,7 +1,5 @@
 """Differential tests: a node and a real Redis serve blocked clients in the same way."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

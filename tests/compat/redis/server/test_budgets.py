@@ -4,8 +4,6 @@ The requests are generated from the command table, so new commands are covered a
 ``HOSTILE`` adds worst cases that depend on specific syntax.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

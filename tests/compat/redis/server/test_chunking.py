@@ -1,7 +1,5 @@
 """Commands with very many keys, which run in chunks, and the limits on their size."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable, Sequence
 from itertools import count

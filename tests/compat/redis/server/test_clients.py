@@ -1,7 +1,5 @@
 """Unmodified Redis clients against a real three-node cluster."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Tests of the command table."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.compat.redis.commands.spec import TABLE

@@ -1,7 +1,5 @@
 """RESP connections: ordering, pipelining and misbehaving clients."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

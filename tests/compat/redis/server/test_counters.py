@@ -1,7 +1,5 @@
 """Client and command counters, as reported by ``INFO`` and ``/metrics``."""
 
-from __future__ import annotations
-
 from tests.support.resp.server import Served
 
 

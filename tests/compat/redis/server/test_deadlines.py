@@ -3,8 +3,6 @@
 ``tests.server.net.test_deadlines`` covers other kinds of delay, on all listeners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -3,8 +3,6 @@
 ``conftest`` runs these tests on both event loops, which handle end of input differently.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.compat.redis.server.backend import Backend

@@ -1,7 +1,5 @@
 """Commands that expand small inputs are subject to a limit on their total."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Replies to Redis clients when memory is full of entries that cannot be evicted."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.memory_errors import describe_memory_error, with_group

@@ -1,7 +1,5 @@
 """Tests for ``POST /v1/commands`` against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Exceeding a raftcache-specific limit is an error that aborts the transaction or script."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Total client memory is bounded, and only the client that uses the most is evicted."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

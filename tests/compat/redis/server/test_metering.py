@@ -4,8 +4,6 @@ The limits are lowered so that a few hundred repetitions exceed them. The nightl
 argument thousands of times. ``test_budgets`` measures CPU time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import tracemalloc

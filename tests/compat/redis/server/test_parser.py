@@ -1,7 +1,5 @@
 """Parsing of inline and array commands, with the input split at arbitrary offsets."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

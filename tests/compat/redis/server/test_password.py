@@ -1,7 +1,5 @@
 """Redis clients of a node that requires a password."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.compat.redis.server.parser import split_inline

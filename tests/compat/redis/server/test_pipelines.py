@@ -1,7 +1,5 @@
 """Pipelines of commands and transactions share log entries, on the fast path and in Python."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Malformed input and connection termination are handled as in Redis."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

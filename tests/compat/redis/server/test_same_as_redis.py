@@ -4,8 +4,6 @@ The commands come from the files in ``scripts`` and from a random generator. The
 keeps the keys in one slot. The tests are skipped if Redis is not installed.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from pathlib import Path

@@ -9,8 +9,6 @@ A holder of a read lease must have every committed entry. Its lease must also be
 entry could be committed without it: on every leader, and in every quorum that could elect one.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Liveness checks for a Raft group whose faults have ended. All times are simulated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

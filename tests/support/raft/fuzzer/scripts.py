@@ -4,8 +4,6 @@ A *script* is a list of steps such as ``"deliver a b"``. Each names a method of 
 and its arguments.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count

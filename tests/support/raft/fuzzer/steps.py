@@ -5,8 +5,6 @@ therefore a valid script. The fault model is that of ``docs/concepts/failure-mod
 of each configuration keeps its data, and at most one node has an outdated disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Arbitrary-width integers within a string (https://redis.io/docs/latest/commands/bitfield/)."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -10,8 +10,6 @@ slow. Decimal arithmetic takes microseconds even for the maximum of 5,000 digits
 never converts to or from large integers.
 """
 
-from __future__ import annotations
-
 import re
 from decimal import MAX_EMAX, MIN_EMIN, ROUND_HALF_EVEN, Context, Decimal
 from functools import cache, lru_cache

@@ -8,8 +8,6 @@ which could make replicas disagree on whether a point lies within a radius and s
 results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf, isinf, pi, sqrt
 from typing import Final, NamedTuple

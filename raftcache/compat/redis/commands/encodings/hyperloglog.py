@@ -11,8 +11,6 @@ The estimator uses only basic arithmetic and square roots, which give identical 
 processors.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

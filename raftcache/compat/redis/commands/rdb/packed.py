@@ -4,8 +4,6 @@ Listpacks (https://github.com/antirez/listpack/blob/master/listpack.md) replaced
 7. Integer elements are decoded to decimal strings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The ``DUMP`` payload: a type byte, the encoded value, the RDB version and a CRC-64."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

@@ -12,8 +12,6 @@ and a 0. Each entry then consists of:
 - the number of listpack elements that the preceding three items occupy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from typing import Final

@@ -4,8 +4,6 @@ Every encoding that Redis has written since 4.0 can be read. A value is written 
 encoding that can represent it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from io import BytesIO

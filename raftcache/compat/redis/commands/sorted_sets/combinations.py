@@ -4,8 +4,6 @@ Plain sets are accepted as inputs, with a score of 1 for every member. As in Red
 summed from the smallest input to the largest, because the order affects floating-point rounding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """Code that the sorted set commands share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

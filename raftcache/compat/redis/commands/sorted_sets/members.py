@@ -1,7 +1,5 @@
 """Commands that add, remove, look up, pop, sample or scan members of a sorted set."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Range commands for sorted sets. Every kind of range is resolved to ranks in logarithmic time."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Code that the stream commands share."""
 
-from __future__ import annotations
-
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.types.btree import walk
 from raftcache.cache.types.meter import charge

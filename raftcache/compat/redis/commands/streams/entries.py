@@ -1,7 +1,5 @@
 """Commands that add, delete, trim and query the entries of a stream."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Consumer group commands: ``XGROUP``, ``XACK``, ``XCLAIM`` and ``XAUTOCLAIM``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile

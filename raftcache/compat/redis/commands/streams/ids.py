@@ -1,7 +1,5 @@
 """Parsing and formatting of stream entry IDs."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The stream introspection commands ``XINFO`` and ``XPENDING``."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """``XREAD`` and ``XREADGROUP``. As in ``MULTI``, they accept ``BLOCK`` but do not block."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple

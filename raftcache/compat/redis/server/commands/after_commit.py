@@ -5,8 +5,6 @@
 in order once the transaction has been applied, and not at all otherwise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import groupby

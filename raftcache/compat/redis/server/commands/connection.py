@@ -1,7 +1,5 @@
 """Connection management commands, including ``CLIENT``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice

@@ -5,8 +5,6 @@ client's preceding commands have completed, or after its transaction or script h
 subscriber can therefore read everything that was written before the message.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

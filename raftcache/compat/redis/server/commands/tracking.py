@@ -19,8 +19,6 @@ after the reply.
 As in Redis, the invalidation for a client's own write directly follows the reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ queued commands as one atomic operation. The operation is applied only if no wat
 changed. A key that was created and then deleted again also counts as changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """Command families. Each module defines a ``Family`` named ``family``."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pkgutil import iter_modules
 

@@ -1,7 +1,5 @@
 """Blocking list pops as a single attempt. Valkey receives them inside ``MULTI``."""
 
-from __future__ import annotations
-
 from tests.compat.redis.same_as_valkey.family import Arguments, Draw, Family
 from tests.support.valkey import Arg
 

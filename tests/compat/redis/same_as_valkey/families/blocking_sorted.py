@@ -1,7 +1,5 @@
 """Blocking sorted set pops as a single attempt. Valkey receives them inside ``MULTI``."""
 
-from __future__ import annotations
-
 from tests.compat.redis.same_as_valkey.families.blocking import timeout
 from tests.compat.redis.same_as_valkey.families.sorted_sets import equal_ignoring_minus_zero
 from tests.compat.redis.same_as_valkey.family import Arguments, Draw, Family

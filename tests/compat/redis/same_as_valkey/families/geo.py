@@ -1,7 +1,5 @@
 """Geospatial commands."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from math import isclose

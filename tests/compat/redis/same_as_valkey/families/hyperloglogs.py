@@ -1,7 +1,5 @@
 """HyperLogLog commands."""
 
-from __future__ import annotations
-
 from tests.compat.redis.same_as_valkey.family import Arguments, Draw, Family
 
 family = Family(["pfadd", "a"], [["strlen"], ["getrange", 16, -1], ["pfcount"]])

@@ -1,7 +1,5 @@
 """Set commands."""
 
-from __future__ import annotations
-
 from tests.compat.redis.same_as_valkey.family import (
     Arguments,
     Draw,

@@ -1,7 +1,5 @@
 """``SORT`` without patterns. ``tests/compat/redis/server/scripts/sort.txt`` covers patterns."""
 
-from __future__ import annotations
-
 from tests.compat.redis.same_as_valkey.family import Arguments, Draw, Exchange, Family, same_shape
 
 family = Family(["rpush", 1], [["sort_ro", "ALPHA"], ["lrange", 0, -1]])

@@ -1,7 +1,5 @@
 """Sorted set commands."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import pairwise
 

@@ -4,8 +4,6 @@ IDs are small and explicit, and idle times are far from their thresholds, so no 
 clock.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from raftcache.cache.errors import RedisError

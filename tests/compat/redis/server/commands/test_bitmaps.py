@@ -1,7 +1,5 @@
 """Bit ranges in values of any length. ``test_same_as_redis`` compares the replies with Redis."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

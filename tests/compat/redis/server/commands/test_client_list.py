@@ -1,7 +1,5 @@
 """``CLIENT LIST`` and ``CLIENT KILL``."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster.stage import Stage

@@ -1,7 +1,5 @@
 """Keys of every type on a node with several groups."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.keyspace.store import ENTRY_BYTES

@@ -1,7 +1,5 @@
 """Isolation between numbered databases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Keyspace notifications: one per change, expiration or eviction, delivered on any node."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cluster.watch import recorder

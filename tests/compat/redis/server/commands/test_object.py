@@ -1,7 +1,5 @@
 """``OBJECT FREQ``, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster.stage import Stage

@@ -1,7 +1,5 @@
 """Pub/Sub: messages arrive in order on every node, or the subscriber is disconnected."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

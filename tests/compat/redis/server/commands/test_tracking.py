@@ -1,7 +1,5 @@
 """``CLIENT TRACKING``: clients on any node receive invalidations for the keys that they read."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.compat.redis.server.backend import Backend

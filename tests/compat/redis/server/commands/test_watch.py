@@ -1,7 +1,5 @@
 """``EXEC`` fails if a watched key has changed, or if a missing one has existed in the meantime."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster.stage import Stage

@@ -5,8 +5,6 @@ Queries are served from this node's copy of the user table. Changes are replicat
 change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial

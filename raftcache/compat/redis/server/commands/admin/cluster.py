@@ -10,8 +10,6 @@ takes the leader's place, and holds or redirects requests. A reply thus always c
 redis-py merges partial replies of several nodes, and raises an exception if they conflict.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """``COMMAND``: introspection of the command table."""
 
-from __future__ import annotations
-
 from functools import cache, partial
 
 from raftcache.cache.keyspace.glob import Glob

@@ -8,8 +8,6 @@ because applications set them at startup. Settings that require a restart are re
 that names the raftcache equivalent.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence

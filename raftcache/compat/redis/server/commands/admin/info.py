@@ -1,7 +1,5 @@
 """``INFO``, ``TIME``, ``ROLE`` and other server status commands."""
 
-from __future__ import annotations
-
 import os
 import platform
 import sys

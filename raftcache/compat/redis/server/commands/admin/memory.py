@@ -1,7 +1,5 @@
 """``MEMORY``: memory usage of a key and of the node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """``MONITOR``: streams the commands of a node's clients, with the fast path disabled."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -1,7 +1,5 @@
 """``CLIENT PAUSE``: suspends command processing for a node's clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -9,8 +9,6 @@ role ``master``, because it still serves the clients that stay.
 See https://redis.io/docs/latest/develop/reference/sentinel-clients/.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import partial

@@ -5,8 +5,6 @@ which clients also observe. The commands of a batch are completed together and s
 the fast path, a batch holds the pipelines of several clients.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from itertools import islice

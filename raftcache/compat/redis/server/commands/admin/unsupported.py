@@ -1,7 +1,5 @@
 """Explanations for Redis commands that raftcache does not support, and a stub of ``MODULE``."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

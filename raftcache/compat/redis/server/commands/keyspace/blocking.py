@@ -10,8 +10,6 @@ progress. If a pop has already removed an element, the client receives that elem
 See ``compat.redis.blocking`` for the wait queues, and ``cross_group`` for the attempts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ access only a few elements of potentially large collections, and therefore go to
 has replicas of those collections and need not fetch them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property, partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Generic key commands that involve several groups or the state of the node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -12,8 +12,6 @@ records this restriction, because the client may continue on another connection:
 the number of groups when the iteration began, instead of 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

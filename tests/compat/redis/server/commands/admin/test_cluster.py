@@ -1,7 +1,5 @@
 """Replies to cluster-aware clients from each node of a simulated cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from jepsen_like.clients.resp import RespReader

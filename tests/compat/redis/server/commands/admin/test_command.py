@@ -1,7 +1,5 @@
 """``COMMAND``, ``ACL`` and the errors for unsupported commands."""
 
-from __future__ import annotations
-
 import re
 from itertools import groupby
 from typing import Any

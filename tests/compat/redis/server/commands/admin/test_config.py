@@ -1,7 +1,5 @@
 """``CONFIG``: changing settings at runtime, and the errors for those that cannot be changed."""
 
-from __future__ import annotations
-
 import pytest
 from structlog.testing import capture_logs
 

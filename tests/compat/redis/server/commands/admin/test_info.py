@@ -1,7 +1,5 @@
 """Accuracy of the ``INFO`` fields that monitoring tools read."""
 
-from __future__ import annotations
-
 import hiredis
 import pytest
 

@@ -1,7 +1,5 @@
 """``MONITOR`` and ``CLIENT PAUSE``."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

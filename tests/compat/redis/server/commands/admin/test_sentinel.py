@@ -1,7 +1,5 @@
 """Sentinel clients find a healthy node under any service name."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

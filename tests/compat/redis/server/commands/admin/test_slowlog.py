@@ -1,7 +1,5 @@
 """``SLOWLOG`` and ``LATENCY``."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.compat.redis.server.commands.admin import slowlog

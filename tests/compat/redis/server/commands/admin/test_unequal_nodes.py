@@ -1,7 +1,5 @@
 """Replies from nodes with fewer replicas than others, or none, such as after a join or removal."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftcache.cache.keyspace.hash_slots import slot_of

@@ -1,7 +1,5 @@
 """Blocking commands and cross-group moves, on a simulated cluster."""
 
-from __future__ import annotations
-
 import itertools
 from unittest.mock import patch
 

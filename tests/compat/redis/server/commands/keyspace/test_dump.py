@@ -4,8 +4,6 @@
 run ``python -m tests.compat.redis.server.commands.keyspace.test_dump PATH_OF_REDIS_SERVER``.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -1,7 +1,5 @@
 """TTLs and expiration times, as seen by the clients of every node."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster.busy import also_busy, also_busy_nightly

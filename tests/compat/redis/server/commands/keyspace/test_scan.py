@@ -1,7 +1,5 @@
 """``SCAN``, ``KEYS`` and related commands across all groups."""
 
-from __future__ import annotations
-
 import re
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """``SORT`` with patterns that refer to keys in other groups."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster.stage import Stage
