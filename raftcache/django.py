@@ -16,6 +16,7 @@ from django.contrib.sessions.backends import cache as sessions
 from django.contrib.sessions.backends import cached_db
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 from django.utils.functional import cached_property
+lazy from cachetools import LRUCache
 
 from raftcache.client import (
     Client,
@@ -77,8 +78,6 @@ class _Codec:
 def _create_client(identity: str, urls: str | list[str], near: Any, options: Any) -> None:
     """Add a client to ``_clients``, unless another thread or a signal handler does so first."""
     if isinstance(near, int):
-        from cachetools import LRUCache
-
         near = LRUCache(near) if near else None
     with _creating.setdefault(os.getpid(), threading.RLock()):
         if identity not in _clients:

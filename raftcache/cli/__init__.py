@@ -27,14 +27,15 @@ from collections.abc import Callable
 
 lazy import typer
 
+from raftcache import __version__
 from raftcache.cli import signals
 from raftcache.common.installation import server_problem
+lazy from raftcache.cli.command import Command, Group
+lazy from raftcache.cli.options import with_connection_options
 
 
 def _print_version(requested: bool) -> None:
     if requested:
-        from raftcache import __version__
-
         print(f"raftcache {__version__}")
         sys.exit()
 
@@ -46,8 +47,6 @@ def _unwrap(text: str) -> str:
 
 def build(command: str | None) -> typer.Typer:
     """Build the application, with the slow-to-generate flags of ``serve`` only for that command."""
-    import typer
-
     from raftcache.cli import (
         backup,
         bench,
@@ -65,8 +64,6 @@ def build(command: str | None) -> typer.Typer:
         status,
         top,
     )
-    from raftcache.cli.command import Command, Group
-    from raftcache.cli.options import with_connection_options
 
     def root(
         version: bool = typer.Option(

@@ -10,6 +10,8 @@ from raftcache.cli.options import UrlsOption
 from raftcache.common.terminal import echo
 from raftcache.tools import http_client
 from raftcache.tools.errors import CommandError
+lazy from raftcache.tools.backup import create, nodes, progress, storage
+lazy from raftcache.tools.backup import restore as restore_tool
 
 DEFAULT_WAIT_S: Final = 60.0
 
@@ -59,8 +61,6 @@ def backup(
     Exit status: 0 on success; 1 if the destination cannot be written or the request is rejected; 3
     if the cluster is unavailable.
     """
-    from raftcache.tools.backup import create, nodes, progress, storage
-
     with _interruptible(), nodes.FailoverClient(http_client.base_urls(url), wait_s) as cluster:
         summary = create.create_backup(cluster, target, progress.BackupProgress(quiet))
         if not quiet:
@@ -108,9 +108,6 @@ def restore(
     """
     if replace and merge:
         raise typer.BadParameter("--replace and --merge are mutually exclusive")
-    from raftcache.tools.backup import nodes, progress
-    from raftcache.tools.backup import restore as restore_tool
-
     with _interruptible(), nodes.FailoverClient(http_client.base_urls(url), wait_s) as cluster:
         options = restore_tool.RestoreOptions(
             replace, merge, evict, users or overwrite_users, overwrite_users
@@ -140,9 +137,6 @@ def verify_backup(
 
     Exit status: 0 if the backup is valid; 1 otherwise.
     """
-    from raftcache.tools.backup import progress
-    from raftcache.tools.backup import restore as restore_tool
-
     with _interruptible():
         summary = restore_tool.verify(source, progress.BackupProgress(quiet), max_page_bytes)
         if not quiet:

@@ -3,15 +3,19 @@
 import json
 import re
 import sys
+from collections.abc import Callable
 from typing import Annotated
-lazy from collections.abc import Callable
 
 import typer
+lazy import uvloop
 
 from raftcache.common.terminal import echo
 from raftcache.tools import http_client
-lazy from raftcache.tools.loadgen.load import ServerAddress
+lazy from raftcache.tools.event_loop import run_interruptible
+lazy from raftcache.tools.loadgen.load import ServerAddress, measure, parse_address
+lazy from raftcache.tools.loadgen.protocols import DIALECTS
 lazy from raftcache.tools.loadgen.report import LoadResult
+lazy from raftcache.tools.loadgen.workload import WORKLOADS, Workload
 
 DEFAULT_ADDRESSES = {"resp": "127.0.0.1:6379", "http": "127.0.0.1:8001"}
 _ENVIRONMENT = {"resp": "RAFTCACHE_RESP", "http": "RAFTCACHE_URLS"}
@@ -68,13 +72,6 @@ def bench(
 
     Reads are linearizable. Workloads that read populate their keys first.
     """
-    import uvloop
-
-    from raftcache.tools.event_loop import run_interruptible
-    from raftcache.tools.loadgen.load import measure
-    from raftcache.tools.loadgen.protocols import DIALECTS
-    from raftcache.tools.loadgen.workload import WORKLOADS, Workload
-
     if protocol not in DIALECTS:
         raise typer.BadParameter(f"--protocol must be one of {', '.join(DIALECTS)}")
     names = [name.strip() for name in workload.split(",")]
@@ -111,8 +108,6 @@ def bench(
 
 
 def _resolve_addresses(protocol: str, explicit: list[str] | None) -> list[ServerAddress]:
-    from raftcache.tools.loadgen.load import ServerAddress, parse_address
-
     texts = http_client.split_addresses(explicit, _ENVIRONMENT[protocol])
     texts = [re.sub("^redis(s?)://", r"http\1://", text) for text in texts]
     found = []

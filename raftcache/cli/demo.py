@@ -19,7 +19,8 @@ from raftcache.common.interrupts import Interrupt, interrupt
 from raftcache.common.terminal import echo
 from raftcache.tools.errors import CommandError
 from raftcache.tools.http_client import configured_password
-lazy from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
+lazy from raftcache.testing.local_cluster import PYTHON, ClusterSpec, LocalCluster, cluster_status
+lazy from raftcache.tools import tally
 
 _POLL_INTERVAL_S = 0.2
 NEAR_CACHE_PREFIX = "flags:"
@@ -146,13 +147,9 @@ def demo(
     """
     if memory and data_dir is not None:
         raise typer.BadParameter("--memory and --data-dir are mutually exclusive")
-    from raftcache.testing.local_cluster import ClusterSpec
-
     workload = run is None and not no_workload
     prefixes = [NEAR_CACHE_PREFIX, no_evict_prefixes]
     if workload:
-        from raftcache.tools import tally
-
         prefixes.append(tally.PREFIX)
     protected = ",".join(filter(None, prefixes))
     settings = {"max_memory": max_memory, "policy": policy, "no_evict_prefixes": protected}
@@ -173,8 +170,6 @@ def demo(
 
 
 def _run_cluster(plan: ClusterSpec, command: str | None, *, workload: bool) -> int:
-    from raftcache.testing.local_cluster import LocalCluster
-
     def say(message: str) -> None:
         echo(message, err=command is not None)
 
@@ -189,7 +184,7 @@ def _run_cluster(plan: ClusterSpec, command: str | None, *, workload: bool) -> i
         try:
             if command is not None:
                 return _run_command(cluster, command)
-            from raftcache.cli import demo_screen
+            from raftcache.cli import demo_screen  # before the banner invites keystrokes
 
             _print_banner(cluster)
             interrupt(demo_screen.run(cluster, workload=workload), None)
@@ -215,8 +210,6 @@ def _stopping_if_output_closes() -> Iterator[None]:
 
 def _external_members(cluster: LocalCluster) -> list[str]:
     """Return the IDs of running members that the demo did not start and cannot stop."""
-    from raftcache.testing.local_cluster import cluster_status
-
     running = next((node.url for node in cluster.nodes if node.exit_reason is None), None)
     status = cluster_status(running, cluster.context) if running else None
     members = status["members"] if status else ()
@@ -261,8 +254,6 @@ def _run_command(cluster: LocalCluster, command: str) -> int:
 
 def _print_banner(cluster: LocalCluster) -> None:
     """Print lines that can be pasted, and that leave room for the tally on a 24-line screen."""
-    from raftcache.testing.local_cluster import PYTHON
-
     script = cluster.directory / "add-node.sh"
     join = shlex.join([*PYTHON, "-m", "raftcache", *cluster.join_arguments()])
     script.write_text(f"exec {join}\n")

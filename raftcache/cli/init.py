@@ -19,6 +19,11 @@ import typer
 from raftcache.common.terminal import echo
 from raftcache.tools import ca
 from raftcache.tools.errors import CommandError
+lazy from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
+lazy from raftcache.cluster.control.splitter import automatic_target
+lazy from raftcache.common.units import parse_size
+lazy from raftcache.config import Settings, validation_errors
+lazy from raftcache.config.memory import MB, MIN_BOUND_BYTES
 
 UNIT: Final = Path(__file__).with_name("raftcache@.service")
 DATA_DIR: Final = Path("/var/lib/raftcache")
@@ -83,8 +88,6 @@ class ClusterLayout:
 
     def settings(self, node: NodeSpec) -> dict[str, _Value]:
         """Return all settings except ``members``, with paths relative to ``node.toml``."""
-        from raftcache.cache.keyspace.eviction import DEFAULT_POLICY
-
         data = (
             self.config(node).absolute().with_name("data") if self.is_local else DATA_DIR / node.id
         )
@@ -111,16 +114,11 @@ class ClusterLayout:
 
         ``node.toml`` repeats it, so that a node that is started by hand keeps its capacity.
         """
-        from raftcache.common.units import parse_size
-        from raftcache.config.memory import MB, MIN_BOUND_BYTES
-
         limit_mb = math.ceil(max(parse_size(self.max_memory), MIN_BOUND_BYTES) / MB)
         return re.sub(r"(?m)^#MemoryMax=.*", f"MemoryMax={limit_mb}M", UNIT.read_text())
 
     def check(self) -> None:
         """Validate the settings of every node. Raise ``CommandError`` if any are invalid."""
-        from raftcache.config import validation_errors
-
         if len({node.is_local for node in self.nodes}) > 1:
             raise CommandError(
                 "cannot mix loopback and remote addresses; use a host name or address that the"
@@ -234,9 +232,6 @@ class ClusterLayout:
 
 def groups_for(hosts: tuple[str, ...]) -> int:
     """Return the number of groups into which a new cluster of identical nodes would split."""
-    from raftcache.cluster.control.splitter import automatic_target
-    from raftcache.config import Settings
-
     groups, replication = (Settings.model_fields[x].default for x in ("groups", "replication"))
     return automatic_target(groups, (2**30,) * len(hosts), replication, hosts)
 

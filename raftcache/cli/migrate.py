@@ -6,6 +6,7 @@ from typing import Annotated, Final
 import typer
 
 from raftcache.cli.options import UrlsOption
+lazy from raftcache.compat.redis.migrate.session import MigrationOptions, run
 
 
 def _flag(name: str, text: str) -> typer.models.OptionInfo:
@@ -96,8 +97,6 @@ def import_(
     if the migration is rejected; 3 if a server is unreachable; 4 if the source is still receiving
     writes.
     """
-    from raftcache.compat.redis.migrate.session import MigrationOptions, run
-
     flags = once, idle_s, replace, merge, compare, retry_timeout_s
     options = MigrationOptions(True, source, nodes, url, *flags, (cacert, cert, key), program)
     raise typer.Exit(run(options))
@@ -123,8 +122,6 @@ def export(
 
     The procedure and exit statuses are the same as for `raftcache import`.
     """
-    from raftcache.compat.redis.migrate.session import MigrationOptions, run
-
     flags = once, idle_s, replace, merge, compare, retry_timeout_s
     options = MigrationOptions(False, target, nodes, url, *flags, (cacert, cert, key))
     raise typer.Exit(run(options))

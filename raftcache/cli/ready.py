@@ -9,10 +9,13 @@ import os
 import socket
 import sys
 from typing import Final, NoReturn
+lazy import json
+lazy import ssl
 
 lazy import typer
 
 from raftcache.common.terminal import echo
+lazy from raftcache.common.config_file import read_config
 
 HELP: Final = """Check whether the local node is ready. Intended for health checks.
 
@@ -34,8 +37,6 @@ class _Settings:
         self._path = path
         self._file_settings = {}
         if self._path != _NODE_CONFIG_PATH or os.path.exists(self._path):
-            from raftcache.common.config_file import read_config
-
             self._file_settings = read_config(self._path)
 
     def get(self, name: str) -> str:
@@ -89,15 +90,11 @@ def _probe(settings: _Settings, path: str) -> tuple[bool, str]:
         return False, f"{address}: {error.strerror or error}"
     head, _, body = response.decode(errors="replace").partition("\r\n\r\n")
     if body.startswith("{"):
-        import json
-
         body = json.loads(body)["detail"]
     return head.split()[1:2] == ["200"], body.strip() or f"{address}: no response"
 
 
 def _wrap_tls(connection: socket.socket, settings: _Settings) -> socket.socket:
-    import ssl
-
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -129,8 +126,6 @@ def check(alive: bool = False, config: str | None = None, replicated: bool = Fal
 
 
 def add_to(app: typer.Typer) -> None:
-    import typer
-
     def ready(
         alive: bool = typer.Option(
             False, "--alive", help="Check only that the node responds (liveness)."

@@ -10,12 +10,19 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any
+lazy import asyncio
 
 import typer
+lazy import structlog
 
 from raftcache.tools.errors import EXIT_USAGE, CommandError
-lazy from raftcache.config import Settings
-lazy from raftcache.config.reference import SettingDoc
+lazy from raftcache.config import Settings, SettingsError, load, permission_warning
+lazy from raftcache.config.memory import MB, MIN_BOUND_BYTES, file_bytes, reserve_bytes
+lazy from raftcache.config.reference import SettingDoc, rows
+lazy from raftcache.runtime import process
+lazy from raftcache.runtime.huge_pages import forbid_huge_pages
+lazy from raftcache.runtime.output import unblock_standard_streams
+lazy from raftcache.runtime.process import allow_clients
 
 HELP = """Run a node.
 
@@ -85,8 +92,6 @@ def _command_options() -> Iterator[inspect.Parameter]:
 
 def _setting_options() -> Iterator[inspect.Parameter]:
     """Yield an option for each setting. Values stay strings; ``config`` parses them."""
-    from raftcache.config.reference import rows
-
     for row in rows():
         if row.flag is None:
             continue
@@ -129,8 +134,6 @@ def _import_aiohttp() -> None:
 
 
 def _load(config: Path | None, tuning: list[str], flags: dict[str, str | bool | None]) -> Settings:
-    from raftcache.config import SettingsError, load
-
     try:
         settings = load(flags, config, tuning, _memory_defaults())
     except SettingsError as error:
@@ -144,9 +147,6 @@ def _load(config: Path | None, tuning: list[str], flags: dict[str, str | bool | 
 
 def _check_files_in_memory(settings: Settings) -> None:
     """Reject a data directory on a tmpfs that the cgroup cannot hold beside the node."""
-    from raftcache.config.memory import MB, file_bytes
-    from raftcache.runtime import process
-
     limit = process.cgroup_limit_bytes(hard=True)
     if settings.data_dir is None or limit is None:
         return
@@ -163,10 +163,6 @@ def _check_files_in_memory(settings: Settings) -> None:
 
 
 def _check(config: Path | None, tuning: list[str], flags: dict[str, str | bool | None]) -> None:
-    import asyncio
-
-    from raftcache.config import permission_warning
-
     settings = _load(config, tuning, flags)
     _import_aiohttp()
     from raftcache.cli.check import check
@@ -186,17 +182,13 @@ def _serve(
     if hasattr(libc, "mallopt"):
         libc.mallopt(_M_MMAP_THRESHOLD, MALLOC_THRESHOLD_BYTES)
         libc.mallopt(_M_TRIM_THRESHOLD, MALLOC_THRESHOLD_BYTES)
-    from raftcache.config import permission_warning
-    from raftcache.runtime.huge_pages import forbid_huge_pages
-    from raftcache.runtime.output import unblock_standard_streams
-
     forbid_huge_pages()
     unblock_standard_streams()
     settings = _load(config, tuning, flags)
     if until_stdin_closes:
         threading.Thread(target=_stop_when_stdin_closes, daemon=True).start()
     _import_aiohttp()
-    import structlog
+    # These follow aiohttp, and load the whole node before it serves.
     import uvloop
 
     from raftcache.cli.process import run
@@ -229,10 +221,6 @@ def _serve(
 
 def _apply_open_file_limit(settings: Settings) -> Settings:
     """Return ``settings`` with ``max_clients`` reduced to fit the open file limit."""
-    import structlog
-
-    from raftcache.runtime.process import allow_clients
-
     allowed = allow_clients(settings.max_clients)
     if allowed == settings.max_clients:
         return settings
@@ -248,8 +236,6 @@ def _memory_defaults() -> dict[str, int]:
 
     An ancestor, such as a systemd slice, shares its memory with other services.
     """
-    from raftcache.runtime import process
-
     limit = process.cgroup_limit_bytes()
     if limit is None:
         return {}
@@ -260,10 +246,6 @@ def _memory_defaults() -> dict[str, int]:
 
 def _log_memory(settings: Settings) -> None:
     """Log the division of ``max_memory``, and warn if the cgroup's limit is too low."""
-    import structlog
-
-    from raftcache.config.memory import MIN_BOUND_BYTES, reserve_bytes
-
     log = structlog.get_logger()
     limit = settings.cgroup_limit
     is_set = "max_memory" in settings.model_fields_set

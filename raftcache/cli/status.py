@@ -8,7 +8,9 @@ from collections.abc import Iterator, Sequence
 from typing import Annotated, Any
 
 import typer
+lazy from rich import box
 lazy from rich.console import Console
+lazy from rich.markup import escape  # Rich would parse ``[fd00::1]`` as a style
 lazy from rich.table import Table
 lazy from rich.text import Text
 
@@ -189,8 +191,6 @@ def _tolerating_other_releases(console: Console) -> Iterator[None]:
 
 
 def _print_problems(console: Console, problems: Sequence[Problem]) -> None:
-    from rich.markup import escape  # Rich would parse ``[fd00::1]`` as a style
-
     console.print("\n[bold]Problems[/bold]")
     for problem in problems:
         style = _STYLES.get(problem["severity"], "default")
@@ -251,7 +251,6 @@ def progress_notes(queried: ClusterView) -> list[str]:
 
 def new_console(*, markup: bool) -> Console:
     """Return a console that escapes every string, including the cells of tables."""
-    from rich.console import Console
 
     class EscapingConsole(Console):
         def render_str(self, text: str, **options: Any) -> Text:
@@ -265,9 +264,6 @@ def new_console(*, markup: bool) -> Console:
 
 def new_table(title: str, left: Sequence[str], right: Sequence[str]) -> Table:
     """Return an empty table with left-aligned columns followed by right-aligned columns."""
-    from rich import box
-    from rich.table import Table
-
     table = Table(
         title=title,
         title_justify="left",
@@ -284,8 +280,6 @@ def new_table(title: str, left: Sequence[str], right: Sequence[str]) -> Table:
 
 def members_table(queried: ClusterView, nodes: Views, *, wide: bool = True) -> Table:
     """Build the table of members. Only a ``wide`` table has the capacity and the limit."""
-    from rich.markup import escape
-
     detail_columns = (
         ["zone", "release"] if any(x["zone"] for x in queried["members"]) else ["release"]
     )

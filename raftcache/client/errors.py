@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from typing import Any
+lazy import logging
 
 
 class Error(Exception):
@@ -146,8 +147,6 @@ _BY_STATUS: Mapping[int, type[Error]] = {
 
 
 def log_warning(message: str, *arguments: object, exc_info: Exception | None = None) -> None:
-    import logging  # slow to import
-
     logging.getLogger("raftcache.client").warning(message, *arguments, exc_info=exc_info)
 
 

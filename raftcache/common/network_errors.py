@@ -80,8 +80,6 @@ def describe_address_error(error: OSError, host: str, port: int) -> str:
 
 def describe_tls_failure(error: ssl.SSLError, other: str = "the peer", own: str = "our") -> str:
     """Describe a failed handshake, with names such as "the client" and "this node's"."""
-    import ssl  # slow to import, and not needed without TLS
-
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _NAME_MISMATCH_CODES:
             name = error.verify_message.rpartition(" for ")[2].rstrip(".")

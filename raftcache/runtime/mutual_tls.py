@@ -18,9 +18,15 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+lazy from cryptography.x509.oid import ExtendedKeyUsageOID as Purpose
+
 from raftcache.common.network_errors import describe_tls_failure
 from raftcache.runtime import tls
 from raftcache.runtime.buggify import mark
+lazy from raftcache.runtime import certificates
+lazy from raftcache.runtime.certificates import revoked_by, verified_chain
 
 MAX_HANDSHAKE_BYTES: Final = 64 * 1024
 """Maximum number of bytes that the peer may send before its certificate is verified."""
@@ -166,8 +172,6 @@ class OpenSsl:
         }
         self._revoked: frozenset[object] = frozenset()
         if credentials.crl:
-            from raftcache.runtime.certificates import revoked_by
-
             self._revoked = revoked_by(credentials.crl)
 
     def session(
@@ -230,8 +234,6 @@ class _Session:
                 self._write(self._outgoing.read())
 
     def _handshake(self, received: int) -> None:
-        from raftcache.runtime.certificates import verified_chain
-
         try:
             self._ssl.do_handshake()
         except ssl.SSLWantReadError:
@@ -292,9 +294,6 @@ def context(files: Credentials, server: bool) -> ssl.SSLContext:
 
 def read_certificate(pem: bytes) -> CertificateInfo:
     """Parse the first certificate in ``pem``, or raise ``ValueError``."""
-    from cryptography import x509
-    from cryptography.x509.oid import ExtendedKeyUsageOID as Purpose
-
     try:
         certificate = x509.load_pem_x509_certificate(pem)
         common = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
@@ -318,10 +317,6 @@ def _from_secrets(secrets: tuple[bytes, ...], cluster: str, node: str) -> Creden
     The derivation must never change, because nodes of different releases must arrive at the same CA
     name and key.
     """
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
-    from raftcache.runtime import certificates
-
     seeds = [hmac.digest(stretch_secret(each, cluster), b"ca", "sha256") for each in secrets]
     validity = certificates.DAY_S, FOREVER_DAYS
     keys = map(Ed25519PrivateKey.from_private_bytes, seeds)

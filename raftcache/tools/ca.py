@@ -7,7 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+lazy from cryptography import x509
+lazy from cryptography.exceptions import InvalidSignature
+
 from raftcache.tools.errors import CommandError
+lazy from raftcache.runtime import certificates
 lazy from raftcache.runtime.certificates import KeyPair
 
 CA_DAYS: Final = 3650
@@ -46,8 +50,6 @@ class CaDirectory:
 
     def init(self, days: int = CA_DAYS) -> None:
         """Create the CA certificate, its private key and an empty revocation list."""
-        from raftcache.runtime import certificates
-
         if existing := [file for file in self.files("ca") if file.exists()]:
             raise CertsError(
                 f"{existing[0]} already exists; use a different --dir to create another CA"
@@ -66,8 +68,6 @@ class CaDirectory:
 
         A node certificate is valid for ``name``, ``hosts`` and the loopback addresses.
         """
-        from raftcache.runtime import certificates
-
         if not re.fullmatch(_NAME, name) or name.lower() == "ca":
             raise CertsError(
                 f"invalid name {name!r}: use up to 63 letters, digits and ._@- ('ca' is reserved)"
@@ -88,8 +88,6 @@ class CaDirectory:
 
     def hosts(self, name: str) -> list[str]:
         """Return the subject alternative names in the current certificate for ``name``, if any."""
-        from cryptography import x509
-
         try:
             found = x509.load_pem_x509_certificate(self.files(name)[0].read_bytes())
             names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName)
@@ -102,11 +100,6 @@ class CaDirectory:
 
         ``name`` may also be the path of a single certificate file.
         """
-        from cryptography import x509
-        from cryptography.exceptions import InvalidSignature
-
-        from raftcache.runtime import certificates
-
         ca = self._load_authority()
         files = [*(self.path / "issued" / name).glob("*.crt")] if "/" not in name else []
         if not files and not Path(name).is_file():
@@ -127,8 +120,6 @@ class CaDirectory:
         return len(serials)
 
     def _load_authority(self) -> KeyPair:
-        from raftcache.runtime.certificates import KeyPair
-
         try:
             return KeyPair.from_pem(*(file.read_bytes() for file in self.files("ca")))
         except FileNotFoundError as error:

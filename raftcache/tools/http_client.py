@@ -31,6 +31,8 @@ from raftcache.common.network_errors import (
     rejects_certificate,
 )
 from raftcache.tools.errors import EXIT_UNAVAILABLE, EXIT_UNKNOWN, CommandError, UsageError
+lazy from raftcache.common.trust import enable_revocation
+lazy from raftcache.runtime import tls
 
 DEFAULT_URL: Final = "http://127.0.0.1:8001"
 NODE_CONFIG_PATH: Final = Path("/etc/raftcache/node.toml")
@@ -162,9 +164,6 @@ def ssl_context() -> ssl.SSLContext:
 def _build_ssl_context(
     node_files: str, cert: bytes | None, key: bytes | None, ca: bytes | None, crl: bytes | None
 ) -> ssl.SSLContext:
-    from raftcache.common.trust import enable_revocation
-    from raftcache.runtime import tls
-
     context = tls.context(server=False, cert=cert, key=key, ca=ca, crl=crl)
     if ca is None:
         context.set_default_verify_paths()

@@ -7,6 +7,7 @@ contain logic, because a coroutine costs more than a near cache hit or the fast 
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Concatenate, Self, Unpack, overload
+lazy import inspect
 
 from raftcache.client.api.asynchronous import AsyncClient, AsyncNamespace
 from raftcache.client.api.caching import CachedFunction
@@ -240,8 +241,6 @@ class Namespace[V]:
         self, function: Callable[Concatenate[T, Transaction[V], P], R]
     ) -> Callable[Concatenate[T, P], R]: ...
     def transaction(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        import inspect
-
         if inspect.iscoroutinefunction(function):
             name = getattr(function, "__qualname__", function)
             raise TypeError(f"{name} is a coroutine function. Use AsyncClient or Client.aio.")

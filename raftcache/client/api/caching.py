@@ -29,6 +29,7 @@ from typing import (
     get_origin,
     overload,
 )
+lazy import inspect
 
 from raftcache.client.api import tags as tagging
 from raftcache.client.api.codecs import Declared
@@ -50,6 +51,12 @@ from raftcache.client.options import Duration, milliseconds
 from raftcache.client.routing.request import Request, Retry
 from raftcache.client.transport.connection import Response
 from raftcache.client.transport.drivers import BLOCKING, Driver, propagate_interruption
+lazy from raftcache.client.api.introspection import (
+    alternatives,
+    is_faithful,
+    is_method,
+    result_type_of,
+)
 lazy from raftcache.client.api.key_format import KeyFormat
 
 if TYPE_CHECKING:
@@ -264,8 +271,6 @@ class Recaching:
 
     def _encode(self, result: Any, function: Callable[[], Any]) -> tuple[Any, bytes | None]:
         """Return the value for the caller, and the data to store if the result survives."""
-        from raftcache.client.api.introspection import is_faithful
-
         if isinstance(result, Uncached):
             return result.value, None
         keys = self.keys
@@ -515,8 +520,6 @@ async def _delete_variants(keys: Operations[Any], names: list[Key]) -> bool:
 
 def _check_receiver(method: Callable[..., object], receiver: object) -> None:
     """Reject ``Class.method.invalidate(2)``, which would take 2 as ``self`` and miss the key."""
-    from raftcache.client.api.introspection import is_method
-
     if not is_method(method):
         return
     owner = getattr(method, "__qualname__", "").rpartition(".")[0].rpartition(".")[2]
@@ -533,11 +536,6 @@ def decorator[**P, R](
     tags: Tags,
 ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
     """Return the decorator for ``AsyncNamespace.cached``."""
-    import inspect
-
-    from raftcache.client.api.introspection import alternatives, result_type_of
-    from raftcache.client.api.key_format import KeyFormat
-
     tags = tags if callable(tags) else tagging.declared(tags)  # an iterator can be read only once
 
     def decorate(*args: Any, **kwargs: Any) -> CachedFunction[P, R]:

@@ -7,8 +7,10 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any, Final, Protocol, get_args, get_origin
+lazy import json
 
 from raftcache.client.errors import Error
+lazy from raftcache.client.api.introspection import attributes_of, is_faithful
 
 COMPRESSED: Final = b"\xffraftcache:zlib\0"
 """Precedes a zlib stream (RFC 1950). No text, counter, pickle or MessagePack value starts so."""
@@ -114,8 +116,6 @@ class _Checked:
         self.loads = codec.loads
 
     def dumps(self, value: Any) -> Any:
-        from raftcache.client.api.introspection import attributes_of, is_faithful
-
         data = self.codec.dumps(value)
         try:
             decoded = self.loads(data)
@@ -150,17 +150,14 @@ class _Untyped:
     """Stores ``bytes`` unchanged, and other values as marked JSON."""
 
     def __init__(self, may_be_bytes: bool) -> None:
-        import json
-
-        self._json = json
         self._may_be_bytes = may_be_bytes
 
     def dumps(self, value: Any) -> bytes:
-        return value if type(value) is bytes else _JSON + self._json.dumps(value).encode()
+        return value if type(value) is bytes else _JSON + json.dumps(value).encode()
 
     def loads(self, data: bytes) -> Any:
         if data.startswith(_JSON):
-            return self._json.loads(data[len(_JSON) :])
+            return json.loads(data[len(_JSON) :])
         if data.startswith(COMPRESSED) or not self._may_be_bytes:
             raise ValueError("The value was stored with another codec.")
         return data

@@ -16,6 +16,7 @@ from typing import (
     overload,
 )
 from urllib.parse import quote_from_bytes
+lazy import json
 
 from raftcache.client.api.codecs import Codec, CodecLike, Compressing, to_bytes, to_codec
 from raftcache.client.errors import (
@@ -132,8 +133,6 @@ def _exists(response: Response, if_version: int | None) -> bool:
 
 
 def json_request(retry: Retry, target: bytes, document: object) -> Request:
-    import json
-
     return Request(retry, b"POST", target, _JSON, json.dumps(document).encode())
 
 

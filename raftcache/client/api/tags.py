@@ -19,6 +19,7 @@ import string
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple, Self
+lazy import json
 lazy from uuid import UUID
 
 from raftcache.client.api.codecs import to_bytes
@@ -60,8 +61,6 @@ _NO_TOKENS: Final[Tokens] = {}
 
 def _text(tag: object) -> str:
     if not isinstance(tag, str | bytes):
-        from uuid import UUID  # slow to import
-
         if not isinstance(tag, int | UUID):
             kind = type(tag).__name__
             raise TypeError(f"A tag must be str, bytes, int or UUID, not {kind}.")
@@ -133,8 +132,6 @@ class Tagged(NamedTuple):
         """Return the value to store. Without tags, that is ``data``, unless it has the marker."""
         if not self.tokens and not self.data.startswith(TAGGED):
             return self.data
-        import json
-
         header = json.dumps(self.tokens, separators=(",", ":")).encode()
         return b"%b%b\n%b" % (TAGGED, header, self.data)
 
@@ -143,8 +140,6 @@ class Tagged(NamedTuple):
         """Return None if the stored ``value`` is malformed, or lacks one of ``tags``."""
         if not value.startswith(TAGGED):
             return None if tags else cls(_NO_TOKENS, value)
-        import json
-
         header, _, data = value.partition(b"\n")
         try:
             tokens = json.loads(header[len(TAGGED) :])

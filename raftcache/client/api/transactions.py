@@ -23,6 +23,7 @@ from raftcache.client.errors import Conflict, Error, LockLost, OutOfBounds, Wron
 from raftcache.client.options import Duration, integer
 from raftcache.client.routing.request import Request, Retry
 from raftcache.client.transport.drivers import propagate_interruption, run
+lazy from raftcache.client.api.introspection import is_method
 
 
 class _TransactionBase[V]:
@@ -186,8 +187,6 @@ class AsyncTransaction[V](_TransactionBase[V]):
 
 def position_of_transaction(function: Callable[..., Any]) -> int:
     """Return the index of the parameter that receives the transaction: 1 in a method, else 0."""
-    from raftcache.client.api.introspection import is_method
-
     return int(is_method(function))
 
 

@@ -7,6 +7,7 @@ event, so this module needs no general parser for the format.
 import binascii
 from collections import deque
 from typing import Any, Final, NamedTuple, Self
+lazy import json
 
 from raftcache.client.api.codecs import to_bytes
 from raftcache.client.api.operations import Key, Operations, quote
@@ -151,8 +152,6 @@ class _WatchBase:
                 raise
 
     def _parse(self, data: bytes) -> None:
-        import json
-
         self._partial += data
         *blocks, self._partial = self._partial.split(b"\n\n")
         events = self._events.copy()

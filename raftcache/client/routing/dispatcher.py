@@ -23,7 +23,9 @@ from raftcache.client.routing.pool import MIN_DISCOVERY_INTERVAL_S, Pool, Proces
 from raftcache.client.routing.request import Request
 from raftcache.client.transport.connection import Node, Response
 from raftcache.client.transport.drivers import BACKGROUND, Driver
+lazy from raftcache.client.near import listener
 lazy from raftcache.client.near.listener import NearListener
+lazy from raftcache.client.transport.asyncio_driver import AsyncioDriver
 
 if TYPE_CHECKING:
     from raftcache.client.routing.tracing import Tracer
@@ -51,16 +53,12 @@ class Dispatcher(Pool):
         """What ``get_or_compute`` has logged."""
         self.near: NearListener | None = None
         if (copies := options.get("near")) is not None:
-            from raftcache.client.near import listener
-
             self.near = listener.NearListener(self, copies)
         _dispatchers.add(self)
 
     @property
     def asyncio(self) -> Driver:
         if self._asyncio is None:
-            from raftcache.client.transport.asyncio_driver import AsyncioDriver
-
             self._asyncio = AsyncioDriver(self.max_connections)
         return self._asyncio
 

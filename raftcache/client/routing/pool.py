@@ -12,6 +12,7 @@ import math
 import os
 from collections.abc import Coroutine, Hashable, Iterable
 from typing import Any, Final, cast
+lazy from hashlib import sha256
 
 from raftcache.client.errors import Error, log_warning
 from raftcache.client.options import (
@@ -442,8 +443,6 @@ class Pool:
                 self._discover_at = now + DENIED_DISCOVERY_INTERVAL_S
                 self.discovery_error = str(response.error()) if response.status == 403 else ""
             return
-        from hashlib import sha256
-
         cluster = sha256(cluster_id.encode()).hexdigest().encode()
         if self._cluster not in (cluster, b""):  # a proxy has changed its backend
             if self._seeds_report_cluster:

@@ -13,6 +13,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 from urllib.parse import urlsplit
+lazy import json
 lazy import ssl
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
@@ -124,8 +125,6 @@ class Response:
     def json(self) -> Any:
         """Return the decoded body. Raise ``Error`` if it is not JSON."""
         if self._json is None:
-            import json
-
             try:
                 self._json = json.loads(self.body)
             except ValueError:
@@ -253,8 +252,6 @@ class Connection:
     async def _start_tls(
         self, driver: Driver, sock: socket.socket, context: ssl.SSLContext, deadline: float
     ) -> None:
-        from raftcache.client.transport.tls import TlsSocket
-
         self.socket = tls = TlsSocket(sock, context, self.node.host)
         while True:
             try:
@@ -359,16 +356,17 @@ def describe(error: OSError, node: Node, *, connected: bool) -> AttemptError:
     """Convert the error of a connection to ``node``."""
     propagate_interruption(error)
     is_timeout = isinstance(error, TimeoutError)
-    if node.tls is not None:
-        import ssl
-
-        # With TLS 1.3, the rejection of the client's certificate arrives in place of a response.
-        if isinstance(error, ssl.SSLError) and (not connected or rejects_certificate(error)):
-            reason = describe_tls_failure(error, "the node", "your")
-            is_closed = isinstance(
-                error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError
-            )
-            return AttemptError(reason, was_sent=False, is_tls_failure=not is_closed)
+    # With TLS 1.3, the rejection of the client's certificate arrives in place of a response.
+    if (
+        node.tls is not None
+        and isinstance(error, ssl.SSLError)
+        and (not connected or rejects_certificate(error))
+    ):
+        reason = describe_tls_failure(error, "the node", "your")
+        is_closed = isinstance(
+            error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ssl.SSLSyscallError
+        )
+        return AttemptError(reason, was_sent=False, is_tls_failure=not is_closed)
     if connected:
         reason = f"no response: {error.strerror or error}"
         # The Redis and memcached ports disconnect without a reply, as does a node that crashes.

@@ -12,6 +12,7 @@ from raftcache.common.credential_format import (
     first_credential,
     first_credential_in_file,
 )
+lazy from raftcache.common.trust import enable_revocation
 
 
 class Credentials:
@@ -79,10 +80,6 @@ class Credentials:
         return b"Basic " + binascii.b2a_base64(pair, newline=False)
 
     def _create_context(self) -> ssl.SSLContext:
-        import ssl
-
-        from raftcache.common.trust import enable_revocation
-
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # like curl, accept a non-root CA
         try:

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable
 from types import ModuleType, SimpleNamespace
 from typing import Any, Final
+lazy import logging
 
 _current: Final = threading.local()
 
@@ -33,8 +34,6 @@ def start_thread(function: Callable[..., object], *args: object) -> None:
     """
     hub = getattr(_current, "hub", None)
     if hub is None and _uses_eventlet():
-        import logging
-
         logging.getLogger("raftcache.client").addFilter(_log_in_hub)
         hub = sys.modules["eventlet.hubs"].get_hub()
 
@@ -47,8 +46,6 @@ def start_thread(function: Callable[..., object], *args: object) -> None:
 
 def _log_in_hub(record: Any) -> bool:
     """Pass a record to the application's thread, as eventlet's locks deadlock across threads."""
-    import logging
-
     if (hub := getattr(_current, "hub", None)) is not None:
         handle = logging.getLogger(record.name).handle
         hub.schedule_call_global(0, sys.modules["eventlet"].spawn_n, handle, record)

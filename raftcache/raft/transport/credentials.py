@@ -103,7 +103,5 @@ class NodeCredentials:
         tls = self._runtime.tls(credentials, self._settings.cluster, self._settings.node)
         if not credentials.cert:
             return _Loaded(tls, None)
-        from raftcache.runtime.tls_files import TlsFiles
-
         files = credentials.cert, credentials.key, credentials.ca, credentials.crl
         return _Loaded(tls, TlsFiles(*files, peer=self._settings.node))

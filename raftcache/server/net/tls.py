@@ -32,7 +32,7 @@ from raftcache.runtime.file_watcher import Problem, WatchedFiles
 from raftcache.server.acl.failures import network_of
 from raftcache.server.net.cross_protocol import TLS_HANDSHAKE_BYTE
 from raftcache.server.net.overload import REFUSED
-lazy from raftcache.runtime.certificates import CertificateId
+lazy from raftcache.runtime.certificates import CertificateId, verified_chain
 lazy from raftcache.runtime.tls_files import TlsFiles
 lazy from raftcache.server.net.connection import ClientConnection
 
@@ -74,8 +74,6 @@ class _Loaded(NamedTuple):
 def _load(
     auth_clients: str, cert: bytes, key: bytes, ca: bytes | None, crl: bytes | None
 ) -> _Loaded:
-    from raftcache.runtime.tls_files import TlsFiles
-
     context = tls.context(server=True, cert=cert, key=key, ca=ca, crl=crl)
     context.verify_mode = _MODES[auth_clients]
     context.num_tickets = 1  # the default is 2, and each takes time to create
@@ -408,8 +406,6 @@ class TlsTransport(asyncio.Transport, asyncio.BufferedProtocol):
             self.data_received(early_input)
 
     def _check_revocation(self) -> str | None:
-        from raftcache.runtime.certificates import verified_chain
-
         assert self._loaded is not None
         try:
             chain = self._shared.client_chains[self] = verified_chain(self._ssl)
