@@ -2,9 +2,11 @@
 
 import enum
 import functools
+import inspect
 import json
 import pickle
 import sys
+from annotationlib import get_annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
@@ -12,6 +14,7 @@ import msgspec
 import pytest
 from pydantic import AfterValidator, BaseModel
 
+import raftcache
 from raftcache import Client, Uncached
 from raftcache.client.api.codecs import to_codec
 from raftcache.client.api.transactions import position_of_transaction
@@ -182,3 +185,13 @@ def test_transaction_accepts_deferred_annotations():
 
     assert position_of_transaction(Account.pay) == 1
     assert position_of_transaction(functools.partial(find, db=None)) == 0
+
+
+@pytest.mark.parametrize("name", raftcache.__all__)
+def test_annotations_of_public_class_can_be_evaluated(name):
+    for owner in getattr(raftcache, name).__mro__:
+        get_annotations(owner)
+        for member in vars(owner).values():
+            function = getattr(member, "fget", member)
+            if inspect.isfunction(function):
+                get_annotations(function)  # raises NameError for a name under TYPE_CHECKING
