@@ -4,8 +4,6 @@ Grafana itself is not run. Instead, every dashboard query is sent to a real Prom
 scrapes a local cluster and uses the rules of the monitoring profile.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

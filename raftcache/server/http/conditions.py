@@ -10,8 +10,6 @@ both headers are present, both must hold. Every combination can be expressed as 
 ``If-Match: *`` with a tag list in ``If-None-Match``, which is rejected with 400.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final
 

@@ -5,8 +5,6 @@ The user comes from the ``Authorization`` header, else from the client certifica
 proxy may send the requests of many users over one connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -3,8 +3,6 @@
 A request that takes the fast path (see ``transport.fastpath``) skips all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Helpers that give endpoint handlers access to the node and to the parts of a ``web.Request``."""
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import contextlib

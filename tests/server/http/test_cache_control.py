@@ -1,7 +1,5 @@
 """Tests that every response states whether a proxy may store it."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

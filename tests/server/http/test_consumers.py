@@ -1,7 +1,5 @@
 """Tests of the programs that consume the HTTP API: ``/ui``, ``/docs`` and client generators."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests of ``/``, ``/docs`` and the messages that describe invalid parameters."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Endpoints for cluster administration, health checks, metrics and documentation."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated, Any, Final
 from urllib.parse import unquote

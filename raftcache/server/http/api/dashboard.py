@@ -5,8 +5,6 @@ The page polls ``/v1/cluster/overview`` every 2 seconds, and more often during r
 no other resources; its content security policy blocks all other scripts and styles.
 """
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64encode
 from pathlib import Path

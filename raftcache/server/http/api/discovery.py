@@ -5,8 +5,6 @@ The reference is Swagger UI, which renders ``/openapi.json``. Its script and sty
 content security policy keeps the page from contacting any other host.
 """
 
-from __future__ import annotations
-
 import gzip
 from functools import cache
 from pathlib import Path

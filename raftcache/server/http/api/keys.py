@@ -1,7 +1,5 @@
 """``/v1/keys/{key}``: get, set, delete, increment and expire a single key."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Final, Literal
 
