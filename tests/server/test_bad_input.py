@@ -53,7 +53,6 @@ RESTRICTIONS: Final = {
     "If-Modified-Since": "Thu, 01 Jan 2099 00:00:00 GMT",
     "If-Unmodified-Since": "Thu, 01 Jan 1970 00:00:00 GMT",
     "Idempotency-Key": "a",
-    "Idempotency-Sequence": "1",
     "Raftcache-TTL-Ms": "1",
     "raftcache-fencing-token": "1",
 }

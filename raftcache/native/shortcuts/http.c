@@ -30,7 +30,6 @@ static const char *const FALLBACK_FIELDS[] = {
     "sec-websocket-key1",
     "if-modified-since",
     "if-unmodified-since",
-    "idempotency-sequence",
 };
 
 /* Python rejects a write with such a field. */

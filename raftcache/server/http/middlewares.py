@@ -205,11 +205,6 @@ def _deadline(request: web.Request) -> float:
 async def reject_undeclared(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Reject a body, or a header of a write, that the endpoint would ignore."""
     endpoint = request[ENDPOINT]
-    if "Idempotency-Sequence" in request.headers:  # new writes would be mistaken for retries
-        raise bad_request(
-            "The API does not support Idempotency-Sequence, so nothing was applied. Omit the"
-            " header, and send a new Idempotency-Key with each write."
-        )
     for name in () if endpoint.method == "GET" else _RESTRICTING_HEADERS:
         if name in request.headers and all(x["name"] != name for x in endpoint.request_headers):
             raise bad_request(

@@ -132,7 +132,6 @@ fields = st.lists(
             'Idempotency-Key: ""',
             "Idempotency-Key: a b",
             "Idempotency-Key: " + "k" * 256,
-            "Idempotency-Sequence: 1",
             "Idempotency-Time: -1",
             "Content-Encoding: gzip",
             "Transfer-Encoding: chunked",

@@ -66,7 +66,6 @@ async def send_operation(http: RunningServer, **operation: Any) -> RawResponse:
                 ("If_None_Match", "", "must be *"),
                 ("If_Match", "", "must be *"),
                 ("Idempotency_Key", '""', "1 to 255"),
-                ("Idempotency_Sequence", "1", "new Idempotency-Key with each write"),
             )
         ),
         ("GET", "?wait=1s", {"If_None_Match": '"*"'}, "without quotes"),
