@@ -29,6 +29,7 @@ from raftcache.cache.ops import AcquireLease, Clear, Delete, LogCommand, Set
 from raftcache.cluster.control.round_trips import HISTORY_INTERVALS
 from raftcache.cluster.messages import ScriptUpdate
 from raftcache.cluster.request_context import RequestContext
+from raftcache.raft.replication.lag import MAX_LAG_S
 from tests.support.cluster.stage import Stage
 from tests.support.jepsen.census import Holding, census
 from tests.support.native.memory import live_blocks
@@ -99,6 +100,7 @@ BOUNDS: dict[str, Callable[[Any], int]] = {
     Forwarder._read_at RoundTrips.slow_links
     """: lambda _: NODES * GROUPS,
     "RoundTrips._histories*": lambda _: (NODES - 1) * HISTORY_INTERVALS,
+    "CommitHistory._recent": lambda _: int(MAX_LAG_S / 0.02),  # one sample per heartbeat timer
     "file:group-N file:group-N/state open:log/journal-N": lambda _: GROUPS,
     "file:group-N/snapshot-N": lambda _: 2 * GROUPS,
     "file:scripts file:users file:placement file:*.tmp": lambda _: 1,
