@@ -81,7 +81,8 @@ async def _large_turn(request: web.Request, may_write: bool) -> AsyncIterator[No
     if may_write and memory.copied_bytes - connection.unencoded_bytes > memory.limit:
         server.context.clients.memory.evict(connection)  # the results of writes cannot be postponed
     await connection.take_turn()
-    yield
+    async with server.large_encode_lock:  # building needs more memory than the turn has reserved
+        yield
 
 
 def _retain(request: web.Request, ops: Sequence[Read | Write], results: Sequence[Result]) -> None:

@@ -41,6 +41,7 @@ class HttpServer(Server[HttpConnection]):
         self.counters = counters
         self.encode_lock = FifoLock()
         """Small responses are encoded as JSON one at a time (see ``results``)."""
+        self.large_encode_lock = FifoLock()
         self.deletions = 0
         """Number of prefix deletions in progress."""
         self.idle_handlers = 0
