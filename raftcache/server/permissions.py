@@ -27,7 +27,7 @@ def check_permissions(
     connection: ClientConnection, required: Iterable[RequiredPermissions]
 ) -> Denial | None:
     """Return the first missing permission, if any, and record it in the audit log."""
-    user = connection.user
+    user = connection.identity.user
     assert user is not None
     denial = next(filter(None, map(user.denial, required)), None)
     if denial is not None:

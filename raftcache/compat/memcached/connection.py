@@ -261,7 +261,7 @@ class MemcachedConnection(ClientConnection):
     def begin(self) -> None:
         """Start the next batch from the buffered commands."""
         self._started = self.now()
-        if self.authenticated:
+        if self.identity.authenticated:
             self._parser.max_line_bytes = MAX_LINE_BYTES
             self._parser.max_value_bytes = self._backend.limits.max_value_bytes
         try:
@@ -322,7 +322,7 @@ class MemcachedConnection(ClientConnection):
             self._send_reply(binary.auth_reply(frame, True) if frame else (b"STORED\r\n",))
         elif outcome is LoginFailure.INVALID_CREDENTIALS:
             self.record_auth_failure(name)
-            if frame is None and self.authenticated and command.args[1] != LOGIN_KEY:
+            if frame is None and self.identity.authenticated and command.args[1] != LOGIN_KEY:
                 self.has_stored = True
                 self._deferred = self._not_a_login = command
                 self._send_reply(())
@@ -370,7 +370,7 @@ class MemcachedConnection(ClientConnection):
         """Collect the buffered commands that will be submitted together as the next batch."""
         size = 0
         reads = 0
-        max_reads = self._memory.pipeline_reads(self._backend.context.service.pending_operations())
+        max_reads = self._budget.pipeline_reads(self._backend.context.service.pending_operations())
         probed_keys: dict[bytes, bool] = {}
         while not self._calls or (
             len(self._calls) < MAX_BATCH_COMMANDS
@@ -389,7 +389,8 @@ class MemcachedConnection(ClientConnection):
                     self.reject_over_limit()
                     return
                 self.has_sent_request = True
-                unchecked = self.user and self.user.unrestricted and self.access.current
+                user = self.identity.user
+                unchecked = user and user.unrestricted and self.access.current
                 call = Call(self._backend, command, None if unchecked else self)
             if (call.exclusive and self._calls) or (probed_keys and call.overtakes(probed_keys)):
                 self._next = call
@@ -399,7 +400,7 @@ class MemcachedConnection(ClientConnection):
             reads += 0 if call.name == b"set" else len(call.ops)
             if call.exclusive:
                 if call.name == b"flush_all":
-                    self._backend.flush_login = self.logins[-1]
+                    self._backend.flush_login = self.identity.logins[-1]
                 call.advance(())
                 return
             if type(call.ops) is Probe:
@@ -408,7 +409,7 @@ class MemcachedConnection(ClientConnection):
     def _may_begin(self, command: MemcachedCommand) -> bool:
         """Return False if ``command`` was deferred or handled as a login attempt."""
         access = self.access
-        is_login = not self.authenticated or binary.is_sasl(command.frame)
+        is_login = not self.identity.authenticated or binary.is_sasl(command.frame)
         is_login = is_login or self._resembles_login(command)
         if access.current and not is_login:
             self._not_a_login = None
@@ -436,8 +437,8 @@ class MemcachedConnection(ClientConnection):
             self.arrival.reset()
         for (name, code), count in Counter((call.name, call.code) for call in calls).items():
             self._counters.observe(name.decode(), code, now - self._started, count)
-            if name == b"flush_all" and code not in (400, 403) and self.user is not None:
-                self._backend.context.audit.change(self, self.user.name, "flushall")
+            if name == b"flush_all" and code not in (400, 403) and self.identity.user is not None:
+                self._backend.context.audit.change(self, self.identity.user.name, "flushall")
         self._calls = []
         self.reply(calls)
 

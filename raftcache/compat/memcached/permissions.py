@@ -24,10 +24,10 @@ class PermissionChecker:
     """Checks one command as the equivalent Redis ``commands``, or raises ``MemcachedError``."""
 
     def __init__(self, connection: ClientConnection, commands: list[str]) -> None:
-        assert connection.user is not None
+        assert connection.identity.user is not None
         self._connection = connection
         self._commands = commands
-        self._user = connection.user
+        self._user = connection.identity.user
 
     def check_command(self, accesses_data: bool) -> None:
         """Check the command before it starts. Data access requires a current user table."""

@@ -34,8 +34,8 @@ async def execute(request: web.Request, context: RequestContext, operation: Read
     result = (await future)[0]
     if result.value and not request[ENDPOINT].shares_body:
         _retain(request, (operation,), (result,))
-        if (connection := connection_of(request)).unencoded_bytes:
-            await connection.take_turn()
+        if (connection := connection_of(request)).account.unencoded_bytes:
+            await connection.account.take_turn()
     # Many clients may get results in one tick; defer some of them to later ticks.
     if service.tick.exhausted:
         await service.tick.pause(_RESPONSE_COST_S)
@@ -59,8 +59,8 @@ async def execute_batch(
     results = await server_of(request).service.batch(context, ops, atomic=atomic)
     _retain(request, ops, results)
     connection = connection_of(request)
-    if connection.unencoded_bytes and not is_step:
-        await connection.take_turn()
+    if connection.account.unencoded_bytes and not is_step:
+        await connection.account.take_turn()
     return results
 
 
@@ -68,7 +68,7 @@ def encoding_turn(
     request: web.Request, *, may_write: bool = True
 ) -> AbstractAsyncContextManager[None]:
     """Return the context in which a handler with several steps builds and returns its response."""
-    if connection_of(request).unencoded_bytes < ACCOUNTING_BYTES:
+    if connection_of(request).account.unencoded_bytes < ACCOUNTING_BYTES:
         return server_of(request).encode_lock
     return _large_turn(request, may_write)
 
@@ -78,9 +78,9 @@ async def _large_turn(request: web.Request, may_write: bool) -> AsyncIterator[No
     server = server_of(request)
     connection = connection_of(request)
     memory = server.service.client_memory
-    if may_write and memory.copied_bytes - connection.unencoded_bytes > memory.limit:
+    if may_write and memory.copied_bytes - connection.account.unencoded_bytes > memory.limit:
         server.context.clients.memory.evict(connection)  # the results of writes cannot be postponed
-    await connection.take_turn()
+    await connection.account.take_turn()
     async with server.large_encode_lock:  # building needs more memory than the turn has reserved
         yield
 
@@ -96,4 +96,4 @@ def _retain(request: web.Request, ops: Sequence[Read | Write], results: Sequence
     if not all(isinstance(op, Read) for op in ops):
         sizes = (len(each.value) for each in results if each.value)
         shared_bytes = sum(each for each in sizes if each > MIN_COPY_BYTES)
-    connection_of(request).retain(size, shared_bytes)
+    connection_of(request).account.retain(size, shared_bytes)

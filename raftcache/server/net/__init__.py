@@ -3,7 +3,9 @@
 - ``listener``: binds addresses, closes idle connections, and drains at shutdown.
 - ``accept_queue``: the order and pace in which new connections are served.
 - ``tls``: the server certificate, handshakes, and the encrypting transport.
-- ``connection``: the base class of client connections: reading, fairness, memory and closing.
+- ``connection``: the base class of client connections: reading, fairness and closing.
+- ``identity``: the login state of a connection.
+- ``memory_account``: the memory use of a connection.
 - ``output_buffer``: writes replies no faster than the client reads them.
 - ``limits``: the limit on the number of clients.
 - ``memory_budget``: the limit on their memory.

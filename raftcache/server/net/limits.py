@@ -218,11 +218,11 @@ class ConnectionLimiter:
 
 def _is_late(client: ClientConnection) -> bool:
     """A login that waits for the user table ends with an error after its own timeout."""
-    return not client.authenticated and (client.access.current or not client.busy)
+    return not client.identity.authenticated and (client.access.current or not client.busy)
 
 
 def _is_established(client: ClientConnection) -> bool:
-    return client.received_commands or (client.authenticated and client.has_sent_request)
+    return client.received_commands or (client.identity.authenticated and client.has_sent_request)
 
 
 def _eviction_order(clients: Mapping[ClientConnection, _Arrival]) -> list[ClientConnection]:

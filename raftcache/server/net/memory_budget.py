@@ -34,7 +34,7 @@ import math
 from bisect import bisect_left, insort
 from collections.abc import Callable, Mapping
 from operator import methodcaller
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.large_writes import LARGE_BYTES
@@ -100,6 +100,11 @@ def _defer(client: ClientConnection, work: Callable[[], None]) -> None:
     client.server.context.service.tick.defer(work)
 
 
+def _grant_turn(client: Any) -> None:
+    """Only HTTP connections wait in ``responses``."""
+    client.account.grant_turn()
+
+
 class ClientMemoryBudget:
     """Enforces ``max_memory_clients`` by pausing or disconnecting clients."""
 
@@ -119,7 +124,7 @@ class ClientMemoryBudget:
         """The values of ``_holders``, sorted."""
         self._arrivals = itertools.count()
         self.requests = MemoryQueue(_defer, methodcaller("throttle_reading", False))
-        self.responses = MemoryQueue(_defer, methodcaller("grant_turn"))
+        self.responses = MemoryQueue(_defer, _grant_turn)
         # Thousands of stalled clients must not delay the next reply to a healthy one.
         self.output = MemoryQueue(_defer, methodcaller("resume_later"), backlog_share=3 / 4)
         self._queues = (self.requests, self.responses, self.output)
@@ -193,8 +198,8 @@ class ClientMemoryBudget:
 
     def update(self, client: ClientConnection, size: int) -> None:
         """Record that ``client`` now uses ``size`` bytes, and enforce the budget."""
-        delta = size - client.memory_bytes
-        client.memory_bytes = size
+        delta = size - client.account.used_bytes
+        client.account.used_bytes = size
         self._connection_bytes += delta
         self._update_request(client)
         self.update_rank(client)
@@ -208,21 +213,21 @@ class ClientMemoryBudget:
 
     def has_space(self, client: ClientConnection, size: int) -> bool:
         """Return whether ``client`` can use ``size`` more bytes without being disconnected."""
-        own_bytes = client.memory_bytes + size
-        stalled_bytes = sum(each.memory_bytes for each in self._stalled if each is not client)
+        own_bytes = client.account.used_bytes + size
+        stalled_bytes = sum(each.account.used_bytes for each in self._stalled if each is not client)
         if self._connection_bytes - stalled_bytes + size <= self._limit:
             return True
-        return any(each.memory_bytes > own_bytes for each in self._holders)
+        return any(each.account.used_bytes > own_bytes for each in self._holders)
 
     def update_rank(self, client: ClientConnection) -> None:
-        """Update the eviction order after a change of ``memory_bytes`` or ``authenticated``."""
+        """Update the eviction order after the client's memory or user has changed."""
         previous = self._holders.get(client)
         if previous is not None:
             del self._ranking[bisect_left(self._ranking, previous)]
-        if client.memory_bytes:
+        if used_bytes := client.account.used_bytes:
             arrival = next(self._arrivals) if previous is None else previous.arrival
             active = not self.has_stalled(client)
-            rank = _Rank(client.authenticated, active, -client.memory_bytes, arrival, client)
+            rank = _Rank(client.identity.authenticated, active, -used_bytes, arrival, client)
             self._holders[client] = rank
             insort(self._ranking, rank)
         else:
@@ -247,12 +252,12 @@ class ClientMemoryBudget:
         return RECEIVE_BYTES if size >= LARGE_BYTES else max(share_bytes, client.missing_bytes)
 
     def _update_request(self, client: ClientConnection) -> None:
-        size = max(client.request_bytes, client.pipeline_bytes) if client.memory_bytes else 0
+        size = max(client.request_bytes, client.pipeline_bytes) if client.account.used_bytes else 0
         if size < ACCOUNTING_BYTES:
             self.requests.remove(client)
             client.throttle_reading(False)
             return
-        held_bytes = min(size, client.memory_bytes)
+        held_bytes = min(size, client.account.used_bytes)
         self.requests.hold(client, held_bytes)
         client.throttle_reading(not self.requests.admit(client, size - held_bytes))
         is_few = len(self.requests.held) <= FULL_BUFFERS
@@ -288,7 +293,7 @@ class ClientMemoryBudget:
 
     def update_output(self, client: ClientConnection, size: int) -> None:
         """Record the copies among the unsent bytes of ``client``."""
-        if not (client.output_bytes or client in self.output.waiting):
+        if not (client.account.output_bytes or client in self.output.waiting):
             self.output.remove(client)
             return
         self.output.hold(client, size)
@@ -309,8 +314,8 @@ class ClientMemoryBudget:
         return False
 
     def _poll(self) -> None:
-        for client in [client for client in self.output.held if client.output_bytes]:
-            client.measure_output()
+        for client in [client for client in self.output.held if client.account.output_bytes]:
+            client.account.measure_output()
         waiting = self.responses.waiting or self.output.waiting
         self._is_polling = bool(waiting)
         if waiting:
@@ -342,7 +347,7 @@ class ClientMemoryBudget:
     def _tick(self) -> None:
         for client in [*self._progress]:
             if client in self.output.held:
-                client.measure_output()
+                client.account.measure_output()
             if any(client in queue.held for queue in self._queues):
                 self._check_progress(client)
             else:
@@ -358,19 +363,19 @@ class ClientMemoryBudget:
     def _check_progress(self, client: ClientConnection) -> None:
         mark, idle_ticks = self._progress[client]
         awaits_turn = client in self.responses.waiting or client in self.output.waiting
-        waits = client.throttled or (awaits_turn and not client.output_bytes)
+        waits = client.throttled or (awaits_turn and not client.account.output_bytes)
         idle_ticks = 0 if waits or client.progress != mark else idle_ticks + 1
         self._progress[client] = _Progress(client.progress, idle_ticks)
-        is_served = client.awaits_reply and not client.output_bytes
+        is_served = client.awaits_reply and not client.account.output_bytes
         if idle_ticks >= (MAX_WORK_TICKS if is_served else STALL_TICKS):
             if client not in self._stalled:
                 self._stalled[client] = None
-                client.account_memory()
+                client.account.report()
             for queue in self._queues:
                 queue.requeue(client)
         elif client in self._stalled:
             del self._stalled[client]
-            client.account_memory()
+            client.account.report()
 
     def _evict_stalled(self, sizes: Mapping[ClientConnection, int], max_bytes: int) -> None:
         """Disconnect the largest stalled clients until the rest have at most ``max_bytes``."""

@@ -137,6 +137,11 @@ class ReplyWriter:
                 break
         return found
 
+    def count_sent(self, size: int) -> None:
+        """Count bytes that were written to the transport directly."""
+        self._traffic.sent_bytes += size
+        self.sent_bytes += size
+
     def _send(
         self, transport: asyncio.Transport, chunks: list[bytes], size: int, uncopied: int
     ) -> None:

@@ -190,7 +190,7 @@ async def test_login_of_authenticated_client_is_not_stored(served, earlier, key,
     stored = f"VALUE {key} 0 {len(value)}\r\n{value}\r\nEND\r\n".encode()
     assert await wire.exchange(f"get {key}\r\n") == (b"END\r\n" if is_login else stored)
     (connection,) = served.server.connections
-    assert connection.user.name == (value.split()[0].encode() if is_login else b"default")
+    assert connection.identity.user.name == (value.split()[0].encode() if is_login else b"default")
 
 
 async def test_wrong_login_of_authenticated_client_is_not_stored(served):

@@ -294,12 +294,12 @@ def test_resp_value_in_several_reads_takes_fast_path(size: int, fast: bool) -> N
     data = command("SET", "split", "x" * size)
     for start in range(0, 40_000, 10_000):
         connection.data_received(data[start : start + 10_000])
-    assert connection.memory_bytes >= 40_000
+    assert connection.account.used_bytes >= 40_000
     for start in range(40_000, len(data), 10_000):
         connection.data_received(data[start : start + 10_000])
     assert bool(connection.pending_operations) == fast
     stage.wait(0.1)
-    assert connection.memory_bytes == 0
+    assert connection.account.used_bytes == 0
     connection.data_received(command("GET", "split"))
     stage.wait(0.1)
     assert client.data == b"+OK\r\n$%d\r\n%b\r\n" % (size, b"x" * size)
@@ -313,7 +313,7 @@ def test_resp_eviction_frees_partial_value() -> None:
     connection.connection_made(cast(Any, client))
     connection.data_received(command("SET", "split", "x" * 50_000)[:40_000])
     connection.evict()
-    assert connection.memory_bytes == 0 and not connection.unparsed
+    assert connection.account.used_bytes == 0 and not connection.unparsed
     assert client.data.startswith(b"-")
     connection.connection_lost(None)
 

@@ -19,7 +19,7 @@ from raftcache.compat.redis.blocking import wait_queues
 from raftcache.compat.redis.commands.blocking import available
 from raftcache.config.limits import Limits
 from raftcache.raft.log.proposals import ProposalOutcome
-from raftcache.server.net.connection import ClientConnection
+from raftcache.server.net.identity import ClientIdentity
 from tests.support.cluster.stage import Stage
 from tests.support.http.fake_service import FakeService
 from tests.support.http.server import RunningServer, http_server, listening
@@ -124,7 +124,7 @@ def connect(stage: Stage, count: int, max_memory_bytes: int) -> list[Any]:
 def test_client_eviction_does_not_visit_other_clients(stage: Stage) -> None:
     connections = connect(stage, 2 * CLIENTS, CLIENTS * 10_100)
     authenticated = PropertyMock(return_value=True)
-    with patch.object(ClientConnection, "authenticated", authenticated):
+    with patch.object(ClientIdentity, "authenticated", authenticated):
         for connection in connections:
             connection.data_received(UNFINISHED_SET + bytes(10_000))
     assert connections[0].input_stopped

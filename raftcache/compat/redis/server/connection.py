@@ -82,7 +82,7 @@ from raftcache.compat.redis.server.slow_requests import MAX_WITHHELD, SlowReques
 from raftcache.native import core
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.coroutines import Reply, start
-from raftcache.server.acl import RequiredPermissions, User
+from raftcache.server.acl import RequiredPermissions
 from raftcache.server.acl.user import Selector
 from raftcache.server.net.connection import ClientConnection, DisconnectReason
 from raftcache.server.net.cross_protocol import NEEDS_TLS
@@ -388,8 +388,8 @@ class Connection(ClientConnection):
         self.abort()
 
     def update_user(self) -> None:
-        if self.allowance is not None and not self.logins[-1].valid:
-            self.user = User(self.session.user.name)  # an HTTP request ends with its credentials
+        if self.allowance is not None and not self.identity.logins[-1].valid:
+            self.identity.drop_permissions()  # an HTTP request ends with its credentials
         else:
             super().update_user()
         self._check_pushes()
@@ -525,7 +525,7 @@ class Connection(ClientConnection):
             self._withheld -= 1
             notification += QUEUED
         self.transport.write(notification)
-        self._count_output(len(notification))
+        self.account.on_direct_write(len(notification))
 
     def reply(self, replies: Iterable[Any]) -> None:
         # Planning ``EXEC`` ends the transaction, before the preceding batch has replied.
@@ -604,7 +604,7 @@ class Connection(ClientConnection):
         try:
             if not commands and self._parser.has_input:
                 self._parser.max_command_bytes = self._backend.max_command_bytes
-                commands = self._parser.commands(not self.authenticated)
+                commands = self._parser.commands(not self.identity.authenticated)
                 session.argv_bytes = self._parser.returned_bytes
         except ProtocolError as exc:
             self._report_protocol_error(str(exc))
@@ -672,7 +672,7 @@ class Connection(ClientConnection):
         session = self.session
         tick = self._tick
         pause = None if self._expired else backend.pause  # expired commands fail without waiting
-        max_reads = self._memory.pipeline_reads(backend.service.pending_operations())
+        max_reads = self._budget.pipeline_reads(backend.service.pending_operations())
         for args in commands:
             if pause is not None and pause.delays(session, args):
                 if not batch.count:
@@ -993,7 +993,7 @@ class Connection(ClientConnection):
         self.session.working_bytes = 0
         self._reply_after_outcomes(replies, send)
         if self.session.memory_bytes >= ACCOUNTING_BYTES:
-            self.account_memory()
+            self.account.report()
 
     def _reply_with_invalidations(
         self,

@@ -101,7 +101,8 @@ def plan(
         if session.queue is not None and "no_multi" in command.flags:
             raise RedisError("ERR Command not allowed inside a transaction")
         if (client := session.connection) is not None:
-            if client.user is None or not (client.user.unrestricted and client.access.current):
+            user = client.identity.user
+            if user is None or not (user.unrestricted and client.access.current):
                 _check_login(client, session, command, args)
                 if not (allowed or command.no_auth or session.user.unrestricted):
                     if len(args) > 2 * MAX_ATOMIC_KEYS + 1 and session.queue is None:
@@ -192,7 +193,7 @@ def _check_login(
         if command.name == "exec":
             session.end_transaction()
         raise RedisError(UNAVAILABLE)
-    if connection.user is None:
+    if connection.identity.user is None:
         raise RedisError("NOAUTH Authentication required.")
 
 

@@ -36,8 +36,8 @@ class InternalClient(asyncio.Transport):
         self._connection = connection = server.connection()
         connection.allowance = self._allowance
         connection.connection_made(self)
-        connection.log_in(client.user)
-        connection.logins = client.logins[-1:]
+        connection.identity.adopt(client.identity)
+        connection.fastpath_eligible = False
         self.session = connection.session
         self.session.resp3 = True
 
@@ -80,7 +80,7 @@ class InternalClient(asyncio.Transport):
         values = [chunk for chunk in chunks[1:] if len(chunk) > ZERO_COPY_BYTES]
         self._allowance.remaining -= size
         self._replies += chunks
-        self._client.retain(size, shared_bytes=sum(map(len, values)))
+        self._client.account.retain(size, shared_bytes=sum(map(len, values)))
 
     def close(self) -> None:
         if not self._closed.done():

@@ -183,13 +183,15 @@ class Session:
     def authenticated(self) -> bool:
         """Whether the client has authenticated, or does not need to."""
         connection = self.connection
-        return self._connection is None if connection is None else connection.authenticated
+        return self._connection is None if connection is None else connection.identity.authenticated
 
     @property
     def user(self) -> User:
         """The client's user. Before authentication, this is a user without permissions."""
         connection = self.connection
-        return self.effective_user if connection is None else connection.user or ANONYMOUS_USER
+        if connection is None:
+            return self.effective_user
+        return connection.identity.user or ANONYMOUS_USER
 
     @property
     def revoked(self) -> bool:
@@ -292,7 +294,7 @@ class Session:
         """Charge ``size`` bytes until the command completes. This may evict the client."""
         self.working_bytes += size
         if self.connection is not None and self.working_bytes >= ACCOUNTING_BYTES:
-            self.connection.account_memory()
+            self.connection.account.report()
 
     def charge_reply(self, size: int) -> None:
         """Like ``charge``, but raise ``LimitError`` instead of evicting the client."""

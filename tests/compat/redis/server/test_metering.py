@@ -302,7 +302,7 @@ async def test_suspended_pipeline_stops_after_permission_change(
     slow.writer.write((command(*ROTATE) + command("INCR", "{a}n")) * 400)
     while not paused:
         await asyncio.sleep(0.001)
-    paused[0].user = User(b"revoked")
+    paused[0].identity.user = User(b"revoked")
     paused[0].revoke()
     transport.resume_reading()
     replies = [await slow.reply() for _ in range(800)]

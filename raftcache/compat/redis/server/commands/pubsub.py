@@ -250,7 +250,7 @@ async def _subscribe(topic: Topic, session: Session, args: list[bytes]) -> bytes
         replies.append(_confirmation(session, b"subscribe", topic, bulk(name), subscriber))
         if name == SWITCH_MASTER or (topic is Topic.PATTERN and Glob(name).matches(SWITCH_MASTER)):
             backend.shared(FailoverAnnouncer).start()
-    session.connection.account_memory()
+    session.connection.account.report()
     return Confirmations(b"".join(replies))
 
 

@@ -508,7 +508,7 @@ def _may_redirect(source: Session, target: Session) -> bool:
     if connection is None or connection.transport is None or connection.front_end != "resp":
         return False
     user = source.user
-    other = connection.user
+    other = connection.identity.user
     return other is not None and (other.name, other.identity) == (user.name, user.identity)
 
 
