@@ -1,7 +1,8 @@
 """Evaluation of commands and scripts at the leader, which logs their effects.
 
 - ``evaluator``: schedules the commands of one group. ``overlay``: their uncommitted changes.
-- ``cross_group``, ``cross_group_overlay``: the same for commands whose keys span groups.
+- ``pipelines``: the commands that wait. ``trials``: the turns of slow commands.
+- ``cross_group``, ``cross_group_overlay``: evaluation of commands whose keys span groups.
 - ``execute``: runs the handlers of ``commands``.
 - ``large_replies``: encodes large replies over several ticks.
 """

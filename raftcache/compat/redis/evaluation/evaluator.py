@@ -15,10 +15,7 @@ locked key waits for the lock, and the others continue. The unfinished part of a
 leader until some of its results are due. The router then receives those results, and resubmits the
 rest.
 
-Slow operations must not monopolize the group, however many connections send them. After an
-evaluation that took longer than ``TRIAL_S``, the group *rests* for half as long. Operations that
-arrived before the end of the rest get only a trial. Those that exceed it move to the slow queue,
-from which one is *promoted* to a full evaluation after each rest.
+Slow operations first get only a trial (see ``trials``).
 """
 
 from collections import deque
@@ -34,8 +31,6 @@ from raftcache.cache.engine.cost import WorkEstimator
 from raftcache.cache.engine.effects import rebase
 from raftcache.cache.engine.fiber import Fiber, checkpoint, wait
 from raftcache.cache.engine.long_replies import has_placeholder, resolve_placeholders
-from raftcache.cache.engine.participant import Lockable
-from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.engine.written_keys import SINGLE_KEY
 from raftcache.cache.errors import CrossGroupError, KeyLockedError, TrialExpiredError
 from raftcache.cache.keyspace.ring import Arc
@@ -44,7 +39,6 @@ from raftcache.cache.ops import (
     Atomic,
     Effects,
     Eval,
-    Idempotent,
     Op,
     Packed,
     Prepare,
@@ -78,6 +72,13 @@ from raftcache.compat.redis.evaluation.overlay import (
     evaluate_prepare,
     overlay_on,
 )
+from raftcache.compat.redis.evaluation.pipelines import (
+    Pipeline,
+    Submission,
+    only_reads,
+    similar_last,
+)
+from raftcache.compat.redis.evaluation.trials import TrialScheduler
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.callbacks import for_each, reraise
@@ -97,8 +98,6 @@ MAX_HOLD_S: Final = 0.1
 """The results of an unfinished pipeline are returned after this time, to restart its timeout."""
 MAX_HELD_BYTES: Final = 1024 * 1024
 """Maximum size of the results that the leader keeps for an unfinished batch."""
-REST_FRACTION: Final = 0.5
-"""Duration of a rest, relative to the preceding evaluation."""
 
 _NO_ROOM: Final = "eviction lags"
 """The lock for which a pipeline waits under backpressure."""
@@ -161,85 +160,6 @@ class Waiters(Protocol):
         ...
 
 
-class _Submission:
-    """One attempt to execute a batch of commands at the leader, and its results so far."""
-
-    __slots__ = (
-        "arrived",
-        "batch",
-        "due",
-        "ended",
-        "held_bytes",
-        "ops",
-        "pending",
-        "pipelines",
-        "progress",
-        "results",
-        "since",
-        "unfinished",
-    )
-
-    def __init__(self, batch: Batch, now: float) -> None:
-        self.batch = batch
-        self.ops = [*batch.ops]
-        self.results = [POSTPONED] * len(self.ops)
-        self.pipelines: list[_Pipeline] = []
-        self.unfinished = len(batch.pipelines)
-        """Number of client pipelines in the batch that still have operations to apply."""
-        self.pending = 0
-        """Number of pipelines whose log entry is in flight or whose replies are being encoded."""
-        self.progress = False
-        """Whether at least one operation of the batch has a final result."""
-        self.arrived = now
-        self.since = now
-        """Monotonic time of the first final result or, until then, of the batch's arrival."""
-        self.held_bytes = 0
-        self.due = False
-        """Whether to return the results so far once no pipeline is ``pending``."""
-        self.ended = False
-
-
-class _Pipeline:
-    """The operations of one client, as a range of indexes into a batch."""
-
-    __slots__ = (
-        "applied",
-        "crosses",
-        "discarded",
-        "evaluated",
-        "lock",
-        "long_replies",
-        "reservation",
-        "slow",
-        "stop",
-        "submission",
-    )
-
-    def __init__(self, submission: _Submission, start: int, stop: int) -> None:
-        self.submission = submission
-        self.stop = stop
-        self.applied = self.evaluated = start
-        """Indexes of the first operations that are not yet applied and evaluated."""
-        self.lock: Lockable | None = None
-        """The locked key or idempotency session for which the next operation is waiting, if any."""
-        self.reservation: Callable[[], bool] | None = None
-        """``ReservedError.is_held``, if the next operation has had to wait for blocked clients."""
-        self.crosses = False
-        """Whether the next operation to evaluate needs a key of another group."""
-        self.long_replies: Sequence[Iterator[bytes]] = ()
-        """The large replies of evaluated operations that have yet to be encoded."""
-        self.discarded = False
-        """Whether the latest evaluation was discarded."""
-        self.slow = False
-        """Whether the next operation has exceeded its trial."""
-
-    def needs_receipt_from(self, index: int) -> bool:
-        """Return whether the pipeline was forwarded and has a write at or after ``index``."""
-        ops = self.submission.ops
-        receipts = self.submission.batch.receipts
-        return bool(receipts) and not all(_only_reads(ops[x]) for x in range(index, self.stop))
-
-
 class _Evaluation:
     """One round of command evaluation at the leader, whose effects become one log entry."""
 
@@ -272,7 +192,7 @@ class _Evaluation:
         """Whether the operations must be evaluated again once the memory budget has grown."""
         self.stage_proposed: float | None = None
         """Monotonic time at which the ``Stage`` log entry in flight was proposed, or None."""
-        self.pipelines: dict[_Pipeline, None] = {}
+        self.pipelines: dict[Pipeline, None] = {}
         self.effects: Effects | None = None
         """None if there are no operations or an error occurred."""
         self.prepared: dict[Batch, list[Op]] = {}
@@ -288,7 +208,7 @@ class _Evaluation:
 class CommandEvaluator(Evaluator):
     """The queue of batches that a group's leader has to evaluate."""
 
-    blocked: list[_Pipeline]
+    blocked: list[Pipeline]
 
     def __init__(self, host: EvaluatorHost, leader: Replica) -> None:
         super().__init__()
@@ -297,11 +217,9 @@ class CommandEvaluator(Evaluator):
         self._runtime = leader.runtime
         self._schedule = leader.proposer.schedule
         self._clock_origin_ms = 0
-        self._submissions: dict[_Submission, None] = {}
-        self._runnable: deque[_Pipeline] = deque()
-        self._slow: deque[_Pipeline] = deque()
-        self._promoted: _Pipeline | None = None
-        self._rest_until = 0.0
+        self._submissions: dict[Submission, None] = {}
+        self._runnable: deque[Pipeline] = deque()
+        self._trials = TrialScheduler()
         leader.machine.cache.allowance = host.allowance
         self._prepares_next = False
         self._first_budgets: dict[bool, int] = {}
@@ -339,11 +257,7 @@ class CommandEvaluator(Evaluator):
         if type(batch.ops[0]) is Prepare:  # such a batch holds nothing else
             self.prepares.append(batch)
         else:
-            submission = _Submission(batch, self._runtime.now())
-            start = 0
-            for length in batch.pipelines:
-                submission.pipelines.append(_Pipeline(submission, start, start + length))
-                start += length
+            submission = Submission(batch, self._runtime.now())
             self._submissions[submission] = None
             self._runnable += submission.pipelines
         self._update()
@@ -431,11 +345,7 @@ class CommandEvaluator(Evaluator):
             evaluation.claim.release()
             now = self._runtime.now()
             elapsed_s = now - evaluation.started
-            # Trials must not prolong the rest, or they would starve the slow queue.
-            if elapsed_s > TRIAL_S and (evaluation.staged or not evaluation.claim.on_trial):
-                self._rest_until = max(self._rest_until, now + REST_FRACTION * elapsed_s)
-            if evaluation.claim.has_yielded:
-                self._rest_until = max(self._rest_until, now + TRIAL_S)
+            self._trials.end_evaluation(now, elapsed_s, evaluation.claim, evaluation.staged)
         self._leader.metrics.evaluation_seconds.observe(elapsed_s)
         self._schedule()
 
@@ -506,7 +416,7 @@ class CommandEvaluator(Evaluator):
                 evaluation.serving = self.waiters.attach(overlay)
                 evaluation.serving.serve()
             while queue and not self._is_full(evaluation, overlay.work):
-                if queue[0] is self._promoted and evaluation.pipelines:
+                if queue[0] is self._trials.promoted and evaluation.pipelines:
                     break  # their results must not wait for it
                 if repeating and not queue[0].discarded:
                     break  # its timeout could discard their results again, indefinitely
@@ -519,7 +429,7 @@ class CommandEvaluator(Evaluator):
                     evaluation.pipelines[pipeline] = None
                     submission.pending += 1
                     repeating = pipeline.discarded
-                evaluation.claim.on_trial = self._is_on_trial(pipeline)
+                evaluation.claim.on_trial = self._trials.begin_slice(pipeline)
                 started = self._runtime.now()
                 if self._run_slice(evaluation, pipeline, overlay):
                     queue.append(pipeline)
@@ -533,9 +443,9 @@ class CommandEvaluator(Evaluator):
             unserved = [each for each in queue if each not in evaluation.pipelines]
             self._runnable.extendleft(reversed(unserved))
         if slow_op is not None:
-            self._runnable = _similar_last(self._runnable, slow_op)
+            self._runnable = similar_last(self._runnable, slow_op)
             if not evaluation.claim.on_trial:
-                self._slow = _similar_last(self._slow, slow_op)
+                self._trials.defer_similar(slow_op)
         if evaluation.operations or evaluation.serving:
             ops = (
                 op for x in evaluation.pipelines for op in x.submission.ops[x.applied : x.evaluated]
@@ -548,29 +458,11 @@ class CommandEvaluator(Evaluator):
             else:
                 evaluation.needs_memory = True
 
-    def _is_on_trial(self, pipeline: _Pipeline) -> bool:
-        """Return whether the next slice of ``pipeline`` is a trial. This uses up a promotion."""
-        if pipeline is self._promoted:
-            self._promoted = None
-            pipeline.submission.batch.end_slow_work()
-            return False
-        resting = pipeline.submission.arrived < self._rest_until or buggify("command put on trial")
-        return bool(resting or self._slow or self._promoted)
-
     def _promote(self) -> None:
-        """Queue the next slow pipeline behind the runnable ones, unless the group is resting."""
-        if self._promoted is not None and self._promoted.submission.due:
-            self._promoted = None
-        self._slow = deque(each for each in self._slow if not each.submission.due)
-        for pipeline in self._slow:
-            mark("slow command is queued")
-            pipeline.submission.batch.begin_slow_work()
-        may_be_slow = self._evaluation is not None and not self._evaluation.claim.on_trial
-        if self._promoted or may_be_slow or self._runtime.now() < self._rest_until:
-            return
-        if self._slow:
-            self._promoted = self._slow.popleft()
-            self._runnable.append(self._promoted)
+        """Queue the next slow pipeline behind the runnable ones, if its turn has come."""
+        running = None if self._evaluation is None else self._evaluation.claim
+        if promoted := self._trials.promote(self._runtime.now(), running):
+            self._runnable.append(promoted)
             self._update()
 
     def _admit(self, overlay: Overlay, ops: Iterable[Op], *, prepare: bool) -> bool:
@@ -614,7 +506,7 @@ class CommandEvaluator(Evaluator):
         """Suspend the current fiber."""
         wait(lambda finish: self._runtime.call_later(seconds, finish, None))
 
-    def _run_slice(self, evaluation: _Evaluation, pipeline: _Pipeline, overlay: Overlay) -> bool:
+    def _run_slice(self, evaluation: _Evaluation, pipeline: Pipeline, overlay: Overlay) -> bool:
         """Evaluate ``pipeline`` for one time slice, and return whether it may continue.
 
         Consecutive ``LIGHT`` operations share a log entry, to keep commands such as ``MGET``
@@ -826,7 +718,7 @@ class CommandEvaluator(Evaluator):
 
     def _on_entry_ended(
         self,
-        pipelines: list[_Pipeline],
+        pipelines: list[Pipeline],
         version: int,
         served: bool,
         _batch: Batch,
@@ -857,7 +749,7 @@ class CommandEvaluator(Evaluator):
         else:
             self._discard(pipelines, outcome)
 
-    def _accept(self, pipelines: Sequence[_Pipeline]) -> None:
+    def _accept(self, pipelines: Sequence[Pipeline]) -> None:
         """Finalize the results of ``pipelines`` once their effects have been applied."""
         ready = [each for each in pipelines if not each.long_replies]
         for pipeline in [each for each in pipelines if each.long_replies]:
@@ -889,14 +781,14 @@ class CommandEvaluator(Evaluator):
             submission.due |= submission.held_bytes > MAX_HELD_BYTES
             if pipeline.slow:
                 pipeline.lock = None
-                self._slow.append(pipeline)
+                self._trials.demote(pipeline)
             else:
                 (self._runnable if pipeline.lock is None else self.blocked).append(pipeline)
         self._settle(ready, now)
-        if self._slow:
+        if self._trials.slow:
             self._promote()
 
-    def _on_replies_built(self, pipeline: _Pipeline, replies: Sequence[Result]) -> None:
+    def _on_replies_built(self, pipeline: Pipeline, replies: Sequence[Result]) -> None:
         pipeline.submission.batch.end_slow_work()
         # No receipt has these replies, so the sender must have them before a later write applies.
         pipeline.submission.due |= pipeline.needs_receipt_from(pipeline.evaluated)
@@ -906,7 +798,7 @@ class CommandEvaluator(Evaluator):
         self._accept((pipeline,))
 
     def _discard(
-        self, pipelines: Sequence[_Pipeline], outcome: ProposalOutcome | None = None
+        self, pipelines: Sequence[Pipeline], outcome: ProposalOutcome | None = None
     ) -> None:
         """Drop the evaluated results. End the batches with ``outcome``, or retry if None."""
         for pipeline in pipelines:
@@ -920,7 +812,7 @@ class CommandEvaluator(Evaluator):
         self._runnable.extendleft(reversed(pipelines))
         self._settle(pipelines, self._runtime.now(), outcome or _NOT_APPLIED)
 
-    def _isolate(self, pipelines: Sequence[_Pipeline], failure: Result) -> None:
+    def _isolate(self, pipelines: Sequence[Pipeline], failure: Result) -> None:
         """Give a single command the result ``failure``, or retry several one at a time."""
         used = [each for each in pipelines if each.evaluated > each.applied]
         ops = [op for x in used for op in x.submission.ops[x.applied : x.evaluated]]
@@ -935,7 +827,7 @@ class CommandEvaluator(Evaluator):
         self._accept(pipelines)
 
     def _settle(
-        self, pipelines: Sequence[_Pipeline], now: float, outcome: ProposalOutcome = _NOT_APPLIED
+        self, pipelines: Sequence[Pipeline], now: float, outcome: ProposalOutcome = _NOT_APPLIED
     ) -> None:
         """Record that ``pipelines`` are no longer pending, and end the batches that are due."""
         for pipeline in pipelines:
@@ -946,7 +838,7 @@ class CommandEvaluator(Evaluator):
         finally:
             self._update()
 
-    def _end_if_due(self, submission: _Submission, now: float, outcome: ProposalOutcome) -> None:
+    def _end_if_due(self, submission: Submission, now: float, outcome: ProposalOutcome) -> None:
         """Return a batch's results so far to the router, if they are final and due.
 
         ``outcome`` is reported if nothing was applied. ``UNKNOWN`` is always reported, and at once.
@@ -1020,10 +912,10 @@ class CommandEvaluator(Evaluator):
 
     @property
     def idle(self) -> bool:
-        return not (self.active or self._submissions or self.blocked or self._slow)
+        return not (self.active or self._submissions or self.blocked or self._trials.slow)
 
     def on_timer(self) -> None:
-        if self._slow or self._promoted:
+        if self._trials.slow or self._trials.promoted:
             self._promote()
         if not (self._submissions or self._evaluation or self.blocked):
             return
@@ -1078,25 +970,9 @@ def _end_serving(
         ended(batch, outcome, results)
 
 
-def _similar_last(pipelines: Iterable[_Pipeline], slow: Op) -> deque[_Pipeline]:
-    """Order ``pipelines`` by how much their next operation resembles ``slow``.
-
-    The leader cannot tell which connections belong to one client, but their requests are alike.
-    """
-    traits = _traits(slow)
-    return deque(
-        sorted(pipelines, key=lambda x: len(traits & _traits(x.submission.ops[x.evaluated])))
-    )
-
-
-def _traits(op: Op) -> set[object]:
-    op = op.op if type(op) is Idempotent else op
-    return {type(op), *((name, getattr(op, name, None)) for name in ("name", "key", "user", "sha"))}
-
-
-def _receipts(pipelines: Sequence[_Pipeline], version: int) -> Iterator[WriteReceipt]:
+def _receipts(pipelines: Sequence[Pipeline], version: int) -> Iterator[WriteReceipt]:
     """Yield a receipt with the new replies of each forwarded batch."""
-    replies: dict[_Submission, dict[int, Result]] = {}
+    replies: dict[Submission, dict[int, Result]] = {}
     for pipeline in pipelines:
         submission = pipeline.submission
         start = pipeline.applied
@@ -1105,7 +981,7 @@ def _receipts(pipelines: Sequence[_Pipeline], version: int) -> Iterator[WriteRec
             continue
         if pipeline.long_replies:
             stop = pipeline.evaluated  # no write follows in this attempt
-        while stop > start and _only_reads(submission.ops[stop - 1]):
+        while stop > start and only_reads(submission.ops[stop - 1]):
             stop -= 1  # the reads at the end of a pipeline can be repeated
         results = submission.results[start : min(stop, pipeline.evaluated)]
         if pipeline.long_replies:
@@ -1116,12 +992,6 @@ def _receipts(pipelines: Sequence[_Pipeline], version: int) -> Iterator[WriteRec
         (receipt,) = submission.batch.receipts
         encoded = encode_replies(Results([*by_index.values()]))
         yield WriteReceipt(receipt.attempt, receipt.select([*by_index]), encoded, version)
-
-
-def _only_reads(op: Op) -> bool:
-    if type(op) is Atomic:
-        return all(map(_only_reads, op.ops))
-    return op.read_only if type(op) is Eval else spec_of(op).reads
 
 
 def _growth_of(op: Op) -> int:
@@ -1152,7 +1022,7 @@ def _pass_on(batch: Batch, _logged: Batch, outcome: ProposalOutcome, results: Re
     batch.end_attempt(outcome, results)
 
 
-def _shift_versions(pipelines: Sequence[_Pipeline], version: int, offset: int) -> None:
+def _shift_versions(pipelines: Sequence[Pipeline], version: int, offset: int) -> None:
     """Add ``offset`` to the key versions above ``version`` in the results of ``pipelines``."""
     for pipeline in pipelines:
         results = pipeline.submission.results
