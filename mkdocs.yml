@@ -71,22 +71,16 @@ nav:
       - Testing with pytest: develop/testing.md
   - Operate:
       - Deploy with systemd: operate/systemd.md
-      - Connect an application: operate/connect.md
       - Monitoring and alerts: operate/monitoring.md
       - Backup and restore: operate/backup-restore.md
-      - Deploy with Docker: operate/docker.md
-      - Deploy on Kubernetes: operate/kubernetes.md
-      - Bootstrap a cluster: operate/bootstrap.md
+      - Deploy with Docker or Kubernetes: operate/containers.md
       - Sizing: operate/sizing.md
-      - Choose a read mode: operate/read-modes.md
+      - TLS and authentication: operate/tls.md
+      - Restart, reconfigure and upgrade: operate/rolling-upgrades.md
       - Add, remove and replace nodes: operate/scaling.md
-      - Rolling restarts and upgrades: operate/rolling-upgrades.md
-      - Change settings: operate/change-settings.md
+      - Choose a read mode: operate/read-modes.md
       - Load balancers and proxies: operate/load-balancers.md
-      - TLS: operate/tls.md
-      - Authentication and ACLs: operate/authentication.md
       - Migrate from Redis: operate/migration.md
-      - See what the cache holds: operate/usage.md
       - Troubleshooting: operate/troubleshooting.md
       - Disaster recovery: operate/disaster-recovery.md
   - Concepts:

@@ -1,6 +1,6 @@
 # A five-node cluster on one host, with a light workload:
 #   docker compose -f docker/compose.yaml up --build
-# See docs/getting-started/docker-tutorial.md for a tutorial, and docs/operate/docker.md for the
+# See docs/getting-started/docker-tutorial.md for a tutorial, and README.md for the
 # list of variables.
 name: raftcache
 

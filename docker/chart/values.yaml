@@ -13,7 +13,7 @@ imagePullSecrets: []
 resources:
   limits:
     # The size of each node. 1Gi holds about 600 MB of keys and values (docs/operate/sizing.md).
-    # Below 512Mi, large requests may not fit. To change it later, see docs/operate/kubernetes.md.
+    # Below 512Mi, large requests may not fit. To change it later, see docs/operate/containers.md.
     # To run without a limit, set this to null, and give the size as requests.memory.
     memory: 1Gi
   # The memory request defaults to the limit. The CPU request defaults to 250m per Gi of memory, from
@@ -37,7 +37,7 @@ persistence:
   # settings.fixed_membership.
   enabled: true
   # Defaults to four times the memory limit. Only the size at installation takes effect. To enlarge
-  # the volumes later, see docs/operate/kubernetes.md.
+  # the volumes later, see docs/operate/containers.md.
   size: ""
   storageClass: ""
 

@@ -18,7 +18,7 @@ This page lists all settings of a node. To generate the configuration of a new c
 ## Settings for a first deployment
 
 The defaults of the other settings suit most clusters. After starting the nodes for the first time,
-run [`raftcache bootstrap`](../operate/bootstrap.md).
+run [`raftcache bootstrap`](../operate/systemd.md#bootstrap-the-cluster).
 """
 _FIRST_SETTINGS: Final = {
     "node": "A unique ID for each node",
@@ -52,7 +52,7 @@ directory.
 If a value is invalid, two settings conflict, or the file has an unknown key, the node prints one
 line per problem and exits with status 2. Unknown `RAFTCACHE_*` environment variables are ignored,
 because container platforms define such variables automatically. To validate a configuration without
-starting the node, use [`--check`](../operate/change-settings.md#check-a-configuration).
+starting the node, use [`--check`](../operate/rolling-upgrades.md#check-a-configuration).
 
 ## Value syntax
 
@@ -112,7 +112,7 @@ therefore share one file, if `node` and `address` are passed as flags or default
 - `members` and `replication` must be the same on all nodes when the cluster is bootstrapped.
 - Cluster-wide settings, such as `policy`, `no_evict_prefixes` and a lower `max_memory`, take effect
   when a majority of the members has the new value. See
-  [Change settings](../operate/change-settings.md).
+  [Change settings](../operate/rolling-upgrades.md#change-settings).
 
 `max_memory` and `zone` may differ between nodes.
 """

@@ -91,7 +91,7 @@ _PROBLEMS: Final = {
     " fewer operations at a time.",
     "response-too-large": "The values exceed `max_response_bytes`. Request fewer at a time.",
     "memory-budget-exceeded": "The entry is larger than the entire memory budget of its group."
-    " Store a smaller value or [add memory](../operate/change-settings.md#add-memory).",
+    " Store a smaller value or [add memory](../operate/rolling-upgrades.md#add-memory).",
     "uri-too-long": "The request line is too long. Shorten the key or the query string.",
     "unsupported-media-type": "The body must be `application/json` but is not, or the request has a"
     " `Content-Encoding`. Correct the headers.",
@@ -124,7 +124,7 @@ _PROBLEMS: Final = {
     "storage-full": "The disks of the group are full or failing. Free disk space. Writes resume"
     " automatically.",
     "out-of-memory": "The group is full of keys that [cannot be evicted](../concepts/eviction.md)."
-    " Delete keys, [add memory](../operate/change-settings.md#add-memory) or change the policy.",
+    " Delete keys, [add memory](../operate/rolling-upgrades.md#add-memory) or change the policy.",
     "not-ready": "The node is not ready, or the cluster cannot be bootstrapped yet. See `detail`.",
     "outcome-unknown": "The node could not determine the outcome before the timeout."
     " Retry with the same `Idempotency-Key`. A read cannot prove that the write has failed.",
@@ -158,7 +158,7 @@ RESP_CODES: Final = {
     " attempts are pending. Retry.",
     "MISCONF": "The disks of the group are full or failing. Writes resume once they work again.",
     "OOM": "The group is full of keys that cannot be evicted, or the value exceeds the budget of"
-    " the group. Delete keys, [add memory](../operate/change-settings.md#add-memory) or change the"
+    " the group. Delete keys, [add memory](../operate/rolling-upgrades.md#add-memory) or change the"
     " policy.",
     "MOVED": "Another node leads the group. Only Redis Cluster clients receive this redirect.",
     "CROSSSLOT": "A Redis Cluster client sent keys of different hash slots. Use a `{tag}`.",
@@ -194,7 +194,7 @@ _MEMCACHED_ERRORS: Final = {
     " `append` or `prepend`, it may be applied twice.",
     Status.STORAGE_FULL: "Free disk space. Writes resume automatically.",
     Status.OUT_OF_MEMORY: "The group is full of keys that cannot be evicted. Delete keys,"
-    " [add memory](../operate/change-settings.md#add-memory) or change the policy.",
+    " [add memory](../operate/rolling-upgrades.md#add-memory) or change the policy.",
     Status.TOO_LARGE: "The value exceeds `max_value_bytes` or the budget of its group.",
     Status.RESPONSE_TOO_LARGE: "The values exceed `max_response_bytes`. Request fewer keys.",
     Status.LIMIT_EXCEEDED: "See [Limits](limits.md).",

@@ -49,7 +49,7 @@ an OpenAPI 3.1 document with its own limits at `/openapi.json`, and an interacti
   style sheet of `/docs`.
 - **Authentication.** If the cluster requires it, use Basic authentication, the bearer token
   `USER:PASSWORD`, or a client certificate. Each endpoint lists the ACL rule that the user needs.
-  See [Authentication and ACLs](../operate/authentication.md).
+  See [TLS and authentication](../operate/tls.md).
 - **Errors** are RFC 9457 problem documents. Status 503 means that the operation was not applied and
   is safe to retry. Status 504 means that the outcome is unknown. See [Error codes](errors.md).
 """

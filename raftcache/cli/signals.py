@@ -2,6 +2,14 @@
 
 A signal that must end the process needs a handler, because the kernel otherwise discards it for
 process 1 of a container.
+
+On ``TERM`` or ``INT``, a node that is loading exits at once, and any other shuts down gracefully,
+both with status 0. A second signal ends the wait for other nodes, but not ``shutdown_grace``.
+
+Other commands clean up and exit with status 130, which only another ``INT`` cuts short. A
+``restore`` that has begun to write exits with status 4, and ``import`` and ``export`` take the
+first signal as the request to cut over. ``demo`` exits with status 0 after ``INT``, or else with
+128 plus the signal's number.
 """
 
 import os

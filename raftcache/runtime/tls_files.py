@@ -4,6 +4,10 @@ A node checks the files by a handshake with itself. For the peer port, both side
 between nodes. What clients trust is unknown, so their side trusts the certificate itself. That
 leaves its key, validity and usage to check.
 
+A reload is also rejected if no CA is valid now, if a new CA has no revocation list, if a CA loses
+its list, or if a new list is not valid now. A valid list takes effect even if another file is
+rejected, and even if it revokes the node itself.
+
 This module is slow to import, and only needed with certificates.
 """
 

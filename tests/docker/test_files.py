@@ -12,7 +12,7 @@ from raftcache.tools import tally
 from tests.support.deploy.image import DOCKER, image_environment
 from tests.support.docs.pages import blocks, read
 
-GUIDE = "docs/operate/docker.md"
+GUIDE = "docs/operate/containers.md"
 NODES = ("n1", "n2", "n3", "n4", "n5")
 
 
@@ -69,9 +69,9 @@ def test_each_node_has_its_own_ports_alias_and_volume() -> None:
         assert service["volumes"] == [f"{node}:/data"]
 
 
-def test_docker_guide_documents_every_compose_variable() -> None:
+def test_readme_documents_every_compose_variable() -> None:
     used = set(re.findall(r"\$\{(\w+)", (DOCKER / "compose.yaml").read_text()))
-    table = read(GUIDE).partition("### Compose variables")[2]
+    table = read("docker/README.md").partition("### Compose variables")[2]
     assert used == set(re.findall(r"`((?:RAFTCACHE|PIP)_\w+)`", table))
 
 

@@ -40,10 +40,8 @@ DEDICATED_TESTS = {
     "docs/develop/write-a-client.md": "tests/support/docs/recipes.py",
     "docs/develop/testing.md": "tests/testing/test_plugin.py",
     "docs/operate/backup-restore.md": "tests/docs/test_operations.py",
-    "docs/operate/connect.md": "tests/packages/test_service.py",
+    "docs/operate/containers.md": "tests/packages/test_kubernetes.py",
     "docs/operate/disaster-recovery.md": "tests/docs/test_operations.py",
-    "docs/operate/docker.md": "tests/docker/test_files.py",
-    "docs/operate/kubernetes.md": "tests/packages/test_kubernetes.py",
     "docs/operate/migration.md": "tests/compat/redis/migrate/test_docs_examples.py",
     "docs/operate/rolling-upgrades.md": "tests/docs/test_operations.py",
     "docs/operate/scaling.md": "tests/docs/test_operations.py",
@@ -51,6 +49,11 @@ DEDICATED_TESTS = {
     "docs/operate/tls.md": "tests/tls/test_page.py",
 }
 """Pages whose examples need more than a local cluster, mapped to the tests that cover them."""
+LOCAL_SECTIONS = {
+    "docs/operate/rolling-upgrades.md": ["Check a configuration"],
+    "docs/operate/tls.md": ["Create a user"],
+}
+"""The sections of those pages whose shell examples run here."""
 
 
 def pages_with(*languages: str) -> list[str]:
@@ -71,7 +74,7 @@ def joining_node(cluster: LocalCluster) -> Iterator[None]:
             node.kill()
 
 
-@pytest.mark.parametrize("page", pages_with("sh", "console"))
+@pytest.mark.parametrize("page", [*pages_with("sh", "console"), *LOCAL_SECTIONS])
 def test_shell_examples_produce_documented_results(
     page: str, cluster: LocalCluster, tmp_path: Path
 ) -> None:
@@ -79,8 +82,10 @@ def test_shell_examples_produce_documented_results(
     program("redis-cli", "redis-tools")
     directory = prepare_workdir(tmp_path)
     numbers: dict[str, str] = {}
+    examples = shell_examples(page, *LOCAL_SECTIONS.get(page, ()))
+    assert examples
     with ExitStack() as background_nodes:
-        for example in shell_examples(page):
+        for example in examples:
             line = example.line
             if line.startswith("docker "):
                 assert line.partition(" --")[0] in read("docker/README.md")

@@ -66,7 +66,7 @@ def cluster(secure_cluster, tmp_path, monkeypatch):
     """Return the empty cluster with the user ``app``, in a directory with ``ca.crt``."""
     monkeypatch.chdir(tmp_path)
     shutil.copy(secure_cluster.certs.ca, "ca.crt")
-    (rules,) = re.findall(r'app\.password\) (~.*)"', read("docs/operate/connect.md"))
+    (rules,) = re.findall(r'app\.password\) (~.*)"', read("docs/operate/systemd.md"))
     url = f"rediss://:administrator@{secure_cluster.resp[0]}"
     with redis.Redis.from_url(url, ssl_ca_certs="ca.crt") as admin:
         admin.execute_command("ACL", "SETUSER", "app", "on", ">PASSWORD", *rules.split())

@@ -60,12 +60,6 @@ def test_examples_follow_the_division_of_memory() -> None:
     assert f"in this case {bound / MB:.0f} MB" in text
 
 
-def test_guides_shrink_to_the_capacity_of_1_gb() -> None:
-    command = f"CONFIG SET maxmemory {memory.capacity_bytes(GB) // MB}mb"
-    assert command in read("docs/operate/change-settings.md")
-    assert command in read("docs/operate/kubernetes.md")
-
-
 def test_group_table_matches_the_splitter() -> None:
     nodes, groups, _ = (row[1:] for row in table("Nodes"))
     for counts, expected in zip(nodes, groups, strict=True):

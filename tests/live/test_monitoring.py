@@ -1,4 +1,4 @@
-"""Under each lasting fault, the monitoring reports what the guide's table of faults states."""
+"""Under each lasting fault, the monitoring reports what the table of faults states."""
 
 import os
 import re
@@ -14,7 +14,7 @@ from tests.support.jepsen.monitored_run import ROLLING_RESTART, SLOW_DISK, Expec
 from tests.support.paths import ROOT
 from tests.support.programs import program
 
-SECTION = read("docs/operate/monitoring.md").partition("## What reports a fault")[2]
+SECTION = read("docs/development/fault-injection.md").partition("## Lasting faults")[2]
 ROWS = {
     Expectation.parse(row).fault: row
     for row in re.findall(r"^\| `.*", SECTION.partition("\n## ")[0], re.MULTILINE)

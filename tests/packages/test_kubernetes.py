@@ -1,4 +1,4 @@
-"""Tests that run the commands of docs/operate/kubernetes.md on a real cluster and image."""
+"""Tests that run the commands of docs/operate/containers.md on a real cluster and image."""
 
 import contextlib
 import json
@@ -23,7 +23,7 @@ from tests.support.programs import program
 
 pytestmark = pytest.mark.nightly
 
-PAGE = "docs/operate/kubernetes.md"
+PAGE = "docs/operate/containers.md"
 BUILD, PUSH, INSTALL, SET_GREETING = (x.line for x in shell_examples(PAGE, "Install the chart"))
 SCALE = shell_examples(PAGE, "Scale the cluster")
 UPGRADE = "helm upgrade raftcache docker/chart --reuse-values"

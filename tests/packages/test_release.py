@@ -40,7 +40,7 @@ def test_changelog_cluster_version_and_chart_match_version() -> None:
     assert tomllib.loads(read("pyproject.toml"))["project"]["version"] == __version__
     chart = yaml.safe_load(read("docker/chart/Chart.yaml"))
     assert chart["version"] == chart["appVersion"] == __version__
-    assert {*re.findall(r"/raftcache:(\S+)", read("docs/operate/kubernetes.md"))} == {__version__}
+    assert {*re.findall(r"/raftcache:(\S+)", read("docs/operate/containers.md"))} == {__version__}
 
 
 def test_installation_page_names_python_versions_of_metadata() -> None:

@@ -1,6 +1,6 @@
 """Tests of the systemd unit.
 
-The five pages that lead to a production deployment are followed on three containers that boot a
+The pages that lead to a production deployment are followed on three containers that boot a
 real systemd.
 """
 
@@ -26,7 +26,6 @@ from tests.support.programs import program
 from tests.support.waiting import WAIT_TIMEOUT_S, wait_until
 
 GUIDE = "docs/operate/systemd.md"
-CONNECT = "docs/operate/connect.md"
 BACKUP = "docs/operate/backup-restore.md"
 
 
@@ -154,12 +153,12 @@ def boot_container(
 
 def connect_application(host: SystemdContainer) -> None:
     program("openssl", "openssl")
-    host.follow(CONNECT, "Create the users")
+    host.follow(GUIDE, "Create the users")
     host.output("cp certs/ca.crt .")
-    (example,) = blocks(CONNECT, "python")
+    (example,) = blocks(GUIDE, "python")
     python = f"/opt/raftcache/bin/python -c {shlex.quote(example.text)}"
-    host.output(" && ".join([*shell_lines(CONNECT, "Python and Django"), python]))
-    host.follow(CONNECT, "Other clients")
+    host.output(" && ".join([*shell_lines(GUIDE, "Python and Django"), python]))
+    host.follow(GUIDE, "Other clients")
 
 
 def scrape_metrics(host: SystemdContainer, directory: Path) -> None:

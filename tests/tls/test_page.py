@@ -18,6 +18,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.integration
 
 PAGE = "docs/operate/tls.md"
+SECTIONS_WITH_NODE = ("Connect with TLS", "Replace a CA", "Revoke certificates")
 
 
 def test_tls_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,8 +37,7 @@ def test_tls_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.Mon
         check(example.line, result.returncode, result.stdout, result.stderr)
         match_output(example.output, result.stdout)
 
-    setup = shell_examples(PAGE, "Create certificates")
-    for example in setup:
+    for example in shell_examples(PAGE, "Create certificates"):
         run_example(example)
     addresses = f'peer = "{HOST}:7001", http = "{HOST}:8001", resp = "{HOST}:6379"'
     rest = 'node = "n1"\nmemory = true\nfixed_membership = true\n'
@@ -48,7 +48,7 @@ def test_tls_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.Mon
             wait_until(
                 lambda: is_ready(substitute_ports(f"http://{HOST}:8080")), "the node is ready"
             )
-            for example in shell_examples(PAGE)[len(setup) :]:
+            for example in shell_examples(PAGE, *SECTIONS_WITH_NODE):
                 run_example(example)
         finally:
             node.kill()

@@ -176,7 +176,7 @@ async def test_users_file_leaves_default_open_only_if_configured(
 
 
 def test_users_file_example_in_docs_is_valid() -> None:
-    page = "docs/operate/authentication.md"
+    page = "docs/operate/tls.md"
     (example,) = (x.text for x in blocks(page, "text") if x.text.startswith("user "))
     assert parse_file(example.encode(), "shown").keys() == {b"default", b"admin", b"shop"}
 

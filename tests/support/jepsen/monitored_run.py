@@ -1,7 +1,7 @@
 """A live run that compares the monitoring with the fault that it injects.
 
 It is a program, because a full disk needs a mount namespace. Its arguments are a directory and a
-row of the monitoring guide's table of faults.
+row of the table of lasting faults.
 """
 
 import asyncio
