@@ -6,7 +6,7 @@ The size of the operation itself is not included, because it has separate limits
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcache.cache.command_batch import LIGHT
+from raftcache.cache.command_batch import LIGHT_PARTS
 from raftcache.cache.engine import staging
 from raftcache.cache.engine.registry import OPERATIONS, copies
 from raftcache.cache.ops import Atomic, Decide, Effects, Idempotent, Move, Prepare
@@ -65,7 +65,7 @@ class WorkEstimator:
         match op:
             case Atomic():
                 self._unshared.clear()  # a transaction may fail, so it works on copies
-                if LIGHT.issuperset(map(type, op.ops)):
+                if LIGHT_PARTS.issuperset(map(type, op.ops)):
                     return ENTRY_WORK * (len(op.watched) + len(op.ops))
                 return ENTRY_WORK * len(op.watched) + sum(map(self.estimate, op.ops))
             case Effects():

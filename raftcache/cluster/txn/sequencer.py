@@ -19,17 +19,7 @@ from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.engine.written_keys import written_keys
-from raftcache.cache.ops import (
-    BLOCKED,
-    POSTPONED,
-    REVOKED,
-    Atomic,
-    Get,
-    Idempotent,
-    Inspect,
-    Result,
-    Status,
-)
+from raftcache.cache.ops import BLOCKED, POSTPONED, REVOKED, Atomic, Idempotent, Result, Status
 from raftcache.cluster.batches import DECLINED, Batch, FinishCallback, size_of
 from raftcache.cluster.dispatch import NodeEvent, handles
 from raftcache.cluster.request_context import (
@@ -47,7 +37,7 @@ from raftcache.cluster.txn.coordinator import (
 from raftcache.cluster.txn.epochs import Epoch, Member
 from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, needs_all_groups
 from raftcache.cluster.txn.manifests import ForwardedRuns, Run
-from raftcache.cluster.txn.slices import SLICE_BYTES, has_more_keys, is_long
+from raftcache.cluster.txn.slices import READS, SLICE_BYTES, has_more_keys, is_long
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.counters import SequencerCounters
@@ -89,7 +79,7 @@ def suits_sequencer(op: Atomic) -> bool:
         not has_more_keys(op.ops, EPOCH_KEYS)
         and size_of(op) <= SLICE_BYTES
         and not is_long(op)
-        and not all(type(each) in (Get, Inspect) for each in op.ops)
+        and not READS.issuperset(map(type, op.ops))
     )
 
 

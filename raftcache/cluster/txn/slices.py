@@ -14,7 +14,7 @@ from hashlib import blake2b
 from itertools import starmap
 from typing import Final
 
-from raftcache.cache.command_batch import LIGHT
+from raftcache.cache.command_batch import LIGHT_PARTS
 from raftcache.cache.engine.registry import keys_used
 from raftcache.cache.keyspace.ring import POINTS
 from raftcache.cache.ops import (
@@ -22,6 +22,7 @@ from raftcache.cache.ops import (
     Atomic,
     Execute,
     Export,
+    Get,
     Inspect,
     Peek,
     Result,
@@ -48,8 +49,10 @@ Each level uses the next byte of a cryptographic hash, so all transactions still
 """
 _MAX_LEVELS: Final = 6
 
-SINGLE_KEY: Final = LIGHT | {Append, Execute, Export, Peek, Inspect}
+SINGLE_KEY: Final = LIGHT_PARTS | {Append, Execute, Export, Peek}
 """The types of the operations that use exactly one key."""
+READS: Final = frozenset((Get, Inspect))
+"""A transaction of these types needs no locks."""
 
 _REPLACEABLE: Final = (Status.OK, Status.CREATED, Status.ABORTED)
 """Statuses that a later slice's result overwrites, so that the first failure is kept."""
@@ -193,6 +196,8 @@ def has_more_keys(ops: Sequence[Simple], limit: int) -> bool:
 
 
 def count_keys(ops: Sequence[Simple]) -> int:
+    if SetMany not in map(type, ops):
+        return len(ops)
     return sum(len(op.items) if type(op) is SetMany else 1 for op in ops)
 
 
