@@ -1,5 +1,6 @@
 #include "command_batch.h"
 
+#include "../base/fields.h"
 #include "../base/msgpack.h"
 
 /* Maximum length of an ``Atomic`` or ``SetMany`` that C applies. */
@@ -52,7 +53,7 @@ static inline Record *add_record(CommandBatch *batch)
 
 static inline bool compares_version(uint64_t condition)
 {
-    return condition == IF_VERSION || condition == IF_NOT_VERSION;
+    return condition == IF_VERSION || condition == IF_NOT_VERSION || condition == IF_FENCING_TOKEN;
 }
 
 static bool pack_condition(Buffer *out, const Operation *op)
@@ -61,7 +62,14 @@ static bool pack_condition(Buffer *out, const Operation *op)
     if (op->condition == ALWAYS)
         return put_bytes(out, "\xc0", 1);
     return pack_array(out, 3) && pack_uint(out, op->condition - 1u) && pack_array(out, versions)
-        && (!versions || pack_uint(out, op->version)) && put_bytes(out, "\xc4\x00", 2);
+        && (!versions || pack_uint(out, op->version))
+        && (op->condition == IF_VALUE ? pack_bin(out, op->expected) : put_bytes(out, "\xc4\x00", 2));
+}
+
+/* Encode the last fields of a ``Set`` or an ``Expire``: ``get``, which is false, and ``at_ms``. */
+static bool pack_date(Buffer *out, const Operation *op)
+{
+    return put_bytes(out, "\xc2", 1) && pack_int(out, op->at_ms);
 }
 
 /* Return the number of fields that encode a single-key operation, without the trailing defaults. */
@@ -69,6 +77,10 @@ static inline uint64_t operation_field_count(const Operation *op)
 {
     switch (op->code) {
     case SET:
+        if (op->at_ms != 0)
+            return 9;
+        if (op->keep_ttl)
+            return 7;
         if (op->condition != ALWAYS)
             return 6;
         if (op->flags != 0)
@@ -83,7 +95,9 @@ static inline uint64_t operation_field_count(const Operation *op)
             return 4;
         return op->number != 1 ? 3 : 2;
     case EXPIRE:
-        return 3;
+        if (op->at_ms != 0)
+            return 6;
+        return op->condition != ALWAYS ? 4 : 3;
     default:
         return op->no_touch || (op->code == DELETE && op->condition != ALWAYS) ? 3 : 2;
     }
@@ -102,7 +116,10 @@ bool pack_single(Buffer *out, const Operation *op, Record *record)
         return fields < 3 || put_bytes(out, "\xc2", 1);
     if (op->code == DELETE)
         return fields < 3 || pack_condition(out, op);
-    if (op->code != SET)
+    if (op->code == EXPIRE)
+        return pack_int(out, op->number) && (fields < 4 || pack_condition(out, op))
+            && (fields < 6 || pack_date(out, op));
+    if (op->code == INCR)
         return (fields < 3 || pack_int(out, op->number)) && (fields < 4 || pack_condition(out, op))
             && (fields < 5 || pack_int(out, op->initial_ttl_ms)) && (fields < 6 || pack_int(out, op->bound));
     if (!pack_bin(out, op->value))
@@ -112,7 +129,8 @@ bool pack_single(Buffer *out, const Operation *op, Record *record)
         record->value_bytes = (uint32_t)op->value.length;
     }
     return (fields < 4 || pack_uint(out, (uint64_t)op->number)) && (fields < 5 || pack_uint(out, op->flags))
-        && (fields < 6 || pack_condition(out, op));
+        && (fields < 6 || pack_condition(out, op)) && (fields < 7 || put_bytes(out, op->keep_ttl ? "\xc3" : "\xc2", 1))
+        && (fields < 9 || pack_date(out, op));
 }
 
 /* Encode a collection command. Returns false if out of memory. */
@@ -137,6 +155,7 @@ static bool unpack_call(Input *input, Record *record, const uint8_t *begin);
 
 bool batch_add_operation(CommandBatch *batch, const Operation *op)
 {
+    assert(op->condition != IF_VALUE && !op->is_check && !op->returns_old);
     Buffer *out = &batch->data;
     Record *record = add_record(batch);
     if (record == NULL)
@@ -148,6 +167,8 @@ bool batch_add_operation(CommandBatch *batch, const Operation *op)
                        .initial_ttl_ms = op->initial_ttl_ms,
                        .bound = op->bound,
                        .has_bound = op->has_bound,
+                       .keep_ttl = op->keep_ttl,
+                       .at_ms = op->at_ms,
                        .no_touch = op->no_touch,
                        .version = op->version,
                        .offset = (uint32_t)out->used};
@@ -216,7 +237,7 @@ bool batch_add_object(CommandBatch *batch, PyObject *op, size_t bytes)
     record->code = type == get_type ? GET : OTHER;
     record->op = Py_NewRef(op);
     if (type == get_type) {
-        PyObject *is_access = PyObject_GetAttrString(op, "is_access");
+        PyObject *is_access = PyObject_GetAttr(op, names.is_access);
         if (is_access == NULL)
             return false;
         record->no_touch = is_access == Py_False;
@@ -397,19 +418,32 @@ static bool unpack_bound(Input *input, Record *record)
     return !record->has_bound || unpack_int(input, &record->bound);
 }
 
-/* Decode a precondition: None, ``EXISTS``, ``ABSENT``, or ``VERSION_IN`` or ``VERSION_NOT_IN`` with one version. */
-static bool unpack_condition(Input *input, Record *record)
+static bool unpack_keep_ttl(Input *input, Record *record)
+{
+    record->keep_ttl = consume_byte(input, FALSE_ + 1);
+    return record->keep_ttl || consume_byte(input, FALSE_);
+}
+
+static bool unpack_date(Input *input, Record *record)
+{
+    return unpack_int(input, &record->at_ms) && record->at_ms >= 0;
+}
+
+/* Decode a precondition or None. Returns false for one that ``pack_condition`` does not encode, or on a refresh lease. */
+static bool unpack_condition(Input *input, Record *record, const uint8_t *begin)
 {
     uint64_t fields, match, versions;
+    Span expected;
     if (consume_byte(input, NIL))
         return true;
-    if (!unpack_array(input, &fields) || fields != 3 || !unpack_uint(input, &match)
-        || !(tests_existence(match + 1) || compares_version(match + 1)) || !unpack_array(input, &versions)
-        || versions != (uint64_t)compares_version(match + 1) || (versions && !unpack_uint(input, &record->version))
-        || !consume_byte(input, 0xc4) || !consume_byte(input, 0))
+    if (!unpack_array(input, &fields) || fields != 3 || !unpack_uint(input, &match) || match >= IF_FENCING_TOKEN
+        || !unpack_array(input, &versions) || versions != (uint64_t)compares_version(match + 1)
+        || (versions && !unpack_uint(input, &record->version)) || !unpack_bin(input, &expected))
         return false;
     record->condition = (uint8_t)(match + 1);
-    return true;
+    record->expected_offset = (uint32_t)(expected.data - begin);
+    record->expected_bytes = (uint32_t)expected.length;
+    return record->condition == IF_VALUE || expected.length == 0;
 }
 
 /* Count one field as read. Returns false if none is ``left``. */
@@ -441,17 +475,19 @@ static bool unpack_fields(Input *input, Record *record, uint64_t left, const uin
                 return false;
             record->flags = (uint32_t)flags;
         }
-        return NEXT(unpack_condition(input, record)) && NEXT(consume_byte(input, FALSE_))
-            && NEXT(consume_byte(input, FALSE_)) && NEXT(consume_byte(input, 0)) && left == 0;
+        /* Python rejects a ``keep_ttl`` with an expiration. */
+        return NEXT(unpack_condition(input, record, begin)) && NEXT(unpack_keep_ttl(input, record))
+            && NEXT(consume_byte(input, FALSE_)) && NEXT(unpack_date(input, record)) && left == 0
+            && !(record->keep_ttl && (record->number != 0 || record->at_ms != 0));
     case DELETE:
-        return NEXT(unpack_condition(input, record)) && NEXT(consume_byte(input, FALSE_)) && left == 0;
+        return NEXT(unpack_condition(input, record, begin)) && NEXT(consume_byte(input, FALSE_)) && left == 0;
     case INCR:
         record->number = 1;
-        return NEXT(unpack_int(input, &record->number)) && NEXT(unpack_condition(input, record))
+        return NEXT(unpack_int(input, &record->number)) && NEXT(unpack_condition(input, record, begin))
             && NEXT(unpack_ttl(input, &record->initial_ttl_ms)) && NEXT(unpack_bound(input, record)) && left == 0;
     case EXPIRE:
-        return left > 0 && NEXT(unpack_ttl(input, &record->number)) && NEXT(consume_byte(input, NIL))
-            && NEXT(consume_byte(input, FALSE_)) && NEXT(consume_byte(input, 0)) && left == 0;
+        return left > 0 && NEXT(unpack_ttl(input, &record->number)) && NEXT(unpack_condition(input, record, begin))
+            && NEXT(consume_byte(input, FALSE_)) && NEXT(unpack_date(input, record)) && left == 0;
     default:
         return NEXT(unpack_is_access(input, record)) && left == 0;
     }
@@ -506,15 +542,19 @@ static bool unpack_idempotent(Input *input, Record *record, const uint8_t *begin
     return true;
 }
 
-bool unpack_inspect(Input *input, Record *record, const uint8_t *begin)
+bool unpack_part(Input *input, Record *record, const uint8_t *begin)
 {
     Input rest = *input;
-    uint64_t fields;
+    uint64_t fields, code;
     Span key;
-    if (!unpack_array(&rest, &fields) || fields != 2 || !consume_byte(&rest, INSPECT) || !unpack_bin(&rest, &key))
-        return false;
+    if (!unpack_array(&rest, &fields) || !unpack_uint(&rest, &code) || (code != INSPECT && code != CHECK))
+        return unpack_single(input, record, begin);
     record->code = GET;
-    record->is_inspect = true;
+    record->is_inspect = code == INSPECT;
+    record->is_check = code == CHECK;
+    if (fields != 2u + record->is_check || !unpack_bin(&rest, &key)
+        || (record->is_check && (!unpack_condition(&rest, record, begin) || record->condition == ALWAYS)))
+        return false;
     record->key_offset = (uint32_t)(key.data - begin);
     record->key_bytes = (uint32_t)key.length;
     *input = rest;
@@ -601,7 +641,7 @@ static bool unpack_multi_key(CommandBatch *batch, Input *input, Record *record, 
         if (part == NULL)
             return false;
         if (code == ATOMIC) {
-            if (!unpack_inspect(input, part, begin) && !unpack_single(input, part, begin))
+            if (!unpack_part(input, part, begin))
                 return false;
             continue;
         }

@@ -7,9 +7,9 @@
  *
  * C handles the following operations:
  * - ``Get``, ``Set``, ``Delete``, ``Incr`` and ``Expire``, which make up nearly all cache
- *   traffic. Their preconditions may check only the key's existence or version, and they must
- *   not have an absolute expiration time.
- * - ``Atomic`` and ``SetMany``, if they consist of the operations above.
+ *   traffic. Python handles those that return the old value, list several versions or check a
+ *   refresh lease.
+ * - ``Atomic`` and ``SetMany``, if they consist of the operations above, ``Inspect`` and ``Check``.
  * - ``Idempotent``, if it wraps one of the single-key writes above.
  * - ``ReadUnchanged`` of a single key.
  * - ``Query`` (a "call") that the ``QueryShortcut`` recognizes.
@@ -37,11 +37,26 @@ typedef enum {
     EXECUTE_MANY = 33,
     QUERY = 34,
     INSPECT = 37,
+    CHECK = 39,
     OTHER = 255
 } Opcode;
 
 /* Preconditions. The values are those of ``ops.Match`` plus 1. */
-typedef enum { ALWAYS, IF_EXISTS, IF_ABSENT, IF_VERSION, IF_NOT_VERSION } Condition;
+typedef enum {
+    ALWAYS,
+    IF_EXISTS,
+    IF_ABSENT,
+    IF_VERSION,
+    IF_NOT_VERSION,
+    IF_VALUE,
+    IF_PERSISTENT,
+    IF_VOLATILE,
+    IF_LATER,
+    IF_SOONER,
+    IF_VOLATILE_SOONER,
+    IF_FENCING_TOKEN,
+    IF_REFRESH_LEASE
+} Condition;
 #define MAX_TTL_MS ((int64_t)1 << 53)
 
 typedef struct {
@@ -50,14 +65,16 @@ typedef struct {
     bool idempotent;
     /* Location of the record and its fields. ``bytes`` is 0 while the record exists only as ``op``. */
     uint32_t offset, bytes, key_offset, key_bytes, value_offset, value_bytes, flags;
+    /* Location of the value for ``IF_VALUE``. */
+    uint32_t expected_offset, expected_bytes;
     /* Range in ``CommandBatch.parts`` of the operations of an ``Atomic`` or the pairs of a ``SetMany``. */
     uint32_t parts_start, part_count;
     /* Offset of the watched keys of an ``Atomic``, or 0 if there are none. */
     uint32_t watched_offset;
     uint64_t max_reply_bytes;
     bool independent;
-    /* Whether this ``GET`` within an ``Atomic`` is an ``Inspect``. */
-    bool is_inspect;
+    /* Whether this ``GET`` within an ``Atomic`` is an ``Inspect`` or a ``Check``. */
+    bool is_inspect, is_check;
     /* The negation of ``Get.is_access``. */
     bool no_touch;
     /* For a ``Query``: its number from ``QueryShortcut``, and the reply format. The value holds the arguments. */
@@ -65,11 +82,14 @@ typedef struct {
     bool resp2;
     /* Whether an ``Incr`` has a ``bound``. */
     bool has_bound;
+    /* ``Set.keep_ttl``, and the ``at_ms`` of a ``Set`` or an ``Expire``. */
+    bool keep_ttl;
+    int64_t at_ms;
     /* TTL in milliseconds, or the increment. */
     int64_t number;
     /* For an ``Incr``: the TTL in milliseconds if it creates the key, or 0, and ``Incr.bound``. */
     int64_t initial_ttl_ms, bound;
-    /* Version for ``IF_VERSION``, ``IF_NOT_VERSION`` or ``ReadUnchanged``. */
+    /* Version for ``IF_VERSION``, ``IF_NOT_VERSION``, ``IF_FENCING_TOKEN`` or ``ReadUnchanged``. */
     uint64_t version;
     /* Python object for the operation, created lazily, or NULL. */
     PyObject *op;
@@ -143,15 +163,19 @@ Record *add_to_records(Record **records, uint32_t *count, uint32_t *capacity);
 
 /* An operation parsed from a client request. */
 typedef struct {
-    Span key, value;
+    Span key, value, expected;
     /* See ``Record``. For a collection command, ``number`` is the argument count. */
-    int64_t number, initial_ttl_ms, bound;
+    int64_t number, initial_ttl_ms, bound, at_ms;
     uint64_t version;
+    /* ``Condition.versions``, which replaces ``version``, or NULL. */
+    PyObject *versions;
     uint32_t flags;
     /* For an ``Atomic`` or ``SetMany``: the number of following operations that it contains. */
     uint16_t parts;
     uint8_t code, condition, group;
-    bool resp2, is_inspect, no_touch, has_bound;
+    bool resp2, is_inspect, is_check, no_touch, has_bound, keep_ttl;
+    /* The field ``get``, and whether a number is out of range. A ``Record`` has neither. */
+    bool returns_old, is_invalid;
     /* Whether the operation is or contains a Redis command or script (``registry.needs_evaluation``). */
     bool evaluated;
     /* Whether the operations that it contains belong to several groups. */
@@ -180,7 +204,11 @@ static inline Operation operation_of(const CommandBatch *batch, const Record *re
 {
     return (Operation){.key = span_in(batch, record->key_offset, record->key_bytes),
                        .value = span_in(batch, record->value_offset, record->value_bytes),
+                       .expected = span_in(batch, record->expected_offset, record->expected_bytes),
                        .number = record->number,
+                       .at_ms = record->at_ms,
+                       .keep_ttl = record->keep_ttl,
+                       .is_check = record->is_check,
                        .initial_ttl_ms = record->initial_ttl_ms,
                        .bound = record->bound,
                        .has_bound = record->has_bound,
@@ -190,11 +218,6 @@ static inline Operation operation_of(const CommandBatch *batch, const Record *re
                        .condition = record->condition,
                        .is_inspect = record->is_inspect,
                        .no_touch = record->no_touch};
-}
-
-static inline bool tests_existence(uint64_t condition)
-{
-    return condition == IF_EXISTS || condition == IF_ABSENT;
 }
 
 /* Encode a single-key operation in its shortest form, and store the key and value offsets in ``record`` unless it is
@@ -222,8 +245,8 @@ bool unpack_single(Input *input, Record *record, const uint8_t *begin);
 /* Decode an ``Idempotent`` up to the operation that it wraps. Returns false unless it is a valid one. */
 bool unpack_session(Input *input, Span *name, int64_t *seq);
 
-/* Decode an ``Inspect``, or return false and consume nothing. */
-bool unpack_inspect(Input *input, Record *record, const uint8_t *begin);
+/* Decode an operation of an ``Atomic``. Returns false if only Python can apply it. */
+bool unpack_part(Input *input, Record *record, const uint8_t *begin);
 
 /* Decode the commands forwarded by another node. Raises ValueError if the bytes are invalid. */
 PyObject *decode_commands(PyObject *module, PyObject *bytes);

@@ -1,5 +1,6 @@
 #include "results.h"
 
+#include "../base/fields.h"
 #include "../base/msgpack.h"
 #include "../base/tunables.h"
 
@@ -70,37 +71,40 @@ PyObject *parts_as_tuple(const Results *results, const OpResult *res)
     return parts;
 }
 
+PyObject *new_py_result(const OpResult *res, PyObject *value, PyObject *parts)
+{
+    PyObject *args[RESULT_FIELDS] = {Py_NewRef(PyTuple_GET_ITEM(statuses, res->status)),
+                                     PyLong_FromUInt64(res->version), value};
+    if (res->ttl_ms == -1 && !res->flags && !res->number && !res->token && parts == NULL)
+        return construct(result_type, args, TTL_FIELD);
+    args[TTL_FIELD] = PyLong_FromInt64(res->ttl_ms);
+    args[FLAGS_FIELD] = PyLong_FromUInt32(res->flags);
+    args[NUMBER_FIELD] = PyLong_FromInt64(res->number);
+    args[PARTS_FIELD] = parts == NULL ? PyTuple_New(0) : parts;
+    args[TOKEN_FIELD] = PyLong_FromUInt64(res->token);
+    return construct(result_type, args, RESULT_FIELDS);
+}
+
 PyObject *as_py_result(const Results *results, OpResult *res)
 {
     if (res->py_result != NULL)
         return res->py_result;
-    if (!res->has_value && !res->has_parts && res->ttl_ms == -1 && !(res->flags || res->number || res->token)) {
-        /* The usual result of a write. */
-        PyObject *args[] = {PyTuple_GET_ITEM(statuses, res->status), PyLong_FromUnsignedLongLong(res->version)};
-        res->py_result = args[1] == NULL ? NULL : PyObject_Vectorcall(result_type, args, 2, NULL);
-        Py_XDECREF(args[1]);
-        return res->py_result;
-    }
-    PyObject *value;
+    PyObject *value, *parts = NULL;
+    if (res->has_parts && (parts = parts_as_tuple(results, res)) == NULL)
+        return NULL;
     if (!res->has_value)
         value = Py_NewRef(Py_None);
     else if (res->object != NULL)
         value = Py_NewRef(res->object);
     else
         value = as_bytes(result_value(results, res));
-    return res->py_result = PyObject_CallFunction(
-               result_type, res->has_parts || res->token ? "OKNLILNK" : "OKNLIL",
-               PyTuple_GET_ITEM(statuses, res->status), (unsigned long long)res->version, value, (long long)res->ttl_ms,
-               res->flags, (long long)res->number, res->has_parts || res->token ? parts_as_tuple(results, res) : NULL,
-               (unsigned long long)res->token);
+    return res->py_result = new_py_result(res, value, parts);
 }
 
-Py_ssize_t result_offsets[RESULT_FIELDS];
-
-bool find_result_offsets(void)
+/* Return the low 64 bits of a field of a Python ``Result``, or 0 if the field is not an integer. */
+static inline uint64_t integer_of(PyObject *field)
 {
-    static const char *const names[] = {"status", "version", "value", "ttl_ms", "flags", "number", "parts", "token"};
-    return find_offsets(result_type, names, RESULT_FIELDS, result_offsets);
+    return PyLong_Check(field) ? PyLong_AsUnsignedLongLongMask(field) : 0;
 }
 
 /* Like ``command_batch.total_value_bytes``, for one ``Result``. */
@@ -108,7 +112,7 @@ static size_t total_value_bytes(PyObject *result)
 {
     if ((PyObject *)Py_TYPE(result) != result_type)
         return 0;
-    PyObject *value = result_field(result, VALUE_FIELD), *parts = result_field(result, PARTS_FIELD);
+    PyObject *value = FIELD_OF(result, value), *parts = FIELD_OF(result, parts);
     size_t size = PyBytes_Check(value) ? (size_t)PyBytes_GET_SIZE(value) : 0;
     for (Py_ssize_t i = 0; PyTuple_Check(parts) && i < PyTuple_GET_SIZE(parts); i++)
         size += total_value_bytes(PyTuple_GET_ITEM(parts, i));
@@ -122,17 +126,17 @@ static bool copy_py_result(OpResultArray *array, PyObject *result)
         PyErr_SetString(PyExc_TypeError, "expected a Result");
         return false;
     }
-    OpResult *res = append_result(array, (Status)integer_field(result, STATUS_FIELD));
+    OpResult *res = append_result(array, (Status)integer_of(FIELD_OF(result, status)));
     if (res == NULL)
         return out_of_memory();
     res->py_result = Py_NewRef(result);
     res->from_python = true;
-    res->version = integer_field(result, VERSION_FIELD);
-    res->token = integer_field(result, TOKEN_FIELD);
-    res->ttl_ms = (int64_t)integer_field(result, TTL_FIELD);
-    res->flags = (uint32_t)integer_field(result, FLAGS_FIELD);
-    res->number = (int64_t)integer_field(result, NUMBER_FIELD);
-    PyObject *value = result_field(result, VALUE_FIELD);
+    res->version = integer_of(FIELD_OF(result, version));
+    res->token = integer_of(FIELD_OF(result, token));
+    res->ttl_ms = (int64_t)integer_of(FIELD_OF(result, ttl_ms));
+    res->flags = (uint32_t)integer_of(FIELD_OF(result, flags));
+    res->number = (int64_t)integer_of(FIELD_OF(result, number));
+    PyObject *value = FIELD_OF(result, value);
     if (PyBytes_Check(value)) {
         res->object = Py_NewRef(value);
         res->has_value = true;
@@ -147,7 +151,7 @@ bool append_py_result(Results *results, PyObject *result)
     OpResult *res = &results->all.items[results->all.count - 1];
     results->locked += !is_final(res->status);
     results->size += total_value_bytes(result);
-    PyObject *parts = result_field(result, PARTS_FIELD);
+    PyObject *parts = FIELD_OF(result, parts);
     res->parts_start = results->parts.count;
     for (; PyTuple_Check(parts) && res->part_count < PyTuple_GET_SIZE(parts); res->part_count++)
         if (!copy_py_result(&results->parts, PyTuple_GET_ITEM(parts, res->part_count)))

@@ -17,6 +17,7 @@ typedef enum {
     TOO_LARGE = 6,
     SESSION_MISMATCH = 7,
     DATE_SUPERSEDED = 8,
+    INVALID = 9,
     ABORTED = 10,
     RESPONSE_TOO_LARGE = 14,
     OUT_OF_MEMORY = 15,
@@ -132,23 +133,9 @@ typedef enum {
     RESULT_FIELDS
 } ResultField;
 
-/* The memory offset of each field in an instance. */
-extern Py_ssize_t result_offsets[RESULT_FIELDS];
-
-/* Look up the memory offsets of the fields of ``ops.Result``. Returns false on a Python error. */
-bool find_result_offsets(void);
-
-static inline PyObject *result_field(PyObject *result, ResultField field)
-{
-    return field_at(result, result_offsets[field]);
-}
-
-/* Return the low 64 bits of a field of a Python ``Result``, or 0 if the field is not an integer. */
-static inline uint64_t integer_field(PyObject *result, ResultField field)
-{
-    PyObject *value = result_field(result, field);
-    return PyLong_Check(value) ? PyLong_AsUnsignedLongLongMask(value) : 0;
-}
+/* Return ``res`` as a new ``Result``, stealing ``value`` and ``parts``. ``parts`` may be NULL for none. Returns NULL on
+ * a Python error, which includes a NULL ``value``. */
+PyObject *new_py_result(const OpResult *res, PyObject *value, PyObject *parts);
 
 /* Append a Python ``Result`` and its parts. Returns false on a Python error. */
 bool append_py_result(Results *results, PyObject *result);

@@ -6,6 +6,7 @@
 
 #pragma once
 
+#include "../base/fields.h"
 #include "../batches/command_batch.h"
 
 /* ``set_overlay_types(overlay, pending, entry, denyoom, operations)``: register the classes ``Overlay``, ``_Pending``
@@ -14,9 +15,6 @@ PyObject *set_overlay_types(PyObject *module, PyObject *args);
 
 /* Return the class of the operations with ``code``, which must be in ``op_layouts``. */
 PyObject *operation_type(Opcode code);
-
-/* Call ``type``, stealing the arguments. Returns NULL on a Python error, which includes a NULL argument. */
-PyObject *construct(PyObject *type, PyObject **args, size_t count);
 
 /* ``evaluate(overlay, op)``: like ``Overlay.evaluate``. Returns None if the operation requires Python. */
 PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py_ssize_t count);

@@ -112,18 +112,20 @@ bool apply_command(Table *table, const CommandBatch *batch, const Record *record
     Operation op = operation_of(batch, record);
     Span key = op.key;
     /* An unconditional SET needs no lookup here, because ``store_content`` finds the old entry. */
-    bool unconditional = record->code == SET && !record->condition;
+    bool unconditional = is_blind_write(&op);
     Entry *entry = unconditional ? NULL : find_live(table, key);
     Content view;
     const Content *old = view_content(entry, &view);
     Evaluated out;
-    Effect effect = apply_rule(&(RuleContext){table, table->time_ms, ctx->clock_origin_ms, table->version + 1}, &op,
-                               old, &out);
+    Effect effect = apply_rule(&(RuleContext){table->time_ms, ctx->clock_origin_ms, table->version + 1, 0}, &op, old,
+                               &out);
     if (op.code == GET) {
         table->hits += entry != NULL;
         table->misses += entry == NULL;
     }
     if (effect == EFFECT_STORE) {
+        if (!entry_fits(table, key, out.entry.value.length))
+            return add_status(ctx, TOO_LARGE);
         if (needs_memory(op.code) && !has_capacity(table, &key, 1, cost_for(table, key, out.entry.value.length)))
             return add_status(ctx, OUT_OF_MEMORY);
         table->version++;
@@ -136,14 +138,14 @@ bool apply_command(Table *table, const CommandBatch *batch, const Record *record
         table->version++;
         remove_entry(table, entry);
         record_change(table, ctx, key);
-    } else if (effect == EFFECT_READ && entry != NULL && !op.no_touch && !record_read(table, entry))
+    } else if (effect == EFFECT_READ && entry != NULL && !record_read(table, entry))
         return false;
     return ctx->results == NULL || add_result(ctx->results, &ctx->results->all, &out.result, old) != NULL;
 }
 
-/* Return whether a string command must fall back to Python because its key holds a collection.
+/* Return whether a command must fall back to Python because its key holds a collection.
  *
- * C can overwrite or delete a collection. C can also set a collection's TTL, provided that the
+ * C can overwrite or delete a collection, but not describe it. C can also set a collection's TTL, provided that the
  * command is outside a transaction (``standalone``). */
 static bool needs_collection_value(Table *table, const CommandBatch *batch, const Record *record, bool standalone)
 {
@@ -153,7 +155,7 @@ static bool needs_collection_value(Table *table, const CommandBatch *batch, cons
                 return true;
         return false;
     }
-    if (!needs_string(record->code) && record->code != EXPIRE)
+    if (record->code != GET && record->code != EXPIRE)
         return false;
     Entry *entry = find_live(table, span_in(batch, record->key_offset, record->key_bytes));
     return entry != NULL && entry->is_collection
@@ -181,7 +183,7 @@ static bool may_end_refresh_lease(const ApplyContext *ctx, const CommandBatch *b
                 return true;
         return false;
     }
-    return !reads_keys(record->code) && record->code != EXPIRE
+    return !reads_keys(record->code) && (record->code != EXPIRE || record->at_ms != 0)
         && may_have_refresh_lease(ctx->table, ctx->refresh_leases,
                                   span_in(batch, record->key_offset, record->key_bytes));
 }

@@ -1,5 +1,6 @@
 #include "effects.h"
 
+#include "../base/fields.h"
 #include "../storage/table.h"
 #include "../storage/table_type.h"
 #include "../batches/command_batch.h"
@@ -7,32 +8,13 @@
 /* Effects on more keys fall back to Python, which can be suspended. */
 #define MAX_EFFECTS_KEYS 4096
 
-/* The fields of ``ops.Change`` that C reads. Those before ``CHANGE_NUMBERS`` are integers. */
-enum {
-    CHANGE_BEFORE,
-    CHANGE_STEP,
-    CHANGE_TTL,
-    CHANGE_KIND,
-    CHANGE_AT,
-    CHANGE_FLAGS,
-    CHANGE_TOKEN,
-    CHANGE_NUMBERS,
-    CHANGE_KEY = CHANGE_NUMBERS,
-    CHANGE_VALUE,
-    CHANGE_SOURCE,
-    CHANGE_SPLICES,
-    CHANGE_EDITS,
-    CHANGE_FIELDS
-};
+/* The integer fields of ``ops.Change``. */
+enum { CHANGE_BEFORE, CHANGE_STEP, CHANGE_TTL, CHANGE_KIND, CHANGE_AT, CHANGE_FLAGS, CHANGE_TOKEN, CHANGE_NUMBERS };
+
 PyObject *change_type;
-static Py_ssize_t change_offsets[CHANGE_FIELDS];
 
 PyObject *set_change_type(PyObject *module, PyObject *type)
 {
-    static const char *const names[] = {"before", "step", "ttl_ms", "kind",   "at_ms",   "flags",
-                                        "token",  "key",  "value",  "source", "splices", "edits"};
-    if (!find_offsets(type, names, CHANGE_FIELDS, change_offsets))
-        return NULL;
     Py_XSETREF(change_type, Py_NewRef(type));
     Py_RETURN_NONE;
 }
@@ -73,13 +55,14 @@ static PyObject *patch_collection(const CollectionType *kind, Entry *old, PyObje
  * for a deletion. Returns NULL if the change is outdated or Python must handle it, and on a Python error. */
 static PyObject *build_entry(Table *table, PyObject *change, int64_t steps, size_t *splice_bytes)
 {
+    PyObject *const fields[] = {names.before, names.step,  names.ttl_ms, names.kind,
+                                names.at_ms,  names.flags, names.token};
     int64_t numbers[CHANGE_NUMBERS];
     for (int i = 0; i < CHANGE_NUMBERS; i++)
-        if (!as_natural(field_at(change, change_offsets[i]), &numbers[i]))
+        if (!as_natural(stored_field(change, fields[i]), &numbers[i]))
             return NULL;
-    PyObject *key = field_at(change, change_offsets[CHANGE_KEY]),
-             *edits = field_at(change, change_offsets[CHANGE_EDITS]);
-    PyObject *source = field_at(change, change_offsets[CHANGE_SOURCE]), *value;
+    PyObject *key = FIELD_OF(change, key), *edits = FIELD_OF(change, edits);
+    PyObject *source = FIELD_OF(change, source), *value;
     Entry *old = NULL;
     int64_t ttl_ms = numbers[CHANGE_TTL], kind = numbers[CHANGE_KIND];
     if (!has_version(table, key, numbers[CHANGE_BEFORE]))
@@ -96,12 +79,12 @@ static PyObject *build_entry(Table *table, PyObject *change, int64_t steps, size
             return NULL;
     }
     if (kind) {
-        PyObject *splices = field_at(change, change_offsets[CHANGE_SPLICES]);
+        PyObject *splices = FIELD_OF(change, splices);
         value = patch_collection(&collection_types[kind], old, splices, splice_bytes);
     } else if (old != NULL)
         value = old->is_collection ? NULL : value_of(old);
     else {
-        value = field_at(change, change_offsets[CHANGE_VALUE]);
+        value = FIELD_OF(change, value);
         value = PyBytes_Check(value) ? Py_NewRef(value) : NULL;
     }
     return value == NULL
@@ -135,7 +118,7 @@ PyObject *build_entries(PyObject *module, PyObject *args)
         PyObject *change = PyTuple_GET_ITEM(changes, i);
         PyObject *entry = (PyObject *)Py_TYPE(change) == change_type ? build_entry(table, change, steps, &splice_bytes)
                                                                      : NULL;
-        PyObject *key = entry == NULL ? NULL : field_at(change, change_offsets[CHANGE_KEY]);
+        PyObject *key = entry == NULL ? NULL : FIELD_OF(change, key);
         PyObject *pair = entry == NULL ? NULL : PyTuple_Pack(2, key, entry);
         Py_XDECREF(entry);
         PyTuple_SET_ITEM(entries, i, pair);

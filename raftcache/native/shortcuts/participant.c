@@ -19,7 +19,7 @@ static bool unpack_parts(CommandBatch *batch)
         Record *part = add_to_records(&batch->parts, &batch->part_count, &batch->part_capacity);
         if (part == NULL)
             return out_of_memory();
-        if (!unpack_inspect(&input, part, begin) && !unpack_single(&input, part, begin))
+        if (!unpack_part(&input, part, begin))
             return false;
     }
     return true;

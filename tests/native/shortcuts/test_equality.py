@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results, decode_commands, decode_results
-from raftcache.cache.engine.registry import EVALUATED, OPERATIONS
+from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.engine.transaction import run_atomic
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.keyspace.table import rows
@@ -20,6 +20,7 @@ from raftcache.cache.ops import (
     INT64_MIN,
     MAX_TTL_MS,
     Atomic,
+    Check,
     Condition,
     Configure,
     Delete,
@@ -60,15 +61,21 @@ only_sets = logs(st.builds(Set, keys, values, ttls), max_ops=30)
 
 CONDITIONS = [
     None,
-    *map(Condition, (Match.EXISTS, Match.ABSENT)),
+    *map(Condition, Match),
     *(Condition(x, (n,)) for x in (Match.VERSION_IN, Match.VERSION_NOT_IN) for n in (1, 9)),
+    *(Condition(Match.FENCING_TOKEN, (n,)) for n in (1, 2)),
+    Condition(Match.VALUE, value=b"5"),
 ]
 TTLS = 0, 1, 70_000, MAX_TTL_MS
+EXPIRATIONS = [*product((0, 70), (False, True), (0, 1, 5000, INT64_MAX))]
 SAMPLES: list[Any] = [
     Get(b"k"),
     Inspect(b"k"),
     *(Set(b"k", value, ttl, len(value)) for value in (b"", b"v", bytes(5000)) for ttl in TTLS),
     *(Set(b"k", b"v", condition=each) for each in CONDITIONS),
+    *(Set(b"k", b"v", ttl, 0, None, keep, False, at) for ttl, keep, at in EXPIRATIONS),
+    *(Expire(b"k", ttl, each, False, at) for ttl, _, at in EXPIRATIONS[::3] for each in CONDITIONS),
+    *(Check(b"k", each) for each in CONDITIONS[1:]),
     *(Delete(b"k", each) for each in CONDITIONS),
     *(Incr(b"k", by, None, ttl) for by in (0, 1, -7, INT64_MIN, INT64_MAX) for ttl in (0, 70)),
     *(
@@ -83,25 +90,22 @@ SAMPLES: list[Any] = [
 SETUPS: list[tuple[Any, ...]] = [
     (),
     (Set(b"k", b"5"),),
-    (Set(b"k", b"text"),),
+    (Set(b"k", b"text", at_ms=4000),),
     (Set(b"k", b"-5", 0, 3), Expire(b"k", 900)),
 ]
 
 
-@pytest.mark.parametrize(
-    "kind", [kind for kind, spec in OPERATIONS.items() if spec.native and kind not in EVALUATED]
-)
+@pytest.mark.parametrize("kind", [Get, Inspect, Check, Set, Delete, Incr, Expire, SetMany])
 def test_shortcut_operation_matches_python(kind: type) -> None:
     samples = [op for op in SAMPLES if type(op) is kind]
     assert samples
     for setup, sample in product(SETUPS, samples):
-        for op, rule in (
-            (sample, OPERATIONS[kind]),
-            (Atomic((sample, Get(b"k"))), run_atomic),
-        ):
-            with comparing(OPERATIONS[kind], rule):
-                log = [LogCommand(1, (), (*setup, op, op))]
-                compare("cache-lru", 0, (), [log], always_leads=True)
+        variants = [sample, Atomic((sample, Get(b"k")))]
+        if not spec_of(sample).reads:
+            variants.append(Idempotent(b"session", 1, sample))
+        for op in variants:
+            log = [LogCommand(1, (), (*setup, op, op))]
+            compare("cache-lru", 0, (), [log], always_leads=True)
 
 
 @settings(deadline=None, max_examples=EXAMPLES)

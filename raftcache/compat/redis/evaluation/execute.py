@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftcache.cache.databases import PREFIXES, database_of
-from raftcache.cache.engine.apply import Effect, Evaluated, deadline_of, failed, overwrite_value
+from raftcache.cache.engine.apply import Effect, Evaluated, failed, overwrite_value
 from raftcache.cache.engine.fiber import in_steps
 from raftcache.cache.engine.long_replies import CollectionReply, LongReplies, ReplySink
 from raftcache.cache.engine.registry import operation, spec_of
@@ -33,6 +33,7 @@ from raftcache.compat.redis.commands.replies import (
     encode_lazily,
     encode_reply,
 )
+from raftcache.native import core
 
 MAX_BYTES: Final = 2**30
 """The highest value that the ``max_value_bytes`` setting accepts."""
@@ -266,7 +267,9 @@ def _execute_many(transaction: Transaction, op: ExecuteMany) -> Result:
         elif not _fits(cache, key, value):
             return Result(Status.TOO_LARGE)
         elif (expiry := keys.expiries.get(key)) is not None:
-            deadline = deadline_of(cache, expiry.ttl_ms, expiry.at_ms) or 0
+            deadline = core.deadline_of(
+                expiry.ttl_ms, expiry.at_ms, cache.time_ms, cache.clock_origin_ms
+            )
             entries[key] = Entry(value, transaction.next_version, deadline, 0, expiry.at_ms)
         else:
             entries[key] = _entry(value, transaction.next_version, old if keeps_expiry else None)
