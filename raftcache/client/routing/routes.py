@@ -5,14 +5,13 @@ members, so clients spread over the replicas while each needs few connections.
 """
 
 import re
-from binascii import crc_hqx
 from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 from raftcache.client.routing.request import Request, Retry
 from raftcache.client.transport.connection import Node
-from raftcache.common.hash_tags import SLOTS, colocating
+from raftcache.common.hash_tags import colocating, slot_of
 
 _match_key: Final = re.compile(rb"/v1/keys/([^/?]+)").match
 
@@ -41,5 +40,5 @@ class Routes:
             key = unquote_to_bytes(found[1])
         if not key:
             return None
-        group = self._groups[crc_hqx(self._hashed_part(key), 0) % SLOTS]
+        group = self._groups[slot_of(key, self._hashed_part)]
         return (self._leaders if needs_leader else self._readers)[group]

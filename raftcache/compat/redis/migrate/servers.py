@@ -10,7 +10,6 @@ import contextlib
 import os
 import ssl
 import time
-from binascii import crc_hqx
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from typing import Any, Final, NamedTuple, cast
 import hiredis
 from hiredis import ReplyError
 
+from raftcache.common.hash_tags import SLOTS, slot_of
 from raftcache.common.network_errors import describe_address_error
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -26,7 +26,6 @@ READ_TIMEOUT_S: Final = 20.0
 """Time to wait for more data while a reply is outstanding. The connection is then closed."""
 RETRY_INTERVAL_S: Final = 0.2
 SCAN_COUNT: Final = 1000
-SLOTS: Final = 16384
 DATABASES: Final = 16
 MAX_DATABASES: Final = 1024
 _READ_BYTES: Final = 1024**2
@@ -88,12 +87,6 @@ def is_transient(reply: object) -> bool:
 
 def is_unknown_command(reply: object) -> bool:
     return isinstance(reply, ReplyError) and "unknown command" in str(reply).lower()
-
-
-def slot_of(key: bytes) -> int:
-    """Return the Redis Cluster hash slot of ``key``."""
-    tag, closed, _ = key.partition(b"{")[2].partition(b"}")
-    return crc_hqx(tag if tag and closed else key, 0) % SLOTS
 
 
 class RedisConnection:
