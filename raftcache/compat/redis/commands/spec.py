@@ -43,6 +43,8 @@ MAX_NAMES: Final = 1024
 """Maximum number of arguments of a command that takes names, such as ``SUBSCRIBE``."""
 MAX_KEYS: Final = MAX_TRANSACTION_KEYS
 """Maximum number of keys for a command that can run in chunks, such as ``MGET``."""
+MEMBERS_KNOWN: Final = 1
+"""The ``cluster_version`` of a command that needs only the membership list. Until then, it is 0."""
 MAX_ATOMIC_KEYS: Final = MAX_ATOMIC_OPERATIONS
 """Maximum number of keys for a command that processes all of its keys atomically."""
 MAX_DECLARED_KEYS: Final = 16 * 1024

@@ -18,7 +18,13 @@ from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.messages import Interest, Publication, Topic
 from raftcache.compat.redis.commands.plans import check_value
 from raftcache.compat.redis.commands.rendering import REVOKED_ERROR
-from raftcache.compat.redis.commands.spec import MAX_NAMES, SERVER, TABLE, CommandSpec
+from raftcache.compat.redis.commands.spec import (
+    MAX_NAMES,
+    MEMBERS_KNOWN,
+    SERVER,
+    TABLE,
+    CommandSpec,
+)
 from raftcache.compat.redis.pubsub.channels import MAX_LISTED_BYTES
 from raftcache.compat.redis.pubsub.subscriptions import (
     MESSAGE_BYTES,
@@ -300,7 +306,7 @@ for _topic, _prefix in _PREFIXES.items():
 
 
 # -- publishing
-# These commands involve all members. ``cluster_version=1`` makes them wait for the membership list.
+# These commands involve all members, so they wait for the membership list.
 
 
 @_command(
@@ -308,7 +314,7 @@ for _topic, _prefix in _PREFIXES.items():
     3,
     "pubsub loading stale fast",
     values=1,
-    cluster_version=1,
+    cluster_version=MEMBERS_KNOWN,
     channels=slice(1, 2),
     publishes=True,
     over_http=True,
@@ -319,7 +325,7 @@ for _topic, _prefix in _PREFIXES.items():
     3,
     "pubsub loading stale fast",
     values=1,
-    cluster_version=1,
+    cluster_version=MEMBERS_KNOWN,
     channels=slice(1, 2),
     publishes=True,
     over_http=True,
@@ -383,7 +389,7 @@ async def publish_messages(
     "loading stale",
     max_args=MAX_NAMES,
     values=2,
-    cluster_version=1,
+    cluster_version=MEMBERS_KNOWN,
     subcommands={
         "channels": -2,
         "numpat": 2,
