@@ -158,7 +158,7 @@ class Removal:
                     self.bytes_to_evict = response.json["bytes_to_evict"]
                     return
                 reason = response.detail
-                if in_doubt and were_members and reason.startswith("unknown node"):
+                if in_doubt and were_members and not response.outcome_unknown and self._are_gone():
                     return  # an earlier attempt already completed the removal
                 if response.outcome_unknown:
                     in_doubt = True
@@ -201,6 +201,15 @@ class Removal:
             )
         elif view["move"]:
             progress.show(view["move"]["group"], formatting.format_move_bar(view["move"]))
+        return self._are_gone_in(view)
+
+    def _are_gone(self) -> bool:
+        try:
+            return self._are_gone_in(self.fetch_status())
+        except http_client.UnavailableError:
+            return False
+
+    def _are_gone_in(self, view: ClusterView) -> bool:
         # A node that has just started without data lists only its configured members.
         authoritative = view["ready"] or view["node"] in self.names
         return authoritative and not any(member["id"] in self.names for member in view["members"])
