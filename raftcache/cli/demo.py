@@ -19,6 +19,7 @@ from raftcache.common.interrupts import Interrupt, interrupt
 from raftcache.common.terminal import echo
 from raftcache.tools.errors import CommandError
 from raftcache.tools.http_client import configured_password
+lazy from raftcache.cli import demo_screen
 lazy from raftcache.testing.local_cluster import PYTHON, ClusterSpec, LocalCluster, cluster_status
 lazy from raftcache.tools import tally
 
@@ -184,10 +185,9 @@ def _run_cluster(plan: ClusterSpec, command: str | None, *, workload: bool) -> i
         try:
             if command is not None:
                 return _run_command(cluster, command)
-            from raftcache.cli import demo_screen  # before the banner invites keystrokes
-
+            run_screen = demo_screen.run  # imports it before the banner invites keystrokes
             _print_banner(cluster)
-            interrupt(demo_screen.run(cluster, workload=workload), None)
+            interrupt(run_screen(cluster, workload=workload), None)
         finally:
             say("Stopping ...")
             for name in _external_members(cluster):

@@ -44,9 +44,11 @@ REDIS_NAMES: Final[Mapping[str, str]] = {
 class SettingsError(Exception):
     """Invalid settings. ``problems`` holds one message per problem."""
 
-    def __init__(self, problems: Sequence[str]) -> None:
+    def __init__(self, problems: Sequence[str], missing: Sequence[str] = ()) -> None:
         super().__init__("\n".join(problems))
         self.problems = tuple(problems)
+        self.missing = tuple(missing)
+        """The required settings that have no value."""
 
 
 @contextmanager
@@ -92,12 +94,15 @@ def load(
     values = {name: value for name, value in values.items() if name not in internal}
     problems += _unit_problems(values)
     values |= {name: value for name, value in overrides.items() if name in internal}
+    missing = []
     try:
         settings = Settings(**{**(defaults or {}), **values})
     except ValidationError as error:
         problems += _problems(error)
+        paths = (each["loc"] for each in error.errors() if each["type"] == "missing")
+        missing = [".".join(map(str, path)) for path in paths]
     if problems:
-        raise SettingsError(problems)
+        raise SettingsError(problems, missing)
     return settings
 
 

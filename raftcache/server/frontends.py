@@ -19,6 +19,7 @@ from raftcache.server.net.limits import ConnectionLimiter
 from raftcache.server.net.memory_budget import ClientMemoryBudget
 from raftcache.server.net.tls import TlsManager
 lazy from raftcache.runtime.tls_files import TlsFiles
+lazy from raftcache.server.traces import Traces
 
 
 class FrontEnds:
@@ -58,8 +59,6 @@ class FrontEnds:
         service.topology.on_join = self._audit.join
         metrics.audit_counts = self._audit.counts
         if settings.traces_endpoint is not None:
-            from raftcache.server.traces import Traces  # optional dependency
-
             context.traces = Traces(settings.traces_endpoint, settings.node, service.wall)
             service.forwarder.trace = context.traces.forwarded
         self._traces = context.traces

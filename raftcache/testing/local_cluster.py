@@ -33,6 +33,8 @@ from raftcache.testing.ports import HOST, free_ports
 from raftcache.tools import http_client
 from raftcache.tools.ca import CaDirectory
 from raftcache.tools.errors import CommandError
+lazy from raftcache.cluster.placement import shared_leaders
+lazy from raftcache.runtime import tls
 
 PYTHON: Final = (sys.executable, "-P")
 """Without ``-P``, a checkout in the working directory would hide the installed package."""
@@ -256,8 +258,6 @@ class LocalCluster:
             if environment := self.tls_environment:
                 self.context = login.tls_context(environment)
             return {}
-        from raftcache.runtime import tls
-
         if not self.certs.ca.exists():
             self.certs.init()
         cert, key = self.certs.issue("node", node=True)
@@ -458,8 +458,6 @@ class LocalCluster:
                 wait("the leaders to move to their preferred nodes")
 
     def _is_settled(self, status: Mapping[str, Any]) -> bool:
-        from raftcache.cluster.placement import shared_leaders  # loads the C extension
-
         placement = tuple(tuple(group["replicas"]) for group in status["placement"])
         spread = self._settings.get("leader_placement") == "spread"
         placed = tuple(voters[0] for voters in placement) if spread else shared_leaders(placement)

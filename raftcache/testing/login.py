@@ -7,6 +7,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftcache.common.credential_format import first_credential, first_credential_in_file
+lazy from raftcache.runtime import tls
+lazy from raftcache.server.acl.file import parse_users
+lazy from raftcache.server.acl.passwords import digest_of
+lazy from raftcache.server.acl.user import DEFAULT, DEFAULT_USER
 
 
 class Login(NamedTuple):
@@ -33,10 +37,6 @@ def find_login(settings: Mapping[str, object]) -> Login:
 
 
 def _find_in_users_file(path: Path, configured: Login) -> Login:
-    from raftcache.server.acl.file import parse_users
-    from raftcache.server.acl.passwords import digest_of
-    from raftcache.server.acl.user import DEFAULT, DEFAULT_USER
-
     content = path.read_bytes()
     users = parse_users(content, str(path))
     plaintexts = {digest_of(x[1:]): os.fsdecode(x[1:]) for x in content.split() if x[:1] == b">"}
@@ -68,8 +68,6 @@ def tls_environment(settings: Mapping[str, object]) -> dict[str, str]:
 
 def tls_context(environment: Mapping[str, str]) -> ssl.SSLContext:
     """Return a context for ``tls_environment``. The certificate need not name a loopback host."""
-    from raftcache.runtime import tls
-
     paths = (environment.get(f"RAFTCACHE_TLS_{name}_FILE") for name in ("CA", "CERT", "KEY"))
     ca, cert, key = (Path(path).read_bytes() if path else None for path in paths)
     context = tls.context(server=False, ca=ca, cert=cert, key=key)

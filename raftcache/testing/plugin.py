@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.common.installation import server_problem
 
-# pytest reads the signatures of fixtures in every run, which would resolve lazy imports.
+# pytest reads this module's attributes and signatures in every run, which resolves lazy imports.
 if TYPE_CHECKING:
     from raftcache.client import Client
     from raftcache.testing.cluster import Cluster

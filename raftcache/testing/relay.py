@@ -14,6 +14,9 @@ import sys
 from collections.abc import Mapping
 from typing import Final
 
+# The child runs this file in isolated mode, without the package.
+lazy from raftcache.runtime.process import child_environment
+
 HOST: Final = "127.0.0.1"
 CHUNK_BYTES: Final = 256 * 1024
 
@@ -22,9 +25,6 @@ class RelayProcess:
     """A handle to the relay process, which runs until ``close`` is called or this process exits."""
 
     def __init__(self) -> None:
-        # Imported here because the child runs this file in isolated mode, without the package.
-        from raftcache.runtime.process import child_environment
-
         command = [sys.executable, "-I", __file__]
         self._process = subprocess.Popen(
             command,

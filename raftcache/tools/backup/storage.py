@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import IO, Any, Final
 from urllib.parse import urlsplit
 
+lazy import fsspec
+
 from raftcache.tools.errors import BackupError, UsageError
 
 STDIO: Final = "-"
@@ -78,8 +80,6 @@ def _translate_errors(location: str) -> Iterator[None]:
 def _file_system(url: str) -> tuple[Any, str]:
     if urlsplit(url).password is not None:
         raise UsageError("URLs must not contain a password: command lines are visible to all users")
-    import fsspec
-
     # Cloudflare R2 rejects parts of unequal size.
     options = {"fixed_upload_size": True} if _is_s3(url) else {}
     filesystem, path = fsspec.core.url_to_fs(url, **options)
