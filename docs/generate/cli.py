@@ -41,10 +41,10 @@ Each command names the options of this table that it accepts.
 """
 _SERVE: Final = """
 `--config FILE` or `RAFTCACHE_CONFIG` specifies the TOML file.
-[Configuration](configuration.md) lists the flags of all settings.
+[Configuration](configuration.md) lists all settings.
 """
 _EXIT_STATUS: Final = "\n\nExit status: "
-_HEADER: Final = ("Option", "Description")
+_HEADER: Final = ("Parameter", "Description")
 
 
 def render() -> str:
@@ -67,7 +67,12 @@ def render() -> str:
     ]
     first_commands: dict[str, str] = {}  # by the description of their exit status
     for name, command in commands.items():
-        page += [_command(name, command, shared), _connection_options(command, connection)]
+        if name == "raftcache export":
+            label = "Options of [`import`](#raftcache-import)"
+            page.append(_command(name, command, _options(commands["raftcache import"]), label))
+        else:
+            page.append(_command(name, command, shared, "[Shared options](#shared-options)"))
+        page.append(_connection_options(command, connection))
         if exit_status := command.help.partition(_EXIT_STATUS)[2]:
             first = first_commands.setdefault(exit_status, name)
             if first == name:
@@ -119,17 +124,17 @@ def _connection_options(command: Any, connection: list[Any]) -> str:
     return f"Accepts the [connection options](#connection-options){exception}."
 
 
-def _command(name: str, command: Any, shared: list[Row]) -> str:
+def _command(name: str, command: Any, shared: list[Row], label: str) -> str:
     arguments = [each for each in command.params if each.param_type_name == "argument"]
-    usage = " ".join([name, "[OPTIONS]", *map(_argument_name, arguments)])
+    usage = " ".join([name, *map(_argument_name, arguments)])
     text = command.help.partition(_EXIT_STATUS)[0]
+    rows = [*map(_parameter, arguments), *_options(command)]
     return join(
         f"## `{name}`",
-        f"```text\n{usage}\n```",
+        f"`{usage}`" if arguments else "",
         *map(_help_paragraph, text.split("\n\n")),
         _SERVE if name == "raftcache serve" else "",
-        table(("Argument", "Description"), map(_parameter, arguments)),
-        table_without(shared, "[Shared options](#shared-options)", _HEADER, _options(command)),
+        table_without(shared, label, _HEADER, rows),
     )
 
 
@@ -173,4 +178,4 @@ def _parameter(parameter: Any) -> tuple[str, str]:
         text += f" Default: `{str(parameter.default).removesuffix('.0')}`."
     if parameter.envvar:
         text += f" Environment variable: `{parameter.envvar}`."
-    return name.replace("`, `", "`<br>`"), text
+    return name, text

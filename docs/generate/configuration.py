@@ -4,7 +4,7 @@ import re
 from itertools import groupby
 from typing import Final
 
-from docs.generate.markdown import codes, join, prose, table, wrap
+from docs.generate.markdown import codes, join, prose, wrap
 from docs.generate.missing import require
 from raftcache.config.load import describe_expected
 from raftcache.config.reference import SettingDoc, rows
@@ -15,24 +15,6 @@ _INTRODUCTION: Final = """
 This page lists all settings of a node. To generate the configuration of a new cluster, use
 [`raftcache init`](cli.md#raftcache-init).
 
-## Settings for a first deployment
-
-The defaults of the other settings suit most clusters. After starting the nodes for the first time,
-run [`raftcache bootstrap`](../operate/systemd.md#bootstrap-the-cluster).
-"""
-_FIRST_SETTINGS: Final = {
-    "node": "A unique ID for each node",
-    "members": "The IDs and addresses of the initial nodes, usually three",
-    "data_dir": "A directory on a local disk",
-    "max_memory": "The memory of a node without a container. See [Sizing](../operate/sizing.md).",
-    "policy": "What to evict when the memory is full",
-    "groups": "The minimum number of shards",
-    "secret": "A random string with which the nodes authenticate each other",
-    "password": "The password for clients",
-    "tls_cert_file": "The certificate for client connections. See [TLS](../operate/tls.md).",
-    "tls_key_file": "The private key of that certificate",
-}
-_USAGE: Final = """
 ## Sources and precedence
 
 A node takes each setting from the first of these sources that defines it:
@@ -43,11 +25,12 @@ A node takes each setting from the first of these sources that defines it:
    `max_memory = "1gb"`.
 4. The default value.
 
-`secret` and `password` have no flags, because command lines are visible to all local users.
+Every flag and variable is named in this way, except that `secret` and `password` have no flags,
+because command lines are visible to all local users. A setting without a default is unset.
 
 The TOML file is UTF-8 text. In it, a relative path in `data_dir`, `audit_log` or a `*_file` setting
 is resolved against the directory of that file. Any other path is resolved against the working
-directory.
+directory. The file also accepts the Redis aliases that are listed below.
 
 If a value is invalid, two settings conflict, or the file has an unknown key, the node prints one
 line per problem and exits with status 2. Unknown `RAFTCACHE_*` environment variables are ignored,
@@ -67,8 +50,7 @@ A duration that looks like milliseconds needs a unit, so `election_timeout = 500
 a prefix that looks like several, such as `["rate:,quota:"]`. To use a prefix that contains a space,
 write a TOML array.
 
-In a flag or an environment variable, `members` is a comma-separated list of `ID=PEER/HTTP`. Append
-`/RESP` and `/MEMCACHED` addresses to enable those protocols:
+In a flag or an environment variable, [`members`](#members) has this form:
 
 ```text
 n1=10.0.0.1:7001/10.0.0.1:8001,n2=10.0.0.2:7001/10.0.0.2:8001,n3=10.0.0.3:7001/10.0.0.3:8001
@@ -120,35 +102,31 @@ _PLAIN_TYPES: Final = {"DURATION": "a duration", "SIZE": "a size"}
 
 
 def render() -> str:
-    first = ((f"[`{name}`](#{name})", text) for name, text in _FIRST_SETTINGS.items())
-    blocks = [_INTRODUCTION, table(("Setting", "What to choose"), first), _USAGE]
+    blocks = [_INTRODUCTION]
     for section, settings in groupby(rows(), lambda row: row.section):
         blocks.append(f"## {section.removesuffix('s')} settings")
         blocks += map(_setting, settings)
     return join(*blocks)
 
 
-def default_of(row: SettingDoc) -> str:
-    """Return the default of a setting in Markdown."""
+def _default(row: SettingDoc) -> str:
     if row.default is None:
         return "none (required)"
-    if row.default == "none" or " " in row.default:
+    if " " in row.default:
         return prose(row.default)
     return f"`{row.default.strip('`')}`"
 
 
 def _setting(row: SettingDoc) -> str:
-    facts = {
-        "Default": default_of(row),
-        "Value": _accepted_values(row),
-        "Set with": codes(filter(None, (row.flag, row.env)), " or "),
-    }
+    facts = {"Value": _accepted_values(row)}
+    if row.default != "none":
+        facts["Default"] = _default(row)
     description, _, alias = row.description.partition(" Redis alias in the configuration file: ")
     require(description, f"the setting {row.name} has no description", "Pass one to setting()")
     if alias:
-        facts["Redis alias in the configuration file"] = f"`{alias.rstrip('.')}`"
-    items = (wrap(f"- **{name}:** {text}").replace("\n", "\n  ") for name, text in facts.items())
-    return join(f"### `{row.name}`", wrap(prose(description)), "\n".join(items))
+        facts["Redis alias"] = f"`{alias.rstrip('.')}`"
+    summary = " ".join(f"**{name}:** {text}." for name, text in facts.items())
+    return join(f"### `{row.name}`", wrap(prose(description)), wrap(summary))
 
 
 def _accepted_values(row: SettingDoc) -> str:

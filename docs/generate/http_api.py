@@ -42,11 +42,13 @@ an OpenAPI 3.1 document with its own limits at `/openapi.json`, and an interacti
 - **Durations** are a number followed by `ms`, `s`, `m`, `h` or `d`. The default unit is seconds.
   Terms can be combined, as in `1m30s`. The result is rounded down to milliseconds.
 - **Query parameters** that are unknown or repeated are rejected with status 400, except by
-  `/metrics`.
+  `/metrics`. So are unknown JSON fields. If an object repeats a field, the last value applies.
 - **`HEAD`** is accepted wherever `GET` is, and returns the same headers without a body.
 - **Caching.** Every response has `Cache-Control`, which is `no-store` with two exceptions. A proxy
   may store a key's value, but must revalidate it (`no-cache`). A browser may store the script and
   style sheet of `/docs`.
+- **Speed.** `GET`, `PUT`, `DELETE`, `incr` and `/v1/batch/get` are fastest with only the
+  [common parameters](../development/benchmarking.md#benchmark-a-running-cluster).
 - **Authentication.** If the cluster requires it, use Basic authentication, the bearer token
   `USER:PASSWORD`, or a client certificate. Each endpoint lists the ACL rule that the user needs.
   See [TLS and authentication](../operate/tls.md).
@@ -123,6 +125,8 @@ $ curl --json '["HSET","user:1","name","Ann"]' http://127.0.0.1:8001/v1/commands
 """Examples by operation ID. These operations come first, in this order."""
 _ERROR_GROUPS: Final = {
     "cluster errors": ("unavailable", "storage-full", "outcome-unknown"),
+    "size errors": ("key-too-large", "memory-budget-exceeded", "out-of-memory"),
+    "body errors": ("request-timeout", "unsupported-media-type", "expectation-failed"),
     "idempotency errors": (
         "idempotency-time-superseded",
         "idempotency-time-rejected",
@@ -131,6 +135,13 @@ _ERROR_GROUPS: Final = {
     ),
 }
 """Errors that occur together. An endpoint that has all errors of a group names only the group."""
+_TOOL_SCHEMAS: Final = (
+    *("Overview", "NodeOverview", "GroupOverview", "MetricsHistory"),
+    *("Backup", "FrozenGroup", "SavedUser", "RestoreTarget", "NodeCapacity", "RestoreResponse"),
+)
+"""Schemas of the dashboard and the backup commands, which the page leaves to ``/openapi.json``."""
+_BASE_SCHEMAS: Final = {"PrefixUsage": "UsageFigures"}
+"""Schemas that have all fields of another."""
 _PARAMETER_COLUMNS: Final = ("Parameter", "In", "Type", "Description")
 _HEADER_COLUMNS: Final = ("Response header", "Description")
 _FIELD_COLUMNS: Final = ("Field", "Type", "Description")
@@ -223,9 +234,8 @@ def _operation(
     example = _EXAMPLES.get(operation["operationId"])
     return join(
         f"### {operation['summary']}",
-        f"```text\n{route}\n```",
+        f"`{route}`. " + (f"ACL rule: `+{acl}`." if acl else rule[acl]),
         *paragraphs(operation["description"]),
-        f"ACL rule: `+{acl}`." if acl else rule[acl],
         table_without(
             shared_parameters,
             "[Shared parameters](#shared-parameters)",
@@ -272,9 +282,9 @@ def _responses(operation: Json) -> Iterator[str]:
     for status, response in operation["responses"].items():
         if not response.get("x-problem-types"):
             text = response["description"]
-            text = "Success" if text == operation["summary"] else prose(text)
+            text = "" if text == operation["summary"] else f" {prose(text)}."
             body = f" Body: {_content(response)}." if "content" in response else ""
-            yield wrap(f"**{status}:** {text}.{body}")
+            yield wrap(f"**{status}:**{text}{body}")
 
 
 def _errors(endpoint: Endpoint, operation: Json) -> str:
@@ -313,7 +323,7 @@ def _type(schema: Json) -> str:
     """Describe the type of a JSON schema, with links to named schemas."""
     if "$ref" in schema:
         name = schema["$ref"].rpartition("/")[2]
-        return f"[{name}](#{name.lower()})"
+        return f"[{name}](#{'schemas' if name in _TOOL_SCHEMAS else name.lower()})"
     if "anyOf" in schema:
         *others, last = map(_type, schema["anyOf"])
         return f"{', '.join(others)} or {last}"
@@ -354,11 +364,14 @@ def _schemas(schemas: Json) -> str:
     operations = [each["$ref"].rpartition("/")[2] for each in schemas["BatchOperation"]["oneOf"]]
     shared = shared_rows(row for name in operations for row in fields[name])
     link = "[Shared fields](#batchoperation)"
-    blocks = ["## Schemas"]
+    omitted = f"`/openapi.json` also has {codes(_TOOL_SCHEMAS)}, which the bundled tools use."
+    blocks = ["## Schemas", wrap(omitted)]
     for name, schema in sorted(schemas.items()):
         require(
             schema.get("description"), f"the class {name} has no description", "Add a docstring"
         )
+        if name in _TOOL_SCHEMAS:
+            continue
         blocks += [f"### {name}", *paragraphs(schema["description"])]
         if "oneOf" in schema:
             blocks.append(wrap(f"One of {', '.join(map(_type, schema['oneOf']))}."))
@@ -366,6 +379,9 @@ def _schemas(schemas: Json) -> str:
             blocks += ["Several of them share these fields:", table(_FIELD_COLUMNS, shared)]
         elif name in operations:
             blocks.append(table_without(shared, link, _FIELD_COLUMNS, fields[name]))
+        elif base := _BASE_SCHEMAS.get(name):
+            label = f"Fields of [{base}](#{base.lower()})"
+            blocks.append(table_without(fields[base], label, _FIELD_COLUMNS, fields[name]))
         else:
             blocks.append(table(_FIELD_COLUMNS, fields[name]))
     return join(*blocks)

@@ -3,8 +3,7 @@
 import pkgutil
 from typing import Final
 
-from docs.generate.configuration import default_of
-from docs.generate.markdown import join, prose, table
+from docs.generate.markdown import join, table, wrap
 from docs.generate.missing import require
 from raftcache.config.reference import rows
 from raftcache.config.tuning import Tuning
@@ -20,8 +19,6 @@ A command, transaction or script that exceeds a limit on work or size is rejecte
 nothing. A limit never replaces the reply of a write that has been committed.
 
 ## Configurable limits
-
-Each setting links to its full description.
 """
 _OTHER_SETTINGS: Final = ("max_memory", "max_clients")
 """Limits that are declared outside the section ``Limits``."""
@@ -215,16 +212,12 @@ _CONSTANTS: Final = {
 
 
 def render() -> str:
-    settings = (
-        (
-            f"[`{row.name}`](configuration.md#{row.name})",
-            default_of(row),
-            prose(row.description).partition(". ")[0].rstrip(".") + ".",
-        )
+    settings = ", ".join(
+        f"[`{row.name}`](configuration.md#{row.name})"
         for row in rows()
         if row.section == "Limits" or row.name in _OTHER_SETTINGS
     )
-    blocks = [_INTRODUCTION, table(("Setting", "Default", "Description"), settings), _FIXED]
+    blocks = [_INTRODUCTION, wrap(f"See the settings {settings}."), _FIXED]
     named = (
         (f"`{name}`", f"`{format_value(syntax_of(field), field.default)}`", _description(name))
         for name, field in Tuning.model_fields.items()

@@ -8,7 +8,7 @@ import yaml
 from prometheus_client.core import Metric
 
 from docs.generate import ROOT
-from docs.generate.markdown import codes, join, paragraphs, prose, table
+from docs.generate.markdown import Row, codes, join, prose, table
 from docs.generate.missing import require
 from raftcache.cluster.status_schema import ClusterStatus, GroupStatus
 from raftcache.server.metrics import Metrics
@@ -38,8 +38,8 @@ _SECTIONS: Final = {
 _ALERTS: Final = """
 ## Alert rules
 
-`docker/chart/rules.yml` defines these alerts. See
-[Monitoring and alerts](../operate/monitoring.md) for how to respond to them.
+`docker/chart/rules.yml` defines these alerts and their thresholds. See
+[Monitoring and alerts](../operate/monitoring.md#alerts) for how to respond to them.
 """
 _SUFFIXES: Final = {"counter": "_total", "info": "_info"}
 
@@ -59,7 +59,7 @@ def render() -> str:
         _INTRODUCTION,
         *(join(f"## {x}", table(("Metric", "Type", "Description"), rows[x])) for x in rows),
         _ALERTS,
-        *map(_alert, group["rules"]),
+        table(("Alert", "Severity", "Fires", "Summary"), map(_alert, group["rules"])),
     )
 
 
@@ -85,15 +85,9 @@ def _row(family: Metric) -> tuple[str, str, str]:
     return f"`{name}`", "gauge" if family.type == "info" else family.type, text
 
 
-def _alert(rule: dict[str, Any]) -> str:
-    annotations = rule["annotations"]
-    text = f"{annotations['summary']}. {annotations['description']}"
+def _alert(rule: dict[str, Any]) -> Row:
+    text = rule["annotations"]["summary"]
     text = re.sub(r"{{ with \$labels\.(\w+) }}(.*?){{ \. }}{{ end }}", r"\2{{ $\1 }}", text)
     text = re.sub(r"{{ \$(?:labels\.)?(\w+)[^}]*}}", lambda x: f"`{x[1].upper()}`", text)
-    fires = f"after {rule['for']}" if "for" in rule else "immediately"
-    return join(
-        f"### {rule['alert']}",
-        *paragraphs(text),
-        f"Severity: {rule['labels']['severity']}. Fires {fires} if:",
-        f"```promql\n{rule['expr'].strip()}\n```",
-    )
+    fires = f"After {rule['for']}" if "for" in rule else "Immediately"
+    return f"`{rule['alert']}`", rule["labels"]["severity"], fires, prose(text)
