@@ -1,8 +1,26 @@
 """Errors raised by command implementations."""
 
+from typing import Final
+
+NO_MEMORY: Final = "OOM"
+NO_CLIENT_SLOT: Final = "MAXCLIENTS"
+"""Values of ``RedisError.kind``."""
+
 
 class RedisError(Exception):
     """An error reply to a command. The message starts with a code, such as ``ERR``."""
+
+    def __init__(self, text: str, kind: str = "") -> None:
+        super().__init__(text)
+        self.kind = kind or text.partition(" ")[0]
+        """The code or, where Redis's code does not reveal the cause, a more specific one."""
+
+
+class ArityError(RedisError):
+    """A command or subcommand has the wrong number of arguments."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"ERR wrong number of arguments for '{name}' command")
 
 
 class LimitError(RedisError):

@@ -5,8 +5,8 @@ from typing import Final
 
 from raftcache.cache.engine.reply_limit import MAX_ENTRY_REPLY_BYTES
 from raftcache.cache.engine.transaction import MAX_EDITED_BYTES
-from raftcache.cache.errors import LimitError, RedisError, TooLargeError
-from raftcache.cache.memory_errors import describe_memory_error
+from raftcache.cache.errors import NO_MEMORY, LimitError, RedisError, TooLargeError
+from raftcache.cache.memory_errors import MEMORY_ERRORS, describe_memory_error
 from raftcache.cache.ops import (
     BLOCKED,
     LIMITS,
@@ -148,9 +148,8 @@ def checked(result: Result, **texts: str) -> Result:
             text = POOL_FULL_ERROR
         elif result == REVOKED:
             text = REVOKED_ERROR
-        elif text.endswith(OUT_OF_MEMORY):
-            text = f"{text} {describe_memory_error(result)}"
-        if status is Status.TOO_LARGE:
-            raise TooLargeError(text)
+        elif status in MEMORY_ERRORS:
+            error = TooLargeError if status is Status.TOO_LARGE else RedisError
+            raise error(f"{text} {describe_memory_error(result)}", NO_MEMORY)
         raise LimitError(text) if status in LIMITS else RedisError(text)
     return result

@@ -10,7 +10,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any, Final, Literal
 
 from raftcache.cache.databases import PREFIXES
-from raftcache.cache.errors import LimitError, RedisError
+from raftcache.cache.errors import ArityError, LimitError, RedisError
 from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES
 from raftcache.cache.ops import Execute, ExecuteMany, Get, Query, Result
 from raftcache.cache.types.integers import parse_integer
@@ -258,8 +258,7 @@ class CommandSpec:
         if arity is None:
             raise RedisError(f"ERR unknown subcommand '{requested}'. Try {self.name.upper()} HELP.")
         if len(args) != arity if arity > 0 else len(args) < -arity:
-            name = self.full_name(args)
-            raise RedisError(f"ERR wrong number of arguments for '{name}' command")
+            raise ArityError(self.full_name(args))
 
     def check(self, caller: Caller, args: list[bytes]) -> None:
         """Raise ``RedisError`` if a limit, the cluster version or routing forbids the call."""

@@ -70,12 +70,14 @@ from raftcache.compat.redis.server.replies import (
     INTERNAL_ERROR,
     OK,
     QUEUED,
-    TOO_MANY_CLIENTS,
     Confirmations,
+    ErrorReply,
     ProtocolError,
     RedisError,
     Rendered,
+    TooManyClientsError,
     error,
+    kind_of,
 )
 from raftcache.compat.redis.server.session import Session
 from raftcache.compat.redis.server.slow_requests import MAX_WITHHELD, SlowRequests
@@ -95,7 +97,7 @@ MAX_BATCH_EDITS: Final = 16
 """Limits the commands with ``CommandSpec.edits``, which can stall a group on large values."""
 POOL_POLL_S: Final = 0.01
 REJECTIONS: Final = {
-    DisconnectReason.TOO_MANY_CLIENTS: error(TOO_MANY_CLIENTS),
+    DisconnectReason.TOO_MANY_CLIENTS: ErrorReply(TooManyClientsError()),
     DisconnectReason.MEMORY_LIMIT: error(f"ERR {EVICTION_MESSAGE}"),
     DisconnectReason.TLS_REQUIRED: error(f"ERR {NEEDS_TLS}: use rediss:// or --tls"),
 }
@@ -139,7 +141,7 @@ async def _or_error_reply[T](work: Awaitable[T]) -> T | bytes:
     try:
         return await work
     except RedisError as exc:
-        return error(str(exc))
+        return ErrorReply(exc)
     except Exception:
         _log.exception("command failed")
         return INTERNAL_ERROR
@@ -180,6 +182,17 @@ class ReplyAllowance:
     """
 
     remaining: int
+    first_error: str = ""
+    """The ``RedisError.kind`` of the first reply that is an error."""
+
+    def note_error(self, reply: bytes) -> None:
+        self.first_error = self.first_error or kind_of(reply)
+
+
+def _record_error(reply: bytes, backend: Backend, allowance: ReplyAllowance | None) -> bytes:
+    if allowance is not None:
+        allowance.note_error(reply)
+    return backend.record_error(bytes(reply))
 
 
 class PendingReply:
@@ -233,12 +246,12 @@ class PendingReply:
         try:
             reply = self._plan.render(self._results)
         except RedisError as exc:
-            reply = error(str(exc))
+            reply = ErrorReply(exc)
         except Exception:
             _log.exception("command failed")
             reply = INTERNAL_ERROR
         if isinstance(reply, bytes) and reply[:1] == b"-":
-            return self._backend.record_error(reply)
+            return _record_error(reply, self._backend, allowance)
         return reply
 
     @property
@@ -811,8 +824,10 @@ class Connection(ClientConnection):
             deadline = self.session.deadline(self.arrival.begin(now)) + self.session.blocked_s
             if is_near_deadline(deadline - now, self.session.timeout_s):
                 self._context.deadline = now
-        muted = self._muted and type(reply) is not Confirmations
-        self._replies = [b"" if muted else bytes(reply)]
+        if type(reply) is Confirmations:
+            self._replies = [bytes(reply)]
+        else:
+            self._replies = [b"" if self._muted else reply]
         self._finish(())
 
     # -- the steps of a multi-step command, which ``Session`` documents
@@ -974,7 +989,8 @@ class Connection(ClientConnection):
         resubmits = self._context.pipeline_full and self._resubmits
         for reply in self._replies:
             if isinstance(reply, bytes):
-                replies.append(backend.record_error(reply) if reply[:1] == b"-" else reply)
+                failed = reply[:1] == b"-"
+                replies.append(_record_error(reply, backend, self.allowance) if failed else reply)
             else:
                 first, offset = offset, offset + len(reply.ops)
                 pending = PendingReply(reply, results[first:offset], backend, self.allowance)

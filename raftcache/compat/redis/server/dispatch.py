@@ -31,9 +31,10 @@ from raftcache.compat.redis.server.plans import CHUNK_KEYS, OpsPlan, Plan, Steps
 from raftcache.compat.redis.server.replies import (
     INTERNAL_ERROR,
     QUEUED,
-    TOO_MANY_CLIENTS,
     UNAVAILABLE,
+    ErrorReply,
     RedisError,
+    TooManyClientsError,
     checked,
     error,
 )
@@ -130,7 +131,7 @@ def plan(
         command.check(session, args)
     except RedisError as exc:
         session.dirty = session.queue is not None
-        return command, error(str(exc))
+        return command, ErrorReply(exc)
     try:
         if session.queue is not None and command.queued:
             return command, _enqueue(session, command, args)
@@ -139,7 +140,7 @@ def plan(
             planned = plan_standalone(session, args, planned)
         return command, across_groups(session, planned)
     except RedisError as exc:
-        return command, error(str(exc))
+        return command, ErrorReply(exc)
     except Exception:
         _log.exception("command failed")
         return command, INTERNAL_ERROR
@@ -214,7 +215,7 @@ def _check_connection_slot(
         session.closing = True
         session.backend.counters.rejected += 1
         connection.count_failure()
-        raise RedisError(TOO_MANY_CLIENTS)
+        raise TooManyClientsError
 
 
 async def _plan_after_cluster_version(session: Session, args: list[bytes]) -> Plan:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from raftcache.compat.redis.commands.spec import TABLE
 from raftcache.compat.redis.server.connection import ReplyAllowance
+from raftcache.compat.redis.server.replies import ErrorReply
 from raftcache.compat.redis.server.server import RespServer
 from raftcache.server.http.transport.connection import HttpConnection
 from raftcache.server.net.output_buffer import ZERO_COPY_BYTES
@@ -63,6 +64,11 @@ class InternalClient(asyncio.Transport):
         self._replies = []
         return b"".join(replies)
 
+    @property
+    def first_error(self) -> str:
+        """The ``RedisError.kind`` of the first error reply."""
+        return self._allowance.first_error
+
     def half_close(self) -> None:
         """Signal that the caller may have disconnected, so that blocked commands stop waiting."""
         if not self._closed.done():
@@ -71,6 +77,8 @@ class InternalClient(asyncio.Transport):
     # -- asyncio.Transport
 
     def write(self, data: Any) -> None:
+        if isinstance(data, ErrorReply):  # the connection was rejected
+            self._allowance.note_error(data)
         self.writelines([data])
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:

@@ -4,8 +4,9 @@ The encoders that ``compat.redis.commands`` also needs are in its ``rendering`` 
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import Final, Self
 
+from raftcache.cache.errors import NO_CLIENT_SLOT
 from raftcache.cache.errors import RedisError as RedisError
 from raftcache.cache.ops import Status
 from raftcache.compat.redis.commands.rendering import ERRORS
@@ -35,7 +36,6 @@ For example, redis-py enables client-side caching only from 7.4.
 """
 
 INTERNAL_ERROR: Final = b"-ERR internal error; see the server log for details\r\n"
-TOO_MANY_CLIENTS: Final = "ERR max number of clients reached"
 QUEUED: Final = b"+QUEUED\r\n"
 EMPTY: Final = b"*0\r\n"
 NULL_ARRAY: Final = (b"*-1\r\n", b"_\r\n")
@@ -52,6 +52,11 @@ class ProtocolError(RedisError):
         super().__init__(f"ERR Protocol error: {reason}")
 
 
+class TooManyClientsError(RedisError):
+    def __init__(self) -> None:
+        super().__init__("ERR max number of clients reached", NO_CLIENT_SLOT)
+
+
 def line(marker: bytes, text: bytes) -> bytes:
     """Encode a one-line reply of type ``marker``, replacing line breaks with spaces."""
     return marker + text.replace(b"\r", b" ").replace(b"\n", b" ") + b"\r\n"
@@ -60,6 +65,24 @@ def line(marker: bytes, text: bytes) -> bytes:
 def error(text: str) -> bytes:
     """Encode an error, such as ``ERR syntax error``."""
     return line(b"-", text.encode("utf-8", "replace"))
+
+
+class ErrorReply(bytes):
+    """The encoded form of a ``RedisError``, which keeps its ``kind``."""
+
+    kind: str
+
+    def __new__(cls, exc: RedisError) -> Self:
+        reply = super().__new__(cls, error(str(exc)))
+        reply.kind = exc.kind
+        return reply
+
+
+def kind_of(reply: bytes) -> str:
+    """Return ``RedisError.kind`` for an error reply. One from a replica has only its code."""
+    if isinstance(reply, ErrorReply):
+        return reply.kind
+    return reply[1:].partition(b" ")[0].rstrip().decode(errors="replace")
 
 
 def verbatim(text: bytes, resp3: bool) -> bytes:

@@ -248,3 +248,27 @@ async def test_commands_above_reply_limit_lose_no_data(http: CommandsClient) -> 
     assert "not applied" in rejected["error"]
     popped = [each["result"] for each in (first, second) if "result" in each]
     assert [*popped, *await http.result("LRANGE", "{a}list", 0, -1)] == ["first", "second"]
+
+
+@pytest.mark.parametrize("status", [Status.OUT_OF_MEMORY, Status.TOO_LARGE])
+async def test_transaction_aborted_for_memory_keeps_its_status(
+    http: CommandsClient, monkeypatch: pytest.MonkeyPatch, status: Status
+) -> None:
+    def reject(context: Any, ops: Any, finish: Any, **_: Any) -> None:
+        asyncio.get_running_loop().call_soon(finish, [Result(status)])
+
+    monkeypatch.setattr(http.node.node, "submit", reject)
+    commands = [["SET", "a", 1], ["SET", "a", 2]]
+    code, problem = await http.post({"commands": commands, "atomic": True})
+    assert problem["detail"].startswith("EXECABORT")
+    assert code == http_status_of(Status.OUT_OF_MEMORY)
+
+
+async def test_command_without_a_connection_slot_reports_max_clients(http: CommandsClient) -> None:
+    await http.result("SET", "k", "v")
+    await asyncio.sleep(0)
+    clients = http.server.context.clients
+    clients.max_clients = clients.count
+    clients.close_idle = lambda: None
+    code, problem = await http.post(["BLPOP", "l", 1])
+    assert code == 503 and problem["type"].endswith("too-many-clients")

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from raftcache.cache.engine.participant import all_keys
 from raftcache.cache.engine.registry import EVALUATED, keys_used
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE, reply_limit_for
-from raftcache.cache.errors import LimitError
+from raftcache.cache.errors import NO_MEMORY, LimitError
 from raftcache.cache.ops import (
     LIMITS,
     Atomic,
@@ -349,7 +349,9 @@ def _too_large_error(backend: Backend) -> LimitError:
 
 def _exec_error(exc: RedisError) -> RedisError:
     """Return the error that ``EXEC`` reports when ``exc`` has ended the transaction."""
-    return RedisError(exec_abort_error(exc)) if isinstance(exc, LimitError) else exc
+    if not isinstance(exc, LimitError):
+        return exc
+    return RedisError(exec_abort_error(exc), NO_MEMORY if exc.kind == NO_MEMORY else "")
 
 
 def _results_of(

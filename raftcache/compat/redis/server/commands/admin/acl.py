@@ -13,6 +13,7 @@ from typing import Final
 
 import structlog
 
+from raftcache.cache.errors import ArityError
 from raftcache.cache.ops import Result, Status
 from raftcache.cluster.batches import FinishCallback
 from raftcache.cluster.metadata.users import MAX_BYTES, UserTable
@@ -172,11 +173,13 @@ def _dry_run(session: Session, name: bytes, args: list[bytes]) -> bytes:
     if (command := TABLE.get(args[0][:128].upper())) is None:
         raise RedisError(unknown)
     if not command.accepts(len(args)):
-        raise RedisError(f"ERR wrong number of arguments for '{command.name}' command")
+        raise ArityError(command.name)
     try:
         command.check_subcommand(args)
-    except RedisError as exc:
-        raise RedisError(str(exc) if "wrong number" in str(exc) else unknown) from None
+    except ArityError:
+        raise
+    except RedisError:
+        raise RedisError(unknown) from None
     command.check_lengths(session, args)
     denial = permissions.denial_of(user, command, args, session.database)
     return OK if denial is None else bulk(denial_message(user, denial, verbose=True).encode())
