@@ -4,13 +4,18 @@ import contextlib
 import functools
 import operator
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, Final, Protocol, get_args, get_origin
+from typing import Any, Final, Protocol
 lazy import json
 
 from raftcache.client.errors import Error
-lazy from raftcache.client.api.introspection import attributes_of, is_faithful
+lazy from raftcache.client.api.introspection import (
+    attributes_of,
+    has_model,
+    is_faithful,
+    reject_iterators,
+)
 
 COMPRESSED: Final = b"\xffraftcache:zlib\0"
 """Precedes a zlib stream (RFC 1950). No text, counter, pickle or MessagePack value starts so."""
@@ -65,7 +70,7 @@ def to_codec(codec: Any) -> Any:
     """Convert a ``CodecLike`` to a ``Codec``."""
     if type(codec) is Declared or (hasattr(codec, "dumps") and hasattr(codec, "loads")):
         return codec
-    if _has_model(codec):
+    if has_model(codec):
         try:
             return _Checked(_codec_of_type(codec))
         except ImportError:
@@ -75,12 +80,6 @@ def to_codec(codec: Any) -> Any:
     if hasattr(codec, "encode") and hasattr(codec, "decode"):
         return SimpleNamespace(dumps=codec.encode, loads=codec.decode)
     raise TypeError(f"codec must be an object with dumps and loads, or a model, not {codec!r}.")
-
-
-def _has_model(kind: Any) -> bool:
-    markers = "__dataclass_fields__", "__pydantic_validator__", "__struct_fields__"
-    is_model = any(hasattr(get_origin(kind) or kind, each) for each in markers)
-    return is_model or any(map(_has_model, get_args(kind)))
 
 
 @functools.lru_cache(256)  # ``get_or_compute`` converts its codec on every call
@@ -100,7 +99,7 @@ class _ModelCodec:
         self._options = {"by_name": True} if has_by_name else {}
 
     def dumps(self, value: Any) -> Any:
-        _reject_iterators(value, set())
+        reject_iterators(value)
         by_alias = not self._options
         return self._adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings="error")
 
@@ -128,22 +127,6 @@ class _Checked:
             if name not in after or not is_faithful(field, after[name], allows_base=True):
                 raise ValueError(_CHANGED.format(f"would change its field {name!r}"))
         raise ValueError(_CHANGED.format("would change it"))
-
-
-def _reject_iterators(value: Any, seen: set[int]) -> None:
-    """Raise ``TypeError`` if encoding ``value`` would consume a part of it."""
-    if type(value) in (str, int, float, bool) or value is None or id(value) in seen:
-        return
-    seen.add(id(value))
-    if isinstance(value, Iterator):
-        raise TypeError("An iterator cannot be stored. Convert it to a list.")
-    if isinstance(value, Mapping):
-        value = value.values()
-    elif not isinstance(value, list | tuple):
-        names = getattr(value, "__dataclass_fields__", None) or getattr(value, "__dict__", ())
-        value = [getattr(value, x, None) for x in names] if _has_model(type(value)) else ()
-    for each in value:
-        _reject_iterators(each, seen)
 
 
 class _Untyped:
@@ -189,12 +172,12 @@ class Declared:
         if codec is None and kind is str:
             return SimpleNamespace(dumps=str.encode, loads=bytes.decode)
         library = "" if codec is None else str(getattr(codec.loads, "__module__", ""))
-        if library.startswith("msgspec") and _has_model(kind):
+        if library.startswith("msgspec") and has_model(kind):
             return SimpleNamespace(
                 dumps=codec.dumps, loads=functools.partial(codec.loads, type=kind)
             )
         is_typed = Any not in types and bytes not in types
-        if (codec is None and is_typed) or (library == "json" and _has_model(kind)):
+        if (codec is None and is_typed) or (library == "json" and has_model(kind)):
             # Pydantic may be missing, or may not support the type.
             with contextlib.suppress(ImportError, TypeError, RuntimeError, NameError):
                 return _codec_of_type(kind)

@@ -4,17 +4,19 @@ import copyreg
 import dataclasses
 import functools
 import inspect
+import operator
 import typing
 from annotationlib import Format, get_annotations
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, datetime, time
 from enum import Enum
-from types import NoneType, SimpleNamespace, UnionType
+from types import FunctionType, NoneType, SimpleNamespace, UnionType
 from typing import Any, Final
 from uuid import UUID
 
 _MISSING: Final = object()
 _ATOMS: Final = frozenset((str, int, bytes, bool, NoneType, object))
+_LEAVES: Final = _ATOMS | {float}
 _BASES: Final = frozenset((str, bytes, int, float, list, dict, set, UUID, date, datetime))
 """Types that libraries subclass without adding to the value, as asyncpg does with ``UUID``."""
 
@@ -27,7 +29,11 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def is_method(function: Callable[..., Any]) -> bool:
-    return next(iter(signature_of(function).parameters), "") in ("self", "cls")
+    if type(function) is FunctionType and not vars(function) and function.__code__.co_argcount:
+        first = function.__code__.co_varnames[0]  # a signature costs as much as a request
+    else:
+        first = next(iter(signature_of(function).parameters), "")
+    return first in ("self", "cls")
 
 
 def annotation_of(function: Callable[..., Any], name: str, scope: Mapping[str, Any]) -> Any:
@@ -77,6 +83,44 @@ def attributes_of(value: object) -> dict[str, Any]:
     return found
 
 
+def has_model(kind: Any) -> bool:
+    """Return whether ``kind`` is a dataclass or a model, or has one among its type arguments."""
+    markers = "__dataclass_fields__", "__pydantic_validator__", "__struct_fields__"
+    is_model = any(hasattr(typing.get_origin(kind) or kind, each) for each in markers)
+    return is_model or any(map(has_model, typing.get_args(kind)))
+
+
+def _reject_iterator(_: object) -> Iterable[Any]:
+    raise TypeError("An iterator cannot be stored. Convert it to a list.")
+
+
+@functools.lru_cache(256)
+def _parts_getter(kind: type) -> Callable[[Any], Iterable[Any]]:
+    """Return the function from an instance of ``kind`` to the parts that a codec encodes."""
+    if issubclass(kind, Iterator):
+        return _reject_iterator
+    if issubclass(kind, Mapping):
+        return operator.methodcaller("values")
+    if issubclass(kind, list | tuple):
+        return iter
+    if not has_model(kind):
+        return lambda _: ()
+    if fields := getattr(kind, "__dataclass_fields__", None):
+        return lambda value: [getattr(value, name, None) for name in fields]
+    return lambda value: getattr(value, "__dict__", {}).values()
+
+
+def reject_iterators(value: Any) -> None:
+    """Raise ``TypeError`` if encoding ``value`` would consume a part of it."""
+    seen = {id(value)}
+    pending = [value]
+    for each in pending:
+        for part in _parts_getter(type(each))(each):  # type: ignore[arg-type]
+            if type(part) not in _LEAVES and id(part) not in seen:
+                seen.add(id(part))
+                pending.append(part)
+
+
 def public_attributes_of(value: object) -> dict[str, Any]:
     return {name: x for name, x in attributes_of(value).items() if not name.startswith("_")}
 
@@ -116,6 +160,31 @@ def _may_become(a: Any, kind: type, allows_base: bool) -> bool:
     return is_derived and not isinstance(a, bool | Enum) and not public_attributes_of(a)
 
 
+def _all_match(
+    seen: _Seen, is_state: bool, allows_base: bool, originals: Iterable[Any], copies: Iterable[Any]
+) -> bool:
+    """Like ``_matches`` for each pair, but without a call for the usual leaves."""
+    for a, b in zip(originals, copies):  # noqa: B905 - the keyword costs more than a pair
+        # Equal floats can differ only in the sign of zero.
+        if (kind := type(a)) is type(b) and kind in _LEAVES and a == b and (a or kind is not float):
+            continue
+        if not _matches(seen, is_state, allows_base, a, b):
+            return False
+    return True
+
+
+@functools.lru_cache(256)
+def _model_fields(kind: Any) -> tuple[str, ...] | None:
+    """Return the fields of a Pydantic model or of a plain dataclass, or None for another class."""
+    if hasattr(kind, "__pydantic_private__"):
+        return tuple(kind.model_fields)
+    fields = _layout_of(kind)[0]
+    is_plain = all(
+        dataclasses.is_dataclass(x) and not hasattr(x, "__slots__") for x in kind.__mro__[:-1]
+    )
+    return tuple(fields) if is_plain and not any(x.startswith("_") for x in fields) else None
+
+
 def _matches(seen: _Seen, is_state: bool, allows_base: bool, a: Any, b: Any) -> bool:
     """``seen`` ends cycles, and keeps objects alive so that their IDs stay unique."""
     if a is b:
@@ -128,28 +197,50 @@ def _matches(seen: _Seen, is_state: bool, allows_base: bool, a: Any, b: Any) -> 
         return float.__repr__(a) == repr(b)
     if kind in (datetime, time):  # a zone may become its UTC offset, which then implies the fold
         return a.isoformat() == b.isoformat() and (a.fold == b.fold or a.utcoffset() is not None)
-    if (id(a), id(b)) in seen:
+    if (pair := (id(a), id(b))) in seen:
         return True
-    seen[id(a), id(b)] = a, b
-    matches = functools.partial(_matches, seen, is_state, allows_base)
-    if kind in (list, tuple, dict, set, frozenset):
-        if len(a) != len(b):
-            return False
-        if kind in (list, tuple):
-            return all(map(matches, a, b))
-        twins = {key: key for key in b}
-        if all(key in twins for key in a):
-            return all(
-                matches(x, twins[x]) and (kind is not dict or matches(a[x], b[x])) for x in a
-            )
-        if kind is dict:
-            return matches([*a.items()], [*b.items()])
-        return all(any(_matches({**seen}, is_state, allows_base, x, y) for y in b) for x in a)
+    seen[pair] = a, b
+    if kind is list or kind is tuple:
+        return len(a) == len(b) and _all_match(seen, is_state, allows_base, a, b)
+    if kind in (dict, set, frozenset):
+        return len(a) == len(b) and _members_match(seen, is_state, allows_base, a, b)
+    if not is_state and _has_only_fields(a, b):
+        return _all_match(seen, False, allows_base, vars(a).values(), vars(b).values())
+    return _objects_match(seen, is_state, allows_base, a, b)
+
+
+def _has_only_fields(a: Any, b: Any) -> bool:
+    """Return whether both are models that hold the same fields and nothing else."""
+    if (fields := _model_fields(type(b))) is None or not (*vars(a),) == (*vars(b),) == fields:
+        return False
+    if not hasattr(b, "__pydantic_private__"):
+        return True
+    private = a.__pydantic_private__ or b.__pydantic_private__
+    return not (private or a.__pydantic_extra__ or b.__pydantic_extra__)
+
+
+def _members_match(seen: _Seen, is_state: bool, allows_base: bool, a: Any, b: Any) -> bool:
+    """Compare two dicts or two sets of the same length, in any order."""
+    twins = dict(zip(b, b, strict=True))
+    all_match = functools.partial(_all_match, seen, is_state, allows_base)
+    if all(map(twins.__contains__, a)):
+        return all_match(a, map(twins.get, a)) and (
+            type(b) is not dict or all_match(map(a.__getitem__, a), map(b.get, a))
+        )
+    if type(b) is dict:
+        return all_match(a.items(), b.items())
+    return all(any(_matches({**seen}, is_state, allows_base, x, y) for y in b) for x in a)
+
+
+def _objects_match(seen: _Seen, is_state: bool, allows_base: bool, a: Any, b: Any) -> bool:
     # ``__eq__`` and ``__getstate__`` can both ignore an attribute that the caller reads.
-    for name, value in () if is_state else attributes_of(a).items():
-        if not name.startswith("_") and not matches(value, getattr(b, name, _MISSING)):
+    if not is_state:
+        attributes = public_attributes_of(a)
+        copies = [getattr(b, name, _MISSING) for name in attributes]
+        if not _all_match(seen, False, allows_base, attributes.values(), copies):
             return False
-    if (extra := getattr(a, "__pydantic_extra__", None)) and not matches(extra, b.model_extra):
+    extra = getattr(a, "__pydantic_extra__", None)
+    if extra and not _matches(seen, is_state, allows_base, extra, b.model_extra):
         return False
     try:
         if not isinstance(a, list | tuple | dict) and (a == b) is True:
@@ -157,6 +248,6 @@ def _matches(seen: _Seen, is_state: bool, allows_base: bool, a: Any, b: Any) -> 
     except ValueError, RecursionError:
         pass  # the object contains an array or itself
     before, after = state_of(a), state_of(b)
-    if hasattr(kind, "__setstate__") and type(before[1]) is type(after[1]) is dict:
+    if hasattr(type(b), "__setstate__") and type(before[1]) is type(after[1]) is dict:
         before[1] = after[1] | before[1]  # ``__setstate__`` may add defaults, as in SQLAlchemy
     return _matches(seen, True, allows_base, before, after)
