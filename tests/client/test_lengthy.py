@@ -72,6 +72,13 @@ def test_request_is_repeated_after_unknown_outcome(node, name, status):
     assert (len(writes(failing)), len(writes(healthy))) == (1, 1)
 
 
+def test_repeat_supersedes_the_first_attempt(node, hang):
+    hung, healthy = hang(node()), node()
+    connect(hung, healthy).delete_prefix("p")
+    first, second = (writes(x)[0].headers["Raftcache-Attempt"] for x in (hung, healthy))
+    assert (first[-2:], second) == ("/0", first[:-1] + "1")
+
+
 def test_flush_is_not_left_with_node_that_already_hangs(node):
     hung, healthy = node(), node()
     resumed = threading.Event()

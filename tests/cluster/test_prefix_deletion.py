@@ -5,7 +5,16 @@ from itertools import count
 
 import pytest
 
-from raftcache.cache.ops import BLOCKED, DeleteMany, Get, Result, Set, Status, TakeRefreshLease
+from raftcache.cache.ops import (
+    BLOCKED,
+    DeleteMany,
+    DeletionAttempt,
+    Get,
+    Result,
+    Set,
+    Status,
+    TakeRefreshLease,
+)
 from raftcache.cluster import prefix_deletion
 from raftcache.cluster.prefix_deletion import PrefixDeletion
 from raftcache.cluster.request_context import RequestContext
@@ -18,6 +27,7 @@ OTHERS = [b"p", b"px1", b"xp*", b"\0db1:p*1"]
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefix_deletion, "FIRST_KEYS", 2)
     monkeypatch.setattr(prefix_deletion, "SCAN_KEYS", 7)
     monkeypatch.setattr(prefix_deletion, "MAX_CHUNK_KEYS", 3)
 
@@ -29,10 +39,10 @@ def stage() -> Stage:
     return filled
 
 
-def start(stage: Stage, via: str) -> tuple[PrefixDeletion, asyncio.Future[Status]]:
+def start(stage: Stage, via: str, attempt=None) -> tuple[PrefixDeletion, asyncio.Future[Status]]:
     node = stage.node(via)
     context = RequestContext(node.now() + TIMEOUT_S, extensible=True, timeout_s=TIMEOUT_S)
-    deletion = PrefixDeletion(node, context, b"p*", lambda: None)
+    deletion = PrefixDeletion(node, context, b"p*", lambda: None, attempt)
     return deletion, node.process.loop.create_task(deletion.run())
 
 
@@ -63,6 +73,35 @@ def test_prefix_deletion_ends_despite_concurrent_writes(stage: Stage) -> None:
         if done.done():
             break
     assert (done.result(), existing(stage, "n1")) == (Status.OK, OTHERS)
+
+
+@pytest.mark.parametrize("deleted", [0, 1, 20])
+def test_earlier_attempt_spares_keys_written_after_the_repeat(stage: Stage, deleted: int) -> None:
+    cut_off, other = stage.followers(0)
+    deletion, first = start(stage, cut_off, DeletionAttempt(b"name", 0))
+    stage.until(lambda: deletion.deleted >= deleted)
+    stage.isolate(cut_off)
+    assert stage.result(start(stage, other, DeletionAttempt(b"name", 1))[1]) is Status.OK
+    assert existing(stage, other) == OTHERS
+    stage.batch([Set(key, b"new") for key in KEYS], other)
+    stage.cluster.network.heal()
+    assert stage.result(first) is not Status.OK
+    assert existing(stage, other) == KEYS + OTHERS
+
+
+def test_repeat_supersedes_only_earlier_attempts_of_its_own_deletion(stage: Stage) -> None:
+    def run(attempt):
+        stage.batch([Set(key, b"v") for key in KEYS])
+        return stage.result(start(stage, "n1", attempt)[1]), existing(stage, "n1") == OTHERS
+
+    assert run(DeletionAttempt(b"name", 2)) == (Status.OK, True)
+    assert (
+        run(DeletionAttempt(b"name", 1))
+        == run(DeletionAttempt(b"name", 0))
+        == (Status.UNKNOWN, False)
+    )
+    assert existing(stage, "n1") == KEYS + OTHERS
+    assert run(DeletionAttempt(b"other", 0)) == run(None) == (Status.OK, True)
 
 
 @also_busy

@@ -26,6 +26,7 @@ KEYS = [b"p:%02d" % number for number in range(60)]
 def stage(monkeypatch: pytest.MonkeyPatch) -> Stage:
     monkeypatch.setattr(scans, "MAX_COUNT", 7)
     monkeypatch.setattr(prefix_deletion, "MAX_CHUNK_KEYS", 3)
+    monkeypatch.setattr(prefix_deletion, "FIRST_KEYS", 4)
     filled = Stage(size=1, durable=False, groups=1, default_timeout=60.0)
     filled.batch([Set(prefix + key, b"v") for prefix in PREFIXES[:2] for key in KEYS])
     return filled

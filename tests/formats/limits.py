@@ -430,6 +430,13 @@ def _leases() -> Iterator[Log]:
     log.wait_around(4)
     yield log
 
+    log = Log("attempts")
+    for begun, stepping in product(range(3), repeat=2):
+        log.write(Set(b"k", b""), ops.RevokeRefreshLeases(b"k", ops.DeletionAttempt(b"a", begun)))
+        log.write(ops.DeleteMany((b"k",), ops.DeletionAttempt(b"a", stepping)))
+        log.write(ops.RevokeRefreshLeases(b"k", ops.DeletionAttempt(b"a", stepping)))
+    yield log
+
 
 def _transactions() -> Iterator[Log]:
     log = Log("votes")

@@ -21,6 +21,7 @@ from tests.sweeps.world import KEYS, A, B, World, check_outcome
 
 @sweep(revocation, split)
 @patch("raftcache.cluster.prefix_deletion.MAX_CHUNK_KEYS", 2)
+@patch("raftcache.cluster.prefix_deletion.FIRST_KEYS", 3)
 async def test_prefix_deletion_is_complete(world: World) -> None:
     async with world.swept(atomic=False) as client:
         reply = await client.http("DELETE /v1/keys?prefix=k:")
