@@ -51,23 +51,17 @@ nav:
       - "Tutorial: failover with Docker": getting-started/docker-tutorial.md
       - Fault-injection harness: development/fault-injection.md
   - Develop:
-      - Read and write keys: develop/http.md
       - Python client: develop/python.md
-      - Go, Java and TypeScript clients: develop/generated-clients.md
-      - Cache database results: develop/database.md
       - Invalidate by tag: develop/tags.md
-      - Compare-and-set and locks: develop/compare-and-set.md
-      - Watch keys for changes: develop/watch.md
-      - Idempotent retries: develop/idempotent-retries.md
-      - Batches and transactions: develop/transactions.md
-      - Cache stampedes: develop/cache-stampedes.md
       - Near cache: develop/near-cache.md
-      - Rate limits: develop/rate-limits.md
-      - Sessions: develop/sessions.md
-      - Queues: develop/queues.md
       - Web frameworks: develop/frameworks.md
-      - Client failover: develop/client-failover.md
-      - Write a client: develop/write-a-client.md
+      - Recipes: develop/recipes.md
+      - Read and write keys: develop/http.md
+      - Compare-and-set and locks: develop/compare-and-set.md
+      - Batches and transactions: develop/transactions.md
+      - Watch keys for changes: develop/watch.md
+      - Failover with Redis clients: develop/client-failover.md
+      - Generate or write a client: develop/write-a-client.md
       - Testing with pytest: develop/testing.md
   - Operate:
       - Deploy with systemd: operate/systemd.md

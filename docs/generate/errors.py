@@ -41,7 +41,7 @@ When the cluster cannot complete a write, an application must distinguish two er
 
 An operation that was not applied is safe to retry on any node. An operation with an unknown outcome
 may have been applied, or may be applied later. Retry it only if it is idempotent or has an
-[`Idempotency-Key`](../develop/idempotent-retries.md). If the connection fails before the response
+[`Idempotency-Key`](../develop/http.md#retry-safely). If the connection fails before the response
 arrives, the outcome is also unknown.
 
 ## HTTP problem types
@@ -105,7 +105,7 @@ _PROBLEMS: Final = {
     " records. This attempt changed nothing. See"
     " [Dated writes](../develop/write-a-client.md#dated-writes).",
     "too-many-idempotency-keys": "The group cannot store another plain `Idempotency-Key`. See"
-    " [Retention](../develop/idempotent-retries.md#retention).",
+    " [Retention](../develop/http.md#retention).",
     "aborted": "Another operation in the atomic batch failed. See the result of that operation.",
     "headers-too-large": "The request exceeds the [limits on headers](limits.md#http).",
     "internal-error": "The node encountered an unexpected error. See its log.",

@@ -1,4 +1,4 @@
-"""Runs the examples of the database guide, and reproduces the limits that it states."""
+"""Runs the examples of the database recipe, and reproduces the limits that it states."""
 
 from pathlib import Path
 
@@ -6,12 +6,11 @@ import pytest
 
 from raftcache.testing.local_cluster import LocalCluster
 from tests.support.docs.commands import run_python
-from tests.support.docs.pages import blocks
-from tests.support.docs.recipes import SET_UP_DJANGO
+from tests.support.docs.recipes import DATABASE_HEADINGS, SET_UP_DJANGO, recipe
 
 pytestmark = pytest.mark.integration
 
-EXAMPLE, RACE, DJANGO = (block.text for block in blocks("docs/develop/database.md", "python"))
+EXAMPLE, RACE, DJANGO = map(recipe, DATABASE_HEADINGS)
 PLAIN_FILL = """
 def plain_fill(function):
     def call(name):

@@ -1,6 +1,6 @@
-"""Tests of ``generated-clients.md``, with its own commands and programs.
+"""Tests of the generator commands in ``write-a-client.md``, with ``examples/generated-clients``.
 
-The programs in ``generated_clients/`` use the guide's connection code to call more endpoints.
+The programs in ``generated_clients/`` use the examples' connection code to call more endpoints.
 """
 
 import os
@@ -8,7 +8,6 @@ import re
 import shutil
 import subprocess
 import sys
-import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,7 +18,7 @@ from raftcache.testing.cluster import Cluster
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster
 from tests.support.clients import packages
 from tests.support.docs.commands import with_cluster_ports
-from tests.support.docs.pages import read, shell_lines
+from tests.support.docs.pages import shell_lines
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.native.http import HttpClient, shared_server
 from tests.support.paths import ROOT
@@ -28,13 +27,10 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
-PAGE = "docs/develop/generated-clients.md"
+PAGE = "docs/develop/write-a-client.md"
+EXAMPLES = ROOT / "examples/generated-clients"
 PROGRAMS = ROOT / "tests/docs/generated_clients"
 DOWNLOAD, INSTALL, GO_MODULE, GO, JAVA, TYPESCRIPT = shell_lines(PAGE)
-FILES = {
-    name: textwrap.dedent(text)
-    for name, text in re.findall(r'```\w+ title="(.*?)"\n(.*?)^ *```$', read(PAGE), re.M | re.S)
-}
 
 
 def run(directory: Path, command: str, environment: dict[str, str] | None = None) -> str:
@@ -56,7 +52,7 @@ def run(directory: Path, command: str, environment: dict[str, str] | None = None
 
 def documented_output(name: str) -> list[str]:
     """Return the comments of the lines that print."""
-    return re.findall(r"(?:[pP]rintln|console\.log)\(.* // (.*)", FILES[name])
+    return re.findall(r"(?:[pP]rintln|console\.log)\(.* // (.*)", (EXAMPLES / name).read_text())
 
 
 def environment_of(cluster: Cluster) -> dict[str, str]:
@@ -74,8 +70,7 @@ def generator() -> Path:
 def generate(directory: Path, demo: LocalCluster, command: str) -> None:
     program("curl", "curl")
     shutil.copytree(PROGRAMS, directory, dirs_exist_ok=True)
-    for name, text in FILES.items():
-        (directory / name).write_text(text)
+    shutil.copytree(EXAMPLES, directory, dirs_exist_ok=True)
     run(directory, with_cluster_ports(demo, DOWNLOAD))
     command = f"{sys.executable} {generator()}/bin/{command}"
     run(directory, command, {"PYTHONPATH": str(generator())})
@@ -111,7 +106,7 @@ def secured() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def go(demo: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a directory with the guide's program ``shop`` and the tests ``shop.test``."""
+    """Return a directory with the example program ``shop`` and the tests ``shop.test``."""
     program("go", "golang-go")
     directory = tmp_path_factory.mktemp("go")
     generate(directory, demo, GO)

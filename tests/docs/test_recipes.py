@@ -28,6 +28,7 @@ from tests.support.docs.pages import blocks, match_output, read, shell_examples
 from tests.support.docs.recipes import (
     CELERY,
     CLIENT_PAGE,
+    DATABASE_HEADINGS,
     DJANGO,
     DJANGO_WORKER,
     FRAMEWORKS_PAGE,
@@ -36,8 +37,8 @@ from tests.support.docs.recipes import (
     PACKAGES,
     PRINTED,
     RATE_LIMIT_WORKER,
-    RATE_LIMITS_PAGE,
     RECIPE_CHECKS,
+    RECIPES_PAGE,
     RUN_WORKERS,
     SESSION_WORKER,
     START_TIMEOUT_S,
@@ -52,7 +53,7 @@ def http_program(page: str, language: str) -> str:
     return "\n".join(
         block.text
         for block in blocks(page, language)
-        if block.heading not in (*RECIPE_CHECKS, "Celery", "Express")
+        if block.heading not in (*RECIPE_CHECKS, *DATABASE_HEADINGS, "Celery", "Express")
     )
 
 
@@ -157,7 +158,7 @@ def test_celery_recipe_survives_failure_of_its_node(
 ) -> None:
     text = recipe("Celery")
     if password:
-        url, option = re.findall(r"`([^`\n]*PASSWORD[^`\n]*)`", read("docs/develop/queues.md"))
+        url, option = re.findall(r"`([^`\n]*PASSWORD[^`\n]*)`", read(RECIPES_PAGE))
         text = text.replace("sentinel://", url).replace('kwargs": {', f'kwargs": {{{option}, ')
         monkeypatch.setenv("RAFTCACHE_PASSWORD", "PASSWORD")
     libraries = packages.directory("celery", "celery[redis]==5.7.0")
@@ -222,7 +223,7 @@ def test_recipe_settings_and_install_command_are_valid(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     members = '[[members]]\nid = "n1"\npeer = "127.0.0.1:1"\nhttp = "127.0.0.1:2"\n'
     no_evict_prefixes: list[str] = []
-    for settings in blocks(RATE_LIMITS_PAGE, "toml"):
+    for settings in blocks(RECIPES_PAGE, "toml"):
         path.write_text(f'node = "n1"\nmemory = true\n{settings.text}{members}')
         no_evict_prefixes += load({}, path).no_evict_prefixes
     assert no_evict_prefixes == ["rate:"]

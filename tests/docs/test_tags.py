@@ -10,7 +10,7 @@ from tests.support.docs.commands import (
     run_python,
     with_cluster_ports,
 )
-from tests.support.docs.pages import blocks, shell_examples
+from tests.support.docs.pages import blocks, read, shell_examples
 from tests.support.docs.recipes import SET_UP_DJANGO
 from tests.support.programs import program
 
@@ -20,7 +20,7 @@ PAGE = "docs/develop/tags.md"
 FIRST, *OTHERS = (block.text for block in blocks(PAGE, "python"))
 DEFINITIONS = FIRST.partition("assert ")[0]
 (DJANGO,) = (block.text for block in blocks(PAGE, "py"))
-(RECIPE,) = (block.text for block in blocks(PAGE, "js"))
+RECIPE = read("examples/tags.mjs")
 MODELS = """
 from django.db import models
 
@@ -77,8 +77,8 @@ def test_recipe_shares_results_and_tags_with_python(cluster):
     functions = RECIPE.partition("console.log")[0]
     assert run_node(cluster, RECIPE) == ["40", "40", "45"]
     run_python(cluster, DEFINITIONS + "assert price(9) == 45; set_price(9, 50); price(8)")
-    read = "console.log(await price(8), await price(9)); await invalidate('product:8');"
-    assert run_node(cluster, functions + read) == ["25", "40"]
+    reads = "console.log(await price(8), await price(9)); await invalidate('product:8');"
+    assert run_node(cluster, functions + reads) == ["25", "40"]
     run_python(cluster, DEFINITIONS + "prices[8] = 0; assert price(8) == 0")
 
 

@@ -8,6 +8,15 @@ A field has one of two forms, so a key can be parsed from left to right in only 
 
 Both are the same in every process, because ``invalidate`` must find the key. It also deletes the
 key's *variants*, because an ID often reaches a reader as ``"7"`` and a writer as ``7``.
+
+- An enum, a ``Decimal`` or a path has the plain form only if the parameter's annotation names its
+  type, which must be defined before the function.
+- A dataclass, a Pydantic model or a ``SecretStr`` appears as a digest of its contents. A field that
+  was set to its default counts as unset.
+- A time with a named zone or with ``fold=1`` has its own key, because noon in Denver differs from
+  noon in Phoenix.
+- A format spec never merges unequal values, such as 1.001 and 1.002 in ``{price:.2f}``.
+- The end of a long key is replaced by a digest.
 """
 
 import _string  # type: ignore[import-not-found]

@@ -2,6 +2,9 @@
 
 This module is imported only once the application has a tracer provider. A span has the type of an
 exception, but neither its message nor its traceback, which can contain keys and values.
+
+A missing key and a ``Conflict`` are not errors. Near cache hits, discovery and health checks have
+no spans. Locks are renewed together, so ``renew_lock`` appears in the trace of only one of them.
 """
 
 import contextlib

@@ -26,21 +26,19 @@ call_command("migrate", run_syncdb=True)
 CLIENT_PAGE = "docs/develop/write-a-client.md"
 FAILOVER_PAGE = "docs/develop/client-failover.md"
 FRAMEWORKS_PAGE = "docs/develop/frameworks.md"
-RATE_LIMITS_PAGE = "docs/develop/rate-limits.md"
+RECIPES_PAGE = "docs/develop/recipes.md"
 TESTING_PAGE = "docs/develop/testing.md"
 """Only its shell example runs here. tests/testing/test_plugin.py runs its Python examples."""
 GUIDES = (
     "docs/develop/http.md",
     "docs/develop/compare-and-set.md",
-    "docs/develop/idempotent-retries.md",
     "docs/develop/transactions.md",
-    "docs/develop/cache-stampedes.md",
-    RATE_LIMITS_PAGE,
-    "docs/develop/sessions.md",
-    "docs/develop/queues.md",
+    RECIPES_PAGE,
     "docs/develop/watch.md",
     FRAMEWORKS_PAGE,
 )
+DATABASE_HEADINGS = ("Cache database results", "A racing fill is discarded", "Cache a Django query")
+"""The sections whose examples tests/docs/test_database.py runs."""
 CACHE_IMPORT = re.compile(r"^from cache import .*\n", re.MULTILINE)
 PRINTED = re.compile(r"(?:print|console\.log)\(.* (?:#|//) (.+)")
 """A line that prints, with the expected output in its comment."""
