@@ -12,7 +12,7 @@ imagePullSecrets: []
 
 resources:
   limits:
-    # The size of each node. 1Gi holds about 600 MB of keys and values (docs/operate/sizing.md).
+    # The size of each node. docs/operate/sizing.md shows how much data it holds.
     # Below 512Mi, large requests may not fit. To change it later, see docs/operate/containers.md.
     # To run without a limit, set this to null, and give the size as requests.memory.
     memory: 1Gi
