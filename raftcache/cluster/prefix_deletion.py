@@ -10,8 +10,8 @@ therefore finds every key that existed when it began, despite failovers, replica
 Concurrent writes cannot keep it from ending (see ``FullScan``).
 
 A client may repeat a deletion while the first node hangs or is cut off. That node must not go on
-later, and delete keys that were written after the repeat had succeeded. The client therefore numbers
-its attempts. With the revocation, a repeat records its number in every group, which from then on
+later, and delete keys that were written after the repeat had succeeded. The client therefore
+numbers its attempts. With the revocation, a repeat records its number in every group, which then
 rejects the steps of earlier attempts. The record lasts for ``idempotency_key_ttl``.
 """
 

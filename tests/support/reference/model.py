@@ -29,7 +29,7 @@ from raftcache.cache.engine import participant, vote_receipts
 from raftcache.cache.engine.records import Record, StringRecord, decode_page
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.engine.reply_limit import REPLY_TOO_LARGE
-from raftcache.cache.engine.sessions import fingerprint
+from raftcache.cache.engine.sessions import ATTEMPT_PREFIX, fingerprint
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.protection import BUILT_IN_NAMES, BUILT_IN_PREFIXES
 from raftcache.cache.keyspace.ring import FULL_ARC, NO_ARC, Arc
@@ -775,6 +775,11 @@ class ReferenceModel(SessionModel):
                 for key in [*self.refresh_leases]:
                     if key.startswith(op.prefix) and not database_of(key):
                         del self.refresh_leases[key]
+                if op.attempt and op.attempt.number:
+                    use = ATTEMPT_PREFIX + op.attempt.name, op.attempt.number, bytes(16)
+                    if known := self._check_session(*use):
+                        return known
+                    self._remember(*use, Result(Status.OK))
                 return Result(Status.OK)
             case ReleaseRefreshLease():
                 if op.token == self._lease_token(op.key) or self._owns_lease(op):
@@ -1100,6 +1105,10 @@ class ReferenceModel(SessionModel):
 
     def _commit(self, op: Any) -> Result:
         """Apply a key operation or an ``Atomic``, rolling it back completely on failure."""
+        if type(op) is DeleteMany and op.attempt and self._evaluated is None:
+            latest = self.sessions.get(ATTEMPT_PREFIX + op.attempt.name)
+            if latest is not None and op.attempt.number < latest.seq:
+                return Result(Status.DATE_SUPERSEDED)
         before = {key: self.entries.get(key) for key in keys_of(op)}
         version = self.version
         parts = op.ops if type(op) is Atomic else (op,)
