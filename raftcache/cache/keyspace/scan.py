@@ -8,14 +8,14 @@ therefore continue on another leader, and returns every key that exists througho
   The hash table cannot provide this order, because each replica has its own secret seed.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from raftcache.cache.databases import PREFIXES, database_of, name_of
-from raftcache.cache.keyspace import hash_slots
 from raftcache.cache.keyspace.glob import Glob, literal_prefix
 from raftcache.cache.keyspace.ring import Arc, halves
 from raftcache.cache.keyspace.table import HASH_BITS, IndexItem, Table, index_item
@@ -51,14 +51,22 @@ def prefix_of(op: Scan) -> bytes:
 def candidates(table: Callable[[], Table], op: Scan) -> Iterator[IndexItem]:
     """Yield the items that ``op`` examines. The table may change or be replaced in between."""
 
-    def walk(hashed: bool, rank: int, start: bytes, prefix: bytes) -> Iterator[IndexItem]:
+    def fetch(hashed: bool, rank: int, start: bytes, prefix: bytes) -> Iterator[list[IndexItem]]:
         end = op.database + 1 << HASH_BITS * hashed
+
+        def is_beyond(item: IndexItem) -> bool:
+            return item[0] >= end or not item[1].startswith(prefix)
+
         while items := table().walk(hashed, rank, start, FETCHED_KEYS):
-            for rank, key in items:
-                if rank >= end or not key.startswith(prefix):
-                    return
-                yield rank, key
+            if is_beyond(items[-1]):
+                yield items[: bisect_left(items, True, key=is_beyond)]
+                return
+            yield items
+            rank, key = items[-1]
             start = key + b"\0"
+
+    def walk(hashed: bool, rank: int, start: bytes, prefix: bytes) -> Iterator[IndexItem]:
+        return chain.from_iterable(fetch(hashed, rank, start, prefix))
 
     base = PREFIXES[op.database]
     prefix = prefix_of(op)
@@ -107,18 +115,9 @@ class FullScan:
         return page.decode_keys()
 
 
-def matcher(
-    pattern: bytes | None,
-    slot: int,
-    database: int = 0,
-    slot_of: Callable[[bytes], int] = hash_slots.slot_of,
-) -> Callable[[bytes], bool]:
-    """Return a filter for stored keys. A pattern of None and a negative slot match every key."""
-
-    def in_scope(key: bytes) -> bool:
-        return database_of(key) == database and (slot < 0 or slot_of(key) == slot)
-
+def matcher(pattern: bytes | None, database: int = 0) -> Callable[[bytes], bool]:
+    """Return a filter for the stored keys of ``database``. A pattern of None matches every name."""
     if pattern is None or pattern == b"*":
-        return in_scope
+        return lambda key: database_of(key) == database
     matches = Glob(pattern).matches
-    return lambda key: in_scope(key) and matches(name_of(key))
+    return lambda key: database_of(key) == database and matches(name_of(key))

@@ -76,7 +76,7 @@ class KeyspaceView:
         self, database: int, pattern: bytes | None = None, kind: bytes = b""
     ) -> Iterator[list[bytes]]:
         """Yield the keys that match the glob ``pattern`` and have the type ``kind``, in pages."""
-        matches = matcher(pattern, -1, database)
+        matches = matcher(pattern, database)
         changed = set[bytes]()
         page = list[bytes]()
         for key, _, exists in self._changes(database):

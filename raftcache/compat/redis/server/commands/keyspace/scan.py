@@ -199,7 +199,8 @@ async def _visible_page(session: Session, op: Scan, point: int, limit: int) -> V
 
 def visible_names(session: Session, keys: list[bytes]) -> list[bytes]:
     """Return the key names that the user may access. Redis would return all of them."""
-    return session.user.visible_keys([*map(name_of, keys)], session.database)
+    names = [*map(name_of, keys)] if session.database else keys
+    return session.user.visible_keys(names, session.database)
 
 
 async def _collect_keys(

@@ -160,8 +160,8 @@ async def test_getkeysinslot_finds_keys_by_slot(served: Served) -> None:
 
 @given(st.binary(max_size=12), st.binary(max_size=12))
 def test_any_glob_pattern_compiles(pattern: bytes, key: bytes) -> None:
-    assert matcher(pattern, -1)(key) in (True, False)
-    assert matcher(b"*" + re.sub(rb"([*?\[\\])", rb"\\\1", key) + b"*", -1)(b"x" + key + b"y")
+    assert matcher(pattern)(key) in (True, False)
+    assert matcher(b"*" + re.sub(rb"([*?\[\\])", rb"\\\1", key) + b"*")(b"x" + key + b"y")
 
 
 @pytest.mark.parametrize(("queued", "reading"), [(0.0, 0.5), (0.5, 0.0)])
