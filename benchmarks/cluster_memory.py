@@ -31,8 +31,9 @@ from raftcache.common.units import format_size, parse_size
 from raftcache.config import split_address
 from raftcache.config.memory import (
     MIN_CONNECTION_BYTES,
-    MIN_POOL_BYTES,
     capacity_bytes,
+    default_connection_bytes,
+    overhead_bytes,
     resident_bound,
 )
 from raftcache.testing.local_cluster import PYTHON, ClusterSpec, LocalCluster, cluster_status
@@ -349,7 +350,7 @@ def plot(sampler: Sampler, phases: list[tuple[str, float]], args: argparse.Names
     for size, text, color in (
         (bound, "bound", "firebrick"),
         (args.max_memory, "max_memory", "dimgray"),
-        (capacity_bytes(args.max_memory), "capacity", "dimgray"),
+        (_capacity(args), "capacity", "dimgray"),
     ):
         axes.axhline(size / MB, color=color, linestyle="--", linewidth=1)
         axes.text(
@@ -366,11 +367,18 @@ def plot(sampler: Sampler, phases: list[tuple[str, float]], args: argparse.Names
     figure.savefig(args.plot, dpi=110)
 
 
+def _overhead(args: argparse.Namespace) -> int:
+    pool = args.max_memory_clients
+    return overhead_bytes(pool, default_connection_bytes(args.max_memory), pool // 2)
+
+
+def _capacity(args: argparse.Namespace) -> int:
+    return capacity_bytes(args.max_memory, _overhead(args))
+
+
 def _bound(args: argparse.Namespace) -> int:
-    """Return the node's bound, without the parts for requests and connections that are not sent."""
-    unused = MIN_CONNECTION_BYTES + max(0, MIN_POOL_BYTES - args.max_memory_clients)
-    capacity = capacity_bytes(args.max_memory, args.max_memory_clients)
-    return int(resident_bound(capacity, args.max_memory_clients) - unused)
+    """Return the node's bound, without the part for connections that are not opened."""
+    return resident_bound(_capacity(args), _overhead(args)) - MIN_CONNECTION_BYTES
 
 
 def _describe(args: argparse.Namespace) -> str:
@@ -408,7 +416,7 @@ def main() -> int:
         "policy": args.policy,
         "no_evict_prefixes": ["s"],
     }
-    capacity = capacity_bytes(args.max_memory)
+    capacity = _capacity(args)
     bound = _bound(args)
     print(f"{_describe(args)}; capacity {capacity // MB} MB, bound {bound // MB} MB")
     print(

@@ -27,7 +27,7 @@ import uvloop
 from measuring import machine
 from measuring.stats import format_number, text_table
 
-from raftcache.config.memory import MAX_POOL_BYTES, MB, default_connection_bytes, resident_bound
+from raftcache.config.memory import MB, default_overhead_bytes, resident_bound
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status
 from raftcache.tools.loadgen.load import fill, parse_address
 from raftcache.tools.loadgen.protocols import DIALECTS, resp_request
@@ -195,7 +195,7 @@ def main() -> int:
     )  # Allow for uneven groups and per-entry overhead.
     capacity = int(args.megabytes * overhead_factor) * MB
     settings = {
-        "max_memory": resident_bound(capacity, MAX_POOL_BYTES, default_connection_bytes(2**40)),
+        "max_memory": resident_bound(capacity, default_overhead_bytes(2**40)),
         "leader_placement": "spread",
     }
     with tempfile.TemporaryDirectory(prefix="raftcache-growth-") as directory:

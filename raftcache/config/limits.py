@@ -2,7 +2,12 @@
 
 from typing import Final, Literal, NamedTuple
 
-from raftcache.config.memory import FEATURE_DIVISOR, MIN_POOL_BYTES, POOL_PER_REQUEST
+from raftcache.config.memory import (
+    FEATURE_DIVISOR,
+    MIN_POOL_BYTES,
+    MIN_WORK_BYTES,
+    POOL_PER_REQUEST,
+)
 from raftcache.config.tuning import MAX_WORK_STEPS, Tuning
 from raftcache.config.types import Duration, Size, setting
 
@@ -86,8 +91,8 @@ class Limits(Tuning):
         "Limits",
         "Part of `max_memory` for the requests, replies and scripts in progress. Large requests"
         " wait their turn for it. One Redis command or transaction may have a third of this size."
-        " A value above the default reduces the capacity. Must be at least twice the largest"
-        " batch, response, or key and value.",
+        " A higher value reduces the capacity, and a lower one adds to it. Must be at least twice"
+        " the largest batch, response, or key and value.",
         redis="maxmemory-clients",
         default=MIN_POOL_BYTES,
         shown_default="`96mb`, rising to `384mb` in a node of 4 GB, and at least 3 times the"
@@ -106,7 +111,7 @@ class Limits(Tuning):
         """Raise the internal limits that would contradict the settings."""
         frame = self.max_payload_bytes + FRAME_OVERHEAD_BYTES
         self._derive("max_frame", max(self.max_frame, frame))
-        self._derive("max_work_bytes", max(self.max_memory_clients, MIN_POOL_BYTES))
+        self._derive("max_work_bytes", max(self.max_memory_clients, MIN_WORK_BYTES))
         self._derive("max_script_memory", min(self.max_work_bytes * 2 // 3, MAX_SCRIPT_BYTES))
         self._derive("max_watch_history", self.max_memory_clients // FEATURE_DIVISOR)
         self._derive("max_near_cache_memory", self.max_memory_clients // FEATURE_DIVISOR)

@@ -19,8 +19,7 @@ from raftcache.config.memory import (
     MIN_BOUND_BYTES,
     MIN_CAPACITY_BYTES,
     capacity_bytes,
-    default_connection_bytes,
-    default_pool_bytes,
+    default_overhead_bytes,
     file_bytes,
     resident_bound,
 )
@@ -32,6 +31,13 @@ from tests.support.paths import ROOT
 
 MB = 1024**2
 NODE = {"node": "n1", "members": "n1=127.0.0.1:7001/127.0.0.1:8001", "memory": True}
+SMALL = {
+    "max_clients": 100,
+    "max_memory_clients": "24mb",
+    "max_batch_bytes": "8mb",
+    "max_response_bytes": "8mb",
+    "max_value_bytes": "1mb",
+}
 
 
 def test_capacity_never_falls_and_fits_its_bound() -> None:
@@ -40,8 +46,25 @@ def test_capacity_never_falls_and_fits_its_bound() -> None:
     assert capacities == sorted(capacities)
     for size, capacity in zip(sizes, capacities, strict=True):
         if size >= MIN_BOUND_BYTES:
-            parts = default_pool_bytes(size), default_connection_bytes(size)
-            assert resident_bound(capacity, *parts) <= size
+            assert resident_bound(capacity, default_overhead_bytes(size)) <= size
+
+
+@pytest.mark.parametrize("size_mb", [200, 400, 512, 1024, 4096, 16384])
+@pytest.mark.parametrize("limits", [{"max_clients": 100}, {"max_memory_clients": "64mb"}, SMALL])
+def test_smaller_limits_add_capacity_within_the_bound(size_mb, limits):
+    default = Settings(**NODE, max_memory=size_mb * MB)
+    small = Settings(**NODE, max_memory=size_mb * MB, **limits)
+    assert small.capacity_bytes >= default.capacity_bytes + (size_mb >= 512) * 25 * MB
+    if small.capacity_bytes > default.capacity_bytes:
+        assert resident_bound(small.capacity_bytes, small.overhead_bytes) <= size_mb * MB
+    assert small.max_work_bytes == small.max_memory_clients
+    assert small.max_memory_for(small.capacity_bytes) <= size_mb * MB
+
+
+def test_open_file_limit_adds_no_capacity(monkeypatch):
+    monkeypatch.setattr(serve, "allow_clients", lambda _: 100)
+    settings = Settings(**NODE)
+    assert serve._apply_open_file_limit(settings).capacity_bytes == settings.capacity_bytes
 
 
 @pytest.mark.parametrize(
@@ -53,10 +76,12 @@ def test_capacity_never_falls_and_fits_its_bound() -> None:
         ({"max_memory": "1gb"}, 593, 96),
         ({"max_memory": "4gb"}, 2930, 384),
         ({"max_memory": "1gb", "max_memory_clients": "196mb"}, 505, 196),
-        ({"max_memory": "1gb", "max_memory_clients": "64mb"}, 593, 64),
+        ({"max_memory": "1gb", "max_memory_clients": "64mb"}, 621, 64),
         ({"max_memory": "1gb", "max_batch_bytes": "64mb"}, 508, 192),
         ({"max_memory": "1gb", "max_clients": "10000"}, 566, 96),
-        ({"max_memory": "1gb", "max_clients": "10"}, 593, 96),
+        ({"max_memory": "1gb", "max_clients": "10"}, 651, 96),
+        ({"max_memory": "1gb", **SMALL}, 733, 24),
+        ({"max_memory": "16gb", "max_clients": "10000"}, 13425, 384),
         ({"max_memory": "4gb", "cgroup_limit": "1gb"}, 593, 96),
         ({"cgroup_limit": "256mb"}, 96, 96),
         ({"cgroup_limit": "192mb"}, 32, 96),

@@ -52,11 +52,13 @@ def test_parts_add_up_to_max_memory() -> None:
 
 def test_examples_follow_the_division_of_memory() -> None:
     text = " ".join(read("docs/operate/sizing.md").split())
-    reduced = memory.capacity_bytes(GB, 192 * MB)
+    reduced = memory.capacity_bytes(
+        GB, memory.overhead_bytes(192 * MB, memory.MIN_CONNECTION_BYTES)
+    )
     assert f'`max_memory_clients = "192mb"` leaves a capacity of {megabytes(reduced)}' in text
     small = memory.capacity_bytes(256 * MB)
     assert f"`256mb` has a capacity of {megabytes(small)}" in text
-    bound = memory.resident_bound(small, memory.MIN_POOL_BYTES)
+    bound = memory.resident_bound(small, memory.default_overhead_bytes(256 * MB))
     assert f"in this case {bound / MB:.0f} MB" in text
 
 

@@ -65,6 +65,9 @@ A *use* is a large request of an ordinary application. The cache is filled again
 - ``http-get``, ``http-batch``, ``mc-get``: Simultaneous reads of 1,000 values of 16 KB: 40 by
   ``/v1/batch/get``, 20 by ``/v1/batch``, or 40 over memcached.
 
+With ``--small-limits``, the nodes have ``contained.SMALL_LIMITS`` and thus a larger capacity. The
+connections are fewer, and the uses smaller (``uses.SMALL_USES``).
+
 Each step prints the ``payload``, which is the share of keys and values in the limit, and the
 ``margin``. That is the share that remained at the ``peak`` of any cgroup. The peak is the sum of
 these columns, and excludes the page cache:

@@ -3,7 +3,7 @@
 import json
 import shutil
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -14,7 +14,8 @@ from jepsen_like.live.lasting_command import ProtectedClient
 from jepsen_like.live.system import SystemOptions
 from jepsen_like.live.systems.proxy import ProxyNetwork
 from jepsen_like.live.systems.raftcache_processes import RaftcacheSystem
-from raftcache.config.memory import capacity_bytes, default_pool_bytes, resident_bound
+from raftcache.config import Settings
+from raftcache.config.memory import resident_bound
 from raftcache.testing.local_cluster import PYTHON
 
 NODES: Final = 3
@@ -47,17 +48,25 @@ class _DirectNetwork(ProxyNetwork):
 class LargeCluster(RaftcacheSystem):
     """Durable nodes with default settings and one spare. The workers use only protected keys."""
 
-    def __init__(self, max_memory: int) -> None:
+    uses_tls = False
+
+    def __init__(self, max_memory: int, limits: Mapping[str, object] | None = None) -> None:
         super().__init__(SystemOptions(NODES, GROUPS, spares=1), _DirectNetwork())
         self.max_memory = max_memory
-        pool = default_pool_bytes(max_memory)
-        self.resident_bound = max(max_memory, resident_bound(capacity_bytes(max_memory), pool))
+        self.limits = {**(limits or {})}
+        members = "n1=127.0.0.1:1/127.0.0.1:2"
+        values = {"node": "n1", "members": members, "memory": True, "max_memory": max_memory}
+        node = Settings(**values, **self.limits)
+        if self.uses_tls:
+            node = Settings(**values, **self.limits, tls_cert_file="cert", tls_key_file="key")
+        self.capacity = node.capacity_bytes
+        self.resident_bound = max(max_memory, resident_bound(self.capacity, node.overhead_bytes))
         self.figures = Figures()
         self.latest: dict[str, probe.Sample] = {}
         self._offsets: Counter[Path] = Counter()
 
     def settings_for_test(self, node: str) -> dict[str, object]:
-        return {"max_memory": self.max_memory}
+        return {"max_memory": self.max_memory, **self.limits}
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
         serve = ("serve", "--config", str(self.directory / f"{node}.toml"))

@@ -14,7 +14,7 @@ from jepsen_like.live.large.cluster import NODES, LargeCluster
 from jepsen_like.live.large.contained import CGROUP_STEPS, TLS_CONNECTIONS, ContainedRun
 from jepsen_like.live.large.probe import proc_bytes
 from jepsen_like.live.large.run import DISK_FACTOR, GB, MB, STEPS, LargeRun, Scenario
-from jepsen_like.live.large.uses import USES
+from jepsen_like.live.large.uses import SMALL_USES, USES
 from jepsen_like.live.system import StartError
 from jepsen_like.live.verdict import results
 from raftcache.common.units import format_bytes, format_size, parse_size
@@ -37,6 +37,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="run each node in a cgroup of --size instead, and send large requests (needs root)",
     )
+    add(
+        "--small-limits",
+        action="store_true",
+        help="with --cgroup: lower max_clients and max_memory_clients, and scale the requests",
+    )
     add("--values", nargs="+", choices=RATES, help="(default: mixed, small; mixed in cgroups)")
     add(
         "--rate",
@@ -52,7 +57,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     steps = dict.fromkeys((*STEPS, *CGROUP_STEPS))
     add("--steps", nargs="*", choices=steps, help="after the fill (default: all)")
-    add("--uses", nargs="+", choices=USES, default=[*USES], help="with --cgroup (default: all)")
+    add("--uses", nargs="+", choices=USES, help="with --cgroup (default: all)")
     add("--directory", type=Path, default="/var/tmp", help="for data and logs (default: /var/tmp)")
     add("--keep", action="store_true", help="keep the report and the logs of a valid run too")
     parser.set_defaults(run=command)
@@ -76,6 +81,10 @@ def _problem(arguments: argparse.Namespace) -> str | None:
     if unavailable := {*(arguments.steps or ())}.difference(_steps(arguments)):
         verb = "is not available with" if arguments.cgroup else "requires"
         return f"the step {min(unavailable)} {verb} --cgroup"
+    if arguments.small_limits and not arguments.cgroup:
+        return "--small-limits requires --cgroup"
+    if arguments.small_limits and (large := {*(arguments.uses or ())} - SMALL_USES.keys()):
+        return f"the use {min(large)} is not available with --small-limits"
     if arguments.cgroup and arguments.keys:
         return "--keys is not available with --cgroup, which needs full nodes"
     if any(x is not None and x <= 0 for x in (arguments.rate, arguments.keys, arguments.missed)):
@@ -101,7 +110,9 @@ def _test(values: str, arguments: argparse.Namespace) -> int:
     rate = arguments.rate or steady_rate(values, size)
     directory = Path(tempfile.mkdtemp(prefix="raftcache-large-", dir=arguments.directory.resolve()))
     steps = _steps(arguments)
-    scenario = Scenario(size, values, rate, arguments.keys, arguments.missed, steps, arguments.uses)
+    small = arguments.small_limits
+    uses = arguments.uses or [*(SMALL_USES if small else USES)]
+    scenario = Scenario(size, values, rate, arguments.keys, arguments.missed, steps, uses, small)
     if arguments.cgroup:
         allow_open_files((NODES + 1) * TLS_CONNECTIONS)
         run: LargeRun = ContainedRun(scenario, directory)

@@ -5,7 +5,7 @@ import contextlib
 import os
 import shutil
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import count, cycle, islice, repeat
@@ -18,6 +18,7 @@ from jepsen_like.live.large.run import MB, POLL_S, LargeRun, Scenario
 from jepsen_like.live.large.uses import (
     CREATE_USER,
     PREFIX,
+    SMALL_USES,
     USES,
     Command,
     Connection,
@@ -28,7 +29,6 @@ from jepsen_like.live.large.uses import (
 )
 from jepsen_like.live.lasting_command import PROTECTED, TIMEOUT_S
 from jepsen_like.live.systems.raftcache_processes import format_address
-from raftcache.config.memory import capacity_bytes
 from raftcache.testing.launcher import ServerProcess
 from raftcache.testing.local_cluster import PYTHON, serve_command
 
@@ -39,6 +39,15 @@ MIN_FILL: Final = 0.98
 SAMPLE_S: Final = 0.02
 HEALTH_CHECK_S: Final = 5.0
 TLS_CONNECTIONS: Final = 1000
+SMALL_LIMITS: Final = {
+    "max_clients": 200,
+    "max_memory_clients": "24mb",
+    "max_batch_bytes": "8mb",
+    "max_response_bytes": "8mb",
+    "max_value_bytes": "1mb",
+}
+SMALL_CONNECTIONS: Final = 120
+"""Replaces ``TLS_CONNECTIONS``, and leaves room for the other clients within ``SMALL_LIMITS``."""
 MAX_HANDSHAKES: Final = 200
 """1,000 at once can block this process for over 5 s, after which a node aborts them."""
 BURSTS: Final = ((200_000, 1), (20_000, 3))
@@ -63,10 +72,12 @@ _ROW: Final = "{:<21}{:>7}{:>9}{:>8}{:>9}{:>6}{:>9}{:>8}{:>9}"
 
 
 class ContainedCluster(LargeCluster):
-    """Nodes without memory settings, whose ports accept both TLS and plaintext."""
+    """Nodes without ``max_memory``, whose ports accept both TLS and plaintext."""
 
-    def __init__(self, limit: int) -> None:
-        super().__init__(limit)
+    uses_tls = True
+
+    def __init__(self, limit: int, limits: Mapping[str, object] | None = None) -> None:
+        super().__init__(limit, limits)
         self.cgroups = NodeCgroups(self.nodes, limit)
         self._helpers: list[ServerProcess] = []
 
@@ -78,7 +89,7 @@ class ContainedCluster(LargeCluster):
         await super().prepare()
 
     def settings_for_test(self, node: str) -> dict[str, object]:
-        return {"tls_only": False}
+        return {"tls_only": False, **self.limits}
 
     def commands(self, node: str) -> Sequence[Sequence[str]]:
         return [self.cgroups.command(node, serve_command(self.directory / f"{node}.toml"))]
@@ -109,7 +120,10 @@ class ContainedRun(LargeRun):
     linger_s = 0.0
 
     def __init__(self, scenario: Scenario, directory: Path) -> None:
-        super().__init__(scenario, directory, ContainedCluster(scenario.size))
+        limits = SMALL_LIMITS if scenario.small_limits else None
+        super().__init__(scenario, directory, ContainedCluster(scenario.size, limits))
+        self._connection_count = SMALL_CONNECTIONS if limits else TLS_CONNECTIONS
+        self._uses = SMALL_USES if limits else USES
         self._connections: dict[str, list[Connection]] = {}
         self._new_keys = count(2**40)
         self._failed_before = 0
@@ -165,7 +179,7 @@ class ContainedRun(LargeRun):
             for node in self.system.nodes:
                 address = self.system.address(node, "resp")
                 connections = self._connections.setdefault(node, [])
-                for _ in range(TLS_CONNECTIONS):
+                for _ in range(self._connection_count):
                     connections.append(await Connection.open(address))
             request = encode([("MGET", *keys)])
             for connections in self._connections.values():
@@ -189,7 +203,7 @@ class ContainedRun(LargeRun):
 
         await self._run([("SET", f"{PROTECTED}page", os.urandom(20_000))])
         for node in self.system.nodes:
-            await self._succeed(connect(node) for _ in range(TLS_CONNECTIONS))
+            await self._succeed(connect(node) for _ in range(self._connection_count))
 
     async def _burst(self) -> None:
         """Write and then read medium values on all TLS connections at once."""
@@ -211,7 +225,7 @@ class ContainedRun(LargeRun):
         system = self.system
         leader, follower, last = await self._leader_first()
         nodes = {"single": [leader], "parallel": system.nodes, "copy": [leader, follower]}[step]
-        uses = {node: USES[name](node) for node in nodes}
+        uses = {node: self._uses[name](node) for node in nodes}
         for use in uses.values():
             if use is uses[leader] or use.keys != uses[leader].keys:
                 await self._run(use.setup)
@@ -251,7 +265,7 @@ class ContainedRun(LargeRun):
 
     async def _refill(self) -> None:
         """Evictions do not show that the cache is full, because budgets move between groups."""
-        full_bytes = MIN_FILL * capacity_bytes(self._scenario.size)
+        full_bytes = MIN_FILL * self.system.capacity
         while sum(await self._per_group("bytes")) < full_bytes:
             keys = islice(self._new_keys, 8 * self._values.pipeline_keys)
             await self._bulk.write(keys, self._values)

@@ -18,7 +18,6 @@ from jepsen_like.live.run import LiveRun
 from jepsen_like.live.systems.raftcache_processes import format_address
 from jepsen_like.live.verdict.outcome import RunPlan
 from jepsen_like.report.progress import ProgressLine
-from raftcache.config.memory import capacity_bytes
 from raftcache.testing.local_cluster import PYTHON
 
 MB = 2**20
@@ -53,6 +52,7 @@ class Scenario:
     steps: Sequence[str]
     """The steps after the fill, in order."""
     uses: Sequence[str] = ()
+    small_limits: bool = False
 
 
 class _StepError(Exception):
@@ -146,7 +146,7 @@ class LargeRun(LiveRun):
         scenario = self._scenario
         values = self._values
         keys = count()
-        capacity = capacity_bytes(scenario.size)
+        capacity = self.system.capacity
         if scenario.keys:
             await self._bulk.write(islice(keys, scenario.keys), values)
         else:

@@ -155,15 +155,15 @@ def _transaction(node: str, count: int = 100_000, size: int = 100) -> Use:
     return Use([_multi(writes)], len, count)
 
 
-def _hgetall(_node: str) -> Use:
+def _hgetall(_node: str, count: int = 200_000) -> Use:
     key = f"{PREFIX}hash"
-    setup = _add("HSET", key, 200_000, lambda n: (f"field:{n}", os.urandom(200)))
-    return Use([[("HGETALL", key)]], len, 400_000, [*setup])
+    setup = _add("HSET", key, count, lambda n: (f"field:{n}", os.urandom(200)))
+    return Use([[("HGETALL", key)]], len, 2 * count, [*setup])
 
 
-def _many(node: str) -> Use:
+def _many(node: str, count: int = 1000) -> Use:
     """``set_many`` and ``get_many`` of Django's Redis backend."""
-    keys = [f"{PREFIX}{node}:{n}" for n in range(1000)]
+    keys = [f"{PREFIX}{node}:{n}" for n in range(count)]
     write = ("MSET", *(part for key in keys for part in (key, os.urandom(20_000))))
     pipeline = [*_multi([write, *(("EXPIRE", key, 600) for key in keys)]), ("MGET", *keys)]
     return Use([pipeline], lambda values: values.count(None), 0)
@@ -181,19 +181,19 @@ def _lrange(node: str) -> Use:
     return Use([pipeline], lambda replies: len(replies[0]), 20_000, [*setup])
 
 
-def _drain(node: str) -> Use:
+def _drain(node: str, count: int = 50_000) -> Use:
     """BullMQ's ``drain()``."""
     key = f"{PREFIX}{{{node}}}:"
-    jobs = [("HSET", f"{key}{n}", "name", "job", "data", "x" * 200) for n in range(50_000)]
+    jobs = [("HSET", f"{key}{n}", "name", "job", "data", "x" * 200) for n in range(count)]
     setup = [*jobs, *_add("LPUSH", key, len(jobs), lambda n: (n,))]
     return Use([[("EVAL", _DRAIN, 1, key)]], int, len(jobs), setup)
 
 
-def _smembers(_node: str) -> Use:
+def _smembers(_node: str, count: int = 200_000) -> Use:
     key = f"{PREFIX}set"
-    setup = _add("SADD", key, 200_000, lambda n: (f"member:{n}",))
+    setup = _add("SADD", key, count, lambda n: (f"member:{n}",))
     script = "return #redis.call('SMEMBERS', KEYS[1])"
-    return Use([[_LOG_IN, ("EVAL", script, 1, key)]], int, 200_000, [*setup])
+    return Use([[_LOG_IN, ("EVAL", script, 1, key)]], int, count, [*setup])
 
 
 def _zunionstore(_node: str) -> Use:
@@ -254,10 +254,10 @@ def _http_writes(_node: str) -> Use:
     return _raw("http", requests * 4, setup, b"HTTP/1.1 20")
 
 
-def _memcached_reads(_node: str) -> Use:
-    keys, setup = _values(1000, 16_000)
+def _memcached_reads(_node: str, count: int = 1000) -> Use:
+    keys, setup = _values(count, 16_000)
     request = f"get {' '.join(keys)}\r\nquit\r\n".encode()
-    return _raw("memcached", [request] * 40, setup, b"VALUE", 16_000_000)
+    return _raw("memcached", [request] * 40, setup, b"VALUE", count * 16_000)
 
 
 def _memcached_writes(_node: str) -> Use:
@@ -288,3 +288,14 @@ USES: Final[dict[str, Callable[[str], Use]]] = {
     "mc-set": _memcached_writes,
 }
 """Creates the use that a node receives. Nodes share the data that no use changes."""
+SMALL_USES: Final[dict[str, Callable[[str], Use]]] = {
+    "workers": _workers,
+    "multi": lambda node: _transaction(node, 25_000),
+    "hgetall": lambda node: _hgetall(node, 30_000),
+    "many": lambda node: _many(node, 250),
+    "drain": lambda node: _drain(node, 12_000),
+    "smembers": lambda node: _smembers(node, 50_000),
+    "set-1mb": lambda _: _writes(40, 1_000_000),
+    "mc-get": lambda node: _memcached_reads(node, 250),
+}
+"""Uses of about a quarter of the size, for a quarter of the default pool."""

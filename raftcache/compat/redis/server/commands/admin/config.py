@@ -28,7 +28,6 @@ from raftcache.compat.redis.server.permissions import log_change
 from raftcache.compat.redis.server.plans import Plan
 from raftcache.compat.redis.server.replies import OK, RedisError, Reply, encode
 from raftcache.compat.redis.server.session import Session
-from raftcache.config.memory import MIN_POOL_BYTES
 from raftcache.config.types import POLICY_ALIASES, effective_policy, event_flags
 from raftcache.runtime.process import allow_clients
 
@@ -320,7 +319,7 @@ def _max_client_memory(backend: Backend, value: bytes) -> ConfigChange:
     """The pool cannot grow beyond its configured size, because the data has the other memory."""
     limits = backend.limits
     pool = _parse_memory(value, 0)
-    maximum = max(limits.max_memory_clients, MIN_POOL_BYTES)
+    maximum = limits.max_memory_clients
     if pool > maximum:
         raise ValueError(
             f"argument must be at most {maximum}; for more, raise max_memory_clients in the"
