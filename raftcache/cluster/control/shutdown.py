@@ -5,6 +5,8 @@ so it first waits until each of its groups has a majority without it. Meanwhile 
 is *draining*, and the ``planner`` moves replicas as necessary. The node does not wait if the whole
 cluster is being stopped. With ``leave_on_stop``, the node first waits until it has been removed
 from the cluster.
+
+Finally, a durable node stores the snapshots that shorten its next start.
 """
 
 import asyncio
@@ -27,12 +29,17 @@ from raftcache.cluster.messages import (
 from raftcache.cluster.replica.replica import Replica
 from raftcache.config import Settings
 from raftcache.raft.transport.peers import Peers
-from raftcache.runtime.buggify import mark
+from raftcache.runtime.buggify import buggify, mark
 from raftcache.runtime.effects import Runtime
 
 REPLY_GRACE_S: Final = 0.5
 """Time for peers to reply before a stopping node logs that it is blocked."""
 LOG_INTERVAL_S: Final = 5.0
+MIN_REPLAY_S: Final = 0.1
+"""A shorter replay is not worth a snapshot."""
+STORE_BYTES_PER_S: Final = 300 * 1024 * 1024
+"""The assumed rate of a snapshot to disk, in charged bytes."""
+POLL_S: Final = 0.02
 
 _log = structlog.get_logger()
 
@@ -217,3 +224,31 @@ class GracefulStop:
             # Nodes without a replica learn of new leaders from reports, and forward here until
             # then.
             await asyncio.sleep(2 * self._settings.heartbeat_interval)
+
+    async def store_snapshots(self, stop: asyncio.Event) -> None:
+        """Replace long logs with snapshots, for half of ``shutdown_grace`` or until ``stop``."""
+        now = self._runtime.now
+        deadline = now() + self._settings.shutdown_grace / 2
+        for replica in sorted(self._replicas.values(), key=lambda x: -x.raft.log.applying_s):
+            if stop.is_set() or not self._gains_from_snapshot(replica, deadline - now()):
+                continue
+            mark("snapshot stored at shutdown")
+            _log.info("storing a snapshot for the next start", group=replica.id)
+            log = replica.raft.log
+            index = replica.raft.applied_index
+            while not (log.has_snapshot_of(index) or stop.is_set()) and now() < deadline:
+                log.request_snapshot()
+                replica.idle = False
+                self._runtime.background.hurry()
+                await asyncio.sleep(POLL_S)
+
+    def _gains_from_snapshot(self, replica: Replica, limit_s: float) -> bool:
+        raft = replica.raft
+        if not (raft.log.on_disk and raft.log.disk_writable) or raft.fail_stop.stop is not None:
+            return False
+        # An absent replica may need the log, and would need a full copy without it.
+        if not {*self._peers.connected_nodes, *self._leaving}.issuperset(raft.other_voters):
+            return False
+        storing_s = replica.machine.stats.bytes / STORE_BYTES_PER_S
+        gains = raft.log.applying_s > max(storing_s, MIN_REPLAY_S) or buggify("short log compacted")
+        return gains and storing_s < limit_s

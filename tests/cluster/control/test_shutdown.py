@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
@@ -150,3 +151,43 @@ def test_shutdown_gives_requests_the_whole_grace_period() -> None:
     stage.wait(0.01)
     stage.cluster.stop(name, 4.0, lambda name: None)
     assert (request.status(), client.reply()) == (200, b":1\r\n")
+
+
+@pytest.mark.parametrize(
+    ("replay_s", "others_up", "stored"),
+    [(0.5, True, True), (0.01, True, False), (0.5, False, False)],
+)
+def test_shutdown_stores_a_snapshot_if_that_shortens_the_start(replay_s, others_up, stored):
+    stage = Stage(groups=1)
+    stage.set(b"key", b"value")
+    name, other = stage.followers(0)
+    if not others_up:
+        stage.cluster.crash(other, power=False)
+    stage.wait(1)
+    raft = stage.node(name).replicas[0].raft
+    raft.log.applying_s = replay_s
+    index = raft.applied_index
+    stage.cluster.stop(name, 5.0, stage.cluster.start)
+    stage.until(lambda: name in stage.cluster.nodes and raft.closed, 2)
+    stage.wait(1)
+    assert (stage.node(name).replicas[0].raft.installed_index >= index) == stored
+
+
+def test_shutdown_gives_up_a_snapshot_within_its_grace_period():
+    stage = Stage(groups=1, shutdown_grace=2)
+    node = stage.node()
+    node.replicas[0].raft.log.applying_s = 0.5
+    node.replicas[0].raft.log.request_snapshot = lambda: None
+    stage.cluster.stop("n1", 5.0, lambda _: None)
+    assert 1 <= stage.until(lambda: "n1" not in stage.cluster.nodes) < 2
+
+
+def test_recovery_is_no_client_activity():
+    stage = Stage(groups=1)
+    node = stage.node(stage.followers(0)[0])
+    for was_ready in True, False:
+        with patch.object(type(node.reporter), "was_ready", was_ready):
+            before = node.runtime.background.activity()
+            stage.set(b"key", b"value", stage.leader(0))
+            stage.wait(0.5)
+            assert (node.runtime.background.activity() != before) == was_ready
