@@ -19,4 +19,5 @@ Startup:
 - ``data_directory``: the data directory, including ownership checks and locking.
 - ``member_file``: persistent membership state.
 - ``replay``: WAL replay, which fails if the WAL is corrupt.
+- ``stored_logs``: reads the snapshots and logs without changing a file.
 """

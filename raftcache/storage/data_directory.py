@@ -13,6 +13,7 @@
   complete. Only that file remains after the replica has moved to another node.
 """
 
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Final
 
@@ -23,7 +24,7 @@ from raftcache import __version__
 from raftcache.config.limits import MAX_GROUPS
 from raftcache.raft.log.apply_record import RECORD_BYTES, ApplyRecord
 from raftcache.raft.log.log_entries import CORRUPTION_REMEDY, CorruptDataError
-from raftcache.raft.member_list import BootstrapConfig
+from raftcache.raft.member_list import BootstrapConfig, MemberList
 from raftcache.runtime import cluster_version
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.effects import Runtime
@@ -32,6 +33,7 @@ from raftcache.storage.group_log import GroupLog
 from raftcache.storage.member_file import MemberFile, decode_members
 from raftcache.storage.removed_log import RemovedLog
 from raftcache.storage.state_file import LogState, read_state
+from raftcache.storage.stored_logs import StoredLog, read_logs
 from raftcache.storage.wal import WriteAheadLog
 
 MAGIC: Final = "raftcache-data"
@@ -79,8 +81,17 @@ class IdentityFile(DirectoryIdentity, forbid_unknown_fields=True):
 class DataDirectory:
     """An open data directory, locked until ``close`` is called or the process exits."""
 
-    def __init__(self, runtime: Runtime, path: str, identity: DirectoryIdentity) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        path: str,
+        identity: DirectoryIdentity,
+        check: Callable[[MemberList, Iterator[StoredLog]], str | None] = lambda _, __: None,
+    ) -> None:
         """Open or create the directory at ``path``.
+
+        Args:
+            check: Is called before any change, and may return a reason to reject the directory.
 
         Raises:
             StorageError: The directory is in use, belongs to another node, has an unsupported
@@ -110,13 +121,17 @@ class DataDirectory:
         try:
             disk.make_directory(path)
             self._read_identity()  # both checks precede any change, even the lock file
-            self._check_cluster_version(identity.node)
+            self._check_cluster_version(identity.node, self._read_member_list())
             lock("lock")
             found = self._claim(identity)
             lock(_IDENTITY)  # an operator may have deleted the lock file, taking it for stale
-            self.members = MemberFile(runtime, path)
             numbers = _GROUPS.numbers(disk.list(path))
             states = {group: read_state(disk, self._directory(group))[0] for group in numbers}
+            with_data = {x: self._directory(x) for x in numbers if states[x] in _STATES_WITH_DATA}
+            logs = read_logs(runtime, f"{path}/log", found.seeds[0], with_data)
+            if reason := check(self._read_member_list(), logs):
+                raise StorageError(f"{path}: {reason}")
+            self.members = MemberFile(runtime, path)
             used = self.members.state.cluster_id or {*states.values()} & {*_STATES_WITH_DATA}
             if not used and found.layout != identity.layout:
                 found = self._write_identity(identity, found.seeds[0])
@@ -169,15 +184,17 @@ class DataDirectory:
             " the other members, if they run this release"
         )
 
-    def _check_cluster_version(self, node: str) -> None:
+    def _read_member_list(self) -> MemberList:
         disk = self._runtime.disk
         path = f"{self._path}/members"
         if "members" not in disk.list(self._path):
-            return
+            return MemberList()
         try:
-            listed = decode_members(path, disk.read(path))[1].member_list
+            return decode_members(path, disk.read(path))[1].member_list
         except msgspec.ValidationError as error:
             raise self._format_error(f"its members file is of another build ({error})") from None
+
+    def _check_cluster_version(self, node: str, listed: MemberList) -> None:
         version = listed.cluster_version
         if version > cluster_version.CLUSTER_VERSION:
             profiles = (each.profile for each in listed.members)
@@ -188,11 +205,8 @@ class DataDirectory:
                 f"{cluster_version.describe_mismatch(node, __version__, needed)}. {self._path} has"
                 f" cluster version {version} and was not modified"
             )
-        if not cluster_version.is_supported(version):
-            raise self._format_error(
-                f"it has cluster version {version}, and this release needs at least"
-                f" {cluster_version.MIN_CLUSTER_VERSION}"
-            )
+        if version and version not in cluster_version.STORED_VERSIONS:
+            raise self._format_error(f"it has cluster version {version}, which was never released")
 
     def _claim(self, identity: DirectoryIdentity) -> IdentityFile:
         """Verify that the directory belongs to this node, or claim it if it is new."""

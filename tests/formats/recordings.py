@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import pytest
 
-from raftcache.runtime.cluster_version import CLUSTER_VERSION, MIN_CLUSTER_VERSION
+from raftcache.runtime.cluster_version import STORED_VERSIONS
 
 ADVICE: Final = """
 This build is incompatible with the recordings of a cluster version that it claims to support.
@@ -14,9 +14,7 @@ Its replicas would diverge from those of other builds, or misread their data. Un
 add a cluster version and record it with `python -m tests.formats`. Do not record an existing
 version again. See docs/development/formats.md, which also lists the exceptions."""
 
-each_version: Final = pytest.mark.parametrize(
-    "version", range(MIN_CLUSTER_VERSION, CLUSTER_VERSION + 1)
-)
+each_version: Final = pytest.mark.parametrize("version", STORED_VERSIONS)
 
 
 def directory_of(version: int) -> Path:

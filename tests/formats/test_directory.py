@@ -1,14 +1,23 @@
-"""A node starts from the recorded data directory of each supported cluster version."""
+"""A node starts from the recorded data directory of each released cluster version."""
 
 import json
+from contextlib import closing
+from functools import partial
 from hashlib import sha1
 from pathlib import Path
 from typing import Any
 from zipfile import ZipFile
 
+import msgspec
 import pytest
 import redis
+from structlog.testing import capture_logs
 
+from raftcache.cluster.control.upgrade_capacity import check_upgrade
+from raftcache.config import Settings
+from raftcache.raft.member_list import NodeProfile
+from raftcache.runtime.effects import AsyncioRuntime
+from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity, StorageError
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status, is_ready
 from tests.formats import directory
 from tests.formats.recordings import ADVICE, each_version, path_of
@@ -60,3 +69,26 @@ def test_directory_starts_a_node(version: int, tmp_path: Path) -> None:
         assert [member["id"] for member in status["members"]] == [directory.NODE]
     finally:
         cluster.stop()
+
+
+@each_version
+async def test_rejected_upgrade_changes_no_file(version: int, tmp_path: Path) -> None:
+    def files() -> dict[Path, object]:
+        paths = tmp_path.rglob("*")
+        return {x: (x.stat().st_mtime_ns, x.is_file() and x.read_bytes()) for x in paths}
+
+    unpack(version, tmp_path)
+    before = files()
+    settings = Settings(node=directory.NODE, members="n2=127.0.0.1:1/127.0.0.1:2", memory=True)
+    me = NodeProfile(directory.NODE, "127.0.0.1:1", "127.0.0.1:2", memory_bytes=1000)
+    identity = msgspec.json.decode(
+        (tmp_path / "identity.json").read_bytes(), type=DirectoryIdentity
+    )
+    with (
+        closing(AsyncioRuntime()) as runtime,
+        capture_logs() as logs,
+        pytest.raises(StorageError, match=r"would evict keys.* at least 1mb"),
+    ):
+        DataDirectory(runtime, str(tmp_path), identity, partial(check_upgrade, settings, me))
+    assert [x["event"] for x in logs] == ["checking that the data fits"]
+    assert files() == before

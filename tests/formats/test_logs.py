@@ -5,19 +5,34 @@ from typing import Any, Final, get_args
 
 import pytest
 
-from raftcache.cache import ops
+from raftcache.cache import ops, version_6
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME
-from raftcache.runtime.cluster_version import CLUSTER_VERSION, RELEASES
+from raftcache.runtime.cluster_version import CLUSTER_VERSION, STORED_VERSIONS
 from tests.formats import logs, replies
 from tests.formats.recordings import ADVICE, directory_of, path_of, recorded
 from tests.support.native.codecs import decode_command
 
-FILES: Final = [*product(RELEASES, ("fuzzed.xz", "limits.xz")), (CLUSTER_VERSION, "commands.xz")]
-"""Includes unsupported versions, because an idle group can keep its log over several upgrades."""
+FILES: Final = [
+    *product(STORED_VERSIONS, ("fuzzed.xz", "limits.xz")),
+    (CLUSTER_VERSION, "commands.xz"),
+]
 INCOMPLETE: Final = f"A new operation or policy needs a cluster version whose logs use it.{ADVICE}"
 
 
+@pytest.fixture
+def _unconfigured_snapshots(version: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before its first ``Configure``, a log has no version, so the build selects the encoding."""
+    original = version_6.as_stored
+
+    def as_stored(settings: ops.Configure) -> Any:
+        return (original if settings.cluster_version else version_6.without_unit)(settings)
+
+    if version == 6:
+        monkeypatch.setattr(version_6, "as_stored", as_stored)
+
+
+@pytest.mark.usefixtures("_unconfigured_snapshots")
 @pytest.mark.parametrize(("version", "name"), FILES)
 @pytest.mark.parametrize("role", ["leader", pytest.param("follower", marks=pytest.mark.slow)])
 def test_logs_replay_in_c(version: int, name: str, role: str) -> None:
@@ -25,9 +40,13 @@ def test_logs_replay_in_c(version: int, name: str, role: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("_unconfigured_snapshots")
 @pytest.mark.parametrize(
     ("version", "name", "role"),
-    [*((*each, "leader") for each in FILES), *((x, "fuzzed.xz", "follower") for x in RELEASES)],
+    [
+        *((*each, "leader") for each in FILES),
+        *((x, "fuzzed.xz", "follower") for x in STORED_VERSIONS),
+    ],
 )
 def test_logs_replay_in_python(version: int, name: str, role: str) -> None:
     logs.replay(path_of(version, name), leads=role == "leader", shortcuts=False)

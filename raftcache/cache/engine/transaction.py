@@ -10,6 +10,7 @@ commands or scripts runs on the leader instead (see ``overlay.Overlay``).
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from raftcache.cache import version_6
 from raftcache.cache.engine.apply import Effect, Evaluated, events_of
 from raftcache.cache.engine.cost import ENTRY_WORK, WorkEstimator
 from raftcache.cache.engine.long_replies import LongReplies, ReplySink
@@ -80,7 +81,8 @@ class Transaction:
 
     def examine(self, key: bytes) -> Entry | None:
         """Like ``live``, but count an access to the key even if it remains unchanged."""
-        self._read[key] = None
+        if not self.cache.in_version_6:
+            self._read[key] = None
         return self.live(key)
 
     def length(self, key: bytes) -> int:
@@ -145,7 +147,10 @@ class Transaction:
         del entry  # a value that is still referenced is copied when edited
         events = events_of(self.cache, op, before > 0, evaluated) if self.cache.notifies else ()
         if effect is Effect.READ:
-            self._read[key] = None
+            if not self.cache.in_version_6 or version_6.is_access(result, reads=spec.reads):
+                self._read[key] = None
+            else:
+                result = version_6.without_counter(result)
         elif isinstance(effect, Edit):
             if not self._edit(key, effect):
                 return Result(Status.TOO_LARGE)
@@ -355,7 +360,7 @@ def run_atomic(cache: Cache, op: Atomic) -> Result:
 # native="touch_aborted"
 def touch_aborted(cache: Cache, op: Atomic, result: Result) -> None:
     """Count an access to every key of an aborted transaction, even after the failed operation."""
-    if result.status is not Status.INVALID:
+    if result.status is not Status.INVALID and not cache.in_version_6:
         cache.touch(key for part in op.ops for key in keys_used(part))
 
 

@@ -135,6 +135,7 @@ class Ghosts:
 
     def __init__(self) -> None:
         self.table: Table | None = None
+        self.budget_per_ghost = BUDGET_PER_GHOST
 
     def __len__(self) -> int:
         return len(self.table or ())
@@ -147,7 +148,7 @@ class Ghosts:
     def add(self, key_hash: int, entries: int, budget: int) -> None:
         """Add a hash, and drop the oldest beyond the limits that ``entries`` and ``budget`` set."""
         if table := self.table:
-            limit = min(entries, max(MIN_GHOSTS, budget // BUDGET_PER_GHOST))
+            limit = min(entries, max(MIN_GHOSTS, budget // self.budget_per_ghost))
             kept = max(limit - 1, len(table) - MAX_DROPPED_GHOSTS)
             while len(table) > kept and (oldest := table.oldest()):
                 table.forget(oldest[0])

@@ -10,6 +10,7 @@
 - ``budgets``: redistributes each node's memory among its groups. ``budget_planner``: computes the
   budgets.
 - ``upgrades``: compares the replicas of different releases.
+- ``upgrade_capacity``: keeps a node from starting if its upgrade would evict keys.
 - ``decommission``: removes nodes, or rejects an unsafe removal.
 - ``forced_recovery``: restarts groups that have lost their quorum.
 - ``leader_balancer``: transfers leadership to the preferred node.

@@ -66,6 +66,7 @@ from raftcache.raft.member_list import (
 )
 from raftcache.raft.transport.peers import Peers
 from raftcache.runtime.buggify import mark
+from raftcache.runtime.cluster_version import in_effect
 from raftcache.runtime.effects import Runtime
 
 MAX_REMOVED: Final = 32
@@ -402,6 +403,7 @@ class Controller:
         replication, count = Counter(each.replication for each in profiles).most_common(1)[0]
         if replication and 2 * count > len(profiles):
             members = replace(members, replication=replication)
+        members = replace(members, cluster_version=in_effect(members.cluster_version))
         # A new cluster does not wait for initial members that have never started.
         known = [each for each in profiles if each.id in self._reports.nodes]
         if len(known) == len(profiles) or (known and not members.revision):

@@ -4,7 +4,9 @@ from math import inf
 
 from msgspec.structs import replace
 
+from raftcache.cache import version_6
 from raftcache.cache.command_batch import CommandBatch, Results
+from raftcache.cache.engine.sessions import CLIENT_TTL_MS
 from raftcache.cache.engine.state_machine import merge_settings
 from raftcache.cache.ops import Configure
 from raftcache.cluster.batches import Batch
@@ -15,6 +17,7 @@ from raftcache.config.memory import are_similar
 from raftcache.raft.log.proposals import ProposalOutcome
 from raftcache.raft.member_list import MemberList
 from raftcache.runtime.buggify import buggify
+from raftcache.runtime.cluster_version import in_effect
 
 
 class SettingsWriter:
@@ -28,7 +31,7 @@ class SettingsWriter:
         """The batch with the settings change (``Configure``) that is in progress, if any."""
         self.due = False
         """Whether the next log entry is reserved for a settings change (``Configure``)."""
-        self._share_kept_since = inf
+        self._share_kept_since = self._unit_kept_since = inf
 
     def check(self) -> bool:
         """Return whether the settings are outdated, and set ``due`` unless a change is pending."""
@@ -68,6 +71,19 @@ class SettingsWriter:
         expired = now > self._share_kept_since + plain.ttl_ms / 1000
         return share_bytes if expired else min(current, 2 * share_bytes)
 
+    def _keeps_unit_of_version_6(self, unit_bytes: int) -> bool:
+        """Return whether to delay, for one TTL, a smaller unit that would drop sessions."""
+        machine = self._replica.machine
+        settings = machine.settings
+        old_bytes = settings.share_bytes // version_6.UNITS_PER_SHARE
+        if settings.session_unit_bytes != old_bytes and not version_6.applies(settings):
+            return False
+        now = self._host.runtime.now()
+        self._unit_kept_since = min(self._unit_kept_since, now)
+        ttl_s = max(settings.idempotency_key_ttl_ms, CLIENT_TTL_MS) / 1000
+        drops = unit_bytes < min(old_bytes, machine.sessions.used_unit_bytes)
+        return drops and now < self._unit_kept_since + ttl_s
+
     def _desired_settings(self) -> Configure:
         replica = self._replica
         settings = replica.machine.settings
@@ -81,6 +97,9 @@ class SettingsWriter:
             if members.founders.version:
                 share_bytes = self._share_after_split(equal_bytes)
             unit_bytes = self._topology.session_unit_bytes(nodes) * share_bytes // equal_bytes
+        if self._keeps_unit_of_version_6(unit_bytes):
+            share_bytes = settings.share_bytes
+            unit_bytes = share_bytes // version_6.UNITS_PER_SHARE
         budgets = self._host.budgets
         budget_bytes = settings.budget_bytes
         budget_revision = settings.budget_revision
@@ -94,7 +113,7 @@ class SettingsWriter:
             budget_revision=budget_revision,
             share_bytes=share_bytes,
             session_unit_bytes=unit_bytes,
-            cluster_version=max(settings.cluster_version, members.cluster_version),
+            cluster_version=in_effect(max(settings.cluster_version, members.cluster_version)),
             revision=max(settings.revision, members.revision),
         )
         if replica.id != 0:

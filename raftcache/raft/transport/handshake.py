@@ -51,7 +51,9 @@ class Handshake:
             options.explicit_address,
             __version__,
             (cluster_version.MIN_CLUSTER_VERSION, cluster_version.CLUSTER_VERSION),
-            cluster_version.releases_of(membership.member_list.cluster_version),
+            cluster_version.releases_of(
+                cluster_version.in_effect(membership.member_list.cluster_version)
+            ),
             options.colocate_prefixes,
             options.fixed_members,
             membership.superseded.get(receiver, ()),
@@ -146,6 +148,7 @@ class Handshake:
         """
         local_list = self._membership.member_list
         version = max(local_list.cluster_version, introduction.member_list.cluster_version)
+        version = cluster_version.in_effect(version)
         lowest, highest = introduction.cluster_versions
         if not cluster_version.is_supported(version):
             required = (
@@ -161,6 +164,8 @@ class Handshake:
         version = version or min(highest, cluster_version.CLUSTER_VERSION)
         if not max(lowest, cluster_version.MIN_CLUSTER_VERSION) <= version <= highest:
             mark("cluster version mismatch")
+            if highest < cluster_version.MIN_CLUSTER_VERSION:
+                raise WireError(cluster_version.describe_outdated(node, highest))
             required = cluster_version.releases_of(
                 max(version, cluster_version.MIN_CLUSTER_VERSION)
             )
