@@ -6,12 +6,14 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
+from msgspec.structs import replace
 
 from raftcache.cache.keyspace.ring import Arc, owner_of
 from raftcache.cache.ops import Clear, Delete, DeleteMany, Get, Op, Result, Set, Status
 from raftcache.cluster import prefix_deletion
 from raftcache.cluster.request_context import RequestContext
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
+from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from raftcache.server.http.api import keyspace
 from tests.support.http.fake_service import topology
 from tests.support.http.server import SMALL, RunningServer
@@ -193,6 +195,21 @@ async def test_deletion_of_one_key_never_deletes_by_prefix(
 ) -> None:
     response = await http.send("DELETE", target)
     assert (response.problem, http.service.writes) == ("bad-request", [])
+
+
+async def test_prefix_deletion_is_superseded_by_a_later_attempt(http: RunningServer) -> None:
+    async def delete(attempt):
+        fill(http, b"a1")
+        return await http.send(
+            "DELETE", "/v1/keys?prefix=a", headers={"Raftcache-Attempt": attempt}
+        )
+
+    topology = http.service.topology
+    topology.member_list = replace(topology.member_list, cluster_version=CLUSTER_VERSION)
+    assert (await delete("name/1")).json() == {"deleted": 1}
+    assert (await delete("name/0")).problem == "outcome-unknown"
+    assert (await http.send("GET", "/v1/keys/a1")).status == 200
+    assert (await delete("name")).problem == "bad-request"
 
 
 async def test_prefix_deletion_reports_partial_progress(
