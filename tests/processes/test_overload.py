@@ -218,6 +218,30 @@ def test_service_resumes_after_leader_dies(cluster: LocalCluster, pool: Pool, ra
     assert share >= MIN_SUCCESS_SHARE
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize(("transport", "reads"), [("tcp", "quorum")])
+@pytest.mark.parametrize("protocol", ["http", "resp"])
+@pytest.mark.parametrize("quota", [0.05, 0.1, 0.2])
+def test_slow_nodes_resume(cluster: LocalCluster, pool: Pool, quota: float) -> None:
+    """An idle node needs about 3% of a core, so little of its capacity is available in time."""
+    with ExitStack() as stack:
+        reserve(stack, cluster.pids, quota)
+        rate = min(0.4, 2.5 * quota) * pool.saturate(32, 3)
+
+        def recovers() -> bool:
+            return any(pool.success_share(rate, 3) >= MIN_SUCCESS_SHARE for _ in range(8))
+
+        assert recovers()
+        with paused(cluster):
+            pool.offer(rate, PAUSE_S)
+        assert recovers()
+        leader = busiest_leader(cluster)
+        cluster.nodes[leader].process.send_signal(signal.SIGSTOP)
+        pool.offer(rate, PAUSE_S)
+        kill(cluster, leader)
+        assert recovers()
+
+
 def redis_py(stack: ExitStack, cluster: LocalCluster) -> Callable[[], object]:
     client = redis.Redis(
         *parse_address(cluster.resp[0]),

@@ -25,8 +25,9 @@ SHED_DIVISOR: Final = 32
 """To free slots, 1 / ``SHED_DIVISOR`` of the candidates are disconnected, and at least one."""
 SMALL_BYTES: Final = 64 * 1024
 """Input that can be processed without yielding to other clients."""
-MIN_DEPARTURES: Final = 16
+MIN_DEPARTURES: Final = 2
 CONGESTED_TICKS: Final = 20
+PACE_STEP: Final = 1 / 16
 REPORT_INTERVAL_S: Final = 60.0
 """Minimum interval, per listener, between log events about protocol errors."""
 
@@ -45,12 +46,16 @@ class Congestion:
         self.queues: list[Callable[[], float]] = []
         """For each queue of requests, returns the age of the oldest in seconds."""
         self.departures = self._remaining_ticks = 0
+        self.pace = 1.0
+        """The share of the usual turns that new connections get. Each congested tick halves it."""
 
     def on_tick(self) -> None:
         if self.departures >= MIN_DEPARTURES and any(age_s() > TICK_S for age_s in self.queues):
             self._remaining_ticks = CONGESTED_TICKS
+            self.pace = max(PACE_STEP, self.pace / 2)
         elif self._remaining_ticks:
             self._remaining_ticks -= 1
+            self.pace = min(1.0, self.pace + PACE_STEP)
         self.departures = 0
 
     @property

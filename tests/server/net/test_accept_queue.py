@@ -331,9 +331,9 @@ async def test_turns_wait_for_earlier_requests_in_congestion(port: Port, end: st
     port.request_age_s = 5.0
     congestion.departures = MIN_DEPARTURES
     congestion.on_tick()
-    await port.connect(2 * MAX_TURNS)
+    await port.connect(MAX_TURNS)
     for _ in range(2):
-        assert len(await port.serve()) == MAX_TURNS
+        assert len(await port.serve()) == MAX_TURNS // 2
         port.now += 0.2
     if end == "requests finish":
         port.request_age_s = 0.3
@@ -342,7 +342,20 @@ async def test_turns_wait_for_earlier_requests_in_congestion(port: Port, end: st
     else:
         for _ in range(CONGESTED_TICKS):
             congestion.on_tick()
-    assert len(await port.serve()) == 2 * MAX_TURNS
+    assert len(await port.serve()) == MAX_TURNS
+
+
+async def test_lasting_congestion_leaves_one_turn(port: Port) -> None:
+    congestion = port.clients.congestion
+    port.request_age_s = 5.0
+    for _ in range(10):
+        congestion.departures = MIN_DEPARTURES
+        congestion.on_tick()
+    await port.connect(MAX_TURNS)
+    assert len(await port.serve()) == 1
+    for _ in range(CONGESTED_TICKS):
+        congestion.on_tick()
+    assert congestion.pace == 1
 
 
 @pytest.mark.parametrize(("departures", "age_s"), [(MIN_DEPARTURES - 1, 5.0), (1000, 0.4)])
