@@ -33,7 +33,8 @@ from raftcache.client import (
     Unavailable,
     WrongType,
 )
-from raftcache.client.api.codecs import COMPRESSED, compress, decompress
+from raftcache.client.api.blocking import view_of
+from raftcache.client.api.codecs import COMPRESSED, Trusted, compress, decompress
 from raftcache.client.api.tags import TAGGED, Tag, Tagged, Tags, declared, inherit, read_tokens
 from raftcache.client.errors import log_warning
 from raftcache.client.transport.drivers import run
@@ -51,8 +52,7 @@ _MISSING: Final = object
 """A class, because ``update`` copies its default."""
 
 
-class _Codec:
-    _is_trusted = True
+class _Codec(Trusted):
     """As in Django's own backends, ``get_or_set`` stores any pickle, and raises pickling errors."""
 
     def __init__(self, compresses: bool) -> None:
@@ -154,7 +154,7 @@ class Cache(BaseCache):  # type: ignore[misc]
             _create_client(identity, urls, near, options)
         self.client = _clients[identity]
         self.namespace = self.client.namespace("django:", codec=self._codec)
-        self._optional = Namespace(self.namespace._keys._optional())
+        self._optional = Namespace(view_of(self.namespace).optional())
         self._custom_key_func = None if self.key_func is default_key_func else self.key_func
         self.key_func = self._scoped_key
 
@@ -211,7 +211,7 @@ class Cache(BaseCache):  # type: ignore[misc]
         """Omit the values that were invalidated by tag, and decode the others that have tags."""
         tagged = {name: value for name, value in values.items() if type(value) is Tagged}
         if tags := {tag for stored in tagged.values() for tag in stored.tokens}:
-            tokens = run(read_tokens(self._for_read(*tagged)._keys, tags))
+            tokens = run(read_tokens(view_of(self._for_read(*tagged)), tags))
             for name, stored in tagged.items():
                 if stored.matches(tokens):
                     inherit(stored.tokens)

@@ -36,8 +36,8 @@ class PythonClient:
         library = self.library
         match op:
             case "get":
-                if library._near is not None:
-                    self.near_cache_hits += library._near.get(key.encode()) is not None
+                if (near := library._keys.near) is not None:
+                    self.near_cache_hits += near.get(key.encode()) is not None
                 return _text(await library.get(key))
             case "set" | "ttl":
                 await library.set(key, args[0], ttl=args[1] / 1000 if op == "ttl" else None)

@@ -1,7 +1,6 @@
 """The Python client. Applications import its names from ``raftcache``.
 
-The package imports no server code. Members with a leading underscore are private to the package.
-Each layer imports only those below it:
+The package imports no server code. Each layer imports only those below it:
 
 - ``api``: the public interface.
 - ``routing``: node selection, retries and failover.
@@ -15,9 +14,9 @@ from raftcache.client.api.blocking import Client, Namespace
 from raftcache.client.api.caching import CachedFunction, Uncached
 from raftcache.client.api.codecs import Codec
 from raftcache.client.api.locks import AsyncLock, Lock
-from raftcache.client.api.operations import Entry
 from raftcache.client.api.transactions import AsyncTransaction, Transaction
 from raftcache.client.api.watch import AsyncWatch, Changed, Removed, Resync, Watch
+from raftcache.client.api.wire import Entry
 from raftcache.client.errors import (
     CommandFailed,
     Conflict,

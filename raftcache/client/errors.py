@@ -103,6 +103,10 @@ class OutcomeUnknown(Error):
         return type(self), self.args, {"problem": self.problem}
 
 
+def make_retryable(error: OutcomeUnknown, retry: Callable[[], Any]) -> None:
+    error._retry = retry
+
+
 class PartiallyApplied(Error):
     """An operation on several keys was applied to only some of them.
 

@@ -186,7 +186,7 @@ def test_repeated_request_leaves_lease_of_another_caller(shared: Cluster, keys: 
         with LossyProxy(shared.node(1).http_url) as proxy:
             other = Client(proxy.url, discover=False, timeout=WAIT_TIMEOUT_S)
             proxy.lose(b"?recache=")
-            other.get_or_compute(keys._keys._name("k"), lambda: "other", lease=0.05)
+            other.get_or_compute(keys._keys.name("k"), lambda: "other", lease=0.05)
             assert proxy.lost == 1
         return "v"
 

@@ -118,7 +118,7 @@ def test_lock_watch_and_near_cache_survive_rotation(
             trust,
         ]
         client = Client(node.url, near=LRUCache(9), timeout=WAIT_TIMEOUT_S)
-        near: Any = client._keys._near
+        near: Any = client._keys.near
         with client, client.lock("l", ttl=4) as lock, client.watch("near:k") as events:
             assert next(events) == Resync()
             for number, step in enumerate(steps):
@@ -154,7 +154,7 @@ def test_unix_socket_does_not_lead_tls_client_to_plaintext_members(tmp_path: Pat
         threading.Thread(target=server.handle_request, daemon=True).start()
         with Client("unix:s", ca_file=authority.ca) as client:
             client.get_json("/v1/cluster")
-            assert [node.url for node in client._keys._dispatcher.nodes] == ["unix:s", "https://b"]
+            assert [node.url for node in client._keys.dispatcher.nodes] == ["unix:s", "https://b"]
 
 
 def test_key_file_is_never_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

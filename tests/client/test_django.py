@@ -12,7 +12,7 @@ from django.contrib.sessions.backends import cached_db, db
 from django.utils.asyncio import async_unsafe
 
 from raftcache import Client, Error, Forbidden, OutOfMemory, TooLarge, Unavailable
-from raftcache.client.api.operations import BATCH_BYTES
+from raftcache.client.api.wire import BATCH_BYTES
 from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.django import Cache, SessionStore
 from raftcache.testing.cluster import Cluster

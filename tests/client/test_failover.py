@@ -56,7 +56,7 @@ assert cache.delete("a") and not cache.delete("a")
 assert asyncio.run(cache.aget_or_set("async", 1)) == 1 and asyncio.run(cache.aincr("async")) == 2
 assert ThreadPoolExecutor().submit(lambda: caches["default"].client).result() is cache.client
 cache.set("near:flag", "on")
-while cache.client._keys._near.get(b"django::1:near:flag") is None:
+while cache.client._keys.near.get(b"django::1:near:flag") is None:
     assert cache.get("near:flag") == "on"
 cache.client.set("not django", "kept")
 cache.clear()

@@ -122,7 +122,7 @@ def test_timeout_error_of_any_callable_ends_reload_of_credentials(
 
     handlers = {"method": Limit().__call__, "object": Limit(), "partial": partial(Limit(), 1)}
     client = raftcache.Client(dead_url)
-    monkeypatch.setattr(client._keys._dispatcher, "follow_up", lambda *_: None)  # would signal too
+    monkeypatch.setattr(client._keys.dispatcher, "follow_up", lambda *_: None)  # would signal too
     monkeypatch.setattr(Credentials, "_load", lambda _: signal.raise_signal(signal.SIGUSR2))
     with signal_handler(signal.SIGUSR2, handlers[kind]), pytest.raises(TimeoutError):
         client.get("k")

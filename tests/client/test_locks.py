@@ -207,10 +207,10 @@ def test_lock_is_renewed_in_outage_without_free_descriptors(
         raise AttemptError("Too many open files", was_sent=False)
 
     with shared.client(near=None) as holder, holder.lock("files"), monkeypatch.context() as patch:
-        patch.setattr(holder._keys._dispatcher, "connect", connect)
-        holder._keys._dispatcher.begin_outage("a test")
+        patch.setattr(holder._keys.dispatcher, "connect", connect)
+        holder._keys.dispatcher.begin_outage("a test")
         for _ in range(3):
-            holder._keys._dispatcher.process().idle.clear()
+            holder._keys.dispatcher.process().idle.clear()
             wait_for_renewal(client, "lock:files")
 
 

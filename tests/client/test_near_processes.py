@@ -49,7 +49,7 @@ def reader(cluster: Cluster) -> Iterator[raftcache.Client]:
 
 
 def near_of(client: raftcache.Client) -> Any:
-    return client._keys._near
+    return client._keys.near
 
 
 def hold(client: raftcache.Client, key: str) -> None:
@@ -150,7 +150,7 @@ def test_unused_client_ends_its_thread_and_frees_its_cache(cluster: Cluster) -> 
     hold(client, "near:d")
     with pytest.raises(ValueError, match="another client"):
         connect(cluster, near=copies)
-    listener = client._keys._dispatcher.near
+    listener = client._keys.dispatcher.near
     assert listener is not None and listener._running.locked()
     del client
     wait_until(lambda: not listener._running.locked(), "the exit")
@@ -219,7 +219,7 @@ def test_listener_leaves_a_slow_node(cluster: Cluster, monkeypatch: pytest.Monke
 
     with connect(cluster, near=cachetools.LRUCache(100)) as client:
         hold(client, "near:slow")
-        listener: Any = client._keys._dispatcher.near
+        listener: Any = client._keys.dispatcher.near
         slow = listener._connection.node.url
         monkeypatch.setattr("raftcache.client.routing.pool.is_slower", is_slower)
         monkeypatch.setattr("raftcache.client.routing.pool.LATE_S", 0)

@@ -15,7 +15,7 @@ import pytest
 
 import raftcache
 from raftcache import Changed, Client, Removed, Resync
-from raftcache.client.api.operations import Operations
+from raftcache.client.api.view import KeyView
 from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.client.transport.connection import Response
 from raftcache.testing.cluster import Cluster
@@ -142,7 +142,7 @@ def test_transaction_validates_its_reads_before_it_reports_a_bound(
     """The first response is that of a commit whose check was in a group that did not vote."""
     unvalidated = [{"status": "aborted", "code": 424}, {"status": "out_of_bounds", "code": 409}]
     responses = [Response(200, {}, json.dumps({"results": unvalidated}).encode())]
-    send = Operations._send
+    send = KeyView.send
 
     async def send_or_reject(self: Any, request: Any) -> Response:
         return responses.pop() if request.is_batch and responses else await send(self, request)
@@ -155,7 +155,7 @@ def test_transaction_validates_its_reads_before_it_reports_a_bound(
         tx.incr("stock", -1, min=0)
         return "bought"
 
-    monkeypatch.setattr(Operations, "_send", send_or_reject)
+    monkeypatch.setattr(KeyView, "send", send_or_reject)
     assert (buy(), responses) == ("already bought", [])
 
 
@@ -380,7 +380,7 @@ def test_outcome_unknown_can_be_retried_except_for_commands(proxy: LossyProxy) -
     with pytest.raises(raftcache.OutcomeUnknown) as command:
         client.command("INCR", "retry:b")
     proxy.lose(b"", 0)
-    client._keys._dispatcher.timeout = WAIT_TIMEOUT_S
+    client._keys.dispatcher.timeout = WAIT_TIMEOUT_S
     assert client.incr("retry:a") == 2
     assert (write.value.retry(), client.get("retry:a")) == (1, b"2")
     assert (command.value.retryable, client.get("retry:b")) == (False, b"1")

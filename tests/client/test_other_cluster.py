@@ -99,7 +99,7 @@ def test_near_cache_moves_to_other_cluster() -> None:
     ):
         for cluster in (old, new):
             relay.route({port: urlsplit(cluster.http_url).port})
-            client._keys._dispatcher.process().idle.clear()
+            client._keys.dispatcher.process().idle.clear()
             client.get("other")
             assert not near
             wait_until(lambda: client.get("k") or near, "the near cache has a copy")

@@ -165,7 +165,7 @@ def test_outage_ends_retries_until_recovery_and_is_logged_once(
         return bool(events(caplog))
 
     wait_until(is_outage_known, "the outage")
-    client._keys._dispatcher.timeout = 3600  # a call that does not fail early now hangs
+    client._keys.dispatcher.timeout = 3600  # a call that does not fail early now hangs
     for arguments in ("set", "k", "v"), ("get", "k"):
         with pytest.raises(Unavailable, match=cause):
             invoke(client, *arguments)
@@ -184,7 +184,7 @@ def test_write_waits_for_election_after_node_returns(
 ) -> None:
     with pytest.raises(Unavailable):
         (client := connect(frozen, timeout=0.4)).get("first")
-    client._keys._dispatcher.timeout = WAIT_TIMEOUT_S
+    client._keys.dispatcher.timeout = WAIT_TIMEOUT_S
     for name in "PROBE_WAIT_S", "ELECTION_WAIT_S":
         monkeypatch.setattr(call, name, WAIT_TIMEOUT_S)
 
@@ -228,7 +228,7 @@ def test_unavailable_group_fails_early_while_others_work(
     node = stub(503, problem("unavailable"), ETag='"1"')
     client = connect(node, frozen, timeout=0.6)
     wait_until(lambda: client.get_or_compute("first", lambda: "v") and events(caplog), "the outage")
-    client._keys._dispatcher.timeout = 3600
+    client._keys.dispatcher.timeout = 3600
     monkeypatch.setattr(call, "HEDGE_AFTER_S", 900)
     for _ in range(3):
         node.status = 200
@@ -242,7 +242,7 @@ def test_unavailable_group_fails_early_while_others_work(
 
 def test_new_watch_does_not_wait_for_quorum_during_outage(stub: StubFactory) -> None:
     client = connect(node := stub(503, problem("unavailable")))
-    client._keys._dispatcher.begin_outage("no quorum")
+    client._keys.dispatcher.begin_outage("no quorum")
     with pytest.raises(Unavailable):
         next(client.watch("k"))
     assert node.requests[0].target.endswith("timeout=25ms")
@@ -289,7 +289,7 @@ def test_canceled_call_fails_over_with_a_read(
         cancel_on_arrival(frozen, operation(client.aio))
     run(*spawn.call_args.args)
     assert {f"{x.method} {x.target.partition('?')[0]}" for x in other.requests} == {expected}
-    assert client._keys._dispatcher.nodes[0].url == other.url
+    assert client._keys.dispatcher.nodes[0].url == other.url
 
 
 def test_canceled_call_reveals_outage(frozen: Stub, caplog: pytest.LogCaptureFixture) -> None:
@@ -302,7 +302,7 @@ def test_canceled_discovery_is_completed(frozen: Stub, thawed: threading.Event) 
     frozen.before_response = lambda target: target == "/v1/cluster" and thawed.wait()
     cancel_on_arrival(frozen, (client := Client(frozen.url)).aio.delete("k"), "/v1/cluster")
     thawed.set()
-    wait_until(lambda: len(client._keys._dispatcher.nodes) == 2, "the discovery")
+    wait_until(lambda: len(client._keys.dispatcher.nodes) == 2, "the discovery")
 
 
 def test_interruptions_of_fast_path_share_one_new_connection(
@@ -310,7 +310,7 @@ def test_interruptions_of_fast_path_share_one_new_connection(
 ) -> None:
     client = connect(frozen)
     idle = Mock(Connection)
-    client._keys._dispatcher.process().idle[frozen.url] = pool = [idle]
+    client._keys.dispatcher.process().idle[frozen.url] = pool = [idle]
     interrupted = Mock(**{"socket.fileno.side_effect": TimeLimitError})
     monkeypatch.setattr(fast_path, "_send", lambda *_: interrupted)
     monkeypatch.setattr(call, "HEDGE_AFTER_S", WAIT_TIMEOUT_S)
@@ -318,7 +318,7 @@ def test_interruptions_of_fast_path_share_one_new_connection(
         with pytest.raises(TimeLimitError):
             invoke(client, "set", "k", "v")
     thawed.set()
-    wait_until(lambda: not client._keys._dispatcher.process().follow_up_until, "the follow-up")
+    wait_until(lambda: not client._keys.dispatcher.process().follow_up_until, "the follow-up")
     assert [each.method for each in frozen.requests] == ["GET"]
     assert pool == [idle]
 

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftcache import AsyncClient
+from raftcache import AsyncClient, AsyncNamespace
 from raftcache.client.routing.pool import CONNECTION_BURST, RETRIES_PER_S, RETRY_BURST
 from raftcache.client.transport.connection import Connection
 from tests.support.clients.model import Model
@@ -182,7 +182,7 @@ def test_slow_tls_handshakes_are_awaited_instead_of_repeated() -> None:
 
 @pytest.mark.parametrize("fault", ["frozen", "rejecting", "closing"])
 def test_optional_reads_wait_once_and_briefly(fault: str) -> None:
-    client = warm_up(model := Model())._optional()
+    client = AsyncNamespace(warm_up(model := Model())._keys.optional())
     model.finish(client.get("k"))
     for node in model.servers:
         node.is_frozen = fault == "frozen"
@@ -199,7 +199,7 @@ def test_optional_reads_wait_once_and_briefly(fault: str) -> None:
 
 
 def test_optional_reads_use_a_slow_cluster() -> None:
-    client = warm_up(model := Model())._optional()
+    client = AsyncNamespace(warm_up(model := Model())._keys.optional())
     for node in model.servers:
         node.delay_s = 4
     assert model.finish(client.get("k")) == {"Unavailable": 1}

@@ -9,7 +9,7 @@ import pytest
 from cachetools import LRUCache
 
 from raftcache import WrongType
-from raftcache.client.api.operations import BATCH_BYTES, BATCH_OPERATIONS
+from raftcache.client.api.wire import BATCH_BYTES, BATCH_OPERATIONS
 from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.config.limits import Limits
 from raftcache.testing.cluster import Cluster
@@ -112,7 +112,7 @@ def test_get_many_keeps_no_copy_that_was_revoked_in_transit(
         return bool(copies)
 
     with shared.client(timeout=WAIT_TIMEOUT_S, near=copies) as client:
-        dispatcher = client._keys._dispatcher
+        dispatcher = client._keys.dispatcher
         monkeypatch.setattr(dispatcher, "send", partial(revoke, dispatcher))
         wait_until(is_cached, "a copy")
         assert [*copies] == [b"near:{transit}b"]

@@ -5,7 +5,7 @@ import pytest
 from jepsen_like.simulation.cluster import PORTS
 from jepsen_like.simulation.env.client_driver import SimDriver
 from jepsen_like.simulation.env.process import Process
-from raftcache import AsyncClient
+from raftcache.client.api.asynchronous import client_on
 from raftcache.client.routing.dispatcher import Dispatcher
 from tests.support.cluster.stage import Stage
 
@@ -22,7 +22,7 @@ class Application:
         stage.cluster.network.attach(self._process)
         driver = SimDriver(self._process, 8)
         self.dispatcher = Dispatcher(f"http://n1:{PORTS['http']}", {}, driver)
-        self._client = AsyncClient._sharing(self.dispatcher, driver)
+        self._client = client_on(self.dispatcher, driver)
 
     async def _use_keys(self) -> None:
         for key in KEYS:

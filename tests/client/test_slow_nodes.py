@@ -11,6 +11,7 @@ from jepsen_like.simulation.cluster import PORTS
 from jepsen_like.simulation.env.client_driver import SimDriver
 from jepsen_like.simulation.env.process import Process
 from raftcache import AsyncClient
+from raftcache.client.api.asynchronous import client_on
 from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.client.routing.pool import ROUND_BURST, ROUNDS_PER_S, SLOW_INTERVAL_S
 from tests.support.clients.model import Model
@@ -180,7 +181,7 @@ def test_client_uses_the_shortest_path_to_the_leader(call: str, is_beside: bool)
     driver = SimDriver(process, 8)
     dispatcher = Dispatcher(f"http://{distant}:{PORTS['http']}", {}, driver)
     dispatcher.nodes[0].rank = b""
-    client = AsyncClient._sharing(dispatcher, driver)
+    client = client_on(dispatcher, driver)
 
     def worst_latency(seconds: float) -> float:
         end = stage.scheduler.now + seconds

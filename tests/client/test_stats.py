@@ -37,7 +37,7 @@ def counted(client: Client, read: Callable[..., Any], *arguments: Any) -> list[i
 
 def hold_copy(client: Client, key: str) -> None:
     """Put ``key`` into the near cache, and stop the clock so that its lease does not expire."""
-    near: Any = client._keys._near
+    near: Any = client._keys.near
     near._clock_gettime = lambda _: 0.0
 
     def is_held() -> bool:
@@ -112,7 +112,7 @@ def test_stats_count_retries_and_restart_after_fork(dead_url: str) -> None:
             return not client.exists("key") and client.stats.retries == before
 
         wait_until(is_not_retried, "a call with one attempt")
-        client._keys._dispatcher._process.pid = 0
+        client._keys.dispatcher.state.pid = 0
         assert client.stats == Stats(0, 0, 0, 0)
 
 

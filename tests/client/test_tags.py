@@ -283,9 +283,9 @@ def test_near_hit_checks_and_passes_on_its_tokens(connect, raw, tag, number):
     inner = keys.cached("inner", tags=[tag])(lambda: number())
 
     def is_near_hit():
-        before = keys._keys._counters.near_hits
+        before = keys._keys.counters.near_hits
         assert inner() == 1
-        return keys._keys._counters.near_hits > before
+        return keys._keys.counters.near_hits > before
 
     wait_until(is_near_hit, "the near cache has the result and its tag")
     assert keys.get_or_compute("outer", inner) == 1
@@ -425,7 +425,7 @@ def test_late_duplicate_does_not_write_token_again(keys, raw, tag, number, sent)
     raw.invalidate_tags(tag)
     creation.response = None
     with contextlib.suppress(raftcache.OutcomeUnknown):
-        run(keys._keys._send(creation))
+        run(keys._keys.send(creation))
     assert not raw.exists("raftcache:tag:" + tag)
 
 

@@ -102,4 +102,4 @@ def test_near_hits_have_no_span(shared: Cluster, spans: Spans) -> None:
 
 
 def test_no_op_provider_disables_tracing() -> None:
-    assert Client(tracer_provider=NoOpTracerProvider())._keys._dispatcher.tracer() is None
+    assert Client(tracer_provider=NoOpTracerProvider())._keys.dispatcher.tracer() is None

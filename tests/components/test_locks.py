@@ -17,6 +17,7 @@ from jepsen_like.simulation.env.process import Process
 from raftcache import AsyncLock, LockLost, LockTimeout, OutcomeUnknown, Unavailable
 from raftcache.cache.keyspace.protection import LOCK_PREFIX
 from raftcache.client.api.asynchronous import AsyncNamespace
+from raftcache.client.api.view import KeyView
 from raftcache.client.routing.dispatcher import Dispatcher
 from tests.components.cases import assert_no_violation, run_cases
 from tests.support.jepsen.world import World
@@ -147,7 +148,7 @@ class Fuzzer:
         runtime.process.clock.set_rate(self.rng.uniform(0.96, 1.04))
         driver = SimDriver(runtime.process, 2)
         dispatcher = Dispatcher("http://node:80", {"timeout": 2 * TTL_S, "discover": False}, driver)
-        keys = AsyncNamespace[bytes](dispatcher, driver)
+        keys = AsyncNamespace[bytes](KeyView(dispatcher, driver))
         locks = [keys.lock("job", ttl=TTL_S, timeout=x) for x in (TTL_S, None)]
         for lock in self.rng.choices(locks, k=2):
             self.tasks.append(runtime.spawn(self.work(lock, locks[1]), name))
@@ -222,7 +223,9 @@ def test_slow_renewal_counts_from_its_request() -> None:
 
     world.network.listen(world.start("node").process, "node", 80, lambda: SlowConnection(node))
     driver = SimDriver(runtime.process, 2)
-    keys = AsyncNamespace[bytes](Dispatcher("http://node:80", {"discover": False}, driver), driver)
+    keys = AsyncNamespace[bytes](
+        KeyView(Dispatcher("http://node:80", {"discover": False}, driver), driver)
+    )
 
     async def hold() -> None:
         await (lock := keys.lock("job", ttl=TTL_S)).acquire()

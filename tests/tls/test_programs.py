@@ -48,7 +48,7 @@ async def test_python_client_over_mutual_tls_and_unix_socket(secured: TlsCluster
         client.set("large", value)
         assert await client.aio.get("large") == value
         assert client.delete("large")
-        wait_until(lambda: client._keys._near.holder, "the WebSocket of the near cache")
+        wait_until(lambda: client._keys.near.holder, "the WebSocket of the near cache")
     with Client(f"unix:{secured.strict.unix['http']}", **options) as client:
         assert client.get("greeting") == GREETING
     with pytest.raises(Forbidden, match="requires a certificate"):

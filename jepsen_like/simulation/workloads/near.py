@@ -46,7 +46,7 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
-from raftcache.client.api.operations import entry_of
+from raftcache.client.api.wire import entry_of
 from raftcache.client.near.cache import NearCache
 from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.client.transport.connection import Response

@@ -24,6 +24,7 @@ from jepsen_like.waivers import waive
 from raftcache import AsyncClient
 from raftcache.cache.keyspace.scan import FullScan
 from raftcache.cache.ops import Result
+from raftcache.client.api.asynchronous import client_on
 from raftcache.client.options import DEFAULT_MAX_CONNECTIONS, Options
 from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.cluster.batches import Batch
@@ -295,7 +296,7 @@ class SimTarget(ClientHost):
         urls = [f"http://{node}:{PORTS['http']}" for node in nodes]
         dispatcher = Dispatcher(urls, options, driver)
         configure(dispatcher)
-        return AsyncClient._sharing(dispatcher, driver)
+        return client_on(dispatcher, driver)
 
     # -- Target
 

@@ -8,5 +8,7 @@
 - ``locks``: locks with fencing tokens.
 - ``watch``: streams of key changes.
 - ``operations``: the operations on keys.
+- ``view``: the internal side of a namespace, on which the modules above build.
+- ``wire``: the encoding of requests and the decoding of responses.
 - ``codecs``: the encoding and compression of values.
 """

@@ -10,10 +10,16 @@ from raftcache.client.api import tags as tagging
 from raftcache.client.api.caching import CachedFunction
 from raftcache.client.api.codecs import CodecLike, to_bytes
 from raftcache.client.api.locks import AsyncLock
-from raftcache.client.api.operations import Key, Operations, json_request, to_base64
+from raftcache.client.api.operations import Operations
 from raftcache.client.api.tags import Tag, Tags
 from raftcache.client.api.transactions import AsyncTransaction, position_of_transaction, transact
+from raftcache.client.api.view import KeyView
 from raftcache.client.api.watch import AsyncWatch
+from raftcache.client.api.wire import (
+    Key,
+    json_request,
+    to_base64,
+)
 from raftcache.client.errors import InvalidRequest
 from raftcache.client.options import Duration, Options, seconds
 from raftcache.client.routing.dispatcher import Dispatcher
@@ -59,8 +65,7 @@ class AsyncNamespace[V](Operations[V]):
         Raises:
             TypeError: `codec` is not one of the objects that `Codec` lists.
         """
-        child = AsyncNamespace[Any](self._dispatcher, self._driver)
-        return child._narrow(self, prefix, codec, ttl, compress)
+        return AsyncNamespace(self._keys.narrow(prefix, codec, ttl, compress))
 
     async def keys(self, prefix: Key = "") -> AsyncIterator[str]:
         """Iterate over the keys with a prefix, in ascending order of their bytes.
@@ -74,7 +79,7 @@ class AsyncNamespace[V](Operations[V]):
         """
         cursor: str | None = ""
         while cursor is not None:
-            page, cursor = await self._list(prefix, cursor)
+            page, cursor = await self._keys.list_page(prefix, cursor)
             for key in page:
                 yield key
 
@@ -120,8 +125,7 @@ class AsyncNamespace[V](Operations[V]):
             InvalidRequest: `refresh` is not shorter than the TTL, or there are over 500 `tags`.
             WrongType: The key holds a collection.
         """
-        keys: Operations[Any] = Operations(self._dispatcher, self._driver)
-        keys._narrow(self, "", codec, ttl, compress)
+        keys = self._keys.narrow("", codec, ttl, compress)
         texts = tagging.declared(tags() if callable(tags) else tags)
         return await caching.Recaching(keys, refresh, lease).get(key, function, texts)
 
@@ -159,8 +163,7 @@ class AsyncNamespace[V](Operations[V]):
             TypeError: A field of `key` or `tags` is not a parameter of the decorated function.
             InvalidRequest: There are more than 500 `tags`.
         """
-        keys: Operations[Any] = Operations(self._dispatcher, self._driver)
-        keys._narrow(self, "", codec, ttl, compress)
+        keys = self._keys.narrow("", codec, ttl, compress)
         return caching.decorator(keys, key, refresh, lease, tags)
 
     async def add_tags(self, *tags: Tag) -> None:
@@ -173,7 +176,7 @@ class AsyncNamespace[V](Operations[V]):
         Raises:
             TypeError: A tag is not `str`, `bytes`, `int` or `UUID`.
         """
-        await tagging.add(self, tags)
+        await tagging.add(self._keys, tags)
 
     async def invalidate_tags(self, *tags: Tag) -> None:
         """Invalidate all results with any of these tags, in all namespaces.
@@ -190,7 +193,7 @@ class AsyncNamespace[V](Operations[V]):
             PartiallyApplied: Only some of the tags were invalidated. Repeat the call.
             OutcomeUnknown: Any of the tags may have been invalidated. Repeat the call.
         """
-        await tagging.invalidate(self, tags)
+        await tagging.invalidate(self._keys, tags)
 
     def lock(self, key: Key, *, ttl: Duration = 30, timeout: Duration | None = None) -> AsyncLock:
         """Return a lock, which is not acquired yet. Durations are seconds or a `timedelta`.
@@ -205,7 +208,7 @@ class AsyncNamespace[V](Operations[V]):
         Raises:
             InvalidRequest: `ttl` is not positive and finite, or `timeout` is negative.
         """
-        return AsyncLock(self, key, ttl, timeout)
+        return AsyncLock(self._keys, key, ttl, timeout)
 
     @overload
     def transaction[**P, R](
@@ -244,7 +247,7 @@ class AsyncNamespace[V](Operations[V]):
             def call(tx: AsyncTransaction[V]) -> Any:
                 return function(*args[:at], tx, *args[at:], **kwargs)
 
-            return await transact(self, AsyncTransaction, call)
+            return await transact(self._keys, AsyncTransaction, call)
 
         del wrapper.__wrapped__  # the wrapper has a different signature
         return wrapper
@@ -260,7 +263,7 @@ class AsyncNamespace[V](Operations[V]):
         Raises:
             InvalidRequest: Both `key` and `prefix` are specified.
         """
-        return AsyncWatch(self, key, prefix)
+        return AsyncWatch(self._keys, key, prefix)
 
 
 class AsyncClient(AsyncNamespace[bytes]):
@@ -268,20 +271,13 @@ class AsyncClient(AsyncNamespace[bytes]):
 
     def __init__(self, urls: str | Iterable[str] | None = None, **options: Unpack[Options]) -> None:
         dispatcher = Dispatcher(urls, options)
-        super().__init__(dispatcher, dispatcher.asyncio)
-
-    @classmethod
-    def _sharing(cls, dispatcher: Dispatcher, driver: Driver) -> Self:
-        """Return a client that shares the connections of an existing dispatcher."""
-        client = cls.__new__(cls)
-        AsyncNamespace.__init__(client, dispatcher, driver)
-        return client
+        super().__init__(KeyView(dispatcher, dispatcher.asyncio))
 
     @property
     def stats(self) -> Stats:
         """A snapshot of the client's hits, misses and retries."""
-        self._dispatcher.process()  # detects a fork
-        return Stats(*(getattr(self._counters, name) for name in Stats._fields))
+        self._keys.dispatcher.process()  # detects a fork
+        return Stats(*(getattr(self._keys.counters, name) for name in Stats._fields))
 
     async def command(
         self,
@@ -314,7 +310,7 @@ class AsyncClient(AsyncNamespace[bytes]):
         name = _argument(arguments[0]).upper()  # a mistake such as "GET key" must not reach a span
         request.operation = name.decode() if name.replace(b"_", b"").isalpha() else "command"
         request.timeout = None if timeout is None else seconds(timeout, "timeout")
-        return _reply((await self._send(request)).json()["result"])
+        return _reply((await self._keys.send(request)).json()["result"])
 
     async def flush(self) -> None:
         """Delete all keys of the cluster, including sessions and queues, but not locks.
@@ -327,7 +323,7 @@ class AsyncClient(AsyncNamespace[bytes]):
         """
         request = Request(Retry.NEVER, b"POST", b"/v1/flush", body=b"").named("flush")
         request.is_lengthy = True
-        await self._send(request)
+        await self._keys.send(request)
 
     async def get_json(self, target: str) -> Any:
         """Send `GET` to another endpoint of the HTTP API, and return the decoded response.
@@ -347,7 +343,7 @@ class AsyncClient(AsyncNamespace[bytes]):
         request = Request(Retry.READ, b"GET", target.encode()).named("get_json")
         request.is_slow = request.accepts_timeout = target.startswith("/v1/keys?")
         request.needs_quorum = request.is_slow
-        return (await self._send(request)).json()
+        return (await self._keys.send(request)).json()
 
     async def close(self) -> None:
         """Close the connections, end the watches, and stop renewing locks.
@@ -356,13 +352,20 @@ class AsyncClient(AsyncNamespace[bytes]):
         and it expires after its TTL unless `release` is called. Any other request raises
         `RuntimeError` afterward.
         """
-        self._dispatcher.close()
+        self._keys.dispatcher.close()
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+def client_on(dispatcher: Dispatcher, driver: Driver) -> AsyncClient:
+    """Return a client that shares the connections of an existing dispatcher."""
+    client = AsyncClient.__new__(AsyncClient)
+    AsyncNamespace.__init__(client, KeyView(dispatcher, driver))
+    return client
 
 
 def _argument(value: object) -> bytes:

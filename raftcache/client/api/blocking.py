@@ -9,21 +9,22 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Concatenate, Self, Unpack, overload
 lazy import inspect
 
-from raftcache.client.api.asynchronous import AsyncClient, AsyncNamespace
+from raftcache.client.api.asynchronous import AsyncClient, AsyncNamespace, client_on
 from raftcache.client.api.caching import CachedFunction
 from raftcache.client.api.codecs import CodecLike
 from raftcache.client.api.locks import Lock
-from raftcache.client.api.operations import (
-    Consistency,
+from raftcache.client.api.operations import Consistency
+from raftcache.client.api.tags import Tag, Tags
+from raftcache.client.api.transactions import Transaction, position_of_transaction, transact
+from raftcache.client.api.view import KeyView
+from raftcache.client.api.watch import Watch
+from raftcache.client.api.wire import (
     Entry,
     Key,
     entry_of,
     key_target,
     version_of,
 )
-from raftcache.client.api.tags import Tag, Tags
-from raftcache.client.api.transactions import Transaction, position_of_transaction, transact
-from raftcache.client.api.watch import Watch
 from raftcache.client.options import Duration, Options
 from raftcache.client.routing.dispatcher import Dispatcher
 from raftcache.client.routing.fast_path import attempt
@@ -41,13 +42,14 @@ class Namespace[V]:
     A duration is a number of seconds or a `timedelta`.
     """
 
-    def __init__(self, keys: AsyncNamespace[V]) -> None:
+    def __init__(self, keys: KeyView[V]) -> None:
         self._keys = keys
+        self._async = AsyncNamespace(keys)
 
     @property
     def aio(self) -> AsyncNamespace[V]:
         """This namespace with an asyncio interface. Both objects share their connections."""
-        return self._keys._using(self._keys._dispatcher.asyncio)
+        return AsyncNamespace(self._keys.using(self._keys.dispatcher.asyncio))
 
     @overload
     def namespace(
@@ -70,7 +72,7 @@ class Namespace[V]:
         ttl: Duration | None = None,
         compress: bool | None = None,
     ) -> Namespace[Any]:
-        return Namespace(self._keys.namespace(prefix, codec=codec, compress=compress, ttl=ttl))
+        return Namespace(self._keys.narrow(prefix, codec, ttl, compress))
 
     @overload
     def get(self, key: Key, *, renew: Duration | None = None) -> V | None: ...
@@ -79,29 +81,29 @@ class Namespace[V]:
     def get(self, key: Key, default: Any = None, *, renew: Duration | None = None) -> Any:
         keys = self._keys
         if renew is not None:
-            return run(keys.get(key, default, renew=renew))
+            return run(self._async.get(key, default, renew=renew))
         try:
-            name = keys._prefix + key.encode() if type(key) is str and key else keys._name(key)
+            name = keys.prefix + key.encode() if type(key) is str and key else keys.name(key)
         except UnicodeEncodeError:
-            name = keys._name(key)
-        if (near := keys._near) is not None and (copy := near.get(name)) is not None:
+            name = keys.name(key)
+        if (near := keys.near) is not None and (copy := near.get(name)) is not None:
             if (value := copy.value) is not None:
-                keys._counters.near_hits += 1
-                return value if keys._codec is None else keys._codec.loads(value)
+                keys.counters.near_hits += 1
+                return value if keys.codec is None else keys.codec.loads(value)
         elif near is not None and (near.holder is None or name.startswith(near.prefixes)):
-            return run(keys.get(key, default))
+            return run(self._async.get(key, default))
         else:
             request = Request(_READ, b"GET", key_target(name))
-            if found := attempt(keys._dispatcher, request):
+            if found := attempt(keys.dispatcher, request):
                 value = found[0] and found[1]
             else:
-                entry = entry_of(run(keys._send(request)))
+                entry = entry_of(run(keys.send(request)))
                 value = None if entry is None else entry.value
-            keys._counters.remote_hits += value is not None
+            keys.counters.remote_hits += value is not None
         if value is None:
-            keys._counters.misses += 1
+            keys.counters.misses += 1
             return default
-        return value if keys._codec is None else keys._codec.loads(value)
+        return value if keys.codec is None else keys.codec.loads(value)
 
     def entry(
         self,
@@ -110,18 +112,18 @@ class Namespace[V]:
         consistency: Consistency | None = None,
         max_staleness: Duration | None = None,
     ) -> Entry[V] | None:
-        return run(self._keys.entry(key, consistency=consistency, max_staleness=max_staleness))
+        return run(self._async.entry(key, consistency=consistency, max_staleness=max_staleness))
 
     def exists(self, key: Key) -> bool:
-        return run(self._keys.exists(key))
+        return run(self._async.exists(key))
 
     def get_many[K: Key](self, keys: Iterable[K]) -> dict[K, V]:
-        return run(self._keys.get_many(keys))
+        return run(self._async.get_many(keys))
 
     def keys(self, prefix: Key = "") -> Iterator[str]:
         cursor: str | None = ""
         while cursor is not None:
-            page, cursor = run(self._keys._list(prefix, cursor))
+            page, cursor = run(self._keys.list_page(prefix, cursor))
             yield from page
 
     def set(
@@ -135,21 +137,21 @@ class Namespace[V]:
         keep_ttl: bool = False,
     ) -> int:
         keys = self._keys
-        request = keys._set_request(key, value, ttl, if_version, if_exists, keep_ttl)
-        if stored := attempt(keys._dispatcher, request):
+        request = keys.set_request(key, value, ttl, if_version, if_exists, keep_ttl)
+        if stored := attempt(keys.dispatcher, request):
             return int(stored[0] or 0)
-        return run(keys._write(request, version_of))
+        return run(keys.write(request, version_of))
 
     def add(self, key: Key, value: V | str, *, ttl: Duration | None = None) -> bool:
-        return run(self._keys.add(key, value, ttl=ttl))
+        return run(self._async.add(key, value, ttl=ttl))
 
     def delete(self, key: Key, *, if_version: int | None = None) -> bool:
-        return run(self._keys.delete(key, if_version=if_version))
+        return run(self._async.delete(key, if_version=if_version))
 
     def expire(
         self, key: Key, ttl: Duration | None, *, if_version: int | None = None
     ) -> int | None:
-        return run(self._keys.expire(key, ttl, if_version=if_version))
+        return run(self._async.expire(key, ttl, if_version=if_version))
 
     def incr(
         self,
@@ -161,7 +163,7 @@ class Namespace[V]:
         ttl: Duration | None = None,
         create: bool = True,
     ) -> int:
-        return run(self._keys.incr(key, by, min=min, max=max, ttl=ttl, create=create))
+        return run(self._async.incr(key, by, min=min, max=max, ttl=ttl, create=create))
 
     def update(
         self,
@@ -171,16 +173,16 @@ class Namespace[V]:
         default: Any = None,
         ttl: Duration | None = None,
     ) -> V:
-        return run(self._keys.update(key, function, default=default, ttl=ttl))
+        return run(self._async.update(key, function, default=default, ttl=ttl))
 
     def set_many[K: Key](self, values: Mapping[K, V | str], *, ttl: Duration | None = None) -> None:
-        run(self._keys.set_many(values, ttl=ttl))
+        run(self._async.set_many(values, ttl=ttl))
 
     def delete_many(self, keys: Iterable[Key]) -> int:
-        return run(self._keys.delete_many(keys))
+        return run(self._async.delete_many(keys))
 
     def delete_prefix(self, prefix: Key = "", *, timeout: Duration | None = None) -> int:
-        return run(self._keys.delete_prefix(prefix, timeout=timeout))
+        return run(self._async.delete_prefix(prefix, timeout=timeout))
 
     def get_or_compute(
         self,
@@ -194,9 +196,8 @@ class Namespace[V]:
         codec: CodecLike[Any] | None = None,
         compress: bool | None = None,
     ) -> Any:
-        keys = self._keys
         return run(
-            keys.get_or_compute(
+            self._async.get_or_compute(
                 key,
                 function,
                 ttl=ttl,
@@ -219,15 +220,15 @@ class Namespace[V]:
         codec: CodecLike[Any] | None = None,
         compress: bool | None = None,
     ) -> Callable[[Callable[P, R]], CachedFunction[P, R]]:
-        return self._keys.cached(
+        return self._async.cached(
             key, ttl=ttl, tags=tags, refresh=refresh, lease=lease, codec=codec, compress=compress
         )
 
     def add_tags(self, *tags: Tag) -> None:
-        run(self._keys.add_tags(*tags))
+        run(self._async.add_tags(*tags))
 
     def invalidate_tags(self, *tags: Tag) -> None:
-        run(self._keys.invalidate_tags(*tags))
+        run(self._async.invalidate_tags(*tags))
 
     def lock(self, key: Key, *, ttl: Duration = 30, timeout: Duration | None = None) -> Lock:
         return Lock(self._keys, key, ttl, timeout)
@@ -298,20 +299,22 @@ class Client(Namespace[bytes]):
         OSError: The password file or a TLS file cannot be loaded.
     """
 
-    _keys: AsyncClient
+    _async: AsyncClient
 
     def __init__(self, urls: str | Iterable[str] | None = None, **options: Unpack[Options]) -> None:
-        super().__init__(AsyncClient._sharing(Dispatcher(urls, options), BLOCKING))
+        dispatcher = Dispatcher(urls, options)
+        self._keys = KeyView(dispatcher, BLOCKING)
+        self._async = client_on(dispatcher, BLOCKING)
 
     @property
     def aio(self) -> AsyncClient:
         """This client with an asyncio interface. Both objects share their connections."""
-        return self._keys._using(self._keys._dispatcher.asyncio)
+        return client_on(self._keys.dispatcher, self._keys.dispatcher.asyncio)
 
     @property
     def stats(self) -> Stats:
         """A snapshot of the client's hits, misses and retries, as `Stats`."""
-        return self._keys.stats
+        return self._async.stats
 
     def command(
         self,
@@ -319,22 +322,26 @@ class Client(Namespace[bytes]):
         timeout: Duration | None = None,
         idempotent: bool = False,
     ) -> Any:
-        return run(self._keys.command(*arguments, timeout=timeout, idempotent=idempotent))
+        return run(self._async.command(*arguments, timeout=timeout, idempotent=idempotent))
 
     def flush(self) -> None:
-        run(self._keys.flush())
+        run(self._async.flush())
 
     def get_json(self, target: str) -> Any:
-        return run(self._keys.get_json(target))
+        return run(self._async.get_json(target))
 
     def close(self) -> None:
-        run(self._keys.close())
+        run(self._async.close())
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def view_of[V](namespace: Namespace[V]) -> KeyView[V]:
+    return namespace._keys
 
 
 def _share_docstrings() -> None:

@@ -32,9 +32,16 @@ from typing import (
 lazy import inspect
 
 from raftcache.client.api import tags as tagging
-from raftcache.client.api.codecs import Declared
-from raftcache.client.api.operations import Entry, Key, Operations, entry_of, key_target
+from raftcache.client.api.codecs import Declared, Trusted
+from raftcache.client.api.operations import Operations
 from raftcache.client.api.tags import Computation, Tagged, Tags, Tokens
+from raftcache.client.api.view import KeyView
+from raftcache.client.api.wire import (
+    Entry,
+    Key,
+    entry_of,
+    key_target,
+)
 from raftcache.client.errors import (
     Conflict,
     Error,
@@ -111,12 +118,12 @@ class Recaching:
     span_name = "get_or_compute"
 
     def __init__(
-        self, keys: Operations[Any], refresh: Duration | None, lease: Duration | None
+        self, keys: KeyView[Any], refresh: Duration | None, lease: Duration | None
     ) -> None:
         self.keys = keys
-        self.warnings = keys._dispatcher.warnings
+        self.warnings = keys.dispatcher.warnings
         self._refresh_ms = 0 if refresh is None else milliseconds(refresh, "refresh")
-        if keys._ttl_ms and self._refresh_ms >= keys._ttl_ms:
+        if keys.ttl_ms and self._refresh_ms >= keys.ttl_ms:
             raise InvalidRequest("refresh must be shorter than ttl.")
         lease_ms = 0 if lease is None else milliseconds(lease, "lease")
         # A node grants a lease only on a value that expires within the lease's duration.
@@ -139,8 +146,8 @@ class Recaching:
     async def get(self, key: Key | None, function: Callable[[], Any], tags: Sequence[str]) -> Any:
         """Return the stored value of ``key``, or compute it. Without a key, nothing is stored."""
         keys = self.keys
-        near = self.keys._near
-        name = b"" if key is None else keys._name(key)
+        near = self.keys.near
+        name = b"" if key is None else keys.name(key)
         # A near cache hit has no span, which would cost many times more than the hit.
         if near is not None and (copy := near.get(name)) is not None and copy.value is not None:
             is_fresh = (
@@ -150,9 +157,9 @@ class Recaching:
             stored = Tagged.unpack(copy.value, tags) if is_fresh else None
             is_current = stored and (not stored.tokens or stored.matches_copies(near))
             if stored and is_current and (value := self._use(stored, function)) is not _UNDECODABLE:
-                keys._counters.near_hits += 1
+                keys.counters.near_hits += 1
                 return value
-        if tracer := keys._dispatcher.tracer():
+        if tracer := keys.dispatcher.tracer():
             return await self._get_in_span(tracer, name, function, tags)
         return await self._get(name, function, tags)
 
@@ -176,12 +183,12 @@ class Recaching:
 
     async def _get(self, name: bytes, function: Callable[[], Any], tags: Sequence[str]) -> Any:
         keys = self.keys
-        driver = self.keys._driver
+        driver = self.keys.driver
         if not name:
-            keys._counters.misses += 1
+            keys.counters.misses += 1
             result = await self._compute(function, tags)
             return result.value if isinstance(result, Uncached) else result
-        claims = keys._dispatcher.process().computations
+        claims = keys.dispatcher.process().computations
         entry = None
         for waits_left in range(MAX_WAITS, -1, -1):
             try:
@@ -191,10 +198,10 @@ class Recaching:
                     self.warn("result not stored", function, "the key or a tag is too long")
                 elif tags:
                     tagging.forgo()  # instead of waiting for the cluster again
-                keys._counters.misses += waits_left == MAX_WAITS
+                keys.counters.misses += waits_left == MAX_WAITS
                 break
             if waits_left == MAX_WAITS:
-                keys._counters.count_reads(1, entry is not None)
+                keys.counters.count_reads(1, entry is not None)
             if entry is not None and self._is_fresh(entry):
                 if (value := self._use(entry.value, function)) is not _UNDECODABLE:
                     return value
@@ -235,7 +242,7 @@ class Recaching:
         if tags:
             found, seen = await tagging.read_with_tokens(self.keys, name, tags)
         else:
-            found = await self.keys._read(name, counts=False)
+            found = await self.keys.read(name, counts=False)
         entry = await self._if_current(found, tags, seen)
         if found and not entry:
             await self._discard(name, found.version)
@@ -252,14 +259,14 @@ class Recaching:
     async def _discard(self, name: bytes, version: int) -> None:
         """Delete an unusable result, because a node grants no lease on a fresh value."""
         with contextlib.suppress(Error):
-            await self.keys.delete(name[len(self.keys._prefix) :], if_version=version)
+            await Operations(self.keys).delete(name[len(self.keys.prefix) :], if_version=version)
 
     def _use(self, stored: Tagged, function: Callable[[], Any]) -> Any:
         """Decode a current result, and pass its tokens to the computations around the caller."""
         if stored.tokens:
             tagging.inherit(stored.tokens)
         try:
-            return self.keys._decode(stored.data)
+            return self.keys.decode(stored.data)
         except Exception as error:
             self.warn("stored value ignored", function, "the codec cannot decode it", error)
             return _UNDECODABLE
@@ -267,22 +274,22 @@ class Recaching:
     async def _compute(self, function: Callable[[], Any], tags: Sequence[str]) -> Any:
         if tags:
             await tagging.add(self.keys, tags)
-        return await self.keys._driver.call(function)
+        return await self.keys.driver.call(function)
 
     def _encode(self, result: Any, function: Callable[[], Any]) -> tuple[Any, bytes | None]:
         """Return the value for the caller, and the data to store if the result survives."""
         if isinstance(result, Uncached):
             return result.value, None
         keys = self.keys
-        codec = self.keys._format[0]
+        codec = self.keys.format[0]
         reason = "the result does not survive the codec; check the return annotation and the codec"
         try:
-            decoded = keys._decode(data := keys._encode(result))
-            if codec is None or hasattr(codec, "_is_trusted") or is_faithful(result, decoded):
+            decoded = keys.decode(data := keys.encode(result))
+            if codec is None or isinstance(codec, Trusted) or is_faithful(result, decoded):
                 return decoded, data
             self.warn("result not stored", function, reason)
         except Exception as error:
-            if hasattr(codec, "_is_trusted"):
+            if isinstance(codec, Trusted):
                 raise
             self.warn("result not stored", function, reason, error)
         return result, None
@@ -290,7 +297,7 @@ class Recaching:
     async def _acquire(self, claim: _Claim, name: bytes, waits_left: int) -> Entry[bytes] | None:
         """Wait for a value or the lease. Return the value, if any, and set ``claim.token``."""
         keys = self.keys
-        driver = self.keys._driver
+        driver = self.keys.driver
         awaited = None
         since = 0.0
         while True:
@@ -311,7 +318,7 @@ class Recaching:
             if waits_left < 0 or sent_at - since > self._lease_ms / 1000:
                 return None
             interval = min(max(MIN_POLL_INTERVAL_S, sent_at - since), MAX_POLL_INTERVAL_S)
-            if entry := entry_of(await keys._wait_for_change(name, 0, interval)):
+            if entry := entry_of(await keys.wait_for_change(name, 0, interval)):
                 return entry
 
     async def _request_lease(self, claim: _Claim, name: bytes) -> Response:
@@ -319,7 +326,7 @@ class Recaching:
         target = key_target(name, b"?recache=%dms&recache_owner=%d" % (self._lease_ms, claim.owner))
         request = Request(Retry.REPEATABLE, b"GET", target).named("acquire_lease")
         try:
-            response = await self.keys._send(request)
+            response = await self.keys.send(request)
         except BaseException as error:
             if not isinstance(error, NotApplied):
                 self._release_in_background(claim, name)
@@ -368,12 +375,12 @@ class Recaching:
 
     async def _store(self, claim: _Claim, name: bytes, data: bytes) -> None:
         keys = self.keys
-        ttl_ms = self.keys._ttl_ms
+        ttl_ms = self.keys.ttl_ms
         query = b"?recache_token=%d" % claim.token + (b"&ttl=%dms" % ttl_ms if ttl_ms else b"")
         try:
-            await keys._send(Request(Retry.WITH_KEY, b"PUT", key_target(name, query), body=data))
+            await keys.send(Request(Retry.WITH_KEY, b"PUT", key_target(name, query), body=data))
         except Conflict:
-            if keys._driver.monotonic() >= claim.until:
+            if keys.driver.monotonic() >= claim.until:
                 log_warning("result not stored: function took longer than its lease: key=%r", name)
         except (OutOfMemory, TooLarge) as error:
             log_warning("result not stored: key=%r error=%s", name, error)
@@ -384,11 +391,11 @@ class Recaching:
 
     async def _abandon(self, claim: _Claim, name: bytes) -> None:
         with contextlib.suppress(Error):
-            await self.keys._send(_release_request(claim, name))
+            await self.keys.send(_release_request(claim, name))
             claim.token = 0
 
     def _release_in_background(self, claim: _Claim, name: bytes) -> None:
-        dispatcher = self.keys._dispatcher
+        dispatcher = self.keys.dispatcher
         request = _release_request(claim, name)
         request.is_essential = True  # otherwise, the lease would outlast a short outage
         request.trace_context = dispatcher.trace_context()
@@ -458,8 +465,8 @@ class CachedFunction[**P, R]:
             tags = self._format_tags(self._bound + args, kwargs) if self._format_tags else []
         except Exception as error:
             recaching.warn("result not stored", call, _NO_TAGS, error)
-            return recaching.keys._driver.expose(recaching.bypass(call))  # type: ignore[no-any-return]
-        return recaching.keys._driver.expose(recaching.get(key, call, tags))  # type: ignore[no-any-return]
+            return recaching.keys.driver.expose(recaching.bypass(call))  # type: ignore[no-any-return]
+        return recaching.keys.driver.expose(recaching.get(key, call, tags))  # type: ignore[no-any-return]
 
     def key(self, *args: P.args, **kwargs: P.kwargs) -> Key | None:
         """Return the key of the result for these arguments, without the namespace's prefix.
@@ -482,7 +489,7 @@ class CachedFunction[**P, R]:
         if args and not self._bound:
             _check_receiver(self._function, args[0])
         names = self._key_format.variants(self._bound + args, kwargs)
-        return keys._driver.expose(keys._resumable(lambda: _delete_variants(keys, names)))
+        return keys.driver.expose(keys.resumable(lambda: _delete_variants(Operations(keys), names)))
 
     @overload
     def __get__(self, instance: None, owner: Any = None) -> CachedFunction[P, R]: ...
@@ -529,7 +536,7 @@ def _check_receiver(method: Callable[..., object], receiver: object) -> None:
 
 
 def decorator[**P, R](
-    keys: Operations[Any],
+    keys: KeyView[Any],
     key: str | Callable[..., Key],
     refresh: Duration | None,
     lease: Duration | None,
@@ -550,9 +557,9 @@ def decorator[**P, R](
             kind = result_type_of(function, {}) if declared is Any else declared
             return [x for x in alternatives(kind) if (get_origin(x) or x) is not Uncached]
 
-        driver = keys._dispatcher.asyncio if inspect.iscoroutinefunction(function) else BLOCKING
-        codec: Any = Declared(keys._format[0], return_types)
-        recaching = Recaching(keys._using(driver)._narrow(keys, codec=codec), refresh, lease)
+        driver = keys.dispatcher.asyncio if inspect.iscoroutinefunction(function) else BLOCKING
+        codec: Any = Declared(keys.format[0], return_types)
+        recaching = Recaching(keys.using(driver).narrow(codec=codec), refresh, lease)
         recaching.span_name = f"cached {_name_of(function)}"
         recaching.warnings = set()
         return CachedFunction(function, recaching, key_format, tagging.tag_format(tags, key_format))

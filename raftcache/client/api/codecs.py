@@ -9,6 +9,8 @@ from types import SimpleNamespace
 from typing import Any, Final, Protocol
 lazy import json
 
+lazy from pydantic import TypeAdapter
+
 from raftcache.client.errors import Error
 lazy from raftcache.client.api.introspection import (
     attributes_of,
@@ -56,6 +58,10 @@ class _Msgspec[V](Protocol):
 type CodecLike[V] = Codec[V] | _TypeAdapter[V] | _Msgspec[V] | type[V]
 
 
+class Trusted:
+    """Marks a codec whose output ``get_or_compute`` does not check, and whose errors it raises."""
+
+
 def to_bytes(data: object, name: str) -> bytes:
     """Convert a key, a prefix or a value to bytes. ``name`` appears in the ``TypeError``."""
     if isinstance(data, str):
@@ -84,8 +90,6 @@ def to_codec(codec: Any) -> Any:
 
 @functools.lru_cache(256)  # ``get_or_compute`` converts its codec on every call
 def _codec_of_type(kind: Any) -> _ModelCodec:
-    from pydantic import TypeAdapter
-
     return _ModelCodec(TypeAdapter(kind))
 
 

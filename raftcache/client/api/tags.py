@@ -23,10 +23,11 @@ lazy import json
 lazy from uuid import UUID
 
 from raftcache.client.api.codecs import to_bytes
-from raftcache.client.api.operations import (
+from raftcache.client.api.operations import Operations
+from raftcache.client.api.view import KeyView
+from raftcache.client.api.wire import (
     Entry,
     Json,
-    Operations,
     batch_request,
     error_of,
     to_base64,
@@ -161,7 +162,7 @@ class Tagged(NamedTuple):
                 return False
         return True
 
-    async def is_current(self, keys: Operations[Any], seen: Tokens) -> bool:
+    async def is_current(self, keys: KeyView[Any], seen: Tokens) -> bool:
         """Compare the tokens with those that this call has ``seen``, and read the other tags.
 
         A tag that differs is read again, because its first read may have preceded the fill.
@@ -170,22 +171,22 @@ class Tagged(NamedTuple):
         return not unconfirmed or self.matches({**seen, **await read_tokens(keys, unconfirmed)})
 
 
-async def read_tokens(keys: Operations[Any], tags: Collection[str]) -> Tokens:
+async def read_tokens(keys: KeyView[Any], tags: Collection[str]) -> Tokens:
     """Return the tokens of the tags that exist, from the near cache or in one request."""
-    values, _ = await keys._read_many([*map(_name, tags)])
+    values, _ = await keys.read_many([*map(_name, tags)])
     return {tag: _token(values[name]) for tag in tags if (name := _name(tag)) in values}
 
 
 async def read_with_tokens(
-    keys: Operations[Any], name: bytes, tags: Collection[str]
+    keys: KeyView[Any], name: bytes, tags: Collection[str]
 ) -> tuple[Entry[bytes] | None, Tokens]:
     """Read a result and the tokens of ``tags`` in one request."""
     names = [name, *map(_name, tags)]
-    listener = keys._dispatcher.near
-    if listener is not None and await listener.holder_for(keys._driver, name):
-        values, _ = await keys._read_many(names)
+    listener = keys.dispatcher.near
+    if listener is not None and await listener.holder_for(keys.driver, name):
+        values, _ = await keys.read_many(names)
         # The version and the TTL come from the new copy.
-        entry = await keys._read(name, counts=False) if name in values else None
+        entry = await keys.read(name, counts=False) if name in values else None
         return entry, {x: _token(values[_name(x)]) for x in tags if _name(x) in values}
     entry, *entries = await _write_and_read(keys, [], names)
     return entry, _tokens_of(tags, entries)
@@ -196,12 +197,12 @@ def _tokens_of(tags: Iterable[str], entries: Iterable[Entry[bytes] | None]) -> T
 
 
 async def _write_and_read(
-    keys: Operations[Any], writes: list[Json], names: list[bytes]
+    keys: KeyView[Any], writes: list[Json], names: list[bytes]
 ) -> list[Entry[bytes] | None]:
     """Apply conditional ``writes`` at most once, and then read ``names`` in the same request."""
     reads = [{"op": "get", "key_base64": to_base64(name)} for name in names]
     request = batch_request(Retry.WITH_KEY if writes else Retry.READ, [*writes, *reads])
-    results = (await keys._send(request.named("get_tags"))).json()["results"]
+    results = (await keys.send(request.named("get_tags"))).json()["results"]
     for result in results:
         is_repeatable = result["status"] in ("precondition_failed", "date_rejected")
         if not is_repeatable and (error := error_of(result)):
@@ -216,10 +217,9 @@ def _entry_of(result: Json) -> Entry[bytes] | None:
     return Entry(binascii.a2b_base64(result["value_base64"]), result["version"], ttl)
 
 
-async def invalidate(keys: Operations[Any], tags: Iterable[Tag]) -> None:
-    root = Operations[bytes](keys._dispatcher, keys._driver)
-    root._prefix = TAG_PREFIX
-    await root.delete_many(texts_of(tags))
+async def invalidate(keys: KeyView[Any], tags: Iterable[Tag]) -> None:
+    root = KeyView[bytes](keys.dispatcher, keys.driver).narrow(TAG_PREFIX)
+    await Operations(root).delete_many(texts_of(tags))
 
 
 # -- computations
@@ -234,14 +234,14 @@ class Computation:
     exception of an inner call, and return a result that depends on what that call has read.
     """
 
-    def __init__(self, keys: Operations[Any], lease_ms: int) -> None:
-        self._keys = keys
+    def __init__(self, keys: KeyView[Any], lease_ms: int) -> None:
+        self.keys = keys
         self._lease_ms = lease_ms
-        self._parent = _innermost.get()
-        self._tokens: dict[str, str] = {}
-        self._renewed: set[str] = set()
+        self.parent = _innermost.get()
+        self.tokens: dict[str, str] = {}
+        self.renewed: set[str] = set()
         """The tags that are known to outlive this result."""
-        self._is_running = True
+        self.is_running = True
         self.is_storable = True
         self.problem = ""
         """Why the result is not storable, if the application can change that."""
@@ -250,21 +250,21 @@ class Computation:
         self._previous = _innermost.set(self)
 
     def __exit__(self, *_: object) -> None:
-        self._is_running = False  # a task that the function has started may continue
+        self.is_running = False  # a task that the function has started may continue
         with contextlib.suppress(ValueError):  # the garbage collector closes it in another context
             _innermost.reset(self._previous)
 
-    def _record(self, tokens: Tokens) -> None:
+    def record(self, tokens: Tokens) -> None:
         for tag, token in tokens.items():
-            if self._tokens.setdefault(tag, token) != token:  # it was invalidated in between
+            if self.tokens.setdefault(tag, token) != token:  # it was invalidated in between
                 self.is_storable = False
-        if len(self._tokens) > MAX_TAGS:
+        if len(self.tokens) > MAX_TAGS:
             self.is_storable = False
             self.problem = _TOO_MANY
 
-    async def _obtain(self, keys: Operations[Any], tags: Collection[str], create: bool) -> Tokens:
+    async def obtain(self, keys: KeyView[Any], tags: Collection[str], create: bool) -> Tokens:
         """Return the tokens of the tags that exist, after extending any TTL that is too short."""
-        ttl_ms = self._keys._ttl_ms
+        ttl_ms = self.keys.ttl_ms
         needed_ms = ttl_ms + MARGIN_LEASES * self._lease_ms
         # With the surplus, a tag that many results share is written only once per lease.
         lifetime = {"ttl_ms": needed_ms + self._lease_ms} if ttl_ms else {}
@@ -276,7 +276,7 @@ class Computation:
             for name, entry in zip(names, entries, strict=True):
                 write: Json = {"key_base64": to_base64(name), **lifetime}
                 if entry is None and create:
-                    token = keys._driver.urandom(16).hex()
+                    token = keys.driver.urandom(16).hex()
                     writes.append({"op": "set", "value": token, "if_absent": True, **write})
                 elif entry and entry.ttl is not None and not ttl_ms:
                     writes.append({"op": "expire", "ttl": "never", **write})
@@ -289,11 +289,11 @@ class Computation:
 
     async def finish(self, data: bytes) -> bytes | None:
         """Return the value to store for the encoded result, or None if it must not be stored."""
-        result = Tagged(self._tokens.copy(), data)
-        inherited = {x: token for x, token in result.tokens.items() if x not in self._renewed}
+        result = Tagged(self.tokens.copy(), data)
+        inherited = {x: token for x, token in result.tokens.items() if x not in self.renewed}
         if self.is_storable and inherited:
             try:
-                self.is_storable = await self._obtain(self._keys, inherited, False) == inherited
+                self.is_storable = await self.obtain(self.keys, inherited, False) == inherited
             except Unavailable, OutcomeUnknown, OutOfMemory, TooLarge:
                 return None
         return result.pack() if self.is_storable else None
@@ -303,14 +303,14 @@ def _collecting() -> Iterator[Computation]:
     """Yield the computations around the caller that still need tokens, from the inside out."""
     computation = _innermost.get()
     while computation is not None:
-        if computation._is_running and computation.is_storable:
+        if computation.is_running and computation.is_storable:
             yield computation
-        computation = computation._parent
+        computation = computation.parent
 
 
 def inherit(tokens: Tokens) -> None:
     for computation in _collecting():
-        computation._record(tokens)
+        computation.record(tokens)
 
 
 def forgo(problem: str = "") -> None:
@@ -320,19 +320,19 @@ def forgo(problem: str = "") -> None:
         computation.problem = problem
 
 
-async def add(keys: Operations[Any], tags: Iterable[Tag]) -> None:
+async def add(keys: KeyView[Any], tags: Iterable[Tag]) -> None:
     """Obtain the tokens of ``tags`` for the computations around the caller, if there are any."""
     try:
         texts = texts_of(tags)
         if (computation := next(_collecting(), None)) is None:
             return
-        wanted = [tag for tag in texts if tag not in computation._tokens]
-        if len(computation._tokens) + len(wanted) > MAX_TAGS:
+        wanted = [tag for tag in texts if tag not in computation.tokens]
+        if len(computation.tokens) + len(wanted) > MAX_TAGS:
             forgo(_TOO_MANY)
         elif wanted:
-            own_keys = computation._keys._using(keys._driver)
-            tokens = await computation._obtain(own_keys, wanted, True)
-            computation._renewed.update(tokens)
+            own_keys = computation.keys.using(keys.driver)
+            tokens = await computation.obtain(own_keys, wanted, True)
+            computation.renewed.update(tokens)
             inherit(tokens)
             if len(tokens) < len(wanted):
                 forgo()

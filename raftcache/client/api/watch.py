@@ -10,7 +10,11 @@ from typing import Any, Final, NamedTuple, Self
 lazy import json
 
 from raftcache.client.api.codecs import to_bytes
-from raftcache.client.api.operations import Key, Operations, quote
+from raftcache.client.api.view import KeyView
+from raftcache.client.api.wire import (
+    Key,
+    quote,
+)
 from raftcache.client.errors import InvalidRequest, Unavailable, log_warning
 from raftcache.client.routing.call import MAX_RETRY_INTERVAL_S
 from raftcache.client.routing.pool import ProcessState
@@ -61,13 +65,13 @@ type WatchEvent = Changed | Removed | Resync
 class _WatchBase:
     """The implementation of ``Watch`` and ``AsyncWatch``."""
 
-    def __init__(self, keys: Operations[Any], key: Key | None, prefix: Key | None) -> None:
+    def __init__(self, keys: KeyView[Any], key: Key | None, prefix: Key | None) -> None:
         if key is not None and prefix is not None:
             raise InvalidRequest("Specify either key or prefix.")
         if key is None:
-            query = b"prefix=" + quote(keys._prefix + to_bytes(prefix or "", "prefix"))
+            query = b"prefix=" + quote(keys.prefix + to_bytes(prefix or "", "prefix"))
         else:
-            query = b"key=" + quote(keys._name(key))
+            query = b"key=" + quote(keys.name(key))
         self._keys = keys
         self._target = b"/v1/watch?" + query
         self._events: deque[WatchEvent] = deque()
@@ -86,8 +90,8 @@ class _WatchBase:
 
     async def _wait_for_event(self) -> bool:
         """Wait until ``_events`` is not empty. Return False once the stream or client is closed."""
-        dispatcher = self._keys._dispatcher
-        driver = self._keys._driver
+        dispatcher = self._keys.dispatcher
+        driver = self._keys.driver
         while not (self._closed or dispatcher.closed):
             if self._events:
                 return True
@@ -137,18 +141,18 @@ class _WatchBase:
         request.operation = "watch"
         request.is_stream = True
         request.is_essential = bool(self._cursor)
-        self._process = self._keys._dispatcher.process()
+        self._process = self._keys.dispatcher.process()
         self._partial = bytearray()
         try:
-            stream = (await self._keys._send(request)).stream
-            self._received_at = self._keys._driver.monotonic()
+            stream = (await self._keys.send(request)).stream
+            self._received_at = self._keys.driver.monotonic()
             self._connection = stream
         except Unavailable:
             if not self._cursor:
                 raise
-            await self._keys._driver.sleep(MAX_RETRY_INTERVAL_S)
+            await self._keys.driver.sleep(MAX_RETRY_INTERVAL_S)
         except RuntimeError:
-            if not self._keys._dispatcher.closed:
+            if not self._keys.dispatcher.closed:
                 raise
 
     def _parse(self, data: bytes) -> None:
@@ -169,7 +173,7 @@ class _WatchBase:
     def _event(self, change: dict[str, Any]) -> WatchEvent:
         text = change.get("key")
         name = binascii.a2b_base64(change["key_base64"]) if text is None else text.encode()
-        key = self._keys._key(name)
+        key = self._keys.key(name)
         return Changed(key, change["version"]) if change["version"] else Removed(key)
 
 

@@ -22,6 +22,7 @@ from raftcache.client.near.cache import RELEASE, NearCache
 from raftcache.client.transport.connection import AttemptError, Connection, Node
 from raftcache.client.transport.drivers import BACKGROUND, Driver, propagate_interruption, run
 from raftcache.client.transport.threads import start_thread, unpatched
+lazy from raftcache.client.transport import tls
 
 PING_INTERVAL_S: Final = 1.0
 SILENCE_S: Final = 3.0
@@ -52,7 +53,7 @@ class _Connector(Protocol):
     """The part of ``Dispatcher`` that the listener uses."""
 
     nodes: tuple[Node, ...]
-    _cluster: bytes
+    cluster: bytes
 
     async def connect(self, driver: Driver, node: Node, deadline: float) -> Connection: ...
 
@@ -63,13 +64,13 @@ class NearListener:
     """A near cache and its listener thread, which starts at the first read in each process."""
 
     def __init__(self, dispatcher: _Connector, copies: Cache[Any, Any]) -> None:
-        if any(each.cache.copies is copies for each in list(_listeners) if not each._stopped):
+        if any(each.cache.copies is copies for each in list(_listeners) if not each.stopped):
             raise ValueError("The near cache is in use by another client. Create one per client.")
         if any(node.tls for node in dispatcher.nodes):
-            import raftcache.client.transport.tls  # noqa: F401  # in the thread, it could race with a fork
+            _ = tls  # imports it; in the thread, that could race with a fork
         self.cache: NearCache = NearCache(copies)
         self._dispatcher = weakref.ref(dispatcher)
-        self._stopped: bool = False
+        self.stopped: bool = False
         self._warnings: set[str] = set()
         """The kinds of failures that were logged since the last stable connection."""
         self._reset()
@@ -95,7 +96,7 @@ class NearListener:
 
     async def holder_for(self, driver: Driver, *keys: bytes) -> str | None:
         """Return the client ID for requesting leases, or None if none of ``keys`` is cacheable."""
-        if not (self._running.locked() or self._stopped or monotonic() < self._starting_until):
+        if not (self._running.locked() or self.stopped or monotonic() < self._starting_until):
             self._starting_until = monotonic() + STARTUP_WAIT_S
             try:
                 start_thread(self._run, socket.socketpair())
@@ -109,9 +110,9 @@ class NearListener:
 
     def close(self) -> None:
         """Drop all copies and release the leases, so that no writer waits for this client."""
-        if not self._stopped:  # afterward, another client may be using the same cache
+        if not self.stopped:  # afterward, another client may be using the same cache
             self.cache.release()
-        self._stopped = True
+        self.stopped = True
         if self._sockets and self._pid == os.getpid():
             self._sockets[1].close()
             if self._running.acquire(timeout=STOP_WAIT_S):
@@ -132,7 +133,7 @@ class NearListener:
         failures: dict[str, str] = {}
         pause_s = RETRY_INTERVAL_S
         is_retry = False
-        while not self._stopped:
+        while not self.stopped:
             node = next((each for each in self._nodes() if each.url not in failures), None)
             if node is None:
                 if is_retry and not self._warnings:  # a single failure may be a routine restart
@@ -171,7 +172,7 @@ class NearListener:
 
     def _cluster(self) -> bytes:
         dispatcher = self._dispatcher()
-        return b"" if dispatcher is None else dispatcher._cluster
+        return b"" if dispatcher is None else dispatcher.cluster
 
     def _connect(self, node: Node) -> Connection:
         if (dispatcher := self._dispatcher()) is None:
@@ -196,7 +197,7 @@ class NearListener:
         is_open = False
         ping_at = 0.0
         fail_at = monotonic() + SILENCE_S
-        while not self._stopped:
+        while not self.stopped:
             replies: list[events.Event] = []
             for event in self._receive(connection, protocol):
                 fail_at = monotonic() + SILENCE_S
@@ -264,7 +265,7 @@ class NearListener:
         run(BACKGROUND.wait_for_sockets(sockets, seconds))
 
     def _warn(self, kind: str, reason: str) -> None:
-        if kind not in self._warnings and not self._stopped:
+        if kind not in self._warnings and not self.stopped:
             self._warnings.add(kind)
             _log.warning("reading without the near cache: %s", reason)
 

@@ -66,7 +66,7 @@ class Call:
         self._pool = pool
         self._driver = driver
         self._request = request
-        self._process = pool._process
+        self._process = pool.state
         self._timeout = request.timeout or pool.timeout
         self._patience = min(HEDGE_AFTER_S, self._timeout / 4)
         self.started_at = request.sent_on.used_at if request.sent_on else driver.monotonic()
@@ -506,7 +506,7 @@ class Call:
         deadline = self.deadline
         try:
             if not is_sent:
-                cluster = connection.cluster or pool._cluster
+                cluster = connection.cluster or pool.cluster
                 # The new cluster can have the write's effect from a backup, but not its record.
                 if request.session and request.doubts and request.cluster not in (cluster, b""):
                     raise RejectedError("The cluster was replaced.")

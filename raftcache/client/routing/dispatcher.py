@@ -25,6 +25,7 @@ from raftcache.client.transport.connection import Node, Response
 from raftcache.client.transport.drivers import BACKGROUND, Driver
 lazy from raftcache.client.near import listener
 lazy from raftcache.client.near.listener import NearListener
+lazy from raftcache.client.routing import tracing
 lazy from raftcache.client.transport.asyncio_driver import AsyncioDriver
 
 if TYPE_CHECKING:
@@ -69,8 +70,6 @@ class Dispatcher(Pool):
             provider = getattr(modules.get(TRACING_API), "_TRACER_PROVIDER", None)
             if provider is None and self._tracer_provider is None:
                 return None
-            from raftcache.client.routing import tracing
-
             self._tracer = tracing.create(self._tracer_provider)
             self._has_provider = True
         return self._tracer
@@ -85,15 +84,15 @@ class Dispatcher(Pool):
 
     def process(self) -> ProcessState:
         """Return the state of the current process."""
-        if self._process.pid != os.getpid():  # uWSGI forks without running Python's hooks
+        if self.state.pid != os.getpid():  # uWSGI forks without running Python's hooks
             self.after_fork()
-        return self._process
+        return self.state
 
     def after_fork(self) -> None:
         """Discard the state that belongs to the parent process."""
         if self.near is not None:
             self.near.after_fork()
-        self._process = ProcessState()
+        self.state = ProcessState()
         self.counters.reset()
 
     def _adopt(self, seed: Node, cluster: bytes) -> None:
@@ -107,9 +106,9 @@ class Dispatcher(Pool):
         if self.near is not None:
             self.process()
             self.near.close()
-        self._process.idle.clear()
-        self._process.reserved.clear()
-        self._process.probes.clear()
+        self.state.idle.clear()
+        self.state.reserved.clear()
+        self.state.probes.clear()
 
     def send(self, driver: Driver, request: Request) -> Coroutine[Any, Any, Response]:
         """Return a response that is a success, a 304 or a miss. Otherwise, raise ``Error``."""
@@ -148,9 +147,9 @@ class Dispatcher(Pool):
                 # Only a write with a result returns its key. Others may be sent again.
                 request.response = response
                 process.sessions.append(request.session)
-            if (now := self.monotonic()) >= self._discover_at and response.status != 401:
+            if (now := self.monotonic()) >= self.discover_at and response.status != 401:
                 self._discovered_at = now
-                self._discover_at = now + MIN_DISCOVERY_INTERVAL_S
+                self.discover_at = now + MIN_DISCOVERY_INTERVAL_S
                 # Discovery must neither begin just before the deadline nor delay a lock renewal.
                 if now > call.send_by or (request.renewer and driver is self.background):
                     self._spawn(self._discover(self.background, node, now + self.timeout))
@@ -189,7 +188,7 @@ class Dispatcher(Pool):
     ) -> None:
         """Start a follow-up if ``error`` has interrupted ``request`` or the discovery after it."""
         driver = self.background
-        process = self._process
+        process = self.state
         now = self.monotonic()
         is_ending = self.closed or isinstance(error, GeneratorExit | SystemExit)
         if is_ending or isinstance(error, Error) or now < process.follow_up_until:

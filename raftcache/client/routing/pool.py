@@ -133,11 +133,11 @@ class Pool:
         """The estimated cluster time at which the monotonic clock read 0."""
         self._synchronized_at = -math.inf
         self._discovered_at = -DISCOVERY_INTERVAL_S
-        self._discover_at = 0.0 if options.get("discover", True) else float("inf")
-        self._process = ProcessState()
+        self.discover_at = 0.0 if options.get("discover", True) else float("inf")
+        self.state = ProcessState()
         self._routes: Routes | None = None
         self._unrouted = 0
-        self._cluster = b""
+        self.cluster = b""
         """The digest of the cluster ID, once it is known."""
         self._seeds_report_cluster = False
         """False as long as the seeds may be proxies that respond to ``/healthz`` themselves."""
@@ -186,7 +186,7 @@ class Pool:
 
     def observe(self, node: Node, latency_s: float, request: Request | None = None) -> None:
         """Compare ``node`` with another one if it has responded late."""
-        if latency_s <= LATE_S or (now := self.monotonic()) < self._process.may_compare_at:
+        if latency_s <= LATE_S or (now := self.monotonic()) < self.state.may_compare_at:
             return
         if request and self._may_read:
             self._compared_target = request.key_target or self._compared_target
@@ -197,7 +197,7 @@ class Pool:
             self._start_comparison(node, rival, latency_s)
 
     def _start_comparison(self, node: Node, rival: Node, observed_s: float) -> None:
-        process = self._process
+        process = self.state
         now = self.monotonic()
         if now >= process.may_compare_at:
             process.may_compare_at = deadline = now + VERIFY_INTERVAL_S + COMPARISON_S
@@ -207,7 +207,7 @@ class Pool:
     async def _compare(self, node: Node, rival: Node, observed_s: float, deadline: float) -> None:
         """Update ``node.is_slow``. A rival that wins is verified."""
         driver = self.background
-        process = self._process
+        process = self.state
         connections = dict[Node, Connection]()
         target = self._compared_target
 
@@ -248,7 +248,7 @@ class Pool:
     async def _verify(self, node: Node, deadline: float) -> None:
         """Allow routing to ``node`` if it is reachable and ready, and accepts the credentials."""
         driver = self.background
-        process = self._process
+        process = self.state
         with contextlib.suppress(AttemptError, Error):
             connection = await self.take_connection(driver, node, deadline)
             response = await get(driver, connection, node, b"/v1/cluster", deadline)
@@ -276,8 +276,8 @@ class Pool:
         """Record a failed or silent attempt at ``node``, and prefer all other nodes."""
         node.failures += 1
         self.is_healthy = node.is_verified = False
-        if self._discover_at != float("inf") and not may_be_slow:
-            self._discover_at = self._discovered_at + MIN_DISCOVERY_INTERVAL_S
+        if self.discover_at != float("inf") and not may_be_slow:
+            self.discover_at = self._discovered_at + MIN_DISCOVERY_INTERVAL_S
         nodes = [each for each in self.nodes if each is not node]
         if not (node.is_seed or node.reached):
             # Behind a load balancer, no member may be reachable. Alternate with the seeds.
@@ -305,7 +305,7 @@ class Pool:
         if request.needs_quorum and (response.is_success or response.status in (409, 412)):
             self.served_at = self.monotonic()
             since, self.outage_since = self.outage_since, None
-            self._process.probes.clear()
+            self.state.probes.clear()
             if since is not None:
                 self.node_returned_at = self.served_at
                 log_warning("cluster available again after %.1f s", self.served_at - since)
@@ -353,11 +353,11 @@ class Pool:
         if response.status >= 500 and not digest:
             raise AttemptError(str(response.error()), problem=response.error().problem)
         cluster = b"" if digest == _NO_CLUSTER else digest
-        self._cluster = self._cluster or cluster
-        if cluster == self._cluster:
+        self.cluster = self.cluster or cluster
+        if cluster == self.cluster:
             self._seeds_report_cluster |= node.is_seed and bool(cluster)
         elif digest or self._seeds_report_cluster or not node.is_seed:
-            self._process.idle.pop(node.url, None)
+            self.state.idle.pop(node.url, None)
             reason = "not a member of this client's cluster"
             raise AttemptError(reason, was_sent=False, other_cluster=cluster)
 
@@ -371,14 +371,14 @@ class Pool:
 
     def _adopt(self, seed: Node, cluster: bytes) -> None:
         log_warning("cluster replaced: no URL leads to the previous one; now using %s", seed.url)
-        self._cluster = cluster
+        self.cluster = cluster
         self._routes = None
         self._synchronized_at = -math.inf
         self.nodes = (seed, *(x for x in self.nodes if x.is_seed and x is not seed))
         self.node_returned_at = self.monotonic()
         seed.failure = None
-        self._process.idle.clear()
-        self._process.reserved.clear()
+        self.state.idle.clear()
+        self.state.reserved.clear()
 
     def update_credentials(self, node: Node) -> None:
         self._credentials.reload()
@@ -394,13 +394,13 @@ class Pool:
         self, driver: Driver, node: Node, deadline: float, renewer: int = 0, used_since: float = 0.0
     ) -> Connection:
         """Return an idle connection or a new one."""
-        idle = self._process.idle.get(node.url, [])
-        if own := self._process.reserved.pop(renewer, None):
+        idle = self.state.idle.get(node.url, [])
+        if own := self.state.reserved.pop(renewer, None):
             if own.node is node:
                 idle = [own]
                 used_since = 0.0
             else:
-                self.put_idle(self._process, own, renewer)
+                self.put_idle(self.state, own, renewer)
         used_since = max(used_since, self.monotonic() - MAX_IDLE_S)
         with contextlib.suppress(IndexError):
             while connection := idle.pop():
@@ -410,7 +410,7 @@ class Pool:
         return await self.connect(driver, node, deadline)
 
     def put_idle(self, process: ProcessState, connection: Connection, renewer: int = 0) -> None:
-        connection.reusable &= connection.cluster in (self._cluster, b"")
+        connection.reusable &= connection.cluster in (self.cluster, b"")
         if renewer and connection.reusable and not self.closed:
             older = process.reserved.pop(renewer, None)
             process.reserved[renewer] = connection
@@ -425,14 +425,14 @@ class Pool:
 
     async def _discover(self, driver: Driver, source: Node, deadline: float) -> None:
         """Replace the discovered nodes and the routes with those that ``source`` reports."""
-        process = self._process
+        process = self.state
         now = self.monotonic()
         try:
             connection = await self.take_connection(driver, source, deadline)
             response = await get(driver, connection, source, b"/v1/cluster", deadline)
         except AttemptError as failure:
             if failure.is_timeout and len(self.nodes) > 1:  # each timeout closes a connection
-                self._discover_at = now + DISCOVERY_INTERVAL_S
+                self.discover_at = now + DISCOVERY_INTERVAL_S
             return
         self.put_idle(process, connection)
         status: Any = None
@@ -440,18 +440,18 @@ class Pool:
             status = response.json()
         if not (isinstance(status, dict) and (cluster_id := status.get("cluster_id"))):
             if response.status < 500:  # for example, the user lacks the permission
-                self._discover_at = now + DENIED_DISCOVERY_INTERVAL_S
+                self.discover_at = now + DENIED_DISCOVERY_INTERVAL_S
                 self.discovery_error = str(response.error()) if response.status == 403 else ""
             return
         cluster = sha256(cluster_id.encode()).hexdigest().encode()
-        if self._cluster not in (cluster, b""):  # a proxy has changed its backend
+        if self.cluster not in (cluster, b""):  # a proxy has changed its backend
             if self._seeds_report_cluster:
                 process.idle.pop(source.url, None)
                 return
             self._adopt(source, cluster)
-        self._cluster = cluster
+        self.cluster = cluster
         self.discovery_error = ""
-        self._discover_at = now + DISCOVERY_INTERVAL_S
+        self.discover_at = now + DISCOVERY_INTERVAL_S
         # The source comes last, because a seed probably reaches it under another name.
         members = sorted(status["members"], key=lambda member: member["self"])
         scheme = "https:" if self._credentials.tls else "http:"  # never downgrade to plaintext

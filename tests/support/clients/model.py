@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, cast
 
 from jepsen_like.simulation.env.client_driver import SimDriver
 from raftcache import AsyncClient, Error
+from raftcache.client.api.asynchronous import client_on
 from raftcache.client.routing.dispatcher import Dispatcher
 from tests.support.jepsen.world import World
 
@@ -117,7 +118,7 @@ class Model(World):
         driver = SimDriver(self._process, slots)
         seeds = [f"{scheme}://{x}:80" for x in NODES[:urls]]
         dispatcher = Dispatcher(seeds, {"timeout": timeout, "discover": discover}, driver)
-        return AsyncClient._sharing(dispatcher, driver)
+        return client_on(dispatcher, driver)
 
     def begin(self, call: Coroutine[Any, Any, object]) -> None:
         async def record() -> None:
