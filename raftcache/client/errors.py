@@ -104,7 +104,7 @@ class OutcomeUnknown(Error):
 
 
 def make_retryable(error: OutcomeUnknown, retry: Callable[[], Any]) -> None:
-    error._retry = retry
+    error._retry = retry  # noqa: SLF001 - hidden from applications, not from this module
 
 
 class PartiallyApplied(Error):

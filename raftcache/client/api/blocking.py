@@ -341,7 +341,7 @@ class Client(Namespace[bytes]):
 
 
 def view_of[V](namespace: Namespace[V]) -> KeyView[V]:
-    return namespace._keys
+    return namespace._keys  # noqa: SLF001 - hidden from applications, not from this module
 
 
 def _share_docstrings() -> None:

@@ -549,7 +549,7 @@ def decorator[**P, R](
         # After ``@cached`` without a key, this receives the arguments of the user's function.
         if kwargs or len(args) != 1 or not callable(function := args[0]):
             raise TypeError('cached needs a key and a function: use @cached("report:{year}").')
-        scope = sys._getframe(1).f_locals
+        scope = sys._getframe(1).f_locals  # noqa: SLF001 - documented by Python
         key_format = KeyFormat(key, function, scope)
         declared = result_type_of(function, scope)
 

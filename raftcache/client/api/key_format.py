@@ -45,7 +45,7 @@ from raftcache.client.api.introspection import (
     signature_of,
     state_of,
 )
-from raftcache.client.api.operations import Key
+from raftcache.client.api.wire import Key
 from raftcache.client.transport.drivers import propagate_interruption
 
 MAX_LENGTH: Final = 1024
