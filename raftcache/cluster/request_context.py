@@ -53,6 +53,11 @@ class Caller(Protocol):
     revoked: bool
     """Whether its requests in progress have lost their authorization."""
 
+    @property
+    def shielded(self) -> bool:
+        """Whether its operations on the fast path continue after a disconnect."""
+        ...
+
 
 class RequestContext(msgspec.Struct, eq=False):
     """The state that all steps of one request share. It must not reference a batch."""

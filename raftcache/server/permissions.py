@@ -24,12 +24,12 @@ def permissions_for_keys(command: str, keys: Iterable[bytes]) -> list[RequiredPe
 
 
 def check_permissions(
-    connection: ClientConnection, required: Iterable[RequiredPermissions]
+    connection: ClientConnection, required: Iterable[RequiredPermissions], *, audits: bool = True
 ) -> Denial | None:
-    """Return the first missing permission, if any, and record it in the audit log."""
+    """Return the first missing permission, if any, and record it in the audit log if ``audits``."""
     user = connection.identity.user
     assert user is not None
     denial = next(filter(None, map(user.denial, required)), None)
-    if denial is not None:
+    if denial is not None and audits:
         connection.server.context.audit.denial(connection, user.name, *denial)
     return denial

@@ -27,6 +27,8 @@ from raftcache.config.limits import Limits, WorkLimits
 from raftcache.config.settings import Settings
 from raftcache.config.tuning import Tuning
 from raftcache.node import Node
+from raftcache.server.http import call as http_call
+from raftcache.server.http.checks import CHECKS
 from raftcache.server.http.endpoint import ENDPOINTS, Endpoint
 from raftcache.server.http.middlewares import MIDDLEWARES, audit
 from raftcache.server.http.transport.connection import HttpConnection
@@ -115,11 +117,13 @@ def assert_known_to(fastpath: type[FastPath], found: dict[Use, list[Any]]) -> No
 def test_http_fast_path_knows_the_settings_and_counters() -> None:
     stage, server = http.shared_server(True)
     endpoints = [each for each in ENDPOINTS if each.native]
-    shared = [Endpoint.handle, on_response_prepare, *(x for x in MIDDLEWARES if x is not audit)]
+    middlewares = [each for each in MIDDLEWARES if each is not audit]
+    shared = [Endpoint.handle, on_response_prepare, *CHECKS, *middlewares]
     rules: Rules = [*((x, x.handler) for x in endpoints), *((x, x) for x in shared)]
     holders = server, server.context, server.counters
     names = attributes(*holders) | node_attributes(stage.node())
-    classes = [*map(type, holders), HttpConnection, Endpoint, *(x.query for x in endpoints)]
+    classes = [*map(type, holders), HttpConnection, Endpoint, http_call.Call]
+    classes += (each.query for each in endpoints)
     copied = find_uses([(each, HttpConnection) for each in endpoints], set())
     assert_known_to(HttpFastPath, copied | find_uses(rules, names, classes))
 

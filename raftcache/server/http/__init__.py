@@ -7,11 +7,11 @@ write. Any input gets a documented response, never a 500.
 Modules, in the order of the request path:
 
 - ``server``: the listener. ``transport``: connections and the fast path.
-- ``application``: the ``aiohttp.web`` application. ``middlewares``: metrics, errors, access control
-  and auditing. ``login``: authentication.
+- ``application``: the ``aiohttp.web`` application. ``middlewares``: metrics, errors and auditing.
+- ``call``: a request on either path. ``checks``: its admission. ``login``: authentication.
 - ``endpoint``: endpoint declarations, which define routes, permissions, query parameters, metric
   labels and the document in ``openapi``.
-- ``api``: the endpoints.
+- ``api``: the endpoints. ``planning``: the form of those that the fast path also serves.
 - ``request``, ``query``, ``conditions``: access to the parts of a request.
 - ``responses``: response helpers. ``problems``: errors as problem documents.
 - ``results``: executes operations, and bounds the memory of the responses.

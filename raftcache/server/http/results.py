@@ -18,11 +18,11 @@ from raftcache.cache.ops import Read, Result, Write
 from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.routing.client_memory import MIN_COPY_BYTES
 from raftcache.runtime.callbacks import set_result_if_pending
-from raftcache.server.http.endpoint import ENDPOINT
+from raftcache.server.http.call import CALL, Call
 from raftcache.server.http.request import connection_of, server_of
 from raftcache.server.net.memory_budget import ACCOUNTING_BYTES
 
-_RESPONSE_COST_S: Final = 0.0002
+RESPONSE_COST_S: Final = 0.0002
 """Estimated time to build and queue the response to a single operation."""
 
 
@@ -32,13 +32,13 @@ async def execute(request: web.Request, context: RequestContext, operation: Read
     future: asyncio.Future[Sequence[Result]] = asyncio.get_running_loop().create_future()
     service.submit(context, (operation,), partial(set_result_if_pending, future))
     result = (await future)[0]
-    if result.value and not request[ENDPOINT].shares_body:
-        _retain(request, (operation,), (result,))
+    if result.value:
+        retain(request[CALL], (operation,), (result,))
         if (connection := connection_of(request)).account.unencoded_bytes:
             await connection.account.take_turn()
     # Many clients may get results in one tick; defer some of them to later ticks.
     if service.tick.exhausted:
-        await service.tick.pause(_RESPONSE_COST_S)
+        await service.tick.pause(RESPONSE_COST_S)
     return result
 
 
@@ -57,7 +57,7 @@ async def execute_batch(
             would use up their timeout.
     """
     results = await server_of(request).service.batch(context, ops, atomic=atomic)
-    _retain(request, ops, results)
+    retain(request[CALL], ops, results)
     connection = connection_of(request)
     if connection.account.unencoded_bytes and not is_step:
         await connection.account.take_turn()
@@ -68,15 +68,20 @@ def encoding_turn(
     request: web.Request, *, may_write: bool = True
 ) -> AbstractAsyncContextManager[None]:
     """Return the context in which a handler with several steps builds and returns its response."""
-    if connection_of(request).account.unencoded_bytes < ACCOUNTING_BYTES:
-        return server_of(request).encode_lock
-    return _large_turn(request, may_write)
+    return turn_of(request[CALL], may_write=may_write)
+
+
+def turn_of(call: Call, *, may_write: bool) -> AbstractAsyncContextManager[None]:
+    """Like ``encoding_turn``, on either path."""
+    if call.connection.account.unencoded_bytes < ACCOUNTING_BYTES:
+        return call.connection.server.encode_lock
+    return _large_turn(call, may_write)
 
 
 @asynccontextmanager
-async def _large_turn(request: web.Request, may_write: bool) -> AsyncIterator[None]:
-    server = server_of(request)
-    connection = connection_of(request)
+async def _large_turn(call: Call, may_write: bool) -> AsyncIterator[None]:
+    connection = call.connection
+    server = connection.server
     memory = server.service.client_memory
     if may_write and memory.copied_bytes - connection.account.unencoded_bytes > memory.limit:
         server.context.clients.memory.evict(connection)  # the results of writes cannot be postponed
@@ -85,15 +90,17 @@ async def _large_turn(request: web.Request, may_write: bool) -> AsyncIterator[No
         yield
 
 
-def _retain(request: web.Request, ops: Sequence[Read | Write], results: Sequence[Result]) -> None:
+def retain(call: Call, ops: Sequence[Read | Write], results: Sequence[Result]) -> None:
     """Count ``results`` as an unread reply until the response is built, unless they are small.
 
     That postpones reads, but no writes. Their client is therefore also charged for the copies.
     """
+    if call.endpoint.shares_body:
+        return
     size = shared_bytes = total_value_bytes(results)
     if size < ACCOUNTING_BYTES:
         return
     if not all(isinstance(op, Read) for op in ops):
         sizes = (len(each.value) for each in results if each.value)
         shared_bytes = sum(each for each in sizes if each > MIN_COPY_BYTES)
-    connection_of(request).account.retain(size, shared_bytes)
+    call.connection.account.retain(size, shared_bytes)

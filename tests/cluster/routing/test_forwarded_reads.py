@@ -31,7 +31,7 @@ STALE_READ = BatchKind.STALE_READ
 class Pipeline:
     """One client's reads from the fast path. It is also its own ``Caller``."""
 
-    disconnected = revoked = False
+    disconnected = revoked = shielded = False
 
     def __init__(
         self,

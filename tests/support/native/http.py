@@ -63,6 +63,10 @@ class HttpClient:
     def receive(self) -> bytes:
         """Wait for output, and return everything that has arrived since the last call."""
         self.stage.until(lambda: bool(self._transport.data) and not self.connection.busy)
+        return self.take()
+
+    def take(self) -> bytes:
+        """Return the output that has arrived since the last call."""
         data, self._transport.data = self._transport.data, b""
         return data
 
