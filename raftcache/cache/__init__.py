@@ -26,6 +26,6 @@ operations.
 """
 
 from raftcache.cache.engine.snapshot import SnapshotError
-from raftcache.cache.engine.state_machine import EXPIRY_PENDING, Machine, SnapshotRestorer
+from raftcache.cache.engine.state_machine import Machine, SnapshotRestorer
 
-__all__ = ["EXPIRY_PENDING", "Machine", "SnapshotError", "SnapshotRestorer"]
+__all__ = ["Machine", "SnapshotError", "SnapshotRestorer"]

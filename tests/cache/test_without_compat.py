@@ -28,7 +28,7 @@ machine = restorer.finish()
 backup = [*pages((key, machine.cache.table.get(key).value, 0, 0) for key in keys)]
 writes = ops.Execute("lpop", b"l", ()), ops.Eval(b"l", b"")
 results = machine.apply(ops.LogCommand(1, (), writes))
-results += machine.query(CommandBatch([ops.Query("hrandfield", b"h", ())]), 1)[0]
+results += machine.reader.query(CommandBatch([ops.Query("hrandfield", b"h", ())]), 1)[0]
 pickle.dump((snapshot, backup, [result.status for result in results]), sys.stdout.buffer)
 """
 

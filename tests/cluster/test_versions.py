@@ -96,7 +96,9 @@ def test_cross_group_read_discards_version_of_lost_log() -> None:
 def test_read_unchanged_rejects_future_version(shortcuts: bool) -> None:
     machine = Machine(shortcuts=shortcuts)
     machine.apply_payload(encode_command(LogCommand(0, (), (Set(b"k", b"v"),), min_version=100)))
-    results, _ = machine.query(CommandBatch([ReadUnchanged((b"k",), x) for x in (101, 102)]), 0)
+    results, _ = machine.reader.query(
+        CommandBatch([ReadUnchanged((b"k",), x) for x in (101, 102)]), 0
+    )
     assert [each.status for each in results] == [Status.OK, Status.PRECONDITION_FAILED]
 
 

@@ -45,11 +45,15 @@ def observe(machine: Machine, entry: ops.LogCommand, keys: list[bytes]) -> dict[
     cache.table.evicted = evicted
     cache.table.changed = changed
     results = apply(machine, entry, encoded=True)
-    values, expiry_pending = machine.query(CommandBatch([*map(ops.Get, keys)]), entry.now_ms + 3)
+    values, expiry_pending = machine.reader.query(
+        CommandBatch([*map(ops.Get, keys)]), entry.now_ms + 3
+    )
     return {
         "results": results,
         "reads": ([*values], expiry_pending),
-        "validated reads": [*machine.query(decode_commands(reads.encode()), entry.now_ms)[0]],
+        "validated reads": [
+            *machine.reader.query(decode_commands(reads.encode()), entry.now_ms)[0]
+        ],
         "evicted": evicted,
         "changed": {*changed},
         "bytes": (cache.table.used, cache.table.pinned_bytes),

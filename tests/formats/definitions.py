@@ -142,11 +142,12 @@ def changed_types(old: dict[str, list[str]], new: dict[str, list[str]]) -> list[
 LOCAL_CONSTANTS: Final = {
     "engine.fiber": "*",
     "engine.long_replies": "*",
+    "engine.reader": "MAX_READ_WORK _READ_STEPS",
     "engine.records": "PAGE_ROWS PAGE_BYTES",
     "engine.reply_limit": "EAGER_ELEMENTS RESERVE_FACTOR",
     "engine.snapshot": "CHUNK_BYTES VERSION",
     "engine.staging": "*",
-    "engine.state_machine": "MAX_CHEAP_BYTES MAX_READ_WORK _READ_STEPS",
+    "engine.state_machine": "MAX_CHEAP_BYTES",
     "engine.transaction": "_PARTS_PER_CHECKPOINT",
     "keyspace.glob": "MAX_PATTERN_BYTES _ALL",
     "keyspace.scan": "FETCHED_KEYS FEW_KEYS",

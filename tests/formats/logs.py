@@ -105,7 +105,7 @@ class Player:
 
     def read(self, batch: bytes) -> None:
         machine = self.machine
-        found = machine.query(decode_commands(batch), machine.time_ms)[0]
+        found = machine.reader.query(decode_commands(batch), machine.time_ms)[0]
         cursors = scan.candidates(lambda: machine.cache.table, ops.Scan(0, 10))
         self.results = [*found, *islice(cursors, 10)]
 

@@ -29,7 +29,7 @@ def test_watch_detects_create_and_delete_of_missing_key(guarded: bool) -> None:
     stale and must not be stored.
     """
     machine = Machine()
-    mark = watch_token(machine.query(CommandBatch([ReadUnchanged((b"page",), 0)]), 0)[0][0])
+    mark = watch_token(machine.reader.query(CommandBatch([ReadUnchanged((b"page",), 0)]), 0)[0][0])
     apply_op(machine, Set(b"page", b"Bob's"))
     apply_op(machine, Delete(b"page"))
     stored = apply_op(machine, Atomic((Set(b"page", b"Ann's"),), watched=((b"page", mark),)))

@@ -55,7 +55,7 @@ STATE = {
     *("protected", "scope"),
     # These affect only operations that fall back to Python.
     *("command_events", "events", "notifies", "seed", "stored_key"),
-    *("long_replies", "refresh_leases"),
+    *("long_replies", "reader", "refresh_leases"),
     # These belong to splits, policy changes and ``Clear``, which have no shortcut.
     *("arc", "changes_known_from", "discarded", "next_rule", "outgoing", "rule"),
 }

@@ -190,9 +190,9 @@ def test_pinned_entry_keeps_absolute_expiry_across_rename_and_snapshot() -> None
     for key in (b"lock:b", b"lock:c", b"page"):
         assert restored.read(key) == machine.read(key)
         assert machine.read(key).number == date
-    (found,), expiry_pending = restored.query(CommandBatch([Get(b"lock:b")]), 59_999)
+    (found,), expiry_pending = restored.reader.query(CommandBatch([Get(b"lock:b")]), 59_999)
     assert (found.value, found.ttl_ms, expiry_pending) == (b"ann", 1, False)
-    (found,), expiry_pending = restored.query(CommandBatch([Get(b"lock:b")]), 60_000)
+    (found,), expiry_pending = restored.reader.query(CommandBatch([Get(b"lock:b")]), 60_000)
     assert (found.value, expiry_pending) == (None, True)
     apply_ops(restored, now_ms=60_000)
     assert restored.stats.entries == 0

@@ -150,7 +150,7 @@ def test_log_append_failure_terminates_the_process(role: str) -> None:
 def test_read_failure_does_not_stop_the_replica() -> None:
     stage = Stage(durable=False)
     node = stage.node(stage.leader(1))
-    node.replicas[1].machine.query = fail  # type: ignore[method-assign]
+    node.replicas[1].machine.reader.query = fail  # type: ignore[method-assign]
     node.read(RequestContext(node.now() + 0.1), stage.key_of(1))
     stage.scheduler.run(stage.scheduler.now + 0.2)
     assert [each.kind for each in stage.scheduler.violations] == ["unhandled exception"]

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raftcache.cache.engine import state_machine
+from raftcache.cache.engine import reader, state_machine
 from raftcache.cache.ops import PIPELINE_FULL, Append, Get, Incr, Result, Status
 from raftcache.cluster.replica import proposer
 from raftcache.cluster.request_context import TIMEOUTS, RequestContext
@@ -18,7 +18,7 @@ from tests.support.cluster.stage import TIMEOUT_S, Stage
 @pytest.fixture(autouse=True)
 def one_command_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", 1)
-    monkeypatch.setattr(state_machine, "MAX_READ_WORK", 1)
+    monkeypatch.setattr(reader, "MAX_READ_WORK", 1)
     monkeypatch.setattr(evaluation, "MAX_EVALUATION_OPERATIONS", 1)
     monkeypatch.setattr(evaluation, "MAX_HOLD_S", 0.0)
 

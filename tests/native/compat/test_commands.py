@@ -163,7 +163,9 @@ class OperationGenerator:
 
 def resolved(machine: Machine, results: Iterable[Result]) -> list[Result]:
     """Return ``results`` with their long replies filled in."""
-    replies = [Result(Status.OK, value=b"".join(each)) for each in machine.long_replies.take()]
+    replies = [
+        Result(Status.OK, value=b"".join(each)) for each in machine.reader.long_replies.take()
+    ]
     return [resolve_placeholders(result, replies) for result in results]
 
 
@@ -175,7 +177,7 @@ def apply(
 
 
 def read(machine: Machine, now_ms: int, ops: list[Op]) -> tuple[list[Result], bool]:
-    results, expired = machine.query(decode_commands(CommandBatch(ops).encode()), now_ms)
+    results, expired = machine.reader.query(decode_commands(CommandBatch(ops).encode()), now_ms)
     return resolved(machine, results), expired
 
 

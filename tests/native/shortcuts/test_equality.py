@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, Results, decode_commands, decode_results
+from raftcache.cache.engine.reader import CacheReader
 from raftcache.cache.engine.registry import spec_of
 from raftcache.cache.engine.transaction import run_atomic
 from raftcache.cache.keyspace.eviction import RULES
@@ -230,9 +231,9 @@ def test_shortcut_read_unchanged_matches_python(
     ops = CommandBatch(
         [ReadUnchanged((key,), each) for key in read_keys for each in versions[-30:]]
     )
-    expected, expired = python.query(ops, now_ms)
-    results, native_expired = native.query(decode_commands(ops.encode()), now_ms)
-    with comparing(Machine._query_one):
+    expected, expired = python.reader.query(ops, now_ms)
+    results, native_expired = native.reader.query(decode_commands(ops.encode()), now_ms)
+    with comparing(CacheReader._query_one):
         assert ([*decode_results(results.encode())], native_expired) == ([*expected], expired)
 
 

@@ -91,7 +91,9 @@ def served_hits(trace: Trace, policy: str, budget: int, rate: int) -> int:
         numbers = trace.requests[start : start + CLIENTS]
         gets = [Get(trace.keys[number]) for number in numbers]
         recency.age(machine.cache.table)
-        results, _ = machine.query(CommandBatch(gets), 0, recency if machine.uses_recency else None)
+        results, _ = machine.reader.query(
+            CommandBatch(gets), 0, recency if machine.uses_recency else None
+        )
         missing = [n for n, result in zip(numbers, results, strict=True) if result.value is None]
         hits += len(numbers) - len(missing)
         if missing or recency.due:

@@ -8,12 +8,13 @@ import asyncio
 import re
 import tracemalloc
 from collections.abc import AsyncIterator, Callable, Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 import pytest
 
 from raftcache.cache import Machine
-from raftcache.cache.engine import staging, state_machine
+from raftcache.cache.engine import reader, staging, state_machine
 from raftcache.cache.keyspace.store import Cache
 from raftcache.cache.ops import PIPELINE_FULL
 from raftcache.cache.types import runs
@@ -128,12 +129,10 @@ class Probe:
         self.work = 0
         """The maximum work of a single entry or batch, in bytes."""
 
-    def record(self, method: Callable[..., Any]) -> Callable[..., Any]:
-        def recorded(machine: Machine, *args: Any) -> Any:
-            before = machine.cache.meter
-            result = method(machine, *args)
-            applied = 0 if machine.cache.meter is before else machine.cache.meter.work
-            self.work = max(self.work, applied, machine.read_meter.work)
+    def record(self, method: Callable[..., Any], meter: str) -> Callable[..., Any]:
+        def recorded(owner: Any, *args: Any) -> Any:
+            result = method(owner, *args)
+            self.work = max(self.work, attrgetter(meter)(owner).work)
             return result
 
         return recorded
@@ -167,12 +166,13 @@ class Probe:
 @pytest.fixture
 async def probe(served: Served, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Probe]:
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", ENTRY_WORK)
-    monkeypatch.setattr(state_machine, "MAX_READ_WORK", ENTRY_WORK)
+    monkeypatch.setattr(reader, "MAX_READ_WORK", ENTRY_WORK)
     limits = Limits.model_validate(SETTINGS | {"max_command_time": 60, "default_timeout": 60})
     server = RespServer(ServerContext(served.node, limits, ConnectionLimiter()), served.redis)
     probe = Probe(await Wire.open(await server.start("127.0.0.1", 0)))
-    for name in ("apply_entry", "query"):
-        monkeypatch.setattr(Machine, name, probe.record(getattr(Machine, name)))
+    monkeypatch.setattr(Machine, "apply_entry", probe.record(Machine.apply_entry, "cache.meter"))
+    query = probe.record(reader.CacheReader.query, "meter")
+    monkeypatch.setattr(reader.CacheReader, "query", query)
     await probe.fill()
     yield probe
     probe.wire.close()
