@@ -200,9 +200,7 @@ async def test_deletion_of_one_key_never_deletes_by_prefix(
 async def test_prefix_deletion_is_superseded_by_a_later_attempt(http: RunningServer) -> None:
     async def delete(attempt):
         fill(http, b"a1")
-        return await http.send(
-            "DELETE", "/v1/keys?prefix=a", headers={"Raftcache-Attempt": attempt}
-        )
+        return await http.send("DELETE", "/v1/keys?prefix=a", Deletion_Attempt=attempt)
 
     topology = http.service.topology
     topology.member_list = replace(topology.member_list, cluster_version=CLUSTER_VERSION)
