@@ -13,6 +13,7 @@ from collections.abc import Iterable
 import structlog
 
 from raftcache.cache import Machine, SnapshotRestorer
+from raftcache.cache.command_batch import decode_entry
 from raftcache.cache.keyspace.ring import NO_ARC, owner_of
 from raftcache.cache.ops import Adopt, Detach
 from raftcache.cluster.replica.demand import usage
@@ -70,7 +71,7 @@ def _replay(log: Log, handoffs: dict[int, Machine]) -> Machine:
                 restorer.add(chunk)
             machine = restorer.finish()
         for command in commands:
-            machine.apply_payload(command)
+            machine.apply_entry(decode_entry(command), len(command), None)
             change, machine.arc_change = machine.arc_change, None
             if isinstance(change, Detach):
                 child = machine.detach(change)
