@@ -47,7 +47,7 @@ def test_full_nodes_fit_their_cgroups(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     assert all(f"\n{step} " in result.stdout for step in CGROUP_STEPS)
     (payload,) = re.findall(r"\nfill +\S+ +(\S+)%", result.stdout)
-    assert float(payload) >= 25  # docs/operate/sizing.md states 26%
+    assert float(payload) >= 25
 
 
 @pytest.mark.nightly
