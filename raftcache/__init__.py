@@ -24,7 +24,7 @@ else:
         The client exports only classes. Lowercase names are lookups of subpackages.
         """
         if name == "__all__" or name[:1].isupper():
-            from raftcache import client
+            from raftcache import client  # noqa: PLC0415 (a lazy one would refer to itself)
 
             if name == "__all__" or name in client.__all__:
                 globals()[name] = value = getattr(client, name)

@@ -46,7 +46,7 @@ def server_problem() -> str | None:
     if missing := next((name for name in SERVER_MODULES if find_spec(name) is None), None):
         return f"only the client is installed ({missing} is missing).\n{reinstall_advice()}"
     try:
-        import raftcache.native  # noqa: F401
+        import raftcache.native  # noqa: F401, PLC0415
     except ImportError as error:
         return str(error)
     return None

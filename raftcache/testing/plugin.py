@@ -35,7 +35,7 @@ def raftcache_cluster(
     """
     if problem := server_problem():
         pytest.fail(f"cannot start raftcache_cluster: {problem}", pytrace=False)
-    from raftcache.testing.cluster import Cluster
+    from raftcache.testing.cluster import Cluster  # noqa: PLC0415
 
     # The closest marker comes last and overrides class and module markers.
     marks = reversed(list(request.node.iter_markers("raftcache")))

@@ -13,12 +13,19 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.integration
 
 
-def restart(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+def restart(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, limit_mb: int) -> None:
+    """Restart the node as if its container had this memory limit."""
     node = cluster.nodes[0]
     if node.exit_reason is None:
         os.kill(node.process.pid, signal.SIGTERM)
         wait_until(lambda: node.exit_reason, "the node has stopped")
-    monkeypatch.setenv("RAFTCACHE_TUNING", f"cgroup_limit={limit}")
+    hooks = cluster.directory / f"container-{limit_mb}"
+    hooks.mkdir(exist_ok=True)
+    (hooks / "sitecustomize.py").write_text(
+        "from raftcache.runtime import process\n"
+        f"process.cgroup_limit_bytes = lambda **_: {limit_mb} * 2**20\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(hooks))
     cluster.restart(0)
 
 
@@ -34,16 +41,16 @@ def test_node_exits_with_a_remedy_that_lets_it_shrink(
             for number in range(2500):
                 client.set(f"key:{number}", bytes(100_000))
 
-        restart(cluster, monkeypatch, "200mb")
+        restart(cluster, monkeypatch, 200)
         wait_until(lambda: cluster.nodes[0].exit_reason, "the node has exited")
         assert "first run CONFIG SET maxmemory 40mb" in cluster.nodes[0].log.read_text()
 
-        restart(cluster, monkeypatch, "512mb")
+        restart(cluster, monkeypatch, 512)
         cluster.wait_until_ready()
         with redis.Redis.from_url(url, socket_timeout=60) as client:
             client.config_set("maxmemory", "40mb")
 
-        restart(cluster, monkeypatch, "200mb")
+        restart(cluster, monkeypatch, 200)
         cluster.wait_until_ready()
         with redis.Redis.from_url(url, socket_timeout=60) as client:
             assert 370 < client.dbsize() < 430
