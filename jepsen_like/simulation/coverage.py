@@ -82,6 +82,8 @@ COUNTERS: Final = (
     "backed-up keys checked",
     "restored keys checked",
     "commands on shared keys",
+    "transfers checked",
+    "transfers with a failed condition",
     "generated requests",
     "pipelined units",
     "watch events",

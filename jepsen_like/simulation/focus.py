@@ -125,10 +125,10 @@ TESTERS: Final[Mapping[str, Focus]] = {
         settings=_VALUE_LIMIT,
     ),
     "contention": Focus(
-        clients=lambda run: [run.contention],
+        clients=lambda run: [run.contention, run.transfers],
         code=(*_SCRIPTS, "cache.keyspace.store"),
         faults=(*_FAILOVER, "crash-loop", "delay"),
-        rate=50.0,
+        rate=80.0,
         options=_GROUPS,
     ),
     "scan": Focus(

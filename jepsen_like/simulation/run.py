@@ -66,6 +66,7 @@ from jepsen_like.simulation.workloads.clients import WorkerPool
 from jepsen_like.simulation.workloads.load import random_workloads
 from jepsen_like.simulation.workloads.pipelines import SimPipelineWorkload
 from jepsen_like.simulation.workloads.target import SimTarget
+from jepsen_like.simulation.workloads.transfers import TransferWorkload
 from jepsen_like.simulation.workloads.writes import Writers
 from jepsen_like.workloads.registry import FeatureWorkload
 from jepsen_like.workloads.self_checking import Filler
@@ -184,6 +185,7 @@ class SimRun:
     target: SimTarget
     clients: WorkerPool
     contention: ContentionWorkload
+    transfers: TransferWorkload
     pipelines: SimPipelineWorkload
     writers: Writers
 
@@ -252,6 +254,7 @@ class SimRun:
         """Clients whose requests must all succeed once the cluster has recovered."""
         self.participants: list[FeatureWorkload] = [self.clients]
         self.fillers: list[Filler] = []
+        self.transfers = TransferWorkload(self)
         self.contention = ContentionWorkload(
             self.cluster, self.target, self.invariants.state_checker.commits
         )
@@ -341,6 +344,7 @@ class SimRun:
         self.invariants.check()
         self.invariants.state_checker.check()
         self.contention.check()
+        self.transfers.check()
         self.pipelines.check()
         for problem in self.invariants.convergence_problems():
             scheduler.violation("replicas did not converge", problem)

@@ -17,6 +17,8 @@ from msgspec.structs import replace
 from raftcache.cache.ops import Result, Status, decode_keys, encode_keys
 
 _RESENT: Final = 1
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_members: Final = msgspec.msgpack.Decoder(tuple[int, ...]).decode
 
 
 class _View(msgspec.Struct, gc=False):
@@ -251,7 +253,11 @@ class RestoredPage(_View):
 
 
 class Vote(_View):
-    """The result of a ``Prepare`` or a ``QueryVote``. The properties require ``ABORTED``."""
+    """The result of a ``Prepare`` or a ``QueryVote``. Most properties require ``ABORTED``."""
+
+    @staticmethod
+    def yes(parts: tuple[Result, ...], rejected: tuple[int, ...] | None) -> Result:
+        return Result(Status.OK, value=None if rejected is None else _encode(rejected), parts=parts)
 
     @staticmethod
     def no(clock_ms: int, *, fence: int = 0) -> Result:
@@ -272,6 +278,11 @@ class Vote(_View):
     def fence(self) -> int:
         """The group's fence if it has rejected ``Prepare.stamps``, and otherwise 0."""
         return self._result.token
+
+    @property
+    def rejected(self) -> tuple[int, ...] | None:
+        """For a yes vote on a conditional epoch, ``SharedVote.rejected`` until a ``Forget``."""
+        return None if self._result.value is None else _decode_members(self._result.value)
 
     @property
     def was_resent(self) -> bool:

@@ -482,6 +482,36 @@ def _transactions() -> Iterator[Log]:
     yield log
 
 
+def _conditional_epochs() -> Iterator[Log]:
+    log = Log("conditional epochs")
+    exists = ops.Condition(ops.Match.EXISTS)
+    log.write(_prepare(log, b"holder", Get(b"locked")), ops.TakeRefreshLease(b"leased", 0, 500))
+    for index, rejected in enumerate((None, (), (0,), (0, 1, 5))):
+        name = b"%d" % index
+        members = [
+            (Incr(b"a"), Get(b"missing")),
+            (Set(b"b", name), ops.Check(b"a" + name, exists), Delete(b"c")),
+            (Incr(b"locked"),),
+            (Incr(b"leased"),),
+            (Incr(b"retried"),),
+            (ops.Inspect(b"d"), Incr(b"d")),
+        ]
+        shares: list[ops.Share] = []
+        for number, member in enumerate(members):
+            start = shares[-1].stop if shares else 0
+            session = b"%b/%d" % (name * (number != 4), number), 0, bytes(16)
+            shares.append(ops.Share(number, start, start + len(member), session))
+        shares[-1] = replace(shares[-1], session=None, independent=True, watched=((b"d", 0),))
+        part = Atomic((*chain(*members),), independent=True)
+        vote = _prepare(log, name, part=part, shares=(*shares,), stamps=(1, 1))
+        query = ops.QueryVote(name, vote.until_ms)
+        log.write(vote, vote, query, replace(vote, txn=b"invalid" + name, shares=vote.shares[1:]))
+        log.snapshot()
+        log.write(ops.Decide(name, 0, True, rejected), query)
+        log.write(ops.Forget((name,)), query, vote)
+    yield log
+
+
 def _work() -> Iterator[Log]:
     log = Log("work and replies")
     append = ops.Append(b"k", b"", 64 * MB)
@@ -651,6 +681,6 @@ def _varied_effects(log: Log) -> list[ops.Effects]:
 def logs() -> Iterator[Log]:
     for scenario in (
         *(_single_keys, _metadata, _protection, _eviction, _expiration, _splits),
-        *(_sessions, _leases, _transactions, _work, _collections, _effects),
+        *(_sessions, _leases, _transactions, _conditional_epochs, _work, _collections, _effects),
     ):
         yield from scenario()

@@ -103,6 +103,8 @@ def test_contention_workload_passes() -> None:
     outcome = run(1, Options(seconds=3.0, groups=3, clients=1, testers=("contention",)))
     assert outcome.violations == []
     assert outcome.counts["commands on shared keys"] > 20
+    assert outcome.counts["transfers checked"] > outcome.counts["transfers with a failed condition"]
+    assert outcome.counts["transfers with a failed condition"] > 5
 
 
 # -- cross-group transactions

@@ -102,7 +102,7 @@ class StateChecker:
                     f"group {entry.group} rejected {op!r:.200} in entry {entry.log_index}; expected"
                     " the leader to hold it back, together with the rest of its pipeline",
                 )
-            self.commits.on_operation(entry.group, op, change)
+            self.commits.on_operation(entry.group, op, change, result.parts)
             for submitted, outcome in self.evaluations.take(op, result):
                 self.at_most_once.on_applied(submitted, outcome)
                 executed.append(submitted)

@@ -112,8 +112,8 @@ class Timeline:
             key: (group, entry)
             for group, shadow in enumerate(self._shadows)
             for vote, transaction in shadow.machine.participant.prepared.items()
-            if not transaction.committed and self._commits.is_unanimous(vote)
             for key, entry in transaction.changes
+            if self._commits.is_committed(vote, key)
         }
 
     def _record(self, key: bytes, group: int, entry: Entry | None) -> KeyState:

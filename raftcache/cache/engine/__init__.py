@@ -16,6 +16,7 @@
 - ``long_replies``: replies whose encoding is deferred.
 - ``reply_limit``: limits on the replies of writes, checked before the commit.
 - ``participant``: a group's role in two-phase commit.
+- ``shares``: the vote on each transaction of a conditional epoch.
 - ``vote_receipts``: recent yes votes, from which lost results are recovered.
 - ``snapshot``: encoding and decoding of the whole state.
 - ``records``: keys with complete values of any size, for backups.

@@ -34,6 +34,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.meter import Meter
 from raftcache.cache.types.runs import paced
+from raftcache.native import core
 
 MAX_EDITED_BYTES: Final = 64 * 1024 * 1024
 """Bytes that a transaction may copy to edit strings (``WorkEstimator.copied``)."""
@@ -41,7 +42,9 @@ _PARTS_PER_CHECKPOINT: Final = 64
 _EDITS_TOO_LARGE: Final = Result(Status.LIMIT_EXCEEDED, number=Cause.EDITS_TOO_LARGE)
 
 _MAX_NATIVE_PARTS: Final = 1024
-"""Maximum number of keys in a ``SetMany`` that the C extension applies (``MAX_PARTS``)."""
+"""Maximum length of an ``Atomic`` or ``SetMany`` that the C extension applies (``MAX_PARTS``)."""
+
+type Changes = tuple[tuple[bytes, Entry | None], ...]
 
 
 class Transaction:
@@ -321,6 +324,24 @@ class Transaction:
         return [(key, self.live(key)) for key in self._changed]
 
 
+def is_failure(op: Any, result: Result) -> bool:
+    """Return whether ``result`` aborts the transaction of ``op``, unless that is independent."""
+    if result.status <= Status.CREATED:
+        return False
+    spec = spec_of(op)
+    missed = result.status is Status.NOT_FOUND or (
+        spec.reads and result.status is Status.WRONG_TYPE
+    )
+    return not (spec.may_miss and missed)
+
+
+def aborted_by(failure: Result, index: int, count: int) -> Result:
+    """Return the result of a transaction of ``count`` operations, if one at ``index`` fails."""
+    parts = [Result(Status.ABORTED)] * count
+    parts[index] = failure
+    return Result(failure.status, failure.version, parts=tuple(parts))
+
+
 def limit_result(error: LimitError) -> Result:
     if isinstance(error, TooLargeError):
         return Result(Status.TOO_LARGE)
@@ -347,6 +368,11 @@ def apply_changes(cache: Cache, changed: Mapping[bytes, Entry | Edit | None]) ->
 # native="apply_multi_key"
 def run_atomic(cache: Cache, op: Atomic) -> Result:
     """Evaluate an ``Atomic`` and commit it to the group's cache."""
+    if len(op.ops) <= _MAX_NATIVE_PARTS and (reserved := reserve_natively(cache, op)):
+        result, changes, _ = reserved
+        if not cache.commit(changes):
+            apply_changes(cache, dict(changes))
+        return result
     transaction = Transaction(cache)
     result = evaluate(transaction, op)
     if result.status is not Status.OK:
@@ -355,6 +381,24 @@ def run_atomic(cache: Cache, op: Atomic) -> Result:
         rejected = Result(Status.OUT_OF_MEMORY)
         return Result(Status.OUT_OF_MEMORY, parts=(rejected,) * len(result.parts))
     return result
+
+
+def reserve_natively(
+    cache: Cache, op: Atomic, reply_bytes: int = 0
+) -> tuple[Result, Changes, int] | None:
+    """Do ``evaluate`` and ``Transaction.reserve`` in C, and return the result, changes and cost.
+
+    If that is unsupported or the transaction fails, change nothing and return None.
+    """
+    if op.watched or cache.notifies or cache.changing_policy or cache.in_version_6:
+        return None
+    limit = op.max_reply_bytes and op.max_reply_bytes - reply_bytes
+    if op.max_reply_bytes and not 0 < limit <= op.max_reply_bytes:
+        return None
+    if (native := cache.native) is None:
+        return None
+    reserved = core.prepare_slice(native, op.ops, op.independent, limit, Entry)
+    return reserved and (Result(Status.OK, parts=reserved[0]), reserved[1], reserved[2])
 
 
 # native="touch_aborted"
@@ -394,15 +438,9 @@ def evaluate(
             else:
                 replies.begin(part, transaction.length)
                 result = replies.count(transaction.evaluate(part))
-        missed = spec.may_miss and (
-            result.status is Status.NOT_FOUND or (spec.reads and result.status is Status.WRONG_TYPE)
-        )
-        failed = result.status > Status.CREATED and not missed
-        if failed and (not op.independent or result.status in LIMITS):
-            aborted = [Result(Status.ABORTED)] * len(op.ops)
-            aborted[len(parts)] = result
+        if is_failure(part, result) and (not op.independent or result.status in LIMITS):
             transaction.cache.add_work(work.copied)
-            return Result(result.status, result.version, parts=tuple(aborted))
+            return aborted_by(result, len(parts), len(op.ops))
         parts.append(result)
         if len(parts) % _PARTS_PER_CHECKPOINT == 0:
             transaction.pause()

@@ -20,7 +20,7 @@ coordinator keeps no state, so each request may go to a different node.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftcache.cache.keyspace.ring import arc_of, groups_for
@@ -124,7 +124,11 @@ class BackupCoordinator:
                 mark("backup repeated because of a split")
                 self._topology.advance_slots(groups_for(group, reply.arc))
                 raise BackupUnavailableError(f"group {group} is being split")
-        await self._run_step(nodes, backup, BackupStep.CONFIRM, committed=_committed_votes(groups))
+        committed = _committed_votes(groups)
+        rejected = _rejected_members(groups, {*committed})
+        await self._run_step(
+            nodes, backup, BackupStep.CONFIRM, committed=committed, rejected=rejected
+        )
         return BackupPoint(backup, nodes, groups)
 
     async def page(
@@ -235,3 +239,14 @@ def _committed_votes(groups: Sequence[BackupReply]) -> list[bytes]:
         if cast_votes.issuperset(needed):
             committed += dict.fromkeys(vote for _, vote in needed)
     return committed
+
+
+def _rejected_members(
+    groups: Sequence[BackupReply], committed: Container[bytes]
+) -> dict[bytes, set[int]]:
+    """Return the members of each ``committed`` epoch that any group has rejected."""
+    rejected: dict[bytes, set[int]] = {}
+    for vote in (vote for reply in groups for vote in reply.votes):
+        if vote.rejected and vote.id in committed:
+            rejected.setdefault(vote.id, set()).update(vote.rejected)
+    return rejected

@@ -7,7 +7,7 @@ unused frozen state time out on the leader, so a failed coordinator cannot block
 memory indefinitely.
 """
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice
 from typing import Final
@@ -51,11 +51,18 @@ class FrozenGroup:
     @property
     def votes(self) -> list[YesVote]:
         """The group's yes votes on cross-group transactions."""
-        return [YesVote(x, () if t.committed else t.groups) for x, t in self._prepared.items()]
+        return [
+            YesVote(vote, () if each.committed else each.groups, each.rejected)
+            for vote, each in self._prepared.items()
+        ]
 
-    def commit(self, votes: Container[bytes]) -> None:
+    def commit(self, votes: Container[bytes], rejected: Mapping[bytes, Collection[int]]) -> None:
         """Include the writes of the prepared transactions in ``votes``, and omit the others."""
-        committed = (each for vote, each in self._prepared.items() if vote in votes)
+        committed = (
+            each.without(rejected.get(vote, ()))
+            for vote, each in self._prepared.items()
+            if vote in votes
+        )
         changes = {key: entry for each in committed for key, entry in each.changes}
         self._pages = pages(_iter_keys(self._rows, changes, self._time_ms, self._clock_origin_ms))
         self._prepared = {}
@@ -238,7 +245,7 @@ class FrozenGroups:
                 )
             )
         else:
-            frozen.commit({*request.committed})
+            frozen.commit({*request.committed}, request.rejected)
             term = frozen.position[0]
             replica.raft.confirm_read(
                 partial(self._on_leadership_checked, replica, term, request, respond)

@@ -179,7 +179,8 @@ class Backpressure:
         mark("transaction waits for the eviction of near keys")
         ops: list[Any] = [*batch.ops]
         for index in (index for index, each in enumerate(admitted) if not each):
-            ops[index] = replace(ops[index], part=Effects(0, 0, None, 0), evaluated=BLOCKED)
+            nothing = Effects(0, 0, None, 0)
+            ops[index] = replace(ops[index], part=nothing, evaluated=BLOCKED, shares=())
         logged = sub_batch(batch, range(len(ops)))
         logged.ops = CommandBatch(ops)
         return logged

@@ -53,6 +53,8 @@ class ForwardedRuns:
         self.has_local_clients = True
         self.committed: bool | None = False
         """Whether all groups have voted yes, or None if that is unknown."""
+        self.rejected: tuple[int, ...] | None = None
+        """``Decide.rejected``, if ``committed``."""
         self.fenced = False
         """Whether a group's fence has rejected the commit, so that no retry can succeed."""
 

@@ -27,6 +27,7 @@ from itertools import islice
 from typing import Any, Final, Protocol
 
 from raftcache.cache.command_batch import Results
+from raftcache.cache.engine.shares import EXCLUDED
 from raftcache.cache.engine.vote_receipts import VoteReceipt, decode_retained, decode_vote_receipts
 from raftcache.cache.ops import TXN_BYTES, Atomic, Fence, Idempotent, Result, Status
 from raftcache.cache.result_views import FenceResult
@@ -255,6 +256,8 @@ class _Resolution:
                 member = Member(op, UNSPLIT)  # it may no longer qualify for an epoch
                 own = tuple(islice(parts, len(member.parts or ())))
                 result = member.result(own)
+                if result is EXCLUDED:  # it is the only transaction of its run
+                    return
             else:
                 own = tuple(parts)
                 is_transaction = isinstance(op, Atomic | Idempotent)

@@ -1,10 +1,10 @@
 """The sequencer, which schedules cross-group transactions and merges them into epochs.
 
 Every node sends its cross-group writes to the leader of group 0. That node commits all waiting
-transactions that can share an epoch with one two-phase commit (see ``epochs``), and coordinates
-each of the others alone. It starts nothing whose keys are still locked by one of its own commits,
-so transactions normally do not conflict. A transaction on a group that is leaderless or stalled
-waits without locks, so that it delays no transaction on other groups.
+transactions that can share an epoch with one two-phase commit for each kind of epoch (see
+``epochs``), and coordinates each of the others alone. It starts nothing whose keys are still locked
+by one of its own commits, so transactions normally do not conflict. A transaction on a group that
+is leaderless or stalled waits without locks, so that it delays no transaction on other groups.
 
 Only performance depends on there being a single sequencer, because the groups' locks and votes
 protect every transaction. A node that cannot reach the leader of group 0 uses its own sequencer.
@@ -18,6 +18,7 @@ from typing import Final
 from raftcache.cache.command_batch import Results, total_value_bytes
 from raftcache.cache.engine.participant import Lockable, all_keys
 from raftcache.cache.engine.registry import needs_evaluation
+from raftcache.cache.engine.shares import EXCLUDED
 from raftcache.cache.engine.written_keys import written_keys
 from raftcache.cache.ops import BLOCKED, POSTPONED, REVOKED, Atomic, Idempotent, Result, Status
 from raftcache.cluster.batches import DECLINED, Batch, FinishCallback, size_of
@@ -34,7 +35,7 @@ from raftcache.cluster.txn.coordinator import (
     Transactions,
     split_result,
 )
-from raftcache.cluster.txn.epochs import Epoch, Member
+from raftcache.cluster.txn.epochs import CONDITIONAL_EPOCHS_VERSION, Epoch, Member
 from raftcache.cluster.txn.evaluator import CrossGroupEvaluator, needs_all_groups
 from raftcache.cluster.txn.manifests import ForwardedRuns, Run
 from raftcache.cluster.txn.slices import READS, SLICE_BYTES, has_more_keys, is_long
@@ -185,8 +186,8 @@ class Sequencer:
         self._running: dict[_Commit, None] = {}
         self._locked: dict[Lockable, _Commit] = {}
         """For each key, the most recent two-phase commit in progress that may have locked it."""
-        self._epoch: tuple[_Commit, Cancellable] | None = None
-        """The running epoch and the timer that limits how long it delays the next one."""
+        self._epochs: dict[_Commit, Cancellable] = {}
+        """The epochs that started last, with the timers that limit how long they delay the next."""
 
     @property
     def _slots(self) -> SlotMap:
@@ -246,6 +247,9 @@ class Sequencer:
         now = self._runtime.now()
         slots = self._slots
         members = [Member(op, slots, len(batch.ops) == 1) for op in batch.ops]
+        if self._transactions.topology.member_list.cluster_version < CONDITIONAL_EPOCHS_VERSION:
+            for member in members:
+                member.parts = None if member.conditional else member.parts
         for member in members if (prefixes := self._near_prefixes) else ():
             if written_keys(member.op, prefixes):
                 member.parts = None
@@ -273,7 +277,7 @@ class Sequencer:
     def close(self) -> None:
         """Start no further transactions."""
         self._pipelines = []
-        self._end_epoch()
+        self._end_epochs(*self._epochs)
         self.evaluator.close()
 
     # -- scheduling
@@ -318,12 +322,8 @@ class Sequencer:
         replication. No waiting transaction may need a locked key then, because overlapping epochs
         could starve that transaction.
         """
-        if self._epoch is None:
-            return True
-        previous = self._epoch[0]
-        return (
-            previous.decided_at is not None
-            and len(previous.keys) <= SMALL_EPOCH_KEYS
+        return not self._epochs or (
+            all(x.decided_at is not None and len(x.keys) <= SMALL_EPOCH_KEYS for x in self._epochs)
             and all(each.running or self._is_free(each.members[0]) for each in self._pipelines)
         )
 
@@ -341,6 +341,7 @@ class Sequencer:
         }
         unavailable = leaderless | stalled | busy
         epoch = _Commit()
+        conditional = _Commit()
         evaluation = _Commit()
         alone = list[_Commit]()
         for pipeline in waiting:
@@ -362,8 +363,9 @@ class Sequencer:
                 elif stranded <= busy - leaderless:
                     submission.extend(now + router.limits.default_timeout)
             else:
-                shared = epoch if first.parts is not None else None
-                shared = evaluation if first.shares_evaluation else shared
+                shared = evaluation if first.shares_evaluation else None
+                if first.parts is not None:
+                    shared = conditional if first.conditional else epoch
                 if shared is not None:
                     self._join(shared, pipeline, unavailable)
                 is_free = shared is None and self._is_free(first)
@@ -372,11 +374,14 @@ class Sequencer:
                         submission.extend(submission.expires_at + router.limits.max_command_time)
                     alone.append(_Commit())
                     self._add(alone[-1], pipeline)
-        commits = dict.fromkeys(each for each in (epoch, evaluation, *alone) if each.members)
+        epochs = [each for each in (epoch, conditional) if each.members]
+        if epochs:
+            self._end_epochs(*self._epochs)
+        commits = dict.fromkeys(each for each in (*epochs, evaluation, *alone) if each.members)
         self._running |= commits
         for commit in commits:
             commit.list_forwarded()
-            if commit is epoch:
+            if commit in epochs:
                 self._run_epoch(commit)
             elif commit.members[0].evaluated:
                 self._evaluate(commit)
@@ -393,9 +398,16 @@ class Sequencer:
                 evaluated and submission.extensible != first.extensible
             ):
                 return
+        if len(commit.keys) >= EPOCH_KEYS or commit.size >= EPOCH_BYTES:
+            return
+        if pipeline.members[0].conditional:  # it shares neither its keys nor its pipeline
+            if self._is_free(pipeline.members[0]):
+                self._add(commit, pipeline)
+            return
         for member in pipeline.members:
             if (
                 not (member.shares_evaluation if evaluated else member.parts is not None)
+                or member.conditional
                 or len(commit.keys) >= EPOCH_KEYS
                 or commit.size >= EPOCH_BYTES
                 or not self._is_free(member, commit)
@@ -450,23 +462,20 @@ class Sequencer:
             self._release(commit, set())
         else:
             self._locked.clear()
-        if self._epoch is not None and self._epoch[0] is commit:
-            self._end_epoch()
-        self._schedule()
+        self._end_epochs(commit)
 
-    def _end_epoch(self) -> None:
-        """Allow the next epoch to start."""
-        if self._epoch is not None:
-            self._epoch[1].cancel()
-            self._epoch = None
-            self._schedule()
+    def _end_epochs(self, *commits: _Commit) -> None:
+        """Stop ``commits`` from delaying the next epoch."""
+        for commit in commits:
+            if commit in self._epochs:
+                self._epochs.pop(commit).cancel()
+        self._schedule()
 
     # -- execution
 
     def _run_epoch(self, commit: _Commit) -> None:
         mark("transaction epoch started")
-        self._end_epoch()
-        self._epoch = commit, self._runtime.call_later(EPOCH_TIMEOUT_S, self._end_epoch)
+        self._epochs[commit] = self._runtime.call_later(EPOCH_TIMEOUT_S, self._end_epochs, commit)
         finish = partial(self._on_epoch_result, commit)
         on_end = partial(self._on_unlocked, commit)
         members = commit.members
@@ -562,7 +571,9 @@ class Sequencer:
             commit.decided_at = self._runtime.now()
         for pipeline in commit.pipelines:
             count, pipeline.running = pipeline.running, 0
-            if start < len(results):
+            if start < len(results) and results[start] is EXCLUDED:
+                pipeline.members[0].parts = None
+            elif start < len(results):
                 if committed is None and pipeline.submission.batch.ticket is not None:
                     pipeline.submission.in_doubt = True
                 self._complete(pipeline, results[start : start + count])

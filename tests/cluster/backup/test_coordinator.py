@@ -10,7 +10,18 @@ import pytest
 from jepsen_like.simulation.cluster import SMALL_MEMORY
 from raftcache.cache.engine.records import StringRecord, decode_page
 from raftcache.cache.keyspace.table import rows
-from raftcache.cache.ops import Atomic, Clear, Decide, Delete, Prepare, Set, Status
+from raftcache.cache.ops import (
+    Atomic,
+    Clear,
+    Condition,
+    Decide,
+    Delete,
+    Match,
+    Prepare,
+    Set,
+    Share,
+    Status,
+)
 from raftcache.cluster.backup import coordinator
 from raftcache.cluster.backup.coordinator import (
     BackupPoint,
@@ -107,6 +118,24 @@ def test_backup_includes_transaction_once_all_groups_voted_yes(
     for group in decided:
         stage.submit(Decide(txn, voters[group][1], commit=True), group)
     assert read(stage, begin(stage)) == {destination if included else source: b"coin"}
+
+
+@pytest.mark.parametrize("decided", [(), (0,), (1,)])
+def test_backup_omits_rejected_members_of_an_epoch(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, decided: tuple[int, ...]
+) -> None:
+    monkeypatch.setattr(transactions, "RECOVER_MS", 60_000)
+    txn = bytes(16)
+    voters = stage.node().transactions.voters([0, 1])
+    shares = tuple(Share(member, member, member + 1) for member in range(3))
+    for group, until_ms in voters:
+        ops = [Set(stage.key_of(group, member), b"v") for member in range(3)]
+        ops[group] = Set(ops[group].key, b"v", condition=Condition(Match.EXISTS))
+        part = Atomic(tuple(ops), independent=True)
+        stage.submit(Prepare(txn, voters, until_ms, part, shares=shares), group)
+    for group in decided:
+        stage.submit(Decide(txn, voters[group][1], commit=True, rejected=(0, 1)), group)
+    assert read(stage, begin(stage)) == {stage.key_of(group, 2): b"v" for group in (0, 1)}
 
 
 def test_backup_coordinator_crash_resumes_writes_and_frees_state() -> None:

@@ -110,7 +110,7 @@ def test_conditional_transaction_fails_without_affecting_others(stage: Stage) ->
     failed = Status.PRECONDITION_FAILED
     assert [result.status for result in results] == [Status.OK, failed, failed, Status.OK]
     assert (stage.read(one).value, stage.read(two).value) == (b"2", b"2")
-    assert (counters(stage).unmerged, counters(stage).aborted_epochs) == (2, 0)
+    assert (counters(stage).unmerged, counters(stage).aborted_epochs) == (0, 0)
 
 
 def test_failed_condition_of_a_delete_aborts_its_transaction(stage: Stage) -> None:

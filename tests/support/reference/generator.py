@@ -379,6 +379,8 @@ class EntryGenerator:
             return b"%d" % self._rng.randrange(50)
         if field.name == "cluster_version":
             return CLUSTER_VERSION  # the model implements only the current cluster version
+        if field.name == "shares":
+            return ()  # the model has no conditional epochs
         if field.name == "evaluated":
             return None
         if field.name == "until_ms":
