@@ -206,7 +206,7 @@ async def test_prefix_deletion_is_superseded_by_a_later_attempt(http: RunningSer
     topology.member_list = replace(topology.member_list, cluster_version=CLUSTER_VERSION)
     assert (await delete("name/1")).json() == {"deleted": 1}
     assert (await delete("name/0")).problem == "outcome-unknown"
-    assert (await http.send("GET", "/v1/keys/a1")).status == 200
+    assert (await http.send("GET", "/v1/keys/a1")).code == 200
     assert (await delete("name")).problem == "bad-request"
 
 
