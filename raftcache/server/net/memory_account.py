@@ -1,6 +1,7 @@
 """Measures the memory of one client connection, and reports it to ``memory_budget``."""
 
 import weakref
+from collections.abc import Callable
 
 from raftcache.server.net.memory_budget import ACCOUNTING_BYTES, ClientMemoryBudget
 from raftcache.server.net.output_buffer import CHUNK_BYTES, ReplyWriter
@@ -11,13 +12,17 @@ class MemoryAccount:
     """A connection's use of the pool."""
 
     __slots__ = (
+        "_body_bytes",
         "_connection",
         "_measure_at",
         "_reply_bytes",
+        "_reserved_bytes",
+        "_turn",
         "_unreported",
         "_writer",
         "budget",
         "output_bytes",
+        "unencoded_bytes",
         "used_bytes",
     )
 
@@ -31,6 +36,14 @@ class MemoryAccount:
         """The memory use that ``budget`` has recorded."""
         self.output_bytes = 0
         """The output in the write buffer and in the kernel when ``measure_output`` last ran."""
+        self.unencoded_bytes = 0
+        """The size of the values of a response that has yet to be built."""
+        self._reserved_bytes = 0
+        """The memory for the current response, from its turn until it is built."""
+        self._body_bytes = 0
+        """The size of the responses that were built in turns and are not yet sent."""
+        self._turn: tuple[int, Callable[[], object]] | None = None
+        """The arguments of ``request_turn``, while the response waits."""
         self._reply_bytes = 0
         """The size of the unwritten replies that was last reported."""
         self._unreported = 0
@@ -76,6 +89,29 @@ class MemoryAccount:
         size = min(size + self._writer.queued_bytes + client.message_bytes, CHUNK_BYTES)
         return size < ACCOUNTING_BYTES or self.budget.admit_reply(output, client, size)
 
+    def request_turn(self, size: int, resume: Callable[[], object]) -> None:
+        """Reserve ``size`` more bytes for the response, and call ``resume`` once they fit."""
+        client = self._client
+        self._turn = size, resume
+        self.report()
+        if client.transport is None or self.budget.admit_reply(self.budget.responses, client, size):
+            self.grant_turn()
+
+    def grant_turn(self) -> None:
+        if self._turn is not None:
+            (size, resume), self._turn = self._turn, None
+            self._reserved_bytes += size
+            self.report()
+            resume()
+
+    def end_turn(self, built_bytes: int) -> None:
+        """Replace the reserved memory with ``built_bytes``, until the response is sent."""
+        self._reserved_bytes = 0
+        self._turn = None
+        if built_bytes >= ACCOUNTING_BYTES:
+            pending_bytes = self._writer.queued_bytes + self._client.unsent
+            self._body_bytes = min(self._body_bytes, pending_bytes) + built_bytes
+
     def measure_output(self) -> None:
         """Report the output that the client has yet to receive, which a cgroup is charged for."""
         client = self._client
@@ -98,17 +134,20 @@ class MemoryAccount:
 
     def report(self) -> None:
         """Report the connection's memory use, which may pause or disconnect clients."""
-        self._report(0, 0)
-
-    def _report(self, unencoded_bytes: int, body_bytes: int) -> None:
-        """Include responses that are yet to be built, and built ones that are not yet sent."""
         self._unreported = 0
         client = self._client
         writer = self._writer
         budget = self.budget
+        if self._body_bytes and not (writer or client.unsent):
+            self._body_bytes = 0
+        response_bytes = self._body_bytes + self._reserved_bytes
+        if client.transport is not None and (response_bytes or self._turn):
+            budget.responses.hold(client, response_bytes)
+        else:
+            budget.responses.remove(client)
         reply_bytes = 0
         if client.transport is not None:
-            reply_bytes = unencoded_bytes + writer.queued_bytes
+            reply_bytes = self.unencoded_bytes + writer.queued_bytes
             if not writer.writable:
                 reply_bytes += client.unsent
         if reply_bytes != self._reply_bytes:
@@ -122,7 +161,7 @@ class MemoryAccount:
             output_bytes = writer.memory_bytes(client.transport, unread)
             if not unread and client in budget.output.waiting:
                 output_bytes += writer.rendered_bytes
-            size += max(body_bytes, output_bytes)
+            size += max(self._body_bytes, output_bytes)
         if 0 < size < ACCOUNTING_BYTES and size + client.missing_bytes < ACCOUNTING_BYTES:
             size = 0
         if size or self.used_bytes:
@@ -135,3 +174,4 @@ class MemoryAccount:
         self.budget.slow.pop(client, None)
         self.report()
         self.budget.forget(client)
+        self.grant_turn()  # the request may have to finish

@@ -5,7 +5,7 @@ replies. Three kinds of memory have a ``MemoryQueue``, in which clients wait for
 
 - ``requests``: input, which waits in the client's socket. Most of the pool must remain for the
   copies that writes need on their way (see ``routing.large_writes``).
-- ``responses``: HTTP bodies, from before they are built until they are sent.
+- ``responses``: HTTP bodies and long ``MGET`` replies, from before they are built until sent.
 - ``output``: the copies in write buffers and in the kernel's send queues. A reply that waits for it
   still shares its values with the cache.
 
@@ -34,7 +34,7 @@ import math
 from bisect import bisect_left, insort
 from collections.abc import Callable, Mapping
 from operator import methodcaller
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftcache.cluster.routing.client_memory import ClientMemory
 from raftcache.cluster.routing.large_writes import LARGE_BYTES
@@ -100,8 +100,7 @@ def _defer(client: ClientConnection, work: Callable[[], None]) -> None:
     client.server.context.service.tick.defer(work)
 
 
-def _grant_turn(client: Any) -> None:
-    """Only HTTP connections wait in ``responses``."""
+def _grant_turn(client: ClientConnection) -> None:
     client.account.grant_turn()
 
 

@@ -2,6 +2,7 @@
 
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from msgspec.msgpack import decode
@@ -305,6 +306,14 @@ class Session:
                 " request fewer keys at a time"
             )
         self.charge(size)
+
+    async def reserve_reply(self, size: int) -> None:
+        """Wait until the command may copy ``size`` more bytes into its reply."""
+        if self.connection is not None and size >= ACCOUNTING_BYTES:
+            turn: Reply[None] = Reply()
+            self.connection.account.request_turn(size, partial(self.backend.call_soon, turn))
+            await turn
+            await self.restart_timeout()
 
     def retain(self, arguments: Sequence[bytes], overhead: int = ARGUMENT_BYTES) -> int:
         """Charge for ``arguments`` until the transaction ends, and return their total length."""
