@@ -8,7 +8,7 @@ import shutil
 import struct
 import subprocess
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -40,7 +40,7 @@ Targets = Sequence[tuple[int, Sequence[Request]]]
 
 def read(protocol: str, key: bytes, value_bytes: int) -> Request:
     if protocol == "grpc":
-        return Request(_etcd_call(b"Range", key), 1, value_bytes)
+        return etcd_call(b"Range", protobuf({1: key}), value_bytes)
     if protocol == "http":
         return Request(http_message("GET", f"/v1/keys/{key.decode()}"), 1, value_bytes)
     if protocol == "memcached":
@@ -51,7 +51,7 @@ def read(protocol: str, key: bytes, value_bytes: int) -> Request:
 def write(protocol: str, key: bytes, value: bytes, ttl_s: int = 0) -> Request:
     """Encode a write. etcd ignores ``ttl_s``, because its keys expire only through leases."""
     if protocol == "grpc":
-        return Request(_etcd_call(b"Put", key, value))
+        return etcd_call(b"Put", protobuf({1: key, 2: value}))
     if protocol == "http":
         query = f"?ttl={ttl_s}s" if ttl_s else ""
         return Request(http_message("PUT", f"/v1/keys/{key.decode()}{query}", value))
@@ -61,23 +61,39 @@ def write(protocol: str, key: bytes, value: bytes, ttl_s: int = 0) -> Request:
     return Request(resp_command(b"SET", key, value, *options))
 
 
-def _etcd_call(method: bytes, *fields: bytes) -> bytes:
-    """Encode the HEADERS and DATA frames of a call, with the first fields of its message."""
+def _varint(number: int) -> bytes:
+    """Encode a Protocol Buffers varint. HPACK encodes lengths below 127 in the same way."""
+    high, low = divmod(number, 128)
+    assert high < 128, "the number needs more than 2 bytes"
+    return bytes([low | 128, high] if high else [low])
 
-    def sized(data: bytes) -> bytes:
-        """Prefix a Protocol Buffers varint. HPACK encodes lengths below 127 in the same way."""
-        high, low = divmod(len(data), 128)
-        assert high < 128, "the length needs more than 2 bytes"
-        return bytes([low | 128, high] if high else [low]) + data
+
+def _sized(data: bytes) -> bytes:
+    return _varint(len(data)) + data
+
+
+def protobuf(fields: Mapping[int, bytes | int]) -> bytes:
+    """Encode a message, given its fields by number. To repeat a field, concatenate messages."""
+    return b"".join(
+        _varint(number << 3) + _varint(value)
+        if isinstance(value, int)
+        else _varint(number << 3 | 2) + _sized(value)
+        for number, value in fields.items()
+    )
+
+
+def etcd_call(method: bytes, message: bytes, min_reply_bytes: int = 1) -> Request:
+    """Encode the HEADERS and DATA frames of a call to etcd's KV service."""
 
     def frame(kind: int, flags: int, payload: bytes) -> bytes:
         return struct.pack(">IBI", len(payload) << 8 | kind, flags, 0) + payload
 
     # RFC 7541, appendix A: POST, http, :authority, :path and content-type.
-    headers = b"\x83\x86\x01" + sized(b"bench") + b"\x04" + sized(b"/etcdserverpb.KV/" + method)
-    headers += b"\x0f\x10" + sized(b"application/grpc") + b"\0" + sized(b"te") + sized(b"trailers")
-    message = b"".join(bytes([n << 3 | 2]) + sized(field) for n, field in enumerate(fields, 1))
-    return frame(1, 4, headers) + frame(0, 1, struct.pack(">BI", 0, len(message)) + message)
+    headers = b"\x83\x86\x01" + _sized(b"bench") + b"\x04" + _sized(b"/etcdserverpb.KV/" + method)
+    headers += b"\x0f\x10" + _sized(b"application/grpc")
+    headers += b"\0" + _sized(b"te") + _sized(b"trailers")
+    data = frame(1, 4, headers) + frame(0, 1, struct.pack(">BI", 0, len(message)) + message)
+    return Request(data, 1, min_reply_bytes)
 
 
 @functools.cache

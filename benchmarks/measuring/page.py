@@ -14,6 +14,7 @@ from typing import Any
 from . import chart, labels
 from .stats import (
     Runs,
+    cost_table,
     error_messages,
     format_spread,
     markdown_table,
@@ -30,7 +31,8 @@ README_BEGIN = "<!-- begin: written by `make bench` -->\n"
 README_END = "<!-- end: written by `make bench` -->\n"
 SECTIONS = (
     *("throughput", "moderate", "latency", "delay", "full-cache", "commands", "large-values"),
-    *("queues", "near-cache", "failover", "overload", "payload", "memory", "scale-out"),
+    *("operations", "client", "queues", "near-cache", "failover", "overload", "payload", "memory"),
+    "scale-out",
 )
 MAX_BUSY_SHARE = 0.05
 """Maximum fraction of the CPU capacity that other processes may use during a benchmark section.
@@ -166,6 +168,14 @@ _TEXTS = {
         (Yang, Yue and Rashmi, OSDI 2020): 93% reads, 20-byte keys with a Zipf distribution
         (alpha 1.21), and a TTL of 1 day. Unlike there, every read hits, and no write has a
         condition. etcd's keys have no TTL."""),
+    "operations": ("HTTP operations", _LOAD + """They are routed. Each operation is compared with
+        the nearest call of etcd, which has no counters and no TTL per key. Its leases, which it
+        renews in the leader's memory, are not measured. A ratio above 1 means that raftcache needs
+        less CPU time. Each lock request has a different key and fencing token."""),
+    "client": ("Python client", """One process calls the leader of one raftcache cluster, with
+        either library, """ + _ROUNDS + """. redis-py uses hiredis and the Redis protocol.
+        The figures are the client's own CPU time, and a ratio above 1 means that `raftcache.Client`
+        needs less. Values have 100 bytes. With asyncio, {tasks} tasks share the client."""),
     "latency": ("Latency", f"One client sends one request at a time, {_ROUNDS}."),
     "delay": ("Delay between nodes", """A round trip between nodes takes {round_trip_ms} ms, and
         clients have no delay. They send {rate} requests per second at random times, """
@@ -289,6 +299,13 @@ class Page:
                 return [image, *_tabs(runs, "Throughput", "Server CPU", "p99")]
             case "moderate":
                 return _tabs(runs, "p50", "p99", "Server CPU")
+            case "operations":
+                calls = self._results["sections"][section]["parameters"]["etcd_calls"]
+                named = {f"{name} ({calls[name]})": each for name, each in runs.items()}
+                unit = "Server CPU per request in µs (etcd's call)"
+                return [cost_table(named, "server_cpu_us_per_op", unit)]
+            case "client":
+                return [cost_table(runs, "cpu_us", "Client CPU per call in µs")]
             case "latency" | "delay":
                 return _tabs(runs, "p50", "p99")
             case "full-cache":

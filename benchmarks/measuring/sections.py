@@ -1,7 +1,7 @@
 """The measurements of ``publish.py``: one function per section, which calls a benchmark script.
 
 Each function takes ``quick``, which selects one short round. It returns the runs and the parameters
-that the page states. Together, the full runs must take less than 30 minutes on 2 cores.
+that the page states. Together, the full runs must take less than 35 minutes on 2 cores.
 """
 
 import json
@@ -10,10 +10,12 @@ from functools import partial
 from importlib.metadata import version
 from typing import Any
 
+import client_calls
 import compare
 import failover
 import job_queues
 import memory
+import operations
 import overload
 import payload
 import pytest
@@ -44,6 +46,20 @@ def measure_suite(name: str, quick: bool) -> Measured:
     load = next(iter(suite.loads.values()))
     parameters |= {x: getattr(load, x) for x in ("clients", "keys", "value_bytes", "rate")}
     return compare.measure(name, rounds, seconds), parameters
+
+
+def measure_operations(quick: bool) -> Measured:
+    rounds, seconds = (1, 0.2) if quick else (operations.ROUNDS, operations.SECONDS)
+    load = {"clients": operations.CLIENTS, "keys": operations.KEYS}
+    parameters = {"rounds": rounds, "seconds": seconds, "value_bytes": len(operations.VALUE)}
+    calls = {name: each.etcd_name for name, each in operations.OPERATIONS.items()}
+    return operations.measure(rounds, seconds), parameters | load | {"etcd_calls": calls}
+
+
+def measure_client(quick: bool) -> Measured:
+    rounds, seconds = (1, 0.05) if quick else (client_calls.ROUNDS, client_calls.SECONDS)
+    parameters = {"rounds": rounds, "seconds": seconds, "tasks": client_calls.TASKS}
+    return client_calls.measure(rounds, seconds), parameters
 
 
 def measure_near_cache(quick: bool) -> Measured:
@@ -92,6 +108,8 @@ def measure_scale_out(quick: bool) -> Measured:
 
 SECTIONS: dict[str, Callable[[bool], Measured]] = {
     **{name: partial(measure_suite, name) for name in compare.SUITES},
+    "operations": measure_operations,
+    "client": measure_client,
     "queues": measure_queues,
     "near-cache": measure_near_cache,
     "failover": measure_failover,

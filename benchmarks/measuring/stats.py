@@ -119,6 +119,17 @@ def metric_table(runs: Runs, metric: str, unit: str, ratios: bool = False) -> st
     return markdown_table([unit, *names, *(f"{names[0]} / {name}" for name in others)], rows)
 
 
+def cost_table(runs: Runs, metric: str, unit: str) -> str:
+    """Format the costs of two deployments, and how many times as much the second one needs."""
+    own, peer = next(iter(runs.values()))
+    rows = []
+    for workload, each in runs.items():
+        costs = (metric_values(each[name], metric) for name in (own, peer))
+        ratios = round_ratios(each[peer], each[own], metric)
+        rows.append([workload, *map(format_spread, (*costs, ratios))])
+    return markdown_table([unit, own, peer, "Ratio"], rows)
+
+
 def print_tables(runs: Runs, ratios: bool = False, **units: str) -> int:
     """Print a table for each metric in ``units``, and any errors. Return the exit status."""
     errors = error_messages(runs)

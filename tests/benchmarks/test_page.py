@@ -67,6 +67,16 @@ def test_readme_compares_the_moderate_load_with_etcd() -> None:
     assert "0.50 times etcd's median latency and 1.5 times its CPU time" in text
 
 
+def test_operations_show_the_cost_of_etcd_divided_by_ours() -> None:
+    results = results_with_failover()
+    costs = {labels.RAFTCACHE: 400.0, labels.ETCD: 100.0}
+    runs = {"List": {name: [{"server_cpu_us_per_op": cost}] for name, cost in costs.items()}}
+    parameters = dict.fromkeys(("rounds", "seconds", "clients", "keys", "value_bytes"), 1)
+    section = {"runs": runs, "parameters": parameters | {"etcd_calls": {"List": "Range"}}}
+    results["sections"]["operations"] = results["sections"]["failover"] | section
+    assert "| List (Range) | 400 | 100 | 0.250 |" in page.Page(results).text
+
+
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
