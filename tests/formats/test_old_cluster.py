@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.cache import version_6
 from raftcache.cache.engine.sessions import fingerprint
+from raftcache.cache.keyspace.ring import arc_of
 from raftcache.cache.ops import Atomic, Get, Idempotent, Incr, Set, Status
 from raftcache.cluster import topology
 from raftcache.cluster.replica import settings_writer
@@ -41,6 +42,14 @@ class OldCluster(Stage):
     def upgrade(self, **settings):
         self.start(*NAMES, **settings)
         self.until(lambda: self.versions() == {CLUSTER_VERSION} and self.ready(), 30)
+
+    def needed_memory(self):
+        """Return the ``max_memory`` that n1 names when it starts with too little."""
+        self.start("n1", max_memory="4mb")
+        self.scheduler.run(self.scheduler.now + 1)
+        self.cluster.crash("n1", power=False)
+        failure = str(self.scheduler.violations.pop())
+        return re.search(r"would evict keys.* at least (\d+mb)", failure)[1]
 
     def machines(self):
         return [x.machine for node in self.cluster.nodes.values() for x in node.hosted.values()]
@@ -84,19 +93,29 @@ def test_upgrade_names_the_memory_that_evicts_nothing(patch, monkeypatch, reside
     stored = stage.entries()
     assert stored == 3 * 150
     stage.kill()
-
-    stage.start("n1", max_memory="4mb")
-    stage.scheduler.run(stage.scheduler.now + 1)
-    (violation,) = stage.scheduler.violations
-    needed = re.search(r"would evict keys.* at least (\d+mb)", str(violation))[1]
-    assert needed == "6mb"
-    stage.scheduler.violations.clear()
-    stage.cluster.crash("n1", power=False)
-
-    stage.upgrade(max_memory=needed)
+    assert stage.needed_memory() == "6mb"
+    stage.upgrade(max_memory="6mb")
     stage.wait(10)
     assert stage.node().budgets.capacity("n1") == 3 * 2**20
     assert stage.entries() == stored
+
+
+@pytest.mark.parametrize("group", [0, 1], ids=["detached", "adopted"])
+def test_interrupted_split_counts_each_key_once(patch, group):
+    def has_half():
+        replica = stage.node().hosted.get(group)
+        return replica is not None and replica.machine.cache.arc == arc_of(group, 2)
+
+    stage = OldCluster(patch, groups=1, max_memory="8mb")
+    for number in range(150):
+        stage.set(b"%d" % number, VALUE)
+    stage.cluster.raise_groups(2)
+    stage.until(has_half, 60)
+    stage.kill()
+    assert stage.needed_memory() == "6mb"
+    stage.upgrade(max_memory="6mb")
+    stage.wait(10)
+    assert stage.entries() == 3 * 150
 
 
 def test_confirm_max_memory_accepts_the_eviction(patch):

@@ -300,3 +300,16 @@ def test_node_detects_unsupported_cluster_version(cluster_id: str) -> None:
     assert reasons_reported == (
         ["but this cluster requires 9.8 or 9.9. Install that on b"] if cluster_id == "id" else []
     )
+
+
+@pytest.mark.parametrize("supported", [(6, 6), (NEXT_VERSION - 2, NEXT_VERSION - 1)])
+def test_cluster_of_version_6_admits_only_current_builds(supported, logs):
+    net = Net("ab")
+    members = make_member_list("ab", version=6)
+    start(net, "b", members)
+    peer = connect_authenticated(
+        net, "a", cluster_id="id", member_list=members, cluster_versions=supported
+    )
+    is_old = supported == (6, 6)
+    assert peer.closed is is_old and not net.events["b"].mismatches
+    assert ("a runs a build with cluster version 6" in reasons(logs)) is is_old
