@@ -7,7 +7,7 @@
   ``backups`` observe.
 - ``applications``: the Python client's reads, locks, cached functions, retries and watches.
 - ``near``: near caches, whose holders drift, pause, fork and fail to acknowledge.
-- ``transfers``: conditional atomic batches that share epochs.
+- ``transfers``: conditional transactions that share epochs.
 - ``tags``: nested cached functions whose results are invalidated by tag.
 - ``tracking``, ``notifications``: clients that observe the keys of all other clients.
 - ``permissions``: a user whose ACL rules keep changing.

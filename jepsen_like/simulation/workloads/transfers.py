@@ -1,8 +1,9 @@
-"""Conditional atomic batches that arrive together, so that they share epochs.
+"""Conditional transactions that arrive together, so that they share epochs.
 
 A *transfer* rewrites two accounts if they and a third still have the expected versions, and reads a
 fourth. The accounts are few, and some expectations are outdated, so many conditions fail. Some
-transfers have an idempotency key, and are retried even after their result has arrived.
+transfers have an idempotency key, and are retried even after their result has arrived. Others use
+``WATCH`` instead of conditions, and read nothing.
 
 The timeline orders all changes consistently with real time. The history is strictly serializable if
 each transfer has one position in it, between its request and its response. There, a successful
@@ -16,8 +17,10 @@ from dataclasses import dataclass, field
 from itertools import count, islice
 from typing import TYPE_CHECKING, Any, Final
 
+from jepsen_like.clients.connection import PipelinedConnection
 from jepsen_like.clients.host import HANG_S
 from jepsen_like.clients.http_connection import HttpConnection
+from jepsen_like.clients.resp import NOT_APPLIED_CODES, Error, Null, RespReader, encode_command
 from jepsen_like.clients.target import OutcomeUnknown, Rejected
 from jepsen_like.simulation.invariants.shadow import AppliedEntry
 from jepsen_like.simulation.invariants.timeline import KeyState
@@ -29,6 +32,7 @@ CLIENTS: Final = 5
 ACCOUNTS: Final = (12, 40)
 ROUND_S: Final = 0.15
 OUTDATED_PROBABILITY: Final = 0.1
+WATCH_PROBABILITY: Final = 0.25
 REPEAT_PROBABILITY: Final = 0.25
 MAX_ATTEMPTS: Final = 4
 _UNCERTAIN: Final = ("unknown", "result_discarded", "date_superseded")
@@ -39,7 +43,8 @@ class _Transfer:
     value: str
     expected: dict[bytes, int]
     """The versions of the two written accounts and of the third, with 0 for a missing one."""
-    read: bytes
+    read: bytes | None
+    """None if the transfer uses ``WATCH``, whose results have no versions."""
     first: int
     last: int | None = None
     """The position at which ``results`` arrived."""
@@ -59,6 +64,7 @@ class _Transfer:
         ]
         for operation in operations[:2]:
             operation |= {"op": "set", "value": self.value}
+        assert self.read is not None
         operations.append({"op": "get", "key": self.read.decode()})
         return json.dumps({"atomic": True, "operations": operations}).encode()
 
@@ -93,15 +99,51 @@ class TransferWorkload:
     # -- requests
 
     async def _keep_transferring(self) -> None:
-        target = self._target
         while not self._stopped:
-            round_number = math.floor(target.time_s / ROUND_S + 1e-6) + 1
-            await target.think(round_number * ROUND_S - target.time_s)
             *guarded, read = self._rng.sample(self._accounts, 4)
+            if self._rng.random() < WATCH_PROBABILITY:
+                with suppress(OutcomeUnknown, OSError):
+                    await self._transfer_with_watch(guarded)
+                continue
+            await self._await_round()
             expected = {key: self._expect(key) for key in guarded}
-            value = f"transfer {len(self._transfers)}"
-            self._transfers.append(_Transfer(value, expected, read, self._timeline.position))
-            await self._settle(self._transfers[-1])
+            await self._settle(self._add(expected, read, self._timeline.position))
+
+    async def _await_round(self) -> None:
+        now = self._target.time_s
+        await self._target.think((math.floor(now / ROUND_S + 1e-6) + 1) * ROUND_S - now)
+
+    def _add(self, expected: dict[bytes, int], read: bytes | None, first: int) -> _Transfer:
+        self._transfers.append(_Transfer(f"transfer {len(self._transfers)}", expected, read, first))
+        return self._transfers[-1]
+
+    async def _transfer_with_watch(self, keys: list[bytes]) -> None:
+        target = self._target
+        timeline = self._timeline
+        first = timeline.position
+        wire = PipelinedConnection(self._rng.choice(target.nodes), RespReader())
+        await target.open(wire, "resp")
+        try:
+            wire.write(encode_command((b"watch", *keys)))
+            is_watching = not isinstance(await wire.reply(), Error)
+            now = timeline.position
+            expected = {key: _version(timeline.during(key, now, now)[0]) for key in keys}
+            await self._await_round()
+            if not is_watching:
+                return
+            transfer = self._add(expected, None, first)
+            transfer.in_doubt = True
+            writes = [(b"set", key, transfer.value.encode()) for key in transfer.written]
+            commands = [(b"multi",), *writes, (b"exec",)]
+            wire.write(b"".join(map(encode_command, commands)))
+            *_, reply = [await wire.reply() for _ in commands]
+        finally:
+            wire.transport.abort()
+        if isinstance(reply, Error):
+            transfer.in_doubt = reply.code not in NOT_APPLIED_CODES
+        else:
+            transfer.results = [{"code": 412 if reply is Null.ARRAY else 200}]
+            transfer.last = timeline.position
 
     def _expect(self, key: bytes) -> int:
         states = self._timeline.during(key, 0, self._timeline.position)
@@ -172,6 +214,11 @@ class TransferWorkload:
             return f"was not applied, but wrote {writes}"
         if writes or succeeded:
             return self._check_applied(transfer, writes, last)
+        if transfer.read is None:
+            # A missing key may be reported as changed after the removal of another key.
+            windows = [timeline.during(key, transfer.first, last) for key in transfer.expected]
+            is_unchanged = all(len(states) == 1 and states[0].entry for states in windows)
+            return "was rejected, but no key changed" if transfer.results and is_unchanged else ""
         for key, result in zip(transfer.expected, transfer.results, strict=False):
             version = result.get("version", 0)
             versions = map(_version, timeline.during(key, transfer.first, last))
@@ -191,7 +238,7 @@ class TransferWorkload:
         if not transfer.first < position <= last:
             return f"took effect at position {position}"
         found = dict(transfer.expected)
-        if transfer.results:
+        if transfer.results and transfer.read is not None:
             found[transfer.read] = transfer.results[-1].get("version", 0)
             reported = [each["version"] for each in transfer.results[:2]]
             if reported != [_version(state) for _, state in writes]:
