@@ -12,6 +12,7 @@ The commands of a pipeline are submitted together, as one batch per group.
 - ``slow_requests``: keeps a client from resending a slow request.
 - ``permissions``: the permissions that each command requires.
 - ``backend``: the node interface that command handlers use.
-- ``http_commands``: ``POST /v1/commands``, which runs them through ``internal_client``.
+- ``http_commands``: ``POST /v1/commands``, which runs them through ``internal_client`` or
+  ``direct_commands``. ``json_replies``: its responses.
 - ``commands``: the command handlers.
 """

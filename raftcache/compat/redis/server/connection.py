@@ -13,8 +13,7 @@ A command with several steps runs alone, as a coroutine (see ``_run_exclusive``)
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import structlog
@@ -57,6 +56,7 @@ from raftcache.compat.redis.server.commands.admin.slowlog import SlowLog
 from raftcache.compat.redis.server.commands.after_commit import PublishingPlan
 from raftcache.compat.redis.server.commands.pubsub import publish_messages, subscriptions_allowed
 from raftcache.compat.redis.server.commands.transactions import run_atomically
+from raftcache.compat.redis.server.dispatch import can_plan_early, is_allowed, plan_exec
 from raftcache.compat.redis.server.dispatch import plan as plan_of
 from raftcache.compat.redis.server.parser import Parser
 from raftcache.compat.redis.server.plans import (
@@ -68,7 +68,6 @@ from raftcache.compat.redis.server.plans import (
 )
 from raftcache.compat.redis.server.replies import (
     INTERNAL_ERROR,
-    OK,
     QUEUED,
     Confirmations,
     ErrorReply,
@@ -81,6 +80,7 @@ from raftcache.compat.redis.server.replies import (
 )
 from raftcache.compat.redis.server.session import Session
 from raftcache.compat.redis.server.slow_requests import MAX_WITHHELD, SlowRequests
+from raftcache.config.limits import Limits
 from raftcache.native import core
 from raftcache.runtime.buggify import mark
 from raftcache.runtime.coroutines import Reply, start
@@ -154,36 +154,19 @@ def _fastpath_denied(rules: tuple[str, ...]) -> bytes:
     return bytes(not allows(name) for name in core.REDIS_COMMANDS)
 
 
-@cache
-def _can_plan_early(command: CommandSpec) -> bool:
-    """Return whether ``command`` can be planned speculatively, without side effects."""
-    has_keys = command.keys_at[0] or command.numkeys_at or command.kind is not None
-    stateless = "noscript" not in command.flags or command.group == "scripting"
-    return bool(has_keys) and stateless and "blocking" not in command.flags
-
-
-def _is_allowed(session: Session, command: CommandSpec, args: list[bytes]) -> bool:
-    try:
-        if not command.accepts(len(args)):
-            return False
-        command.check_subcommand(args)
-        command.check_lengths(session, args)
-    except RedisError:
-        return False
-    return permissions.denial_of(session.user, command, args, session.database) is None
-
-
-@dataclass
 class ReplyAllowance:
-    """The number of reply bytes that an ``InternalClient`` may still receive.
+    """The number of reply bytes that a request to ``/v1/commands`` may still receive.
 
     Once ``remaining`` is negative, further commands are rejected. A read that has already run then
     returns an error instead of its result, but an applied write always returns its result.
     """
 
-    remaining: int
-    first_error: str = ""
-    """The ``RedisError.kind`` of the first reply that is an error."""
+    __slots__ = ("first_error", "remaining")
+
+    def __init__(self, limits: Limits) -> None:
+        self.remaining = limits.max_response_bytes + 1024 * 1024
+        self.first_error = ""
+        """The ``RedisError.kind`` of the first reply that is an error."""
 
     def note_error(self, reply: bytes) -> None:
         self.first_error = self.first_error or kind_of(reply)
@@ -578,13 +561,13 @@ class Connection(ClientConnection):
             if command is None or command.cluster_version > self._backend.cluster_version:
                 return None
             delimits = len(commands) > 1 and index in (0, len(commands) - 1)
-            if not (delimits or _can_plan_early(command) or (command.publishes and index)):
+            if not (delimits or can_plan_early(command) or (command.publishes and index)):
                 return None
-            if not session.user.unrestricted and not _is_allowed(session, command, args):
+            if not session.user.unrestricted and not is_allowed(session, command, args):
                 return None  # the Python path rejects it, so the denial is logged only once
             names.append(command.name)
         routed = counters.routed  # the fast path counts the operations of cluster-aware clients
-        plan = plan_of(session, first)[1] if len(names) == 1 else self._plan_exec(commands)
+        plan = plan_of(session, first)[1] if len(names) == 1 else plan_exec(session, commands)
         counters.routed = routed
         session.last_command = names[-1]
         if isinstance(plan, OpsPlan):
@@ -594,19 +577,6 @@ class Connection(ClientConnection):
         if isinstance(plan, bytes) and len(names) == 1:
             return (names, OpsPlan((), lambda _: plan), self), (), False
         return None
-
-    def _plan_exec(self, commands: list[list[bytes]]) -> Plan | None:
-        """Plan a transaction without changing the session, or return None to fall back."""
-        session = self.session
-        try:
-            for index, args in enumerate(commands[:-1]):
-                reply = plan_of(session, args, allowed=True)[1]
-                if reply != (QUEUED if index else OK) or self._tick.exhausted:
-                    return None
-            return plan_of(session, commands[-1], allowed=True)[1]
-        finally:
-            session.end_transaction()
-            session.working_bytes = 0
 
     def begin(self) -> None:
         session = self.session

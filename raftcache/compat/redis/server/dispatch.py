@@ -1,6 +1,6 @@
 """Command dispatch: validates and authorizes a command, and returns its plan."""
 
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import structlog
@@ -30,6 +30,7 @@ from raftcache.compat.redis.server.parser import ARGUMENT_BYTES
 from raftcache.compat.redis.server.plans import CHUNK_KEYS, OpsPlan, Plan, Steps
 from raftcache.compat.redis.server.replies import (
     INTERNAL_ERROR,
+    OK,
     QUEUED,
     UNAVAILABLE,
     ErrorReply,
@@ -144,6 +145,43 @@ def plan(
     except Exception:
         _log.exception("command failed")
         return command, INTERNAL_ERROR
+
+
+@cache
+def can_plan_early(command: CommandSpec) -> bool:
+    """Return whether ``command`` can be planned speculatively, without side effects."""
+    has_keys = command.keys_at[0] or command.numkeys_at or command.kind is not None
+    stateless = "noscript" not in command.flags or command.group == "scripting"
+    return bool(has_keys) and stateless and "blocking" not in command.flags
+
+
+def is_allowed(session: Session, command: CommandSpec, args: list[bytes]) -> bool:
+    """Return whether a command is well-formed and permitted. A denial is not logged."""
+    try:
+        if not command.accepts(len(args)):
+            return False
+        command.check_subcommand(args)
+        command.check_lengths(session, args)
+    except RedisError:
+        return False
+    return permissions.denial_of(session.user, command, args, session.database) is None
+
+
+def plan_exec(session: Session, commands: list[list[bytes]]) -> Plan | None:
+    """Plan permitted commands from ``MULTI`` to ``EXEC`` at once, or return None.
+
+    The session does not change.
+    """
+    tick = session.backend.tick
+    try:
+        for index, args in enumerate(commands[:-1]):
+            reply = plan(session, args, allowed=True)[1]
+            if reply != (QUEUED if index else OK) or tick.exhausted:
+                return None
+        return plan(session, commands[-1], allowed=True)[1]
+    finally:
+        session.end_transaction()
+        session.working_bytes = 0
 
 
 def _plan_large(session: Session, command: CommandSpec, args: list[bytes]) -> Steps | None:

@@ -30,7 +30,7 @@ class InternalClient(asyncio.Transport):
     def __init__(self, server: RespServer, client: HttpConnection) -> None:
         address = client.transport and client.transport.get_extra_info("peername")
         super().__init__({"peername": address, "front_end": client.front_end})
-        self._allowance = ReplyAllowance(server.context.limits.max_response_bytes + 1024 * 1024)
+        self._allowance = ReplyAllowance(server.context.limits)
         self._client = client
         self._replies: list[bytes] = []
         self._closed = asyncio.get_running_loop().create_future()

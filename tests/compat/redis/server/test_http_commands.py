@@ -11,7 +11,7 @@ import pytest
 
 from raftcache.cache.ops import Result, Status
 from raftcache.compat.redis.server.commands.admin.unsupported import UNSUPPORTED_REASONS
-from raftcache.compat.redis.server.http_commands import ReplyConverter
+from raftcache.compat.redis.server.json_replies import ReplyConverter
 from raftcache.server.http import HttpServer
 from raftcache.server.http.problems import http_status_of
 from tests.support.http import wire
