@@ -15,6 +15,7 @@ from raftcache.compat.memcached.connection import COMMANDS
 from raftcache.compat.memcached.parser import VERBS
 from raftcache.compat.memcached.permissions import PermissionChecker as MemcachedChecker
 from raftcache.compat.redis.commands.spec import TABLE
+from raftcache.compat.redis.server import dispatch
 from raftcache.compat.redis.server import permissions as resp_permissions
 from raftcache.compat.redis.server.internal_client import InternalClient
 from raftcache.server.acl import RequiredPermissions
@@ -269,6 +270,10 @@ BUGS: Final[dict[str, tuple[Injector, ModelPermissions, str, str]]] = {
     "/v1/commands runs as default": (
         _after(InternalClient, "__init__", lambda x: x._connection.log_in(DEFAULT_USER)),
         *(ONLY_A, "resp", "by_http"),
+    ),
+    "direct commands are not checked": (
+        lambda patch: patch.setattr(dispatch, "is_allowed", lambda *_: True),
+        *(ONLY_A, "resp", "by_http_kept_alive"),
     ),
     "batches are not checked": (_disable(batch, "_require_permissions"), ONLY_A, "http", "bearer"),
     "HTTP ignores user changes": (

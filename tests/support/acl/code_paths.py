@@ -282,6 +282,18 @@ def _resp_by_http_atomic(client: Client) -> bytes:
     return client.connect("http").exchange(request("POST", "/v1/commands", body, AS_USER))
 
 
+@register_code_path("resp")
+def _resp_by_http_kept_alive(client: Client) -> bytes:
+    body = json.dumps(_as_json(client))
+    return _http(client, AS_USER).exchange(request("POST", "/v1/commands", body, AS_USER))
+
+
+@register_code_path("resp")
+def _resp_by_http_atomic_kept_alive(client: Client) -> bytes:
+    body = json.dumps({"atomic": True, "commands": [_as_json(client)]})
+    return _http(client, AS_USER).exchange(request("POST", "/v1/commands", body, AS_USER))
+
+
 # -- HTTP
 
 
