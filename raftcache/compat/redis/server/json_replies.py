@@ -7,7 +7,6 @@ import msgspec
 
 from raftcache.cache.errors import NO_CLIENT_SLOT, NO_MEMORY
 from raftcache.compat.redis.server.connection import TIMEOUT_ERRORS
-from raftcache.runtime.tick import Tick
 from raftcache.server.http.api.batch import SMALL_TEXT_BYTES, grows_in_json
 from raftcache.server.http.api.operations import Base64
 from raftcache.server.http.problems import ProblemError, ProblemType
@@ -71,14 +70,6 @@ class ReplyConverter:
         if self._data.startswith(b"-", self._offset):
             text = self.read_line()[1].decode(errors="replace")
             raise ProblemError(PROBLEMS.get(kind, ProblemType.COMMAND_FAILED), text)
-
-    async def open_transaction(self, count: int, kind: str, tick: Tick) -> None:
-        """Skip to the first result of ``EXEC``, or raise ``ProblemError`` for an earlier error."""
-        for index in range(count + 2):
-            self.raise_if_error(kind)
-            self.read_line()
-            if index % _CHUNK_ELEMENTS == 0 and tick.exhausted:
-                await tick.pause()
 
     def convert(self, count: int, *, is_list: bool) -> Iterator[bytes]:
         """Yield the body of a response with the next ``count`` replies, in chunks."""
