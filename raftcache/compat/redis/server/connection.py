@@ -788,6 +788,7 @@ class Connection(ClientConnection):
         return _publish(self.session, [(plan, False)])
 
     def _finish_exclusive(self, reply: bytes) -> None:
+        self.account.end_turn(len(reply))
         if reply.startswith(TIMEOUT_ERRORS):
             # The successful steps of a failed command do not restart its pipeline's timeout.
             now = self.now()

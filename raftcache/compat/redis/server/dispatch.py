@@ -6,6 +6,7 @@ from typing import Any, Final
 import structlog
 from msgspec.msgpack import encode
 
+from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.ops import Result, Status
 from raftcache.compat.redis.commands.spec import MAX_ATOMIC_KEYS, PAIRS, TABLE, CommandSpec
 from raftcache.compat.redis.scripting import scripts
@@ -321,9 +322,10 @@ async def _run_in_chunks(session: Session, command: CommandSpec, args: list[byte
     for start in starts:
         ops_plan = command.plan(session, [name, *args[start : start + CHUNK_KEYS]])
         assert isinstance(ops_plan, OpsPlan)
-        replies.append(ops_plan.reply(await session.submit(ops_plan.ops)))
+        results = await session.submit(ops_plan.ops)
+        await session.reserve_reply(total_value_bytes(results))
+        replies.append(ops_plan.reply(results))
         size += len(replies[-1])
-        session.charge_reply(len(replies[-1]))
         if size > session.backend.limits.max_response_bytes + len(args) * 32:
             checked(Result(Status.RESPONSE_TOO_LARGE))
     return command.join(replies)
