@@ -33,12 +33,12 @@ from typing import Any
 import redis
 from cachetools import LRUCache
 from measuring.prerequisites import program
-from measuring.shapes import SHAPES, charged_bytes, commands_for_keys, fill, key_name
+from measuring.shapes import SHAPES, apply_logged, charged_bytes, commands_for_keys, fill, key_name
 from measuring.stats import Runs, print_tables
 from measuring.systems import start_valkey
 
 from raftcache.cache import Machine
-from raftcache.cache.ops import Configure, LogCommand, Set, encode_command
+from raftcache.cache.ops import Configure, LogCommand, Set
 from raftcache.native import core
 from raftcache.tools.loadgen.protocols import resp_command
 
@@ -126,7 +126,7 @@ def measure_churn(policy: str, entries: int, value: int, ttl: bool) -> None:
         ttl_ms = rng.randrange(10**7, 10**8) if ttl else 0
         ops = tuple(Set(b"key:%012d" % key, blob, ttl_ms) for key in keys)
         touches = tuple(b"key:%012d" % key for key in touched)
-        machine.apply_payload(encode_command(LogCommand(1_700_000_000_000, touches, ops)))
+        apply_logged(machine, LogCommand(1_700_000_000_000, touches, ops))
 
     def report(phase: str) -> None:
         stats = machine.stats
@@ -139,11 +139,11 @@ def measure_churn(policy: str, entries: int, value: int, ttl: bool) -> None:
         )
 
     apply([])
-    machine.apply(LogCommand(0, (), (Configure(0, policy, 1000, 1000),)))
+    apply_logged(machine, LogCommand(0, (), (Configure(0, policy, 1000, 1000),)))
     for start in range(0, entries, 100):
         apply(list(range(start, start + 100)))
     report("filled")
-    machine.apply(LogCommand(0, (), (Configure(machine.stats.bytes, policy, 1000, 1000),)))
+    apply_logged(machine, LogCommand(0, (), (Configure(machine.stats.bytes, policy, 1000, 1000),)))
     for start in range(entries, 2 * entries, 100):
         oldest = start - entries // 2
         apply(
@@ -160,11 +160,11 @@ def table_writer(entries: int, value: int) -> Callable[[bytes, bytes], object]:
     machine = Machine()
 
     def write(key: bytes, data: bytes) -> None:
-        machine.apply_payload(encode_command(LogCommand(0, (), (Set(key, data),))))
+        apply_logged(machine, LogCommand(0, (), (Set(key, data),)))
 
     write(b"key:%012d" % 0, bytes(value))
     budget_bytes = entries * machine.stats.bytes
-    machine.apply(LogCommand(0, (), (Configure(budget_bytes, "allkeys-lru", 1000, 1000),)))
+    apply_logged(machine, LogCommand(0, (), (Configure(budget_bytes, "allkeys-lru", 1000, 1000),)))
     return write
 
 

@@ -7,6 +7,7 @@ from random import Random
 from typing import Final
 
 from raftcache.cache import Machine
+from raftcache.cache.command_batch import decode_entry
 from raftcache.cache.ops import Expire, LogCommand, Op, Set, Status, encode_command
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation.overlay import overlay_on
@@ -138,7 +139,7 @@ def fill(machine: Machine, commands: Commands, keys: int) -> None:
             result = overlay.evaluate(op)
             assert result.status in (Status.OK, Status.CREATED), (op, result)
         entry = LogCommand(1000, (), (overlay.effects(),), clock_origin_ms=CLOCK_ORIGIN_MS)
-        machine.apply_payload(encode_command(entry))
+        apply_logged(machine, entry)
 
 
 def charged_bytes(commands: Commands) -> int:
@@ -146,3 +147,9 @@ def charged_bytes(commands: Commands) -> int:
     machine = Machine()
     fill(machine, commands, 1)
     return machine.stats.bytes
+
+
+def apply_logged(machine: Machine, command: LogCommand) -> None:
+    """Apply ``command`` as a follower does."""
+    payload = encode_command(command)
+    machine.apply_entry(decode_entry(payload, None), len(payload), None)

@@ -20,14 +20,14 @@ from raftcache.cache.engine.state_machine import SnapshotRestorer
 
 entry, keys = pickle.load(sys.stdin.buffer)
 machine = Machine()
-machine.apply(entry)
+[*machine.apply_each(entry)]
 snapshot = b"".join(machine.snapshot())
 restorer = SnapshotRestorer()
 restorer.add(snapshot)
 machine = restorer.finish()
 backup = [*pages((key, machine.cache.table.get(key).value, 0, 0) for key in keys)]
 writes = ops.Execute("lpop", b"l", ()), ops.Eval(b"l", b"")
-results = machine.apply(ops.LogCommand(1, (), writes))
+results = [*machine.apply_each(ops.LogCommand(1, (), writes))]
 results += machine.reader.query(CommandBatch([ops.Query("hrandfield", b"h", ())]), 1)[0]
 pickle.dump((snapshot, backup, [result.status for result in results]), sys.stdout.buffer)
 """
@@ -39,7 +39,7 @@ def test_machine_without_compat_stores_collections_and_rejects_commands() -> Non
     machine = Machine()
     keys = [op.key for op in ops]
     entry = overlay.evaluate(machine, LogCommand(1, (), ops))[0]
-    machine.apply(entry)
+    [*machine.apply_each(entry)]
     output = subprocess.check_output(
         [sys.executable, "-c", PROGRAM], input=pickle.dumps((entry, keys))
     )

@@ -17,6 +17,7 @@ from raftcache.cache.ops import (
     Status,
     encode_command,
 )
+from tests.support.cache.machine import apply_command, apply_payload
 from tests.support.cluster.stage import Stage
 
 
@@ -95,7 +96,7 @@ def test_cross_group_read_discards_version_of_lost_log() -> None:
 @pytest.mark.parametrize("shortcuts", [False, True])
 def test_read_unchanged_rejects_future_version(shortcuts: bool) -> None:
     machine = Machine(shortcuts=shortcuts)
-    machine.apply_payload(encode_command(LogCommand(0, (), (Set(b"k", b"v"),), min_version=100)))
+    apply_payload(machine, encode_command(LogCommand(0, (), (Set(b"k", b"v"),), min_version=100)))
     results, _ = machine.reader.query(
         CommandBatch([ReadUnchanged((b"k",), x) for x in (101, 102)]), 0
     )
@@ -104,5 +105,5 @@ def test_read_unchanged_rejects_future_version(shortcuts: bool) -> None:
 
 def test_raise_version_never_lowers_and_stays_exact_in_json() -> None:
     ops = (RaiseVersion(2**63), Set(b"k", b""), RaiseVersion(-1), Set(b"k", b""))
-    results = Machine().apply(LogCommand(0, (), ops))
+    results = apply_command(Machine(), LogCommand(0, (), ops))
     assert [each.version - MAX_RAISED_VERSION for each in results[1::2]] == [1, 2]

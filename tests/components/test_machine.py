@@ -17,6 +17,7 @@ from raftcache.cache.command_batch import CommandBatch, decode_commands
 from raftcache.cache.engine import sessions, snapshot
 from raftcache.cache.keyspace import scan, store
 from tests.components.cases import run_cases
+from tests.support.cache.machine import apply_command
 from tests.support.cache.overlay import apply
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
@@ -122,8 +123,8 @@ def split_agrees_with_whole(rng: Random) -> None:
                 split = restore_machine(snapshot_of(split))
             if rng.random() < 0.2:
                 step = ops.Divide() if split.cache.outgoing is None else ops.Detach(1)
-                whole.apply(ops.LogCommand(0, (), ()))
-                split.apply(ops.LogCommand(0, (), (step,)))
+                apply_command(whole, ops.LogCommand(0, (), ()))
+                apply_command(split, ops.LogCommand(0, (), (step,)))
             if isinstance(split.arc_change, ops.Detach):
                 child = split.detach(split.arc_change)
                 split.arc_change = None

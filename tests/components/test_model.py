@@ -40,6 +40,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.evaluation.overlay import evaluate_prepare, overlay_on
 from tests.components.cases import run_cases
+from tests.support.cache.machine import apply_command
 from tests.support.cache.overlay import evaluate
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
@@ -266,9 +267,11 @@ def test_sweep_must_evict_the_oldest_key_of_a_half(half: int) -> None:
 def test_key_condemned_ahead_of_the_sweep_ends_in_its_own_half(policy: str) -> None:
     machine = Machine()
     near = Configure(20_000, policy, 1000, 10, near_cache_prefixes=(b"key",))
-    machine.apply(LogCommand(0, (), (near, *FILL[1:], Divide(), Set(b"lock:a", bytes(15_000)))))
+    apply_command(
+        machine, LogCommand(0, (), (near, *FILL[1:], Divide(), Set(b"lock:a", bytes(15_000))))
+    )
     while machine.cache.table.unclassified:
-        machine.apply(LogCommand(0, (), ()))
+        apply_command(machine, LogCommand(0, (), ()))
     tables = machine.detach(Detach(1)).cache.table, machine.cache.table
     assert all(table.condemned_bytes for table in tables)
     assert all(key in tables[1 - SlotMap(2).group_of(key)] for key in KEYS[:100])
@@ -282,4 +285,4 @@ def test_model_accepts_the_evictions_of_a_slow_sweep(monkeypatch: pytest.MonkeyP
     for ops in (FILL, (Divide(),), *((Set(key, b""),) for key in rng.sample(KEYS, 200))):
         command = LogCommand(0, (rng.choice(KEYS),), ops)
         machine.cache.table.evicted = evicted = list[bytes]()
-        assert machine.apply(command) == model.apply(command, evicted)
+        assert apply_command(machine, command) == model.apply(command, evicted)

@@ -42,6 +42,7 @@ from raftcache.storage.data_directory import IdentityFile
 from raftcache.storage.format import BlockPayload, encode_block
 from raftcache.storage.state_file import LogState
 from raftcache.tools.backup.file import BackupHeader, BackupTrailer
+from tests.support.cache.machine import apply_command
 
 # -- types
 
@@ -283,7 +284,7 @@ def _peer_secret() -> Iterator[object]:
 def _state_digest() -> Iterator[object]:
     group = MagicMock(id=0, other_voters=["peer"])
     replica = MagicMock(machine=cache.Machine())
-    replica.machine.apply(ops.LogCommand(0, (), (ops.Set(b"key", b"value"),)))
+    apply_command(replica.machine, ops.LogCommand(0, (), (ops.Set(b"key", b"value"),)))
     group.options.state_check_interval_s = group.runtime.now.return_value = 1
     group.machine.derived_state.return_value = Replica.derived_state(replica)
     group.snapshots.take.return_value = iter([b"snapshot"])

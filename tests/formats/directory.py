@@ -18,6 +18,7 @@ from raftcache.raft.log.log_entries import COMMAND
 from raftcache.runtime.effects import AsyncioRuntime
 from raftcache.storage.data_directory import DataDirectory, DirectoryIdentity
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, NodeProcess, cluster_status
+from tests.support.cache.machine import apply_payload
 from tests.support.cache.snapshots import restore_machine
 from tests.support.waiting import wait_until
 
@@ -55,7 +56,7 @@ def _replay(log: Log) -> dict[str, Any]:
     entries = log.entries_after(header.index)
     for command, _, _ in entries:
         if command.startswith(COMMAND):
-            machine.apply_payload(command[1:], None)
+            apply_payload(machine, command[1:], None)
     return {
         "vote": [log.term, log.voted_for],
         "snapshot": [header.index, header.term, _digest(state)],

@@ -119,7 +119,7 @@ def _delayed(seed: int) -> Log:
         choices = (
             *(part, ops.Idempotent(name, stamp, part)),
             ops.Idempotent(CLIENT_PREFIX + name, log.now_us, part),
-            *(ops.TakeRefreshLease(x, log.machine.read(x).version, ms) for x in (key, name)),
+            *(ops.TakeRefreshLease(x, log.machine.reader.read(x).version, ms) for x in (key, name)),
             *(vote, ops.QueryVote(name, until_ms), ops.Fence(stamp - 30, stamp - ms)),
             *(ops.Decide(name, until_ms, rng.random() < 0.7), ops.Forget((name,))),
         )

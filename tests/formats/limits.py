@@ -637,7 +637,7 @@ def _effects() -> Iterator[Log]:
         for index in range(len(_varied_effects(log))):
             log.write(ops.Clear(), Set(b"p", b""), after_ms=2000)
             log.write(Set(b"old", b"", 1), Set(b"k", b"value", 50, 1))
-            log.write(ops.TakeRefreshLease(b"k", log.machine.read(b"k").version, 9))
+            log.write(ops.TakeRefreshLease(b"k", log.machine.reader.read(b"k").version, 9))
             op = _varied_effects(log)[index]
             txn = b"%d" % index
             steps = _prepare(log, txn, part=op), ops.Decide(txn, 0, True), ops.Forget((txn,))

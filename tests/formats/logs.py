@@ -22,6 +22,7 @@ from raftcache.cache.keyspace.ring import FULL_ARC, NO_ARC
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.formats.recordings import ADVICE
 from tests.support.cache.commands import CLOCK_ORIGIN_MS
+from tests.support.cache.machine import apply_payload
 from tests.support.cache.overlay import evaluate
 from tests.support.cache.snapshots import restore_machine
 from tests.support.native.codecs import decode_command
@@ -99,7 +100,7 @@ class Player:
     def evaluate(self, command: bytes) -> object:
         """Evaluate Redis commands. The encoding of their effects may vary, but not the outcome."""
         entry, results = evaluate(self.machine, decode_command(command))
-        self.machine.apply_payload(ops.encode_command(entry))
+        apply_payload(self.machine, ops.encode_command(entry))
         self.results = [*map(_without_wording, results)]
         return self.machine.cache.table.version, self.machine.cache.table.used
 

@@ -2,6 +2,7 @@
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import Condition, Configure, LogCommand, Match, Set, Status
+from tests.support.cache.machine import apply_command
 from tests.support.raft.scenario import scenario
 
 
@@ -12,12 +13,15 @@ def test_held_lock_is_not_evicted(guarded: bool) -> None:
 
     def write(key: bytes, value: bytes, ttl_ms: int = 0, new: bool = False) -> Status:
         condition = Condition(Match.ABSENT) if new else None
-        return machine.apply(LogCommand(0, (), (Set(key, value, ttl_ms, 0, condition),)))[0].status
+        return apply_command(machine, LogCommand(0, (), (Set(key, value, ttl_ms, 0, condition),)))[
+            0
+        ].status
 
-    machine.apply(
+    apply_command(
+        machine,
         LogCommand(
             0, (), (Configure(100_000, "allkeys-lru", 1000, 1000, no_evict_prefixes=(b"lock:",)),)
-        )
+        ),
     )
     assert write(b"lock:report", b"Ann", 600_000, new=True) is Status.CREATED
     for number in range(3000):

@@ -14,11 +14,12 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
     watch_token,
 )
+from tests.support.cache.machine import apply_command
 from tests.support.raft.scenario import scenario
 
 
 def apply_op(machine: Machine, op: Op) -> Result:
-    return machine.apply(LogCommand(0, (), (op,)))[0]
+    return apply_command(machine, LogCommand(0, (), (op,)))[0]
 
 
 @scenario("watch-missing-key")

@@ -14,6 +14,7 @@ from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.ops import LogCommand, Set
 from raftcache.native import core
 from raftcache.runtime.process import resident_bytes
+from tests.support.cache.machine import apply_command
 from tests.support.paths import ROOT
 
 MB = 1024**2
@@ -121,7 +122,9 @@ def releases_extents_as_the_slabs_grow() -> None:
 
 def frees_a_partial_snapshot_in_steps() -> None:
     machine = Machine()
-    machine.apply(LogCommand(1, (), tuple(Set(b"%d" % n, b"v", 1000) for n in range(10_000))))
+    apply_command(
+        machine, LogCommand(1, (), tuple(Set(b"%d" % n, b"v", 1000) for n in range(10_000)))
+    )
     blocks = core.count_blocks()
     restorer = SnapshotRestorer()
     restorer.add(b"".join(islice(machine.snapshot(), 10)))

@@ -32,6 +32,7 @@ from raftcache.cluster.watch.watchers import Scope
 from raftcache.config.limits import Limits
 from raftcache.runtime.tick import Tick
 from tests.support.acl import simulated_client
+from tests.support.cache.machine import apply_command
 from tests.support.cluster.stage import Stage
 from tests.support.resp.simulated_client import Client
 from tests.support.resp.wire import command
@@ -322,9 +323,9 @@ def test_long_keys_are_stored_and_scanned_in_bounded_pages() -> None:
 
 def test_log_entry_expires_a_bounded_size_of_keys() -> None:
     machine = Machine()
-    machine.apply(LogCommand(1, (), tuple(Set(key, b"", ttl_ms=1) for key in KEYS)))
+    apply_command(machine, LogCommand(1, (), tuple(Set(key, b"", ttl_ms=1) for key in KEYS)))
     while stored := len(machine.cache.table):
-        machine.apply(LogCommand(5, (), ()))
+        apply_command(machine, LogCommand(5, (), ()))
         assert 0 < (stored - len(machine.cache.table)) * LIMIT <= 2 * MB
 
 
@@ -333,7 +334,7 @@ def test_locked_keys_count_as_prepared_bytes(kind: Any, monkeypatch: pytest.Monk
     monkeypatch.setattr("raftcache.cache.engine.participant.MAX_PREPARED_BYTES", LIMIT)
     first, second, third = (Prepare(key[:5], (), 100, Atomic((kind(key),))) for key in KEYS[:3])
     ops = first, second, Decide(first.txn, 100, False), third
-    statuses = [each.status for each in Machine().apply(LogCommand(1, (), ops))]
+    statuses = [each.status for each in apply_command(Machine(), LogCommand(1, (), ops))]
     assert statuses == [Status.OK, Status.ABORTED, Status.OK, Status.OK]
 
 

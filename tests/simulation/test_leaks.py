@@ -30,6 +30,7 @@ from raftcache.cluster.control.round_trips import HISTORY_INTERVALS
 from raftcache.cluster.messages import ScriptUpdate
 from raftcache.cluster.request_context import RequestContext
 from raftcache.raft.replication.lag import MAX_LAG_S
+from tests.support.cache.machine import apply_command
 from tests.support.cluster.stage import Stage
 from tests.support.jepsen.census import Holding, census
 from tests.support.native.memory import live_blocks
@@ -293,7 +294,7 @@ def test_incremental_table_free_releases_deadlines() -> None:
     before = live_blocks()
     machine = Machine()
     ops = [Set(b"%d" % number, b"v", 100_000) for number in range(1000)]
-    machine.apply(LogCommand(1, (), (*ops, Clear())))
+    apply_command(machine, LogCommand(1, (), (*ops, Clear())))
     while machine.cache.discarded:
         machine.cache.reclaim(100)
     del machine

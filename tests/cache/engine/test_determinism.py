@@ -16,6 +16,7 @@ from raftcache.cache.ops import (
     Set,
     encode_command,
 )
+from tests.support.cache.machine import apply_command, apply_payload
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import logs, snapshot_of, wild_logs
 from tests.support.native.codecs import decode_command
@@ -47,8 +48,8 @@ def test_replicas_match_whether_or_not_the_entry_is_decoded(
     leader = Machine()
     follower = Machine()
     for batch in log:
-        leader.apply(batch)
-        follower.apply_payload(encode_command(batch))
+        apply_command(leader, batch)
+        apply_payload(follower, encode_command(batch))
         assert snapshot_of(leader) == snapshot_of(follower)
 
 
@@ -81,9 +82,9 @@ def test_replicas_match_regardless_of_batching(log: list[LogCommand]) -> None:
     whole = Machine()
     split = Machine()
     for batch in log:
-        split.apply(LogCommand(batch.now_ms, batch.touched, ()))
-        parts = [split.apply(LogCommand(batch.now_ms, (), (op,)))[0] for op in batch.ops]
-        assert whole.apply(batch) == parts
+        apply_command(split, LogCommand(batch.now_ms, batch.touched, ()))
+        parts = [apply_command(split, LogCommand(batch.now_ms, (), (op,)))[0] for op in batch.ops]
+        assert apply_command(whole, batch) == parts
         assert snapshot_of(whole) == snapshot_of(split)
 
 
@@ -92,7 +93,7 @@ def test_replicas_match_regardless_of_batching(log: list[LogCommand]) -> None:
 def test_decodable_batch_gets_one_result_per_operation(log: list[LogCommand]) -> None:
     machine = Machine()
     for batch in log:
-        assert len(machine.apply(decode_command(encode_command(batch)))) == len(batch.ops)
+        assert len(apply_command(machine, decode_command(encode_command(batch)))) == len(batch.ops)
         machine.next_deadline_ms()
     assert snapshot_of(restore_machine(snapshot_of(machine))) == snapshot_of(machine)
 
@@ -105,13 +106,13 @@ def test_decodable_batch_gets_one_result_per_operation(log: list[LogCommand]) ->
 @example(b"\x93\x00\x90\x90")
 def test_undecodable_entry_is_rejected_without_effect(payload: bytes) -> None:
     machine = Machine()
-    machine.apply(LogCommand(1, (), (Set(b"k", b"v"),)))
+    apply_command(machine, LogCommand(1, (), (Set(b"k", b"v"),)))
     before = snapshot_of(machine)
     if decodes(payload):
-        machine.apply_payload(payload)
+        apply_payload(machine, payload)
     else:
         with pytest.raises(ValueError, match="cannot decode"):
-            machine.apply_payload(payload)
+            apply_payload(machine, payload)
         assert snapshot_of(machine) == before
 
 
@@ -133,5 +134,5 @@ def test_corrupt_but_decodable_entry_never_raises(
         payload = bytearray(encode_command(batch))
         payload[offset % len(payload)] = byte
         if decodes(bytes(payload)):
-            machine.apply_payload(bytes(payload))
+            apply_payload(machine, bytes(payload))
     assert snapshot_of(restore_machine(snapshot_of(machine))) == snapshot_of(machine)

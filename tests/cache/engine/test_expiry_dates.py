@@ -19,6 +19,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from tests.support.cache.long_values import set_range
+from tests.support.cache.machine import apply_command
 from tests.support.cache.snapshots import restore_machine
 
 ORIGIN = 1_700_000_000_000
@@ -30,7 +31,7 @@ HOUR = 3_600_000
 def apply_ops(
     machine: Machine, *ops: Op, now_ms: int = 1000, clock_origin_ms: int = ORIGIN
 ) -> list[Result]:
-    return machine.apply(LogCommand(now_ms, (), ops, clock_origin_ms=clock_origin_ms))
+    return apply_command(machine, LogCommand(now_ms, (), ops, clock_origin_ms=clock_origin_ms))
 
 
 def machine_with_expiry(value: bytes = b"1") -> Machine:
@@ -41,7 +42,7 @@ def machine_with_expiry(value: bytes = b"1") -> Machine:
 
 
 def expires(machine: Machine, key: bytes = b"k") -> int:
-    return machine.read(key).number
+    return machine.reader.read(key).number
 
 
 @pytest.mark.parametrize("size", [0, 100, 100_000])
@@ -57,14 +58,14 @@ def test_absolute_expiry_is_reported_exactly_despite_clock_changes(size: int, fl
         apply_ops(machine, now_ms=2000, clock_origin_ms=ORIGIN + offset)
         assert expires(machine) == DATE
         assert expires(machine, b"relative") == DATE + offset
-        assert machine.read(b"k").ttl_ms == 58_000
+        assert machine.reader.read(b"k").ttl_ms == 58_000
     restored = restore_machine(b"".join(machine.snapshot()))
-    assert restored.read(b"k") == machine.read(b"k")
-    assert restored.read(b"relative") == machine.read(b"relative")
+    assert restored.reader.read(b"k") == machine.reader.read(b"k")
+    assert restored.reader.read(b"relative") == machine.reader.read(b"relative")
     apply_ops(restored, now_ms=59_999, clock_origin_ms=0)
-    assert restored.read(b"k").value == bytes(size)
+    assert restored.reader.read(b"k").value == bytes(size)
     apply_ops(restored, now_ms=60_000, clock_origin_ms=0)
-    assert restored.read(b"k").value is None
+    assert restored.reader.read(b"k").value is None
 
 
 @pytest.mark.parametrize("shift", [0, HOUR, -HOUR])
@@ -114,7 +115,7 @@ def test_ttl_is_compared_with_absolute_expiry_by_group_clock() -> None:
 def test_ttl_preserving_operations_keep_absolute_expiry(op: Op) -> None:
     machine = machine_with_expiry()
     apply_ops(machine, op, clock_origin_ms=ORIGIN + HOUR)
-    keys = [key for key in (b"k", b"k2") if machine.read(key).value is not None]
+    keys = [key for key in (b"k", b"k2") if machine.reader.read(key).value is not None]
     assert [expires(machine, key) for key in keys] == [DATE] * len(keys)
 
 
@@ -130,9 +131,9 @@ def test_absolute_expiry_in_the_past_deletes_the_key() -> None:
     for date in (1, ORIGIN, ORIGIN + 1000):
         machine = machine_with_expiry()
         assert apply_ops(machine, Expire(b"k", 0, at_ms=date, get=True))[0].value == b"1"
-        assert machine.read(b"k").status is Status.NOT_FOUND
+        assert machine.reader.read(b"k").status is Status.NOT_FOUND
         assert apply_ops(machine, Set(b"k", b"v", at_ms=date))[0].status is Status.OK
-        assert machine.read(b"k").status is Status.NOT_FOUND
+        assert machine.reader.read(b"k").status is Status.NOT_FOUND
     assert machine.stats.entries == 0
 
 
@@ -154,7 +155,7 @@ def test_ttl_takes_precedence_over_reported_absolute_expiry() -> None:
     """
     machine = Machine()
     apply_ops(machine, Set(b"k", b"v", 5, at_ms=DATE))
-    assert machine.read(b"k").ttl_ms == 5
+    assert machine.reader.read(b"k").ttl_ms == 5
     assert expires(machine) == DATE
 
 

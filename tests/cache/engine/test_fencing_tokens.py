@@ -26,6 +26,7 @@ from raftcache.cache.ops import (
     Status,
     encode_command,
 )
+from tests.support.cache.machine import apply_payload
 from tests.support.cache.snapshots import restore_machine
 
 LONG = b"v" * 5000
@@ -44,7 +45,7 @@ def machine(request: pytest.FixtureRequest) -> Machine:
 def run(machine: Machine, op: Op, now_ms: int = 0) -> Result:
     """Apply ``op`` as a leader does, and return the result as another node decodes it."""
     payload = encode_command(LogCommand(now_ms, (), (op,)))
-    (results,) = machine.apply_payload(payload, [CommandBatch([op])])
+    (results,) = apply_payload(machine, payload, [CommandBatch([op])])
     return decode_results(results.encode())[0]
 
 
@@ -120,7 +121,7 @@ def test_check_guards_a_transaction_without_modifying_its_key(machine: Machine) 
 
     assert write_if(2).parts == (Result(Status.ABORTED), Result(Status.PRECONDITION_FAILED, 2))
     assert write_if(1).parts[1] == Result(Status.OK, 2, token=1)
-    assert (machine.read(b"data").value, machine.read(b"lock").version) == (b"1", 2)
+    assert (machine.reader.read(b"data").value, machine.reader.read(b"lock").version) == (b"1", 2)
 
 
 def test_check_locks_its_key_until_the_transaction_ends(machine: Machine) -> None:

@@ -16,6 +16,7 @@ from raftcache.cache.engine.sessions import (
     SPARE_OFFSET_US,
 )
 from raftcache.cache.ops import Configure, Detach, Divide, Idempotent, Incr, Op, Result, Status
+from tests.support.cache.machine import apply_payload
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
 
@@ -40,7 +41,7 @@ class Group:
     def apply(self, op: Op) -> Result:
         batches = [CommandBatch([op])]
         payload = encode_entry(self.time_ms, (), batches, CLOCK_ORIGIN_MS + self.error_ms)
-        first, second = (each.apply_payload(payload, batches)[0][0] for each in self.machines)
+        first, second = (apply_payload(each, payload, batches)[0][0] for each in self.machines)
         assert first == second
         return first
 

@@ -67,7 +67,7 @@ def test_transaction_copies_an_edited_value_at_most_once(
     edits = Atomic((bit(b"long", 1), bit(b"long", 2), set_range(b"long", 3, b"x")) * 100)
     allowed = SIZE * 5 // 4
     assert peak_allocation(lambda: apply_ops(machine, edits)) < allowed
-    assert (machine.read(b"long").value or b"")[:4] == b"\x60\0\0x"
+    assert (machine.reader.read(b"long").value or b"")[:4] == b"\x60\0\0x"
 
 
 @both_paths
@@ -76,7 +76,7 @@ def test_edit_does_not_affect_earlier_reads(shortcuts: bool) -> None:
     old = bytes(SIZE)
     apply_ops(machine, Set(b"long", bytes(SIZE)), Expire(b"long", 50))
     read = apply_ops(machine, Get(b"long"))[0]
-    old_hash = hash(machine.read(b"long").value)
+    old_hash = hash(machine.reader.read(b"long").value)
     snapshot = machine.snapshot()
     before = snapshot_of(machine)
     (copied,) = apply_ops(machine, Move(b"long", b"copy", copy=True))
@@ -87,10 +87,10 @@ def test_edit_does_not_affect_earlier_reads(shortcuts: bool) -> None:
             set_range(b"long", 10 * index, b"new"),
             Append(b"long", b"end", MAX_BYTES),
         )
-    assert read.value == old == machine.read(b"copy").value
+    assert read.value == old == machine.reader.read(b"copy").value
     assert b"".join(snapshot) == before
     value = b"new".ljust(10, b"\0") * 2 + b"new".ljust(SIZE - 20, b"\0") + b"end" * 3
-    now = machine.read(b"long")
+    now = machine.reader.read(b"long")
     assert (now.value, now.ttl_ms, now.version) == (value, 50, 9)
     assert old_hash == hash(old) != hash(now.value) == hash(bytes(bytearray(value)))
 
@@ -105,6 +105,6 @@ def test_effects_contain_only_the_edited_ranges() -> None:
     effects = overlay.effects()
     assert len(encode_command(LogCommand(0, (), (effects,)))) < 200
     assert apply_ops(machine, effects)[0].status is Status.OK
-    now = machine.read(b"long")
+    now = machine.reader.read(b"long")
     assert now.value == b"\0\x40".ljust(SIZE, b"\0") + b"end\0\0x"
     assert (now.ttl_ms, now.flags) == (50, 3)

@@ -7,6 +7,7 @@ import pytest
 from raftcache.cache import Machine, SnapshotRestorer
 from raftcache.cache.ops import Atomic, Configure, Decide, Incr, LogCommand, Prepare, Set
 from raftcache.compat.redis.evaluation.overlay import overlay_on
+from tests.support.cache.machine import apply_command
 from tests.support.cache.overlay import apply, call
 
 
@@ -18,7 +19,7 @@ def configure(budget_bytes: int) -> Configure:
 
 def events_of(machine: Machine, *ops: Any) -> list[str]:
     machine.cache.table.events = []
-    machine.apply(LogCommand(1, (), ops))
+    apply_command(machine, LogCommand(1, (), ops))
     return [event for event, _ in machine.cache.table.events]
 
 

@@ -33,6 +33,7 @@ from raftcache.cache.ops import (
     SetMany,
     Status,
 )
+from tests.support.cache.machine import apply_command
 from tests.support.cache.operations import apply_ops
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import configured, logs, simple, snapshot_of
@@ -42,7 +43,7 @@ def test_get_returns_version_flags_and_remaining_ttl() -> None:
     machine = Machine()
     apply_ops(machine, Set(b"k", b"v", ttl_ms=500, flags=7), now_ms=1000)
     apply_ops(machine, now_ms=1100)
-    assert machine.read(b"k") == Result(Status.OK, 1, b"v", 400, 7, number=1500)
+    assert machine.reader.read(b"k") == Result(Status.OK, 1, b"v", 400, 7, number=1500)
 
 
 def test_set_creates_then_replaces() -> None:
@@ -61,7 +62,7 @@ def test_version_is_not_reused_after_delete() -> None:
 def test_empty_key_and_empty_value_are_valid() -> None:
     machine = Machine()
     apply_ops(machine, Set(b"", b""))
-    assert machine.read(b"").value == b""
+    assert machine.reader.read(b"").value == b""
 
 
 @pytest.mark.parametrize(
@@ -86,7 +87,7 @@ def test_set_honors_its_condition(condition: Condition, on_present: bool, on_abs
     )
     assert present.status is (Status.OK if on_present else Status.PRECONDITION_FAILED)
     assert absent.status is (Status.CREATED if on_absent else Status.PRECONDITION_FAILED)
-    assert machine.read(b"present").value == (b"new" if on_present else b"old")
+    assert machine.reader.read(b"present").value == (b"new" if on_present else b"old")
     if not on_present:
         assert present.version == 1
     if not on_absent:
@@ -100,7 +101,7 @@ def test_incr_of_missing_key_starts_from_zero() -> None:
 def test_incr_keeps_expiry_and_flags() -> None:
     machine = Machine()
     apply_ops(machine, Set(b"n", b"41", ttl_ms=100, flags=3), Incr(b"n"))
-    assert machine.read(b"n") == Result(Status.OK, 2, b"42", 100, 3, number=100)
+    assert machine.reader.read(b"n") == Result(Status.OK, 2, b"42", 100, 3, number=100)
 
 
 @pytest.mark.parametrize(
@@ -114,37 +115,37 @@ def test_incr_rejects_non_canonical_integers(text: bytes) -> None:
     machine = Machine()
     _, result = apply_ops(machine, Set(b"n", text), Incr(b"n"))
     assert result.status is Status.NOT_AN_INTEGER
-    assert machine.read(b"n").value == text
+    assert machine.reader.read(b"n").value == text
 
 
 @pytest.mark.parametrize("number", [0, -1, 10, INT64_MIN, INT64_MAX])
 def test_incr_accepts_every_canonical_integer(number: int) -> None:
     machine = Machine()
     assert apply_ops(machine, Set(b"n", b"%d" % number), Incr(b"n", 0))[1].number == number
-    assert machine.read(b"n").value == b"%d" % number
+    assert machine.reader.read(b"n").value == b"%d" % number
 
 
 @pytest.mark.parametrize(("start", "by"), [(INT64_MAX, 1), (INT64_MIN, -1), (-2, INT64_MIN)])
 def test_incr_overflow_changes_nothing(start: int, by: int) -> None:
     machine = Machine()
     assert apply_ops(machine, Set(b"n", b"%d" % start), Incr(b"n", by))[1].status is Status.OVERFLOW
-    assert machine.read(b"n").value == b"%d" % start
+    assert machine.reader.read(b"n").value == b"%d" % start
 
 
 def test_expire_sets_ttl_and_zero_removes_it() -> None:
     machine = Machine()
     apply_ops(machine, Set(b"k", b"v", flags=1), Expire(b"k", 50))
-    assert machine.read(b"k").ttl_ms == 50
+    assert machine.reader.read(b"k").ttl_ms == 50
     apply_ops(machine, Expire(b"k", 0))
-    assert machine.read(b"k") == Result(Status.OK, 3, b"v", -1, 1, token=1)
+    assert machine.reader.read(b"k") == Result(Status.OK, 3, b"v", -1, 1, token=1)
 
 
 def test_keep_ttl_preserves_the_deadline() -> None:
     machine = Machine()
     apply_ops(machine, Set(b"k", b"1", ttl_ms=100))
     apply_ops(machine, Set(b"k", b"2", keep_ttl=True), Set(b"new", b"2", keep_ttl=True), now_ms=40)
-    assert machine.read(b"k").ttl_ms == 60
-    assert machine.read(b"new").ttl_ms == -1
+    assert machine.reader.read(b"k").ttl_ms == 60
+    assert machine.reader.read(b"new").ttl_ms == -1
 
 
 @pytest.mark.parametrize(
@@ -339,21 +340,21 @@ def test_results_match_the_model_without_a_budget(log: list[LogCommand]) -> None
     model = Model()
     for batch in log:
         model.now = max(model.now, batch.now_ms)
-        assert machine.apply(batch) == [model.apply(op) for op in batch.ops]
+        assert apply_command(machine, batch) == [model.apply(op) for op in batch.ops]
 
 
 @given(logs(simple))
 def test_read_matches_get_and_changes_nothing(log: list[LogCommand]) -> None:
     machine = configured(budget=2000)
     for batch in log:
-        machine.apply(batch)
+        apply_command(machine, batch)
     before = snapshot_of(machine)
     for key in (b"", b"a", b"b", b"none"):
-        read = machine.read(key)
+        read = machine.reader.read(key)
         if read.status is Status.NOT_FOUND:
             read = replace(read, number=0)  # ignore the missing-since version
         assert snapshot_of(machine) == before
-        assert restore_machine(before).apply(LogCommand(0, (), (Get(key),)))[0] == read
+        assert apply_command(restore_machine(before), LogCommand(0, (), (Get(key),)))[0] == read
 
 
 @pytest.mark.parametrize("offset", [0, 60, 64, 72, 100, 800])
@@ -366,9 +367,9 @@ def test_bitfield_read_past_the_end_changes_nothing(offset: int) -> None:
     (result,) = apply_ops(machine, Execute("bitfield", b"k", read))
     expected = int(("1" * 64).ljust(900, "0")[offset : offset + 10], 2)
     assert result.value == b"*1\r\n:%d\r\n" % expected
-    assert machine.read(b"k") == Result(Status.OK, 1, b"\xff" * 8)
+    assert machine.reader.read(b"k") == Result(Status.OK, 1, b"\xff" * 8)
     apply_ops(machine, Execute("bitfield", b"k", read + write))
-    assert machine.read(b"k").value == b"\xff\x05" + b"\xff" * 6
+    assert machine.reader.read(b"k").value == b"\xff\x05" + b"\xff" * 6
 
 
 def test_transaction_copy_limit_aborts_the_batch() -> None:
@@ -380,7 +381,7 @@ def test_transaction_copy_limit_aborts_the_batch() -> None:
     for independent in (True, False):
         (result,) = apply_ops(machine, Atomic(edits, independent))
         assert result.status is result.parts[10].status is Status.LIMIT_EXCEEDED
-        assert machine.read(b"long").value == bytes(size), "no edit may be applied"
+        assert machine.reader.read(b"long").value == bytes(size), "no edit may be applied"
     (result,) = apply_ops(machine, Atomic(edits[:10], independent=True))
     assert result.status is Status.OK
-    assert machine.read(b"long").value == bytes(size) + b"x" * 7
+    assert machine.reader.read(b"long").value == bytes(size) + b"x" * 7

@@ -29,13 +29,14 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
     encode_command,
 )
+from tests.support.cache.machine import apply_command, apply_payload
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
 from tests.support.native.shortcuts import comparing
 
 
 def apply_op(machine: Machine, op: Any) -> Result:
-    return machine.apply(LogCommand(0, (), (op,)))[0]
+    return apply_command(machine, LogCommand(0, (), (op,)))[0]
 
 
 def prepared() -> Machine:
@@ -104,7 +105,7 @@ def test_two_phase_commit_is_identical_in_c_and_python(policy: str, budget_bytes
     for number in range(400):
         ops = random_entry(rng, number)
         payload = encode_command(LogCommand(number, (), ops))
-        native, python = ([*x.apply_payload(payload, [CommandBatch(ops)])[0]] for x in machines)
+        native, python = ([*apply_payload(x, payload, [CommandBatch(ops)])[0]] for x in machines)
         assert native == python
         assert snapshot_of(machines[0]) == snapshot_of(machines[1])
         participant = machines[0].participant

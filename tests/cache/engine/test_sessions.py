@@ -35,6 +35,7 @@ from raftcache.cache.ops import (
     encode_command,
 )
 from raftcache.config.memory import MB, capacity_bytes, session_unit_bytes
+from tests.support.cache.machine import apply_command, apply_payload
 from tests.support.cache.overlay import evaluate
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
@@ -49,7 +50,7 @@ from tests.support.cache.strategies import (
 
 
 def apply_op(machine: Machine, op: Any, now_ms: int = 0) -> Result:
-    return machine.apply(LogCommand(now_ms, (), (op,)))[0]
+    return apply_command(machine, LogCommand(now_ms, (), (op,)))[0]
 
 
 @settings(deadline=None)
@@ -59,11 +60,11 @@ def test_retry_returns_first_result_and_changes_nothing(
 ) -> None:
     machine = configured(budget=budget)
     for batch in before:
-        machine.apply(batch)
+        apply_command(machine, batch)
     first = apply_op(machine, Idempotent(b"s", 7, op))
     assume(first.status is not Status.OUT_OF_MEMORY)  # not recorded, so that a retry can succeed
     for batch in between:
-        machine.apply(batch)
+        apply_command(machine, batch)
     entries = list(contents(machine).items())
     version = machine.cache.table.version
     assert apply_op(machine, Idempotent(b"s", 7, op)) == first
@@ -76,8 +77,8 @@ def test_first_attempt_behaves_as_without_a_session(log: list[LogCommand], op: A
     plain = Machine()
     with_session = Machine()
     for batch in log:
-        plain.apply(batch)
-        with_session.apply(batch)
+        apply_command(plain, batch)
+        apply_command(with_session, batch)
     assert apply_op(plain, op) == apply_op(with_session, Idempotent(b"s", 0, op))
 
 
@@ -93,7 +94,7 @@ def test_reused_sequence_for_another_operation_is_rejected() -> None:
     machine = Machine()
     apply_op(machine, Idempotent(b"s", 1, Incr(b"n")))
     assert apply_op(machine, Idempotent(b"s", 1, Incr(b"n", 2))).status is Status.SESSION_MISMATCH
-    assert machine.read(b"n").value == b"1"
+    assert machine.reader.read(b"n").value == b"1"
 
 
 def test_lower_sequence_is_stale_and_higher_is_applied() -> None:
@@ -135,7 +136,7 @@ def test_malformed_write_creates_no_session(op: Idempotent) -> None:
 
 def test_session_expires_in_machine_time_after_last_use() -> None:
     machine = Machine()
-    machine.apply(LogCommand(0, (), (Configure(0, "cache-lru", 100, 10),)))
+    apply_command(machine, LogCommand(0, (), (Configure(0, "cache-lru", 100, 10),)))
     op = Idempotent(b"s", 1, Incr(b"n"))
     apply_op(machine, op, now_ms=10)
     assert machine.next_deadline_ms() == 110
@@ -149,7 +150,7 @@ def test_retries_of_a_large_result_count_toward_the_work_limit() -> None:
     machine = Machine()
     apply_op(machine, Set(b"k", bytes(1_000_000)))
     op = Idempotent(b"s", 1, Delete(b"k", get=True))
-    first, *retries = machine.apply(LogCommand(0, (), (op,) * 100))
+    first, *retries = apply_command(machine, LogCommand(0, (), (op,) * 100))
     assert (retries[0], retries[-1]) == (first, POSTPONED)
 
 
@@ -210,7 +211,7 @@ def test_effects_are_outdated_once_their_session_is_no_longer_admitted(prefix: b
     entry, _ = evaluate(machine, LogCommand(0, (), (push,)))
     for name in (b"b", b"c"):
         apply_op(machine, incr(prefix + name))
-    assert machine.apply(entry)[0].status is Status.PRECONDITION_FAILED
+    assert apply_command(machine, entry)[0].status is Status.PRECONDITION_FAILED
 
 
 @pytest.mark.parametrize("expires", [False, True])
@@ -228,7 +229,7 @@ def test_dated_write_is_rejected_after_its_record_was_dropped(expires: bool) -> 
 def test_date_must_lie_between_group_creation_and_now() -> None:
     dates = 7_000_000, 8_000_001 + CLIENT_AHEAD_US, 7_000_001, 8_000_000 + CLIENT_AHEAD_US
     ops = tuple(incr(CLIENT_PREFIX, date) for date in dates)
-    results = Machine().apply(LogCommand(1000, (), ops, clock_origin_ms=7000))
+    results = apply_command(Machine(), LogCommand(1000, (), ops, clock_origin_ms=7000))
     assert results[:2] == [Result(Status.DATE_REJECTED, number=8_000_000)] * 2
     assert [each.number for each in results[2:]] == [1, 2]
 
@@ -263,7 +264,7 @@ def test_flood_of_clients_is_bounded_and_keeps_results_of_restores() -> None:
 def test_default_group_retains_documented_number_of_sessions() -> None:
     machine = configured(budget=32 * 1024**2, sessions=100_000)
     ops = tuple(Idempotent(b"%036d" % number, 0, Set(b"k", b"v")) for number in range(25_000))
-    machine.apply_payload(encode_command(LogCommand(0, (), ops, min_version=2**50)))
+    apply_payload(machine, encode_command(LogCommand(0, (), ops, min_version=2**50)))
     assert 22_000 < machine.sessions.count < 24_000
 
 
@@ -275,7 +276,7 @@ def test_plain_keys_reach_documented_rate(max_memory_mb: int, rate: int, max_mb:
     apply_op(machine, Configure(0, "cache-lru", 120_000, 10**7, session_unit_bytes=unit_bytes))
     names = [b"%036d" % number for number in range(120 * rate // groups)]
     writes = tuple(Idempotent(name, 0, Set(b"k", b"v")) for name in names)
-    machine.apply(LogCommand(0, (), writes, min_version=2**50))
+    apply_command(machine, LogCommand(0, (), writes, min_version=2**50))
     sessions = machine.sessions
     assert sessions.count == len(names)
     limits = [x.max_bytes + x.max_results_bytes for x in (sessions.plain, sessions.clients)]

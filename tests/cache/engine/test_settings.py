@@ -4,13 +4,14 @@ from msgspec.structs import replace
 
 from raftcache.cache import Machine
 from raftcache.cache.ops import ConfigOverride, Configure, LogCommand, Op, Status
+from tests.support.cache.machine import apply_command
 from tests.support.cache.snapshots import restore_machine
 
 CONFIGURED = Configure(5000, "cache-lru", 1000, 10, configured_memory=10_000)
 
 
 def run(machine: Machine, op: Op) -> Status:
-    (result,) = machine.apply(LogCommand(0, (), (op,)))
+    (result,) = apply_command(machine, LogCommand(0, (), (op,)))
     return result.status
 
 

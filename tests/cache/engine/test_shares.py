@@ -26,6 +26,7 @@ from raftcache.cache.ops import (
     TakeRefreshLease,
 )
 from raftcache.cache.result_views import Vote
+from tests.support.cache.machine import apply_command
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import snapshot_of
 
@@ -58,11 +59,11 @@ def machine(request):
 
 
 def apply(machine, op):
-    return machine.apply(LogCommand(0, (), (op,)))[0]
+    return apply_command(machine, LogCommand(0, (), (op,)))[0]
 
 
 def stored(machine):
-    return {key for key in (b"a", b"b", b"c", b"d") if machine.read(key).value}
+    return {key for key in (b"a", b"b", b"c", b"d") if machine.reader.read(key).value}
 
 
 def test_vote_rejects_only_the_failed_share(machine):

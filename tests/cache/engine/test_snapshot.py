@@ -14,6 +14,7 @@ from raftcache.cache import Machine, SnapshotError, SnapshotRestorer
 from raftcache.cache.engine.snapshot import CHUNK_BYTES, FRAME_ENTRIES, MAGIC, VERSION
 from raftcache.cache.keyspace.table import Entry, rows
 from raftcache.cache.ops import Delete, Idempotent, Incr, LogCommand, Set
+from tests.support.cache.machine import apply_command
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     ALLKEYS,
@@ -54,7 +55,8 @@ def filled(policy: str, entries: int = 300) -> Machine:
     machine = configured(policy, entries * 500)
     for now in range(entries):
         key = b"key:%d" % rng.randrange(entries)
-        machine.apply(
+        apply_command(
+            machine,
             LogCommand(
                 now,
                 (b"key:%d" % rng.randrange(entries), b"key:0"),
@@ -64,7 +66,7 @@ def filled(policy: str, entries: int = 300) -> Machine:
                     Idempotent(b"%d" % (now % 7), now, Incr(b"n")),
                     Delete(b"key:%d" % rng.randrange(entries)),
                 ),
-            )
+            ),
         )
     return machine
 
@@ -84,11 +86,11 @@ def compare_with_restored(
 ) -> None:
     whole = configured(policy, budget)
     for batch in first:
-        whole.apply(batch)
+        apply_command(whole, batch)
     restored = restore_machine(snapshot_of(whole))
     assert snapshot_of(restored) == snapshot_of(whole)
     for batch in rest:
-        assert restored.apply(batch) == whole.apply(batch)
+        assert apply_command(restored, batch) == apply_command(whole, batch)
         assert snapshot_of(restored) == snapshot_of(whole)
         assert restored.next_deadline_ms() == whole.next_deadline_ms()
 
@@ -100,9 +102,9 @@ def test_different_states_have_different_snapshots(
 ) -> None:
     first, second = Machine(), Machine()
     for batch in a:
-        first.apply(batch)
+        apply_command(first, batch)
     for batch in b:
-        second.apply(batch)
+        apply_command(second, batch)
     same = (
         list(contents(first).items()) == list(contents(second).items())
         and pinned_keys(first) == pinned_keys(second)
@@ -134,11 +136,11 @@ def test_eviction_order_and_counts_survive_restore(policy: str) -> None:
 def test_restored_machine_evicts_the_same_keys(policy: str) -> None:
     machine = configured(policy, 5000)
     writes = tuple(Set(b"%d" % n, b"") for n in range(70))
-    machine.apply(LogCommand(0, (), writes[:30]))
-    machine.apply(LogCommand(0, (b"0", b"1", b"20") * 2, writes[30:60]))
+    apply_command(machine, LogCommand(0, (), writes[:30]))
+    apply_command(machine, LogCommand(0, (b"0", b"1", b"20") * 2, writes[30:60]))
     restored = restore_machine(snapshot_of(machine))
     for each in (machine, restored):
-        each.apply(LogCommand(0, (), writes[60:]))
+        apply_command(each, LogCommand(0, (), writes[60:]))
     assert restored.stats.evictions and snapshot_of(restored) == snapshot_of(machine)
 
 
@@ -150,8 +152,8 @@ def test_snapshot_is_unaffected_by_concurrent_writes(policy: str) -> None:
     received = [*islice(chunks, 2)]
     for number in range(500):
         ops = (Set(b"other:%d" % number, b"x" * 300, ttl_ms=5), Delete(b"key:%d" % number))
-        machine.apply(LogCommand(400 + number, (b"key:%d" % number,), ops))
-        machine.apply(LogCommand(400, (), (Idempotent(b"%d" % number, 1, Incr(b"n")),)))
+        apply_command(machine, LogCommand(400 + number, (b"key:%d" % number,), ops))
+        apply_command(machine, LogCommand(400, (), (Idempotent(b"%d" % number, 1, Incr(b"n")),)))
         received.extend(islice(chunks, 1))
     received.extend(chunks)
     assert b"".join(received) == expected != snapshot_of(machine)
@@ -160,14 +162,20 @@ def test_snapshot_is_unaffected_by_concurrent_writes(policy: str) -> None:
 def test_snapshot_of_small_keys_has_a_chunk_per_frame() -> None:
     machine = Machine()
     empty = len([*machine.snapshot()])
-    machine.apply(LogCommand(0, (), tuple(Set(b"%d" % n, b"") for n in range(4 * FRAME_ENTRIES))))
+    apply_command(
+        machine, LogCommand(0, (), tuple(Set(b"%d" % n, b"") for n in range(4 * FRAME_ENTRIES)))
+    )
     assert len([*machine.snapshot()]) == empty + 4
 
 
 def test_snapshot_chunks_are_bounded_for_any_value_size() -> None:
     machine = Machine()
-    machine.apply(LogCommand(0, (), (Set(b"big", bytes(3_000_000)), Set(b"b" * 400_000, b""))))
-    machine.apply(LogCommand(0, (), tuple(Set(b"%d" % n, bytes(5_000)) for n in range(1000))))
+    apply_command(
+        machine, LogCommand(0, (), (Set(b"big", bytes(3_000_000)), Set(b"b" * 400_000, b"")))
+    )
+    apply_command(
+        machine, LogCommand(0, (), tuple(Set(b"%d" % n, bytes(5_000)) for n in range(1000)))
+    )
     chunks = list(machine.snapshot())
     assert max(map(len, chunks)) <= CHUNK_BYTES
     assert snapshot_of(restore_machine(b"".join(chunks))) == b"".join(chunks)
@@ -235,7 +243,9 @@ def test_newer_snapshot_format_is_rejected() -> None:
 
 def test_reordered_frames_are_rejected() -> None:
     machine = Machine()
-    machine.apply(LogCommand(0, (), tuple(Set(b"%d" % n, bytes(1000)) for n in range(300))))
+    apply_command(
+        machine, LogCommand(0, (), tuple(Set(b"%d" % n, bytes(1000)) for n in range(300)))
+    )
     chunks = list(machine.snapshot())
     assert len(chunks) > 4
     chunks[2], chunks[3] = chunks[3], chunks[2]
@@ -247,10 +257,10 @@ def test_reordered_frames_are_rejected() -> None:
 def test_hit_and_miss_counters_are_not_in_the_snapshot(log: list[LogCommand]) -> None:
     machine = Machine()
     for batch in log:
-        machine.apply(batch)
+        apply_command(machine, batch)
     before = snapshot_of(machine)
-    machine.read(b"a")
-    machine.read(b"none")
+    machine.reader.read(b"a")
+    machine.reader.read(b"none")
     assert machine.stats.hits + machine.stats.misses >= 2
     assert snapshot_of(machine) == before
 

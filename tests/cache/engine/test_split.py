@@ -33,6 +33,7 @@ from raftcache.cache.ops import (
 from raftcache.cluster.replica.demand import usage
 from raftcache.cluster.slots import SlotMap
 from tests.support.cache import strategies
+from tests.support.cache.machine import apply_command
 from tests.support.cache.operations import apply_ops
 from tests.support.cache.overlay import apply, call
 from tests.support.cache.snapshots import restore_machine
@@ -132,14 +133,14 @@ def test_sweep_step_is_bounded_by_bytes() -> None:
     machine = configured()
     apply_ops(machine, *(Set(key, bytes(SWEEP_BYTES // 8)) for key in KEYS), Divide())
     remaining = machine.cache.table.unclassified
-    machine.apply(LogCommand(0, (), ()))
+    apply_command(machine, LogCommand(0, (), ()))
     assert machine.cache.table.unclassified == remaining - 8
 
 
 def test_child_inherits_state() -> None:
     parent = configured()
     increment = Idempotent(b"session", 1, Incr(MOVED[0], 1))
-    parent.apply(LogCommand(500, (), (), 1_000_000))
+    apply_command(parent, LogCommand(500, (), (), 1_000_000))
     first, lease, deleted, *_ = apply_ops(
         parent,
         increment,

@@ -14,6 +14,7 @@ from raftcache.compat.redis.commands import COMMANDS_BY_NAME, Args, operation_fo
 from raftcache.compat.redis.commands.replies import encode_reply
 from raftcache.compat.redis.evaluation.overlay import overlay_on
 from tests.support.cache import overlay
+from tests.support.cache.machine import apply_command, apply_payload
 
 LONG: Final = b"x" * 2**17
 APPEND: Final = Append(b"k", b"y", 2**20)
@@ -50,8 +51,8 @@ def test_log_entry_ends_after_edits_that_copy(
     monkeypatch.setattr(state_machine, "MAX_APPLIED_WORK", 4 * len(LONG))
     machine = Machine(shortcuts=shortcuts)
     batch = CommandBatch(ops * 20)
-    machine.apply(LogCommand(1, (), (Set(b"k", LONG),)))
-    (results,) = machine.apply_payload(encode_entry(1, (), [batch], 0), [batch])
+    apply_command(machine, LogCommand(1, (), (Set(b"k", LONG),)))
+    (results,) = apply_payload(machine, encode_entry(1, (), [batch], 0), [batch])
     assert results[0].status is Status.OK
     assert sum(result != POSTPONED for result in results) == applied
 

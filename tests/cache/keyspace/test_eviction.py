@@ -15,6 +15,7 @@ from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.keyspace.table import MAX_DROPPED_GHOSTS, Ghosts
 from raftcache.cache.ops import Configure, Delete, Get, Incr, LogCommand, Set
 from tests.support.cache.access_trace import load_trace, machine_hits, reference_hits, served_hits
+from tests.support.cache.machine import apply_command
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import ALLKEYS, configured, contents, snapshot_of
 from tests.support.repetitions import EXAMPLES
@@ -37,7 +38,7 @@ class LruMachine(RuleBasedStateMachine):
         self.model = LRUCache(budget, lambda cost: cost)
 
     def apply(self, *ops: Any, touched: tuple[bytes, ...] = ()) -> None:
-        self.machine.apply(LogCommand(0, touched, ops))
+        apply_command(self.machine, LogCommand(0, touched, ops))
 
     def cost(self, key: bytes, size: int) -> int:
         return ENTRY_BYTES + len(key) + size
@@ -166,13 +167,13 @@ def test_s3fifo_matches_its_reference_model(budget: int, log: list[tuple[str, in
         key = KEYS[number]
         value = bytes(number * 13)  # a key's size never changes
         if action == "r":
-            machine.apply(LogCommand(0, (key,), ()))
+            apply_command(machine, LogCommand(0, (key,), ()))
             reference.read(key)
         elif action == "w":
-            machine.apply(LogCommand(0, (), (Set(key, value),)))
+            apply_command(machine, LogCommand(0, (), (Set(key, value),)))
             reference.write(key, ENTRY_BYTES + len(key) + len(value))
         elif action == "d":
-            machine.apply(LogCommand(0, (), (Delete(key),)))
+            apply_command(machine, LogCommand(0, (), (Delete(key),)))
             reference.delete(key)
         else:
             machine = restore_machine(snapshot_of(machine))
@@ -214,9 +215,9 @@ def test_policy_change_keeps_every_entry(policy: str, log: list[tuple[str, int]]
     machine = configured(policy)
     for action, number in log:
         op = Delete(KEYS[number]) if action == "d" else Set(KEYS[number], b"%d" % number)
-        machine.apply(LogCommand(0, (KEYS[number],), (op,)))
+        apply_command(machine, LogCommand(0, (KEYS[number],), (op,)))
     before = contents(machine)
-    machine.apply(LogCommand(0, (), (Configure(0, to, 10_000, 1000),)))
+    apply_command(machine, LogCommand(0, (), (Configure(0, to, 10_000, 1000),)))
     assert contents(machine) == before
     assert snapshot_of(restore_machine(snapshot_of(machine))) == snapshot_of(machine)
 
@@ -224,10 +225,12 @@ def test_policy_change_keeps_every_entry(policy: str, log: list[tuple[str, int]]
 @pytest.mark.parametrize("policy", ALLKEYS)
 def test_policies_keep_frequently_read_keys(policy: str) -> None:
     machine = configured(policy)
-    machine.apply(LogCommand(0, (), tuple(Set(key, b"v") for key in KEYS[:20])))
-    machine.apply(LogCommand(0, (), (Configure(machine.stats.bytes, policy, 10_000, 1000),)))
+    apply_command(machine, LogCommand(0, (), tuple(Set(key, b"v") for key in KEYS[:20])))
+    apply_command(
+        machine, LogCommand(0, (), (Configure(machine.stats.bytes, policy, 10_000, 1000),))
+    )
     for key in KEYS[20:38]:
-        machine.apply(LogCommand(0, (KEYS[0], KEYS[0]), (Set(key, b"v"),)))
+        apply_command(machine, LogCommand(0, (KEYS[0], KEYS[0]), (Set(key, b"v"),)))
     assert machine.uses_recency
     assert KEYS[0] in stored_keys(machine)
 
@@ -235,9 +238,9 @@ def test_policies_keep_frequently_read_keys(policy: str) -> None:
 def test_noeviction_ignores_reads() -> None:
     machine = configured("noeviction")
     assert not machine.uses_recency
-    machine.apply(LogCommand(0, (), (Set(b"a", b"1"), Set(b"b", b"1"))))
+    apply_command(machine, LogCommand(0, (), (Set(b"a", b"1"), Set(b"b", b"1"))))
     before = snapshot_of(machine)
-    machine.apply(LogCommand(0, (b"a",), (Get(b"a"),)))
+    apply_command(machine, LogCommand(0, (b"a",), (Get(b"a"),)))
     assert snapshot_of(machine) == before
 
 

@@ -11,6 +11,7 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.table import REMOVAL_BUCKETS, rows_in
 from raftcache.cache.ops import Clear, Configure, Idempotent, Incr, LogCommand, Set
+from tests.support.cache.machine import apply_command
 
 ENTRIES = 2_000
 TOLERANCE = ENTRIES // 2
@@ -30,7 +31,7 @@ def rewrite(machine: Machine, number: int) -> None:
     for start in range(0, ENTRIES, 50):
         keys = (b"key:%d" % each for each in range(start, start + 50))
         writes = tuple(Set(key, b"%d" % number * 30) for key in keys)
-        machine.apply(LogCommand(number, (), writes))
+        apply_command(machine, LogCommand(number, (), writes))
 
 
 def partial_snapshot(machine: Machine) -> Iterator[bytes]:
@@ -101,10 +102,10 @@ def test_flushed_entries_are_freed_without_further_writes() -> None:
     """They are freed incrementally, along with the values that a snapshot retained."""
     machine = Machine()
     empty = blocks()
-    machine.apply(LogCommand(0, (), (Configure(10**9, "allkeys-s3fifo", 10**6, 10**6),)))
+    apply_command(machine, LogCommand(0, (), (Configure(10**9, "allkeys-s3fifo", 10**6, 10**6),)))
     rewrite(machine, 0)
     held: Any = partial_snapshot(machine)
-    machine.apply(LogCommand(0, (), (Clear(),)))
+    apply_command(machine, LogCommand(0, (), (Clear(),)))
     for _ in range(100):
         machine.cache.reclaim(100)
     del held
@@ -116,7 +117,7 @@ def test_state_replaced_by_snapshot_is_freed_incrementally() -> None:
     machine = Machine()
     rewrite(machine, 0)
     for number in range(ENTRIES):
-        machine.apply(LogCommand(0, (), (Idempotent(b"%d" % number, 1, Incr(b"n")),)))
+        apply_command(machine, LogCommand(0, (), (Idempotent(b"%d" % number, 1, Incr(b"n")),)))
     restored = Machine()
     restored.replace(machine)
     del machine
@@ -127,5 +128,5 @@ def test_state_replaced_by_snapshot_is_freed_incrementally() -> None:
 def test_repeated_flushes_do_not_accumulate_tables(flushes: int) -> None:
     machine = Machine()
     for _ in range(200):
-        machine.apply(LogCommand(0, (), (Set(b"key", b"value"), Clear()) * flushes))
+        apply_command(machine, LogCommand(0, (), (Set(b"key", b"value"), Clear()) * flushes))
         assert len(machine.cache.discarded) < 50 * flushes

@@ -24,6 +24,7 @@ from raftcache.cache.ops import (
     Set,
     Status,
 )
+from tests.support.cache.machine import apply_command
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     ALLKEYS,
@@ -57,7 +58,7 @@ def test_budget_holds_and_usage_is_accurate(
 ) -> None:
     machine = configured(policy, budget)
     for batch in log:
-        machine.apply(batch)
+        apply_command(machine, batch)
         entries = contents(machine)
         assert machine.stats.bytes <= budget
         assert machine.stats.bytes == sum(
@@ -81,16 +82,16 @@ def test_budget_holds_under_every_policy(policy: str, log: list[LogCommand], bud
     """This holds for all operations, whether or not the entries are evictable."""
     machine = configured(policy, budget)
     for batch in log:
-        machine.apply(batch)
+        apply_command(machine, batch)
         assert machine.stats.bytes <= budget + budget // RENAME_SLACK_DIVISOR
 
 
 def test_renames_to_long_names_stay_near_budget() -> None:
     machine = configured("noeviction", 50_000)
     names = [b"%d" % number for number in range(300)]
-    machine.apply(LogCommand(0, (), tuple(Set(name, b"") for name in names)))
+    apply_command(machine, LogCommand(0, (), tuple(Set(name, b"") for name in names)))
     renamed = [Move(name, name + bytes(1000)) for name in names]
-    results = machine.apply(LogCommand(0, (), tuple(renamed)))
+    results = apply_command(machine, LogCommand(0, (), tuple(renamed)))
     assert {result.status for result in results} == {Status.CREATED, Status.OUT_OF_MEMORY}
     assert machine.stats.entries == len(names)
     assert machine.stats.bytes <= 50_000 * (1 + 1 / RENAME_SLACK_DIVISOR)
@@ -99,12 +100,13 @@ def test_renames_to_long_names_stay_near_budget() -> None:
 @each_policy
 def test_oversized_value_is_rejected_and_evicts_nothing(policy: str) -> None:
     machine = configured(policy, 3000)
-    machine.apply(LogCommand(0, (), (Set(b"a", b"1"), Set(b"n", b"1", ttl_ms=10))))
+    apply_command(machine, LogCommand(0, (), (Set(b"a", b"1"), Set(b"n", b"1", ttl_ms=10))))
     before = snapshot_of(machine)
-    results = machine.apply(
+    results = apply_command(
+        machine,
         LogCommand(
             0, (), (Set(b"b", bytes(3000)), Set(b"a", bytes(3000)), Set(b"n", bytes(2950), 5))
-        )
+        ),
     )
     assert [result.status for result in results] == [Status.TOO_LARGE] * 3
     assert snapshot_of(machine) == before
@@ -113,10 +115,12 @@ def test_oversized_value_is_rejected_and_evicts_nothing(policy: str) -> None:
 @each_policy
 def test_entry_as_large_as_budget_evicts_all_others(policy: str) -> None:
     machine = configured(policy)
-    machine.apply(LogCommand(0, (), (Set(b"k", bytes(5000)),)))
+    apply_command(machine, LogCommand(0, (), (Set(b"k", bytes(5000)),)))
     whole = machine.stats.bytes
     machine = configured(policy, whole)
-    machine.apply(LogCommand(0, (), (Set(b"a", b"1"), Set(b"b", b"1"), Set(b"k", bytes(5000)))))
+    apply_command(
+        machine, LogCommand(0, (), (Set(b"a", b"1"), Set(b"b", b"1"), Set(b"k", bytes(5000))))
+    )
     assert list(contents(machine)) == [b"k"]
 
 
@@ -128,8 +132,8 @@ def test_key_just_written_is_never_evicted(
     machine = configured(policy, 3000)
     for number, size in [(first, 0), *log]:
         key = b"%d" % number
-        machine.apply(LogCommand(0, (), (Set(key, bytes(size)),)))
-        assert machine.read(key).value == bytes(size)
+        apply_command(machine, LogCommand(0, (), (Set(key, bytes(size)),)))
+        assert machine.reader.read(key).value == bytes(size)
 
 
 @settings(deadline=None, max_examples=EXAMPLES)
@@ -144,15 +148,17 @@ def test_atomic_batch_is_all_or_nothing(
 ) -> None:
     machine = configured(policy, budget)
     for batch in log:
-        machine.apply(batch)
+        apply_command(machine, batch)
     before = snapshot_of(machine)
-    [result] = machine.apply(LogCommand(0, (), (op,)))
+    [result] = apply_command(machine, LogCommand(0, (), (op,)))
     assert len(result.parts) == len(op.ops)
     if result.status is Status.OK:
         unlimited = restore_machine(before)
-        unlimited.apply(LogCommand(0, (), (Configure(0, policy, 10_000, 1000), op)))
+        apply_command(unlimited, LogCommand(0, (), (Configure(0, policy, 10_000, 1000), op)))
         for key in {part.key for part in op.ops if type(part) in (Set, Incr)}:
-            assert machine.read(key) == unlimited.read(key), "evicted by its own batch"
+            assert machine.reader.read(key) == unlimited.reader.read(key), (
+                "evicted by its own batch"
+            )
     else:
         expected = restore_machine(before)
         if result.status not in (Status.INVALID, Status.OUT_OF_MEMORY):
@@ -170,19 +176,20 @@ def test_successful_atomic_batch_matches_individual_operations(
 ) -> None:
     together = Machine()
     alone = Machine()
-    [result] = together.apply(LogCommand(5, (), (Atomic(tuple(ops)),)))
+    [result] = apply_command(together, LogCommand(5, (), (Atomic(tuple(ops)),)))
     if result.status is Status.OK:
-        assert list(result.parts) == alone.apply(LogCommand(5, (), tuple(ops)))
+        assert list(result.parts) == apply_command(alone, LogCommand(5, (), tuple(ops)))
         for key in (b"", b"a", b"b", b"c"):
             # The missing-since version may be exact or somewhat later, so ignore it.
-            both = together.read(key), alone.read(key)
+            both = together.reader.read(key), alone.reader.read(key)
             assert replace(both[0], number=0) == replace(both[1], number=0)
 
 
 def test_atomic_batch_reports_the_failed_operation() -> None:
     machine = Machine()
-    [result] = machine.apply(
-        LogCommand(0, (), (Atomic((Set(b"n", b"x"), Delete(b"none"), Incr(b"n"), Get(b"n"))),))
+    [result] = apply_command(
+        machine,
+        LogCommand(0, (), (Atomic((Set(b"n", b"x"), Delete(b"none"), Incr(b"n"), Get(b"n"))),)),
     )
     assert result.status is Status.NOT_AN_INTEGER
     assert [part.status for part in result.parts] == [
@@ -191,12 +198,12 @@ def test_atomic_batch_reports_the_failed_operation() -> None:
         Status.NOT_AN_INTEGER,
         Status.ABORTED,
     ]
-    assert machine.read(b"n").status is Status.NOT_FOUND
+    assert machine.reader.read(b"n").status is Status.NOT_FOUND
 
 
 def test_atomic_batch_tolerates_missing_keys() -> None:
     ops = (Get(b"x"), Delete(b"x"), Expire(b"x", 5), Set(b"y", b"1"))
-    [result] = Machine().apply(LogCommand(0, (), (Atomic(ops),)))
+    [result] = apply_command(Machine(), LogCommand(0, (), (Atomic(ops),)))
     assert result.status is Status.OK
     assert [part.status for part in result.parts] == [Status.NOT_FOUND] * 3 + [Status.CREATED]
 
@@ -204,10 +211,10 @@ def test_atomic_batch_tolerates_missing_keys() -> None:
 @each_policy
 def test_atomic_batch_larger_than_budget_is_rejected(policy: str) -> None:
     machine = configured(policy, 3000)
-    machine.apply(LogCommand(0, (), (Set(b"old", b"1"),)))
+    apply_command(machine, LogCommand(0, (), (Set(b"old", b"1"),)))
     before = snapshot_of(machine)
     ops = tuple(Set(b"%d" % n, bytes(700)) for n in range(4))
-    [result] = machine.apply(LogCommand(0, (), (Atomic(ops),)))
+    [result] = apply_command(machine, LogCommand(0, (), (Atomic(ops),)))
     assert result.status is Status.TOO_LARGE
     assert snapshot_of(machine) == before
 
@@ -215,8 +222,10 @@ def test_atomic_batch_larger_than_budget_is_rejected(policy: str) -> None:
 @each_policy
 def test_atomic_batch_can_grow_one_entry_and_shrink_another(policy: str) -> None:
     machine = configured(policy, 3000)
-    machine.apply(LogCommand(0, (), (Set(b"a", b""), Set(b"b", bytes(1500)))))
-    [result] = machine.apply(LogCommand(0, (), (Atomic((Set(b"a", bytes(1500)), Set(b"b", b""))),)))
+    apply_command(machine, LogCommand(0, (), (Set(b"a", b""), Set(b"b", bytes(1500)))))
+    [result] = apply_command(
+        machine, LogCommand(0, (), (Atomic((Set(b"a", bytes(1500)), Set(b"b", b""))),))
+    )
     assert result.status is Status.OK
     assert set(contents(machine)) == {b"a", b"b"}
 
@@ -225,14 +234,16 @@ def test_atomic_batch_can_grow_one_entry_and_shrink_another(policy: str) -> None
 def test_reduced_budget_is_reached_over_several_batches(policy: str) -> None:
     machine = configured(policy)
     count = 3 * PURGES_PER_BATCH
-    machine.apply(LogCommand(0, (), tuple(Set(b"%04d" % n, b"v") for n in range(count))))
+    apply_command(machine, LogCommand(0, (), tuple(Set(b"%04d" % n, b"v") for n in range(count))))
     budget = machine.stats.bytes // count * 10
     used = machine.stats.bytes
-    machine.apply(LogCommand(0, (), (Configure(budget, policy, 10_000, 1000), Set(b"new.", b"v"))))
+    apply_command(
+        machine, LogCommand(0, (), (Configure(budget, policy, 10_000, 1000), Set(b"new.", b"v")))
+    )
     assert machine.stats.entries >= count - PURGES_PER_BATCH - 2 * EVICTIONS_PER_OPERATION
     while machine.stats.bytes > budget:
         assert machine.next_deadline_ms() == 0
-        machine.apply(LogCommand(0, (), ()))
+        apply_command(machine, LogCommand(0, (), ()))
         assert machine.stats.bytes < used
         used = machine.stats.bytes
     assert machine.next_deadline_ms() is None
@@ -244,6 +255,6 @@ def test_evictions_are_counted(policy: str, writes: list[tuple[bytes, bytes]]) -
     machine = configured(policy, 2500)
     created = 0
     for key, value in writes:
-        [result] = machine.apply(LogCommand(0, (), (Set(key, value),)))
+        [result] = apply_command(machine, LogCommand(0, (), (Set(key, value),)))
         created += result.status is Status.CREATED
     assert machine.stats.evictions == created - machine.stats.entries

@@ -30,6 +30,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from tests.support.cache.long_values import set_range
+from tests.support.cache.machine import apply_command
 from tests.support.cache.operations import apply_ops
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
@@ -66,7 +67,7 @@ def test_protected_lock_survives_memory_pressure(
     assert machine.stats.evictions > 0
     [result] = apply_ops(machine, Set(b"lock:a", b"bob", ttl_ms=600_000, condition=NEW))
     assert result.status is Status.PRECONDITION_FAILED
-    assert machine.read(b"lock:a").value == b"ann"
+    assert machine.reader.read(b"lock:a").value == b"ann"
 
 
 @pytest.mark.parametrize("policy", sorted(set(RULES) - {"noeviction"}))
@@ -78,7 +79,7 @@ def test_pinned_entries_are_bounded_by_the_budget(policy: str) -> None:
     assert 50 < created < 100
     assert statuses == [Status.CREATED] * created + [FULL] * (200 - created)
     assert machine.stats.bytes <= 100_000
-    assert all(machine.read(b"lock:%d" % n).value is not None for n in range(created))
+    assert all(machine.reader.read(b"lock:%d" % n).value is not None for n in range(created))
     assert machine.next_deadline_ms() is None
 
 
@@ -90,11 +91,11 @@ def test_volatile_policies_evict_only_keys_with_ttl(policy: str) -> None:
     apply_ops(machine, *(Set(b"persistent:%d" % n, bytes(1000)) for n in range(30)))
     apply_ops(machine, *(Set(b"passing:%d" % n, bytes(1000), ttl_ms=9000) for n in range(500)))
     assert machine.stats.evictions == machine.stats.evictions_early > 400
-    assert all(machine.read(b"persistent:%d" % n).value is not None for n in range(30))
+    assert all(machine.reader.read(b"persistent:%d" % n).value is not None for n in range(30))
     apply_ops(machine, Expire(b"persistent:0", 1), Expire(b"passing:499", 0))
     apply_ops(machine, *(Set(b"passing:%d" % n, bytes(1000), ttl_ms=9000) for n in range(500)))
-    assert machine.read(b"persistent:0").value is None
-    assert machine.read(b"passing:499").value is not None
+    assert machine.reader.read(b"persistent:0").value is None
+    assert machine.reader.read(b"passing:499").value is not None
 
 
 def full_machine() -> Machine:
@@ -169,7 +170,7 @@ def test_session_results_survive_eviction() -> None:
     machine = configured("allkeys-lru", 100_000)
     apply_ops(machine, *(Idempotent(b"order-%d" % n, 1, Incr(b"stock", -1)) for n in range(10)))
     write_pages(machine, 500)
-    assert machine.read(b"stock").value is None
+    assert machine.reader.read(b"stock").value is None
     [again] = apply_ops(machine, Idempotent(b"order-9", 1, Incr(b"stock", -1)))
     assert again.number == -10
 
@@ -184,12 +185,12 @@ def test_pinned_entry_keeps_absolute_expiry_across_rename_and_snapshot() -> None
         Move(b"lock:b", b"page", copy=True),
         Move(b"page", b"lock:c", copy=True),
     )
-    machine.apply(LogCommand(1000, (), ops, clock_origin_ms=clock_origin_ms))
+    apply_command(machine, LogCommand(1000, (), ops, clock_origin_ms=clock_origin_ms))
     assert pinned_keys(machine) == {b"lock:b", b"lock:c"}
     restored = restore_machine(snapshot_of(machine))
     for key in (b"lock:b", b"lock:c", b"page"):
-        assert restored.read(key) == machine.read(key)
-        assert machine.read(key).number == date
+        assert restored.reader.read(key) == machine.reader.read(key)
+        assert machine.reader.read(key).number == date
     (found,), expiry_pending = restored.reader.query(CommandBatch([Get(b"lock:b")]), 59_999)
     assert (found.value, found.ttl_ms, expiry_pending) == (b"ann", 1, False)
     (found,), expiry_pending = restored.reader.query(CommandBatch([Get(b"lock:b")]), 60_000)
@@ -206,7 +207,7 @@ def test_scan_returns_pinned_and_evictable_keys(
     machine = configured(policy, prefixes=prefixes)
     cache = machine.cache
     for batch in log:
-        machine.apply(batch)
+        apply_command(machine, batch)
         found = [key for _, key in cache.table.walk(True, 0, b"", 1000)]
         assert sorted(found) == sorted(contents(machine))
 
@@ -222,7 +223,7 @@ def test_pinned_entries_are_removed_only_by_deletion_or_expiry(
         before = {k: e for k, e in contents(machine).items() if cache.table.get(k) is not None}
         pinned = {key for key, entry in before.items() if cache.is_pinned(key, entry)}
         assert pinned <= pinned_keys(machine)
-        machine.apply(batch)
+        apply_command(machine, batch)
         removed = {key for key in pinned if cache.table.find(key) is None}
         op = batch.ops[0] if batch.ops else None
         may_delete = getattr(op, "at_ms", 0) > 0  # an expiration in the past deletes the key
@@ -240,7 +241,7 @@ def test_rule_change_keeps_every_entry_and_applies_immediately(
 ) -> None:
     machine = configured(before)
     for batch in log:
-        machine.apply(batch)
+        apply_command(machine, batch)
     cache = machine.cache
     entries = contents(machine)
     apply_ops(machine, Configure(0, after, 10_000, 1000, no_evict_prefixes=prefixes))

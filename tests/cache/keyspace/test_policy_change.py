@@ -12,6 +12,7 @@ from raftcache.cache.keyspace.eviction import RULES, EvictionScope
 from raftcache.cache.keyspace.store import ENTRY_BYTES, PURGES_PER_BATCH
 from raftcache.cache.ops import ConfigOverride, Configure, Get, LogCommand, Set, Status
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
+from tests.support.cache.machine import apply_command
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import at_pace, contents, pinned_keys, snapshot_of
 
@@ -26,21 +27,21 @@ def key(number: int) -> bytes:
 
 def write(machine: Machine, numbers: range, ttl_ms: int = 0) -> list[Status]:
     ops = tuple(Set(key(number), b"v" * 20, ttl_ms) for number in numbers)
-    return [result.status for result in machine.apply(LogCommand(0, (), ops))]
+    return [result.status for result in apply_command(machine, LogCommand(0, (), ops))]
 
 
 def full_machine(policy: str = "allkeys-lru", ttl_ms: int = 0) -> Machine:
     """Return a machine whose budget is exactly used up by keys written in ascending order."""
     machine = Machine()
     settings = Configure(ENTRIES * COST, policy, 10_000, 10, cluster_version=CLUSTER_VERSION)
-    machine.apply(LogCommand(0, (), (settings,)))
+    apply_command(machine, LogCommand(0, (), (settings,)))
     write(machine, range(ENTRIES), ttl_ms)
     assert (len(machine.cache), machine.stats.bytes) == (ENTRIES, ENTRIES * COST)
     return machine
 
 
 def change(machine: Machine, policy: str) -> None:
-    machine.apply(LogCommand(0, (), (ConfigOverride(policy=policy),)))
+    apply_command(machine, LogCommand(0, (), (ConfigOverride(policy=policy),)))
 
 
 @pytest.mark.slow
@@ -55,7 +56,7 @@ def test_policy_change_classifies_bounded_entries_per_log_entry(policy: str) -> 
     assert remaining >= ENTRIES - PURGES_PER_BATCH - RECLASSIFIED_PER_OPERATION
     while remaining > 0:
         assert machine.next_deadline_ms() == machine.time_ms
-        machine.apply(LogCommand(0, (), ()))
+        apply_command(machine, LogCommand(0, (), ()))
         remaining = max(0, remaining - PURGES_PER_BATCH)
         assert machine.cache.table.unclassified == remaining
     assert machine.next_deadline_ms() is None
@@ -75,7 +76,7 @@ def test_least_recently_used_keys_are_evicted_during_policy_change(policy: str) 
     machine = full_machine()
     with at_pace(PACE):
         change(machine, policy)
-        machine.apply(LogCommand(0, (key(0),), (Get(key(1)), Set(key(2), b"v" * 20))))
+        apply_command(machine, LogCommand(0, (key(0),), (Get(key(1)), Set(key(2), b"v" * 20))))
         assert machine.cache.table.unclassified > 0
         for start in range(ENTRIES, ENTRIES + 1500, 50):
             write(machine, range(start, start + 50))
@@ -117,7 +118,7 @@ def test_overlapping_policy_change_is_queued_and_survives_restore() -> None:
     while machine.next_deadline_ms() is not None:
         policies.append(machine.cache.rule[0])
         for each in (machine, restored):
-            each.apply(LogCommand(0, (), (Set(b"key", b"%d" % len(policies)),)))
+            apply_command(each, LogCommand(0, (), (Set(b"key", b"%d" % len(policies)),)))
         assert snapshot_of(restored) == snapshot_of(machine)
     assert [*dict.fromkeys(policies)] == ["allkeys-s3fifo", "volatile-lru"]
     assert machine.settings.policy == "volatile-lru"

@@ -25,18 +25,19 @@ from raftcache.cache.ops import (
 from raftcache.cache.types.hashing import hash_of
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from tests.support.cache import overlay
+from tests.support.cache.machine import apply_command
 from tests.support.cache.snapshots import restore_machine
 
 
 def apply_ops(machine: Machine, now_ms: int, *ops: Op) -> list[Status]:
-    return [result.status for result in machine.apply(LogCommand(now_ms, (), ops))]
+    return [result.status for result in apply_command(machine, LogCommand(now_ms, (), ops))]
 
 
 def test_lease_is_granted_if_value_expired_after_read() -> None:
     """Otherwise, every client would wait for a lease holder that does not exist."""
     machine = Machine()
     apply_ops(machine, 0, Set(b"k", b"v", ttl_ms=100))
-    version = machine.read(b"k").version
+    version = machine.reader.read(b"k").version
     acquire = TakeRefreshLease(b"k", version, 1000)
     assert apply_ops(machine, 101, acquire, acquire) == [Status.CREATED, Status.PRECONDITION_FAILED]
 
@@ -44,7 +45,7 @@ def test_lease_is_granted_if_value_expired_after_read() -> None:
 def test_lease_is_denied_if_value_was_replaced_after_read() -> None:
     machine = Machine()
     apply_ops(machine, 0, Set(b"k", b"v", ttl_ms=100))
-    version = machine.read(b"k").version
+    version = machine.reader.read(b"k").version
     apply_ops(machine, 50, Set(b"k", b"w", ttl_ms=100))
     assert apply_ops(machine, 60, TakeRefreshLease(b"k", version, 1000)) == [
         Status.PRECONDITION_FAILED
@@ -66,8 +67,8 @@ def test_revocation_by_prefix_ends_only_matching_leases_of_database_0() -> None:
 
 def take_lease(machine: Machine, now_ms: int = 0) -> Set:
     """Take a lease of 1 s on ``k``, and return the write that is conditional on it."""
-    acquire = TakeRefreshLease(b"k", machine.read(b"k").version, 1000)
-    (lease,) = machine.apply(LogCommand(now_ms, (), (acquire,)))
+    acquire = TakeRefreshLease(b"k", machine.reader.read(b"k").version, 1000)
+    (lease,) = apply_command(machine, LogCommand(now_ms, (), (acquire,)))
     assert lease.status is Status.CREATED
     return Set(b"k", b"computed", condition=Condition(Match.REFRESH_LEASE, (lease.number,)))
 

@@ -63,7 +63,7 @@ def survives(use: Callable[[Stage, bytes, int], object], native: bool) -> bool:
     stage.wait(1.0)
     machines = [node.replicas[0].machine for node in stage.cluster.nodes.values()]
     assert machines[0].stats.evictions > 100
-    (last_version,) = {machine.read(key).version for machine in machines}
+    (last_version,) = {machine.reader.read(key).version for machine in machines}
     return last_version == version
 
 

@@ -9,6 +9,7 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.keyspace import store
 from raftcache.cache.ops import Clear, LogCommand, Set
+from tests.support.cache.machine import apply_command
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cluster.stage import Stage
 
@@ -89,10 +90,10 @@ def test_activity_changes_with_writes_but_not_while_idle() -> None:
 def test_freeing_skips_a_table_that_a_snapshot_needs() -> None:
     machine = Machine()
     ops = tuple(Set(b"%d" % number, b"v") for number in range(2000))
-    machine.apply(LogCommand(1, (), ops))
+    apply_command(machine, LogCommand(1, (), ops))
     table = machine.cache.table
     snapshot = machine.snapshot()
-    machine.apply(LogCommand(2, (), (Clear(), *ops, Clear())))
+    apply_command(machine, LogCommand(2, (), (Clear(), *ops, Clear())))
     assert not all(machine.reclaim(100) for _ in range(1000))
     assert [*machine.cache.discarded] == [table]
     assert len(restore_machine(b"".join(snapshot)).cache) == 2000

@@ -37,7 +37,7 @@ def local_values(stage: Stage) -> list[bytes | None]:
     stage.until(stage.ready)
     stage.wait(0.2)
     machines = [replica.machine for _, replica in stage.cluster.replicas(1)]
-    return [machine.read(stage.key_of(1)).value for machine in machines]
+    return [machine.reader.read(stage.key_of(1)).value for machine in machines]
 
 
 def poisoned_cluster(*, durable: bool, size: int = 3) -> tuple[Stage, int]:
@@ -90,7 +90,7 @@ def test_undecodable_entry_stops_the_replica() -> None:
     submit(stage, b"new")
     stage.scheduler.run(stage.scheduler.now + 2.0)
     assert replica.raft.fail_stop.stops == 1
-    assert replica.machine.read(stage.key_of(1)).value == b"new"
+    assert replica.machine.reader.read(stage.key_of(1)).value == b"new"
     assert replica.raft.installed_index > before, "it lacks the receipts of the skipped entries"
 
 

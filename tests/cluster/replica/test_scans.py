@@ -15,6 +15,7 @@ from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
 from raftcache.raft.transport.peers import READ_TIMEOUT_S
 from raftcache.runtime.tick import Tick
+from tests.support.cache.machine import apply_command
 from tests.support.cluster.busy_tick import BusyTick
 from tests.support.cluster.stage import Stage
 
@@ -85,7 +86,7 @@ def test_scan_omits_deleted_keys(stage: Stage) -> None:
 
 def machine_with(keys: Iterable[bytes]) -> Machine:
     machine = Machine()
-    machine.apply(LogCommand(1, (), tuple(Set(key, b"") for key in keys)))
+    apply_command(machine, LogCommand(1, (), tuple(Set(key, b"") for key in keys)))
     return machine
 
 
@@ -146,8 +147,8 @@ def test_full_scan_ends_although_writer_stays_ahead() -> None:
     scan = FullScan(Scan(0, 10, prefix=b"p:"), [FULL_ARC])
     for step, (op, _) in enumerate(scan):
         assert step < 500
-        machine.apply(
-            LogCommand(1, (), tuple(Set(b"p:m%03d%x" % (step, x), b"") for x in range(15)))
+        apply_command(
+            machine, LogCommand(1, (), tuple(Set(b"p:m%03d%x" % (step, x), b"") for x in range(15)))
         )
         found += scan.advance(run(machine, op))
     assert len(found) == len({*found})

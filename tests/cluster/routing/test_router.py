@@ -390,7 +390,7 @@ def test_follower_forwards_read_of_expired_key(stage: Stage) -> None:
     expires_ms = replica.machine.time_ms + 300
     stage.until(lambda: replica.clock.now_ms() >= expires_ms - 2)
     reads = [node.read(RequestContext(node.now() + 5.0), each) for each in (key, other, key)]
-    while replica.machine.read(key).value is not None:
+    while replica.machine.reader.read(key).value is not None:
         next_read = node.read(RequestContext(node.now() + 5.0), key)
         reads.append(next_read)
         stage.until(next_read.done)

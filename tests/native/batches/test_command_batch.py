@@ -22,6 +22,7 @@ from raftcache.cache.ops import (
     Status,
 )
 from raftcache.native import core
+from tests.support.cache.machine import apply_payload
 from tests.support.cache.strategies import keys, operations
 from tests.support.native.codecs import assert_batches_decode_like_msgspec, decode_command
 from tests.support.repetitions import EXAMPLES
@@ -120,7 +121,7 @@ def test_failed_transaction_does_not_leak_value() -> None:
     def apply(op: Op) -> Result:
         batch = core.CommandBatch([op])
         entry = core.encode_entry(1, (), [batch], 0)
-        return machine.apply_payload(entry, [batch])[0][0]
+        return apply_payload(machine, entry, [batch])[0][0]
 
     apply(Set(b"long", bytes(100_000)))
     entry = machine.cache.table.find(b"long")

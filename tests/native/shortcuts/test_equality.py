@@ -39,6 +39,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.native import core
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
+from tests.support.cache.machine import apply_command, apply_payload
 from tests.support.cache.snapshots import restore_machine
 from tests.support.cache.strategies import (
     at_pace,
@@ -198,8 +199,8 @@ def compare(
         if always_leads or len(payload) % 2:
             split = len(command.ops) // 2
             proposed = [CommandBatch(command.ops[:split]), CommandBatch(command.ops[split:])]
-        results = native.apply_payload(payload, proposed)
-        expected = python.apply(command)
+        results = apply_payload(native, payload, proposed)
+        expected = apply_command(python, command)
         if proposed is not None:
             assert [each for batch in results for each in batch] == expected
         assert (native.stats.hits, native.stats.misses) == (python.stats.hits, python.stats.misses)
@@ -213,7 +214,7 @@ def compare(
         for machine in (python, native):
             assert machine.cache.table.versions([*versions] * 2) == versions
         for key, _ in rows(python.cache.table):
-            assert python.read(key) == native.read(key)
+            assert python.reader.read(key) == native.reader.read(key)
 
 
 @settings(deadline=None, max_examples=EXAMPLES)
@@ -224,8 +225,8 @@ def test_shortcut_read_unchanged_matches_python(
     python = Machine(shortcuts=False)
     native = Machine()
     for command in log:
-        python.apply(command)
-        native.apply_payload(encode_command(command), None)
+        apply_command(python, command)
+        apply_payload(native, encode_command(command), None)
     versions = range(python.cache.table.version + 1)
     now_ms = python.time_ms + later_ms
     ops = CommandBatch(
@@ -260,9 +261,9 @@ def compare_overlapping_snapshots(
     machine = Machine()
     readers = []
     for commands, action, number in steps:
-        machine.apply(LogCommand(0, (), (Configure(6000, policy, 10_000, 100),)))
+        apply_command(machine, LogCommand(0, (), (Configure(6000, policy, 10_000, 100),)))
         for command in commands:
-            machine.apply(command)
+            apply_command(machine, command)
         if action == 0:
             readers.append((iter([*machine.snapshot()]), machine.snapshot()))
         elif readers:
@@ -298,7 +299,7 @@ def test_eviction_order_of_large_table_survives_restores(seed: int) -> None:
             command = LogCommand(now, tuple(written[-100:]), (*first, *writes))
             machines[0] = restore_machine(snapshot_of(machines[0]))  # has compact queues
             for machine in machines:
-                machine.apply(command)
+                apply_command(machine, command)
             assert snapshot_of(machines[0]) == snapshot_of(machines[1])
             readers.append((machines[1].snapshot(), snapshot_of(machines[0])))
             if len(readers) > 3:

@@ -9,6 +9,7 @@ from raftcache.cache import Machine
 from raftcache.cache.keyspace.table import Edit, Entry, Ghosts, Table
 from raftcache.cache.ops import Append, Atomic, Configure, Get, LogCommand, Set
 from tests.support.cache.long_values import apply_ops, bit, set_range
+from tests.support.cache.machine import apply_command
 from tests.support.cache.strategies import snapshot_of
 from tests.support.repetitions import EXAMPLES
 
@@ -43,7 +44,9 @@ def test_edits_match_python_during_snapshot(
             images = [snapshot_of(machine) for machine in machines]
             snapshots = [machine.snapshot() for machine in machines]
         op = Atomic(tuple(edit), independent=True) if isinstance(edit, list) else edit
-        first, second = (machine.apply(LogCommand(number, (), (op,))) for machine in machines)
+        first, second = (
+            apply_command(machine, LogCommand(number, (), (op,))) for machine in machines
+        )
         assert first == second
         assert snapshot_of(machines[0]) == snapshot_of(machines[1])
         returned_values += [(each.value, bytearray(each.value or b"")) for each in first]

@@ -47,7 +47,7 @@ def replica_values(stage: Stage, keys: list[bytes]) -> list[list[bytes | None]]:
     """Return the values of ``keys`` on each replica."""
     stage.wait(0.5)
     replicas = stage.cluster.replicas(0)
-    return [[replica.machine.read(key).value for key in keys] for _, replica in replicas]
+    return [[replica.machine.reader.read(key).value for key in keys] for _, replica in replicas]
 
 
 @pytest.mark.parametrize("durable", [True, False])

@@ -20,6 +20,7 @@ from raftcache.cache.ops import (
     Set,
     encode_command,
 )
+from tests.support.cache.machine import apply_command
 from tests.support.cache.overlay import apply, evaluate
 
 
@@ -58,7 +59,7 @@ def test_abandoned_evaluation_is_not_attributed_to_another_session() -> None:
     with evaluations.recording():
         for session in (b"abandoned", b"committed"):
             command, _ = evaluate(machine, LogCommand(1, (), (Idempotent(session, 1, push),)))
-    [(op, _)] = evaluations.take(command.ops[0], *machine.apply(command))
+    [(op, _)] = evaluations.take(command.ops[0], *apply_command(machine, command))
     assert op.session == b"committed"
 
 
@@ -71,7 +72,9 @@ def test_discarded_operation_without_effects_is_not_attributed_to_the_next_evalu
         for ops in ((push, wrong_type), (push,)):
             command, _ = evaluate(machine, LogCommand(1, (), ops))
     evaluations.on_proposed(command.ops[0])
-    assert [op for op, _ in evaluations.take(command.ops[0], *machine.apply(command))] == [push]
+    assert [op for op, _ in evaluations.take(command.ops[0], *apply_command(machine, command))] == [
+        push
+    ]
 
 
 def test_identical_effects_in_flight_are_attributed_in_log_order() -> None:
@@ -85,7 +88,9 @@ def test_identical_effects_in_flight_are_attributed_in_log_order() -> None:
             command, _ = evaluate(machine, LogCommand(1, (), ops))
             evaluations.on_proposed(command.ops[0])
             log.append(command)
-    applied = [evaluations.take(command.ops[0], *machine.apply(command)) for command in log]
+    applied = [
+        evaluations.take(command.ops[0], *apply_command(machine, command)) for command in log
+    ]
     assert [[op for op, _ in each] for each in applied] == [[push], []]
 
 
@@ -98,7 +103,7 @@ def test_evaluations_with_equal_changes_keep_their_own_notifications() -> None:
     with evaluations.recording():
         for name in ("lpop", "rpop"):
             command, _ = evaluate(machine, LogCommand(1, (), (Execute(name, b"jobs", ()),)))
-    [(evaluated, _)] = evaluations.take(command.ops[0], *machine.apply(command))
+    [(evaluated, _)] = evaluations.take(command.ops[0], *apply_command(machine, command))
     assert evaluated.name == "rpop"
 
 
@@ -106,7 +111,7 @@ def test_recorded_evaluation_does_not_retain_values() -> None:
     machine = Machine(shortcuts=False)
     evaluations = Evaluations()
     value = bytes(range(256)) * 20  # the table copies a shorter one
-    machine.apply(LogCommand(0, (), (Set(b"k", value),)))
+    apply_command(machine, LogCommand(0, (), (Set(b"k", value),)))
     references = sys.getrefcount(value)
     with evaluations.recording():
         _, results = evaluate(machine, LogCommand(0, (), (Atomic((Get(b"k"),)),)))

@@ -17,6 +17,7 @@ from raftcache.cluster.messages import Allocation, Demand
 from raftcache.cluster.replica.demand import CHECKS_PER_BUDGET
 from raftcache.cluster.replica.idle_times import IdleTimes
 from raftcache.cluster.replica.touches import Recency, TokenBucket
+from tests.support.cache.machine import apply_command
 from tests.support.paths import ROOT
 
 CLIENTS = 8
@@ -52,10 +53,10 @@ def machine_hits(trace: Trace, policy: str, budget: int) -> int:
     hits.
     """
     machine = Machine()
-    machine.apply(LogCommand(0, (), (Configure(budget, policy, 1000, 1000),)))
+    apply_command(machine, LogCommand(0, (), (Configure(budget, policy, 1000, 1000),)))
 
     def apply(op: Op) -> Status:
-        return machine.apply(LogCommand(0, (), (op,)))[0].status
+        return apply_command(machine, LogCommand(0, (), (op,)))[0].status
 
     hits = 0
     for number in trace.requests:
@@ -84,7 +85,7 @@ def served_hits(trace: Trace, policy: str, budget: int, rate: int) -> int:
     """
     machine = Machine()
     clock = VirtualClock()
-    machine.apply(LogCommand(0, (), (Configure(budget, policy, 1000, 1000),)))
+    apply_command(machine, LogCommand(0, (), (Configure(budget, policy, 1000, 1000),)))
     recency = Recency(clock.now, TOUCH_INTERVAL_S, TokenBucket(TOUCH_INTERVAL_S))
     hits = 0
     for start in range(0, len(trace.requests), CLIENTS):
@@ -98,7 +99,7 @@ def served_hits(trace: Trace, policy: str, budget: int, rate: int) -> int:
         hits += len(numbers) - len(missing)
         if missing or recency.due:
             ops = tuple(Set(trace.keys[n], bytes(trace.sizes[n])) for n in missing)
-            machine.apply(LogCommand(0, recency.take(), ops))
+            apply_command(machine, LogCommand(0, recency.take(), ops))
         clock.now_s += CLIENTS / rate
     return hits
 
@@ -117,7 +118,9 @@ def grouped_hits(trace: Trace, groups: Sequence[int], capacity: int) -> tuple[in
     allocation = Allocation()
     machines = [Machine() for _ in range(count)]
     for machine in machines:
-        machine.apply(LogCommand(0, (), (Configure(capacity // count, "cache-lru", 1000, 1000),)))
+        apply_command(
+            machine, LogCommand(0, (), (Configure(capacity // count, "cache-lru", 1000, 1000),))
+        )
     samples = [IdleTimes(machine.cache, 0.0) for machine in machines]
 
     def view(group: int, now: float, waiting: int) -> GroupView:
@@ -135,7 +138,7 @@ def grouped_hits(trace: Trace, groups: Sequence[int], capacity: int) -> tuple[in
         now = 1 + index / 1000
         machine = machines[group]
         size = ENTRY_BYTES + len(key) + trace.sizes[number]
-        if machine.apply(LogCommand(0, (), (Get(key),)))[0].status is Status.OK:
+        if apply_command(machine, LogCommand(0, (), (Get(key),)))[0].status is Status.OK:
             hits += 1
             samples[group].on_read((key,), now)
             continue
@@ -153,8 +156,8 @@ def grouped_hits(trace: Trace, groups: Sequence[int], capacity: int) -> tuple[in
                     if grant.revision > each.settings.budget_revision:
                         changes += 2 * index > len(trace.requests)
                         new = {"budget_bytes": grant.budget, "budget_revision": grant.revision}
-                        each.apply(LogCommand(0, (), (replace(each.settings, **new),)))
-        machine.apply(LogCommand(0, (), (Set(key, bytes(trace.sizes[number])),)))
+                        apply_command(each, LogCommand(0, (), (replace(each.settings, **new),)))
+        apply_command(machine, LogCommand(0, (), (Set(key, bytes(trace.sizes[number])),)))
     return hits, changes
 
 

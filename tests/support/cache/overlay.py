@@ -14,6 +14,7 @@ from raftcache.cache.errors import KeyLockedError
 from raftcache.cache.ops import LogCommand, Op, Prepare, Result, Status, encode_command
 from raftcache.compat.redis.commands.spec import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation.overlay import evaluate_prepare, overlay_on
+from tests.support.cache.machine import apply_command, apply_payload
 
 
 def call(name: str, *args: bytes) -> Any:
@@ -43,8 +44,8 @@ def evaluate(machine: Machine, command: LogCommand) -> tuple[LogCommand, list[Re
 def apply_entry(machine: Machine, entry: LogCommand, encoded: bool = False) -> list[Result]:
     """Apply an entry that needs no evaluation. The ``encoded`` form uses the fast path."""
     if not encoded:
-        return machine.apply(entry)
-    return [*machine.apply_payload(encode_command(entry), [CommandBatch(entry.ops)])[0]]
+        return apply_command(machine, entry)
+    return [*apply_payload(machine, encode_command(entry), [CommandBatch(entry.ops)])[0]]
 
 
 def apply(
@@ -65,7 +66,7 @@ def apply(
 
     def log(entry: LogCommand) -> list[Result]:
         for follower in followers:
-            follower.apply_payload(encode_command(entry))
+            apply_payload(follower, encode_command(entry))
         return apply_entry(machine, entry, encoded)
 
     def kind_of(op: Op) -> object:

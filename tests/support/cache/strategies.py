@@ -39,6 +39,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME
 from raftcache.runtime.cluster_version import CLUSTER_VERSION
+from tests.support.cache.machine import apply_command
 
 Strategy = st.SearchStrategy[Any]
 
@@ -326,7 +327,7 @@ def configured(
         no_evict_prefixes=prefixes,
         cluster_version=CLUSTER_VERSION,
     )
-    machine.apply(LogCommand(0, (), (settings,)))
+    apply_command(machine, LogCommand(0, (), (settings,)))
     return machine
 
 

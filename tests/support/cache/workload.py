@@ -46,7 +46,7 @@ class Workload:
         match rng.randrange(12):
             case 0:
                 key = rng.choice(self.keys)
-                return ops.TakeRefreshLease(key, machine.read(key).version, 50)
+                return ops.TakeRefreshLease(key, machine.reader.read(key).version, 50)
             case 1:
                 session = CLIENT_PREFIX + b"%d" % rng.randrange(4)
                 now_us = 1000 * (CLOCK_ORIGIN_MS + machine.time_ms) + len(self._sent)

@@ -106,7 +106,7 @@ class FakeService:
 
     def stored(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, bypassing HTTP."""
-        return self.machine.read(key).value
+        return self.machine.reader.read(key).value
 
     def apply(self, op: Op) -> Result:
         """Apply one operation immediately."""

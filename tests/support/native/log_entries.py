@@ -5,6 +5,7 @@ import pytest
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import decode_entry
 from raftcache.cache.ops import LogCommand
+from tests.support.cache.machine import apply_payload
 from tests.support.cache.strategies import snapshot_of
 from tests.support.native.codecs import decode_command
 
@@ -13,12 +14,12 @@ def assert_applied_identically(data: bytes) -> None:
     """Assert that C and Python produce the same results and state for the entry ``data``."""
     try:
         entry = decode_entry(data)
-        Machine(shortcuts=False).apply_payload(data, None)  # also decodes the receipts
+        apply_payload(Machine(shortcuts=False), data, None)  # also decodes the receipts
     except ValueError:
         for machine in (Machine(), Machine(shortcuts=False)):
             before = snapshot_of(machine)
             with pytest.raises(ValueError, match="cannot decode"):
-                machine.apply_payload(data, None)
+                apply_payload(machine, data, None)
             assert snapshot_of(machine) == before
         return
     now_ms, touched, ops, *rest = entry
@@ -26,7 +27,7 @@ def assert_applied_identically(data: bytes) -> None:
     for proposed in (None, [entry[2]]):  # follower, then leader
         native = Machine()
         python = Machine(shortcuts=False)
-        actual = native.apply_payload(data, proposed)
-        expected = python.apply_payload(data, proposed)
+        actual = apply_payload(native, data, proposed)
+        expected = apply_payload(python, data, proposed)
         assert [[*each] for each in actual] == [[*each] for each in expected]
         assert snapshot_of(python) == snapshot_of(native)

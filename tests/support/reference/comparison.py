@@ -112,7 +112,7 @@ class Comparison:
             assert (version, flags, deadline, date, token) == (*entry[1:5], entry.token), key
             assert value == entry.value, key
             if key in model.changed and not 0 < deadline <= model.time_ms:
-                assert machine.read(key) == model.read(key), key
+                assert machine.reader.read(key) == model.read(key), key
         for hashed in (False, True):
             items = sorted(index_item(key, hashed, model.seed) for key in model.entries)
             assert table.walk(hashed, 0, b"", INDEX_PAGE) == items[:INDEX_PAGE]

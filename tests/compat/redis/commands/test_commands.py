@@ -67,24 +67,24 @@ def test_increx_and_conditional_deletes(
     version = machine.cache.table.version
     assert call(machine, line).startswith(reply)
     if after is None:
-        assert (machine.read(b"k").value, machine.cache.table.version) == (value, version)
+        assert (machine.reader.read(b"k").value, machine.cache.table.version) == (value, version)
     else:
-        assert (machine.read(b"k").value or b"") == after
+        assert (machine.reader.read(b"k").value or b"") == after
 
 
 def test_increx_enx_keeps_the_first_expiration(machine: Machine) -> None:
     limited = "increx k ubound 2 px 1000 enx"
     assert [call(machine, limited) for _ in range(3)] == ["*2 :1 :1", "*2 :2 :1", "*2 :2 :0"]
     assert call(machine, "increx k byint 0 px 9000 enx") == "*2 :2 :0"
-    assert machine.read(b"k", 1400).ttl_ms == 600
+    assert machine.reader.read(b"k", 1400).ttl_ms == 600
     assert call(machine, "increx k px 5000") == "*2 :3 :1"
-    assert machine.read(b"k").ttl_ms == 5000
+    assert machine.reader.read(b"k").ttl_ms == 5000
     assert call(machine, "increx k") == "*2 :4 :1"
-    assert machine.read(b"k").ttl_ms == 5000
+    assert machine.reader.read(b"k").ttl_ms == 5000
     assert call(machine, "increx k persist") == "*2 :5 :1"
-    assert machine.read(b"k").ttl_ms == -1
+    assert machine.reader.read(b"k").ttl_ms == -1
     assert call(machine, "increx k pxat 1") == "*2 :6 :1"
-    assert machine.read(b"k").status is Status.NOT_FOUND
+    assert machine.reader.read(b"k").status is Status.NOT_FOUND
 
 
 def test_idempotent_retry_returns_first_reply(machine: Machine) -> None:
@@ -129,16 +129,16 @@ def test_handler_bug_does_not_crash_the_replica(machine: Machine, double_command
         Execute(double_command, b"good", (b"more",)),
         Execute("get", b"good"),
     )
-    assert good.value == b":1\r\n" and machine.read(b"good").value == b"11"
+    assert good.value == b":1\r\n" and machine.reader.read(b"good").value == b"11"
     assert {each.status for each in others} == {Status.INVALID}
-    assert machine.read(b"bad").value == b"x"
+    assert machine.reader.read(b"bad").value == b"x"
 
 
 def test_transaction_copy_limit_aborts_the_batch(machine: Machine, double_command: str) -> None:
     apply_ops(machine, Set(b"k", b"1" * 2**22))
     (result,) = apply_ops(machine, Atomic((Execute(double_command, b"k"),) * 10, independent=True))
     assert 2 < [part.status for part in result.parts].index(Status.LIMIT_EXCEEDED) < 6
-    assert machine.read(b"k").value == b"1" * 2**22
+    assert machine.reader.read(b"k").value == b"1" * 2**22
 
 
 def test_command_name_must_be_unique() -> None:

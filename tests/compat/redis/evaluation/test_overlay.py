@@ -33,6 +33,7 @@ from raftcache.cache.ops import (
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation import overlay as overlay_module
 from raftcache.compat.redis.evaluation.overlay import overlay_on
+from tests.support.cache.machine import apply_command, apply_payload
 from tests.support.cache.operations import apply_ops
 from tests.support.cache.overlay import evaluate
 from tests.support.cache.strategies import snapshot_of
@@ -50,7 +51,7 @@ def entry_for(machine: Machine, *ops: Any, now_ms: int = 0) -> LogCommand:
 
 
 def status_of(machine: Machine, entry: LogCommand) -> Status:
-    return machine.apply(entry)[0].status
+    return apply_command(machine, entry)[0].status
 
 
 @pytest.mark.parametrize(
@@ -106,8 +107,8 @@ def test_effects_after_an_unrelated_write_get_later_versions() -> None:
     machine = Machine()
     entry, (result,) = evaluate(machine, LogCommand(0, (), (Incr(b"k"),)))
     apply_ops(machine, Set(b"other", b""))
-    (installed,) = machine.apply(entry)
-    assert rebase(result, 0, installed.number).version == machine.read(b"k").version == 2
+    (installed,) = apply_command(machine, entry)
+    assert rebase(result, 0, installed.number).version == machine.reader.read(b"k").version == 2
 
 
 @pytest.mark.parametrize("change", [None, Set(b"c", b"1"), Configure(150, "allkeys-lru", 1, 1)])
@@ -145,7 +146,7 @@ def test_key_that_exists_only_within_one_entry_is_reported_as_changed(
     logged: Any = {"effects": entry_for(machine, *ops).ops, "epoch": epoch}.get(
         form, (Atomic(ops),)
     )
-    machine.apply_payload(encode_command(LogCommand(0, (), logged)))
+    apply_payload(machine, encode_command(LogCommand(0, (), logged)))
     assert machine.cache.table.changed == [b"k"]
 
 
@@ -210,5 +211,5 @@ def test_malformed_effects_are_invalid(fields: dict[str, Any]) -> None:
 def test_logged_command_is_invalid(op: Any) -> None:
     machine = Machine()
     ops = op, Atomic((Incr(b"n"), op)), Prepare(b"txn", ((0, 9),), 9, Atomic((op,)))
-    assert machine.apply(LogCommand(0, (), ops)) == [Result(Status.INVALID)] * 3
+    assert apply_command(machine, LogCommand(0, (), ops)) == [Result(Status.INVALID)] * 3
     assert not machine.cache

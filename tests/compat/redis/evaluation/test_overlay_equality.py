@@ -22,6 +22,7 @@ from raftcache.cache.ops import (
     Status,
     encode_command,
 )
+from tests.support.cache.machine import apply_command, apply_payload
 from tests.support.cache.overlay import apply, evaluate
 from tests.support.reference.generator import EntryGenerator
 from tests.support.reference.model import ReferenceModel
@@ -50,7 +51,7 @@ def test_overlay_effects_equal_direct_application(shortcuts: bool, seed: int, bu
     follower = Machine(shortcuts=False)
     configure = Configure(budget, "noeviction", 2000, 100, events="KEA")
     for machine in (direct, leader, follower):
-        machine.apply(LogCommand(1, (), (configure,), clock_origin_ms=10**12))
+        apply_command(machine, LogCommand(1, (), (configure,), clock_origin_ms=10**12))
         machine.cache.table.events = []
     model = ReferenceModel()
     model.apply(LogCommand(1, (), (), clock_origin_ms=10**12))
@@ -64,12 +65,12 @@ def test_overlay_effects_equal_direct_application(shortcuts: bool, seed: int, bu
             ops = [replace(op, session=b"s") if type(op) is Idempotent else op for op in ops]
         command = replace(commands[0], ops=tuple(ops))
         for machine in (direct, leader, follower):  # remove expired data first
-            machine.apply(replace(command, ops=()))
+            apply_command(machine, replace(command, ops=()))
         expected = [apply(direct, replace(command, ops=(op,)))[0] for op in ops]
         entry, results = evaluate(leader, command)
         assert results == expected
-        assert leader.apply(entry) == [Result(Status.OK)]
-        follower.apply_payload(encode_command(entry))
+        assert apply_command(leader, entry) == [Result(Status.OK)]
+        apply_payload(follower, encode_command(entry))
         assert contents(leader) == contents(follower) == contents(direct)
         assert leader.cache.table.events == direct.cache.table.events
         model.time_ms = direct.time_ms
@@ -100,7 +101,7 @@ def test_effects_that_pass_validation_equal_a_later_evaluation(shortcuts: bool, 
         command = generator.command()
         others = generator.command().ops
         for machine in (direct, leader):  # remove expired data first
-            machine.apply(replace(command, ops=()))
+            apply_command(machine, replace(command, ops=()))
         version = direct.cache.table.version
         ops = [op for op in command.ops if isinstance(op, (*get_args(Simple), Atomic, Idempotent))]
         ops = [op for op in ops if not names_later_version(op, version)]
@@ -108,14 +109,14 @@ def test_effects_that_pass_validation_equal_a_later_evaluation(shortcuts: bool, 
         others = tuple(op for op in others if not isinstance(op, Configure | ConfigOverride))
         for machine in (direct, leader):
             apply(machine, replace(command, ops=others))
-        (installed,) = leader.apply(entry)
+        (installed,) = apply_command(leader, entry)
         if installed.status is Status.OK:
             done = [x for x in zip(ops, results, strict=True) if x[1].status is not Status.LOCKED]
             later, expected = evaluate(direct, replace(command, ops=tuple(op for op, _ in done)))
             assert [rebase(each, version, installed.number) for _, each in done] == expected
-            direct.apply(later)
+            apply_command(direct, later)
         else:
-            direct.apply(replace(command, ops=()))
+            apply_command(direct, replace(command, ops=()))
         assert contents(leader) == contents(direct)
         model.time_ms = direct.time_ms
         model.version = direct.cache.table.version

@@ -103,7 +103,7 @@ def test_message_waits_for_earlier_writes_and_commit() -> None:
     group = stage.slots.group_of(b"k")
     client.send(("SET", "k", "v"), ("PUBLISH", "news", "set"))
     stage.until(lambda: listener.unread != b"")
-    assert any(x.machine.read(b"k").value for _, x in stage.cluster.replicas(group))
+    assert any(x.machine.reader.read(b"k").value for _, x in stage.cluster.replicas(group))
     client.replies(2)
     transaction = ("MULTI",), ("PUBLISH", "news", "exec"), ("SET", "k", "w"), ("EXEC",)
     client.pipeline(("WATCH", "k"), ("DEL", "k"))
