@@ -20,7 +20,6 @@ from xdist.scheduler import LoadScopeScheduling
 pytest.register_assert_rewrite("tests.support")
 
 import raftcache.compat.install  # noqa: E402, F401  (declares all commands and endpoints)
-from raftcache.native import core  # noqa: E402
 from raftcache.raft import group  # noqa: E402
 from raftcache.raft.transport import link  # noqa: E402
 from raftcache.storage import group_log, segments  # noqa: E402
@@ -209,11 +208,6 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Allow external programs only in ``TIERS``."""
     programs.forbidden = not _tiers(item)
-
-
-def pytest_runtest_teardown() -> None:
-    """Restore the random hash seeds, which a simulated cluster turns off."""
-    core.set_knob("random_hash_seed", 1)
 
 
 def pytest_sessionstart() -> None:

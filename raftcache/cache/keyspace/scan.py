@@ -5,7 +5,6 @@ therefore continue on another leader, and returns every key that exists througho
 
 - *Key order* is bytewise, so the keys with a prefix are adjacent. A cursor is a key.
 - *Hash order* serves ``SCAN``, whose cursors are integers. A cursor is a hash, called a *position*.
-  The hash table cannot provide this order, because each replica has its own secret seed.
 """
 
 from bisect import bisect_left

@@ -27,3 +27,6 @@ static inline bool mark_accessed(Entry *entry, long generation)
     entry->access_generation = (uint8_t)generation;
     return true;
 }
+
+/* Set the value of ``content``, which borrows the bytes or the collection. Returns false on a Python error. */
+bool as_value(PyObject *value, Content *content);

@@ -192,11 +192,14 @@ static bool is_inline_form(Span form)
     return kind->type != NULL && form.data[PACKED_INLINE_PARTS] >> kind->slots == 0 && offset == form.length;
 }
 
+PyObject *unpack_inline_form(Span form)
+{
+    return is_inline_form(form) ? unpack_collection(form.data, NULL)
+                                : PyErr_Format(PyExc_ValueError, "invalid packed collection");
+}
+
 PyObject *from_inline_form(PyObject *module, PyObject *data)
 {
     Span form;
-    if (!as_key(data, &form))
-        return NULL;
-    return is_inline_form(form) ? unpack_collection(form.data, NULL)
-                                : PyErr_Format(PyExc_ValueError, "invalid packed collection");
+    return as_key(data, &form) ? unpack_inline_form(form) : NULL;
 }

@@ -53,5 +53,8 @@ void view_parts(Tree **parts, const CollectionType *kind, const uint8_t *packed,
 /* ``inline_form(collection)``: return the inline form, or None if a part is too large. */
 PyObject *inline_form(PyObject *module, PyObject *collection);
 
-/* ``from_inline_form(data)``: return the collection, or raise ValueError. */
+/* Return the collection in an untrusted inline form, or raise ValueError. */
+PyObject *unpack_inline_form(Span form);
+
+/* ``from_inline_form(data)``: like ``unpack_inline_form``. */
 PyObject *from_inline_form(PyObject *module, PyObject *data);

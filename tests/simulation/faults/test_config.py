@@ -47,7 +47,7 @@ def test_operator_actions_cause_no_violations(
 def test_native_knob_rejects_out_of_range_values() -> None:
     for name, value in (
         ("chunk_slots", 501),
-        ("min_index_slots", 5),
+        ("removal_cells", 5),
         ("max_operations", 0),
         ("x", 1),
     ):
