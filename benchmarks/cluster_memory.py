@@ -368,8 +368,7 @@ def plot(sampler: Sampler, phases: list[tuple[str, float]], args: argparse.Names
 
 
 def _overhead(args: argparse.Namespace) -> int:
-    pool = args.max_memory_clients
-    return overhead_bytes(pool, default_connection_bytes(args.max_memory), pool // 2)
+    return overhead_bytes(args.max_memory_clients, default_connection_bytes(args.max_memory))
 
 
 def _capacity(args: argparse.Namespace) -> int:

@@ -80,7 +80,7 @@ def test_open_file_limit_adds_no_capacity(monkeypatch):
         ({"max_memory": "1gb", "max_batch_bytes": "64mb"}, 508, 192),
         ({"max_memory": "1gb", "max_clients": "10000"}, 566, 96),
         ({"max_memory": "1gb", "max_clients": "10"}, 651, 96),
-        ({"max_memory": "1gb", **SMALL}, 733, 24),
+        ({"max_memory": "1gb", **SMALL}, 714, 24),
         ({"max_memory": "16gb", "max_clients": "10000"}, 13425, 384),
         ({"max_memory": "4gb", "cgroup_limit": "1gb"}, 593, 96),
         ({"cgroup_limit": "256mb"}, 96, 96),
