@@ -31,7 +31,7 @@ class _View(msgspec.Struct, gc=False):
 class KeyRead(_View):
     """The result of a ``Get``, an ``Inspect`` or an ``Export``.
 
-    ``read_entry`` and ``Machine.read`` use the fields directly, which saves a call per ``Get``.
+    ``read_entry`` and ``CacheReader`` use the fields directly, which saves a call per ``Get``.
     """
 
     @staticmethod

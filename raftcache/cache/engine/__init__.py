@@ -1,6 +1,6 @@
 """Application of log entries and evaluation of reads.
 
-- ``state_machine``: ``Machine``, which applies log entries and serves reads.
+- ``state_machine``: ``Machine``, which applies log entries. ``reader``: serves reads.
 - ``registry``: the declared properties of each operation.
 - ``written_keys``: the keys that an operation may change.
 - ``growth``: the evictable bytes that an operation adds.

@@ -173,11 +173,10 @@ def plan_exec(session: Session, commands: list[list[bytes]]) -> Plan | None:
 
     The session does not change.
     """
-    tick = session.backend.tick
     try:
         for index, args in enumerate(commands[:-1]):
             reply = plan(session, args, allowed=True)[1]
-            if reply != (QUEUED if index else OK) or tick.exhausted:
+            if reply != (QUEUED if index else OK) or session.should_yield:
                 return None
         return plan(session, commands[-1], allowed=True)[1]
     finally:

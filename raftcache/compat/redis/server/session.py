@@ -357,6 +357,11 @@ class Session:
     def sleep(self, seconds: float) -> Awaitable[None]:
         return self._client.sleep(seconds)
 
+    @property
+    def should_yield(self) -> bool:
+        """Whether planning must pause. Without a connection, it cannot, and must be short."""
+        return self._connection is not None and self.backend.tick.exhausted
+
     def next_tick(self) -> Awaitable[None]:
         """Let other clients run."""
         resume: Reply[None] = Reply()

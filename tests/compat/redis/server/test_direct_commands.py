@@ -6,6 +6,7 @@ import re
 import pytest
 
 from raftcache.compat.redis.server.internal_client import InternalClient
+from raftcache.runtime.tick import Tick
 from raftcache.server.http.transport.memory_account import HttpMemoryAccount
 from tests.support.acl.code_paths import basic
 from tests.support.acl.simulated_client import Client, set_user
@@ -103,6 +104,17 @@ def test_fast_path_replies_like_aiohttp(stage, connections, body):
     client.close()
     assert bool(connections) == (body in WITH_CONNECTION)
     assert outcome(stage, body, fast=True) == expected
+
+
+def test_short_transaction_needs_no_connection_on_a_busy_node(stage, connections, monkeypatch):
+    client = connect(stage)
+    body = json.dumps({"commands": [["INCR", "busy"]] * 2, "atomic": True})
+    with monkeypatch.context() as patch:
+        patch.setattr(Tick, "exhausted", True)
+        client.send("POST", "/v1/commands", JSON, body=body)
+    assert client.receive().endswith(b'{"results":[{"result":1},{"result":2}]}')
+    assert not connections
+    client.close()
 
 
 def test_long_reply_waits_for_its_turn(stage, monkeypatch):

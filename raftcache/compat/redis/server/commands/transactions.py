@@ -254,7 +254,6 @@ class _Planner:
     def advance(self) -> bool:
         """Plan commands until one must wait or the tick is exhausted. Return True at the end."""
         session = self._session
-        tick = self._session.backend.tick
         try:
             for command, arguments in self._queue:
                 plan = _plan_queued_command(session, command, arguments, self._after)
@@ -262,7 +261,7 @@ class _Planner:
                     self._pending = plan
                     return False
                 self._add(plan)
-                if tick.exhausted:
+                if session.should_yield:
                     return False
         except RedisError as exc:
             raise self._abort(exc) from None
