@@ -22,7 +22,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.batches import ENCODED_TOO_LARGE
 from raftcache.cluster.request_context import RequestContext
-from raftcache.cluster.txn import coordinator
+from raftcache.cluster.txn import coordinator, epochs
 from raftcache.cluster.txn.coordinator import STEP_TIMEOUT_S
 from tests.support.cluster.busy import also_busy
 from tests.support.cluster.stage import Stage
@@ -70,6 +70,13 @@ def test_transaction_aborts_if_watched_key_in_other_group_changed(stage: Stage) 
     assert stage.read(two).status is Status.NOT_FOUND
 
 
+@pytest.fixture(params=["in an epoch", "alone"])
+def both_commits(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "alone":
+        monkeypatch.setattr(epochs, "MAX_CONDITIONAL_KEYS", 0)
+
+
+@pytest.mark.usefixtures("both_commits")
 def test_transaction_retry_in_same_session_returns_first_result(stage: Stage) -> None:
     one = stage.key_of(0)
     two = stage.key_of(1)
@@ -82,6 +89,7 @@ def test_transaction_retry_in_same_session_returns_first_result(stage: Stage) ->
     assert (stage.read(one).value, stage.read(two).value) == (b"1", b"5")
 
 
+@pytest.mark.usefixtures("both_commits")
 @pytest.mark.parametrize("failing", [0, 1])
 def test_rejected_transaction_is_not_applied_by_delayed_attempt(stage: Stage, failing: int) -> None:
     keys = stage.key_of(0), stage.key_of(1)
