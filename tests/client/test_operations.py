@@ -16,8 +16,9 @@ import pytest
 import raftcache
 from raftcache import Changed, Client, Removed, Resync
 from raftcache.client.api.view import KeyView
+from raftcache.client.routing.call import Call
 from raftcache.client.routing.dispatcher import Dispatcher
-from raftcache.client.transport.connection import Response
+from raftcache.client.transport.connection import Connection, Response
 from raftcache.testing.cluster import Cluster
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.waiting import WAIT_TIMEOUT_S
@@ -354,7 +355,7 @@ def test_write_whose_response_is_lost_is_applied_once(proxy: LossyProxy) -> None
 
 
 @pytest.mark.parametrize("blocking", [True, False])
-def test_fast_path_passes_lost_and_large_responses_to_dispatcher(
+def test_direct_attempt_passes_lost_and_large_responses_to_a_call(
     proxy: LossyProxy, blocking: bool
 ) -> None:
     keys: Any = Client(proxy.url, discover=False, timeout=WAIT_TIMEOUT_S).namespace("fast:")
@@ -366,10 +367,46 @@ def test_fast_path_passes_lost_and_large_responses_to_dispatcher(
     version = keys.set("k", "once", if_version=version)
     proxy.lose(b"GET")
     assert (keys.get("k"), proxy.lost) == (b"once", 2)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.delattr(Dispatcher, "send")
-        assert keys.set("k", b"", ttl=60, if_version=version) > version
-        assert (keys.get("k", 1), keys.get("missing", 1)) == (b"", 1)
+    before = keys.incr("n")
+    proxy.lose(b"POST")
+    assert (keys.incr("n"), keys.incr("n"), proxy.lost) == (before + 1, before + 2, 3)
+
+
+def test_call_completes_a_partly_sent_attempt(
+    proxy: LossyProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = Client(proxy.url, discover=False, timeout=WAIT_TIMEOUT_S)
+    client.set("partly-sent", "1")
+    send_some = Connection.send_some
+
+    def send_start(connection: Connection, data: bytes) -> bytes:
+        return bytes(send_some(connection, data[:50])) + data[50:]
+
+    monkeypatch.setattr(Connection, "send_some", send_start)
+    assert (client.incr("partly-sent"), client.stats.retries) == (2, 0)
+
+
+def test_short_requests_need_no_call(proxy: LossyProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcache.client.routing.call.HEDGE_AFTER_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("raftcache.client.routing.pool.CHECK_AFTER_S", WAIT_TIMEOUT_S)
+    client = Client(proxy.url, discover=False, timeout=4 * WAIT_TIMEOUT_S)
+    keys = client.namespace("direct:")
+    with keys.lock("l"):  # a lock reserves one connection for its renewals
+        pass
+    monkeypatch.delattr(Call, "run")
+    assert keys.set("k", "v") and not keys.add("k", "other")
+    assert (keys.get("k", renew=60), keys.get("missing"), keys.exists("k")) == (b"v", None, True)
+    assert keys.incr("n") == 1 and keys.expire("n", 60)
+    with pytest.raises(raftcache.OutOfBounds):
+        keys.incr("n", max=1)
+    keys.set_many({"a": "1", "b": "2"})
+    keys.transaction(lambda tx: tx.set("a", tx.get("b")))()
+    assert keys.get_many(["a", "missing"]) == {"a": b"2"}
+    for _ in range(2):
+        assert keys.get_or_compute("computed", lambda: b"v", tags=["direct"]) == b"v"
+    with keys.lock("l"):
+        assert client.command("STRLEN", "direct:k") == 1
+    assert keys.delete_many(["a", "missing"]) == 1
 
 
 def test_outcome_unknown_can_be_retried_except_for_commands(proxy: LossyProxy) -> None:

@@ -73,7 +73,7 @@ def test_replaced_cluster_is_adopted_with_one_warning(
 @pytest.mark.parametrize("has_connection", [False, True])
 def test_write_in_doubt_is_not_repeated_in_other_cluster(has_connection: bool) -> None:
     client = connect(model := Model())
-    if not has_connection:  # which the fast path needs
+    if not has_connection:  # which a direct attempt needs
         model.run(MAX_IDLE_S + 1)
     model.servers[0].delay_s = 0.2
     model.begin(client.set("k", b""))

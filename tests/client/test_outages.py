@@ -13,7 +13,7 @@ import pytest
 
 from raftcache import Client, Forbidden, OutcomeUnknown, Unavailable
 from raftcache.client.api import locks
-from raftcache.client.routing import call, fast_path
+from raftcache.client.routing import call
 from raftcache.client.routing.pool import probe_node
 from raftcache.client.transport.connection import Connection
 from raftcache.client.transport.drivers import BackgroundDriver, run
@@ -305,14 +305,15 @@ def test_canceled_discovery_is_completed(frozen: Stub, thawed: threading.Event) 
     wait_until(lambda: len(client._keys.dispatcher.nodes) == 2, "the discovery")
 
 
-def test_interruptions_of_fast_path_share_one_new_connection(
+def test_interruptions_of_direct_attempts_share_one_new_connection(
     frozen: Stub, thawed: threading.Event, invoke: Invoke, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = connect(frozen)
     idle = Mock(Connection)
     client._keys.dispatcher.process().idle[frozen.url] = pool = [idle]
-    interrupted = Mock(**{"socket.fileno.side_effect": TimeLimitError})
-    monkeypatch.setattr(fast_path, "_send", lambda *_: interrupted)
+    interrupted = Mock(node=Mock(head=b""), **{"send_some.side_effect": TimeLimitError})
+    client._keys.dispatcher.is_healthy = True
+    monkeypatch.setattr(client._keys.dispatcher, "take_ready", lambda *_: interrupted)
     monkeypatch.setattr(call, "HEDGE_AFTER_S", WAIT_TIMEOUT_S)
     for _ in range(5):
         with pytest.raises(TimeLimitError):

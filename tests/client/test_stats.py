@@ -52,12 +52,12 @@ def test_stats_count_each_remote_read_once(shared: Cluster, near: bool) -> None:
     copies: Any = LRUCache(0) if near else None
     with shared.client(timeout=WAIT_TIMEOUT_S, near=copies) as client:
         keys = client.namespace(f"near:stats:{near}:")
-        keys.set_many({"empty": b"", "beyond the fast path": bytes(50_000)})
+        keys.set_many({"empty": b"", "large": bytes(50_000)})
         assert client.stats[:3] == (0, 0, 0)
         for read in NEAR_READS + REMOTE_READS:
             for each in (keys, keys.aio):
                 assert counted(client, read, each, "empty") == [0, 1, 0]
-                assert counted(client, read, each, "beyond the fast path") == [0, 1, 0]
+                assert counted(client, read, each, "large") == [0, 1, 0]
                 assert counted(client, read, each, "missing") == [0, 0, 1]
 
 

@@ -126,7 +126,11 @@ class AsyncNamespace[V](Operations[V]):
             WrongType: The key holds a collection.
         """
         keys = self._keys.narrow("", codec, ttl, compress)
-        texts = tagging.declared(tags() if callable(tags) else tags)
+        texts = (
+            []
+            if type(tags) is tuple and not tags
+            else tagging.declared(tags() if callable(tags) else tags)
+        )
         return await caching.Recaching(keys, refresh, lease).get(key, function, texts)
 
     def cached[**P, R](
@@ -304,10 +308,11 @@ class AsyncClient(AsyncNamespace[bytes]):
         """
         if not arguments:
             raise InvalidRequest("A command name is required.")
-        encoded = [{"$base64": to_base64(_argument(each))} for each in arguments]
+        words = [*map(_argument, arguments)]
+        encoded = map(b'{"$base64":"%b"}'.__mod__, map(to_base64, words))
         retry = Retry.REPEATABLE if idempotent else Retry.NEVER
         request = json_request(retry, b"/v1/commands", encoded)
-        name = _argument(arguments[0]).upper()  # a mistake such as "GET key" must not reach a span
+        name = words[0].upper()  # a mistake such as "GET key" must not reach a span
         request.operation = name.decode() if name.replace(b"_", b"").isalpha() else "command"
         request.timeout = None if timeout is None else seconds(timeout, "timeout")
         return _reply((await self._keys.send(request)).json()["result"])
@@ -322,7 +327,7 @@ class AsyncClient(AsyncNamespace[bytes]):
             OutcomeUnknown: Keys may remain. Call the method again to delete them.
         """
         request = Request(Retry.NEVER, b"POST", b"/v1/flush", body=b"").named("flush")
-        request.is_lengthy = True
+        request.is_lengthy = request.needs_call = True
         await self._keys.send(request)
 
     async def get_json(self, target: str) -> Any:
@@ -342,7 +347,7 @@ class AsyncClient(AsyncNamespace[bytes]):
             raise InvalidRequest("The target must be a percent-encoded path.")
         request = Request(Retry.READ, b"GET", target.encode()).named("get_json")
         request.is_slow = request.accepts_timeout = target.startswith("/v1/keys?")
-        request.needs_quorum = request.is_slow
+        request.needs_quorum = request.needs_call = request.is_slow
         return (await self._keys.send(request)).json()
 
     async def close(self) -> None:
@@ -370,6 +375,8 @@ def client_on(dispatcher: Dispatcher, driver: Driver) -> AsyncClient:
 
 def _argument(value: object) -> bytes:
     """Convert an argument of a Redis command to bytes."""
+    if type(value) is str:
+        return value.encode("utf-8", "surrogateescape")
     try:
         return to_bytes(str(value) if type(value) in (int, float) else value, "argument")
     except TypeError:

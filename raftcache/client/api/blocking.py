@@ -1,7 +1,7 @@
 """``Client`` and ``Namespace``, which execute the coroutines of their asyncio counterparts.
 
-The methods exist so that type checkers and editors see real signatures. Only ``get`` and ``set``
-contain logic, because a coroutine costs more than a near cache hit or the fast path.
+The methods exist so that type checkers and editors see real signatures. Only ``get`` contains
+logic, because a coroutine costs more than a near cache hit.
 """
 
 import functools
@@ -21,18 +21,12 @@ from raftcache.client.api.watch import Watch
 from raftcache.client.api.wire import (
     Entry,
     Key,
-    entry_of,
-    key_target,
     version_of,
 )
 from raftcache.client.options import Duration, Options
 from raftcache.client.routing.dispatcher import Dispatcher
-from raftcache.client.routing.fast_path import attempt
-from raftcache.client.routing.request import Request, Retry
 from raftcache.client.stats import Stats
 from raftcache.client.transport.drivers import BLOCKING, run
-
-_READ = Retry.READ
 
 
 class Namespace[V]:
@@ -86,23 +80,12 @@ class Namespace[V]:
             name = keys.prefix + key.encode() if type(key) is str and key else keys.name(key)
         except UnicodeEncodeError:
             name = keys.name(key)
-        if (near := keys.near) is not None and (copy := near.get(name)) is not None:
-            if (value := copy.value) is not None:
-                keys.counters.near_hits += 1
-                return value if keys.codec is None else keys.codec.loads(value)
-        elif near is not None and (near.holder is None or name.startswith(near.prefixes)):
-            return run(self._async.get(key, default))
-        else:
-            request = Request(_READ, b"GET", key_target(name))
-            if found := attempt(keys.dispatcher, request):
-                value = found[0] and found[1]
-            else:
-                entry = entry_of(run(keys.send(request)))
-                value = None if entry is None else entry.value
-            keys.counters.remote_hits += value is not None
-        if value is None:
+        if (near := keys.near) is None or (copy := near.get(name)) is None:
+            return run(keys.get(name, default))
+        if (value := copy.value) is None:
             keys.counters.misses += 1
             return default
+        keys.counters.near_hits += 1
         return value if keys.codec is None else keys.codec.loads(value)
 
     def entry(
@@ -138,8 +121,6 @@ class Namespace[V]:
     ) -> int:
         keys = self._keys
         request = keys.set_request(key, value, ttl, if_version, if_exists, keep_ttl)
-        if stored := attempt(keys.dispatcher, request):
-            return int(stored[0] or 0)
         return run(keys.write(request, version_of))
 
     def add(self, key: Key, value: V | str, *, ttl: Duration | None = None) -> bool:

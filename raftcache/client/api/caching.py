@@ -34,13 +34,13 @@ lazy import inspect
 from raftcache.client.api import tags as tagging
 from raftcache.client.api.codecs import Declared, Trusted
 from raftcache.client.api.operations import Operations
-from raftcache.client.api.tags import Computation, Tagged, Tags, Tokens
+from raftcache.client.api.tags import TAGGED, Computation, Tagged, Tags, Tokens
 from raftcache.client.api.view import KeyView
 from raftcache.client.api.wire import (
     Entry,
     Key,
     entry_of,
-    key_target,
+    key_request,
 )
 from raftcache.client.errors import (
     Conflict,
@@ -80,7 +80,7 @@ function whose results are never stored would run one after another.
 MIN_POLL_INTERVAL_S: Final = 0.02
 MAX_POLL_INTERVAL_S: Final = 0.25
 """Time after which a waiting process checks whether the refresh lease has ended."""
-_UNDECODABLE: Final = object()
+_UNUSABLE: Final = object()
 _NO_KEY: Final = "the key has no stable text; use a field such as {user.id}"
 _NO_TAGS: Final = (
     "the tags cannot be computed; a template's field must be a single value, so use a function for"
@@ -156,7 +156,7 @@ class Recaching:
             )
             stored = Tagged.unpack(copy.value, tags) if is_fresh else None
             is_current = stored and (not stored.tokens or stored.matches_copies(near))
-            if stored and is_current and (value := self._use(stored, function)) is not _UNDECODABLE:
+            if stored and is_current and (value := self._use(stored, function)) is not _UNUSABLE:
                 keys.counters.near_hits += 1
                 return value
         if tracer := keys.dispatcher.tracer():
@@ -183,16 +183,21 @@ class Recaching:
 
     async def _get(self, name: bytes, function: Callable[[], Any], tags: Sequence[str]) -> Any:
         keys = self.keys
-        driver = self.keys.driver
         if not name:
             keys.counters.misses += 1
             result = await self._compute(function, tags)
             return result.value if isinstance(result, Uncached) else result
-        claims = keys.dispatcher.process().computations
         entry = None
         for waits_left in range(MAX_WAITS, -1, -1):
             try:
-                entry = await self._read(name, tags)
+                if tags or keys.near is not None:
+                    entry = await self._read(name, tags)
+                else:
+                    response = await keys.send(key_request(Retry.READ, b"GET", name))
+                    if (value := self._use_plain(response, function)) is not _UNUSABLE:
+                        keys.counters.remote_hits += waits_left == MAX_WAITS
+                        return value
+                    entry = await self._validate(name, entry_of(response), (), {})
             except (Unavailable, TooLarge) as error:
                 if isinstance(error, TooLarge):
                     self.warn("result not stored", function, "the key or a tag is too long")
@@ -203,10 +208,12 @@ class Recaching:
             if waits_left == MAX_WAITS:
                 keys.counters.count_reads(1, entry is not None)
             if entry is not None and self._is_fresh(entry):
-                if (value := self._use(entry.value, function)) is not _UNDECODABLE:
+                if (value := self._use(entry.value, function)) is not _UNUSABLE:
                     return value
                 await self._discard(name, entry.version)
                 entry = None
+            driver = keys.driver
+            claims = keys.dispatcher.process().computations
             own = _Claim(driver, self._lease_ms / 1000)
             slot = (driver.scope(), name)
             try:
@@ -232,7 +239,7 @@ class Recaching:
                 break
             remaining_s = min(own.until, other.until) - driver.monotonic()
             await driver.wait_for_event(other.done, max(0.0, remaining_s))
-        if entry and (value := self._use(entry.value, function)) is not _UNDECODABLE:
+        if entry and (value := self._use(entry.value, function)) is not _UNUSABLE:
             return value
         return self._encode(await self._compute(function, tags), function)[0]
 
@@ -243,6 +250,11 @@ class Recaching:
             found, seen = await tagging.read_with_tokens(self.keys, name, tags)
         else:
             found = await self.keys.read(name, counts=False)
+        return await self._validate(name, found, tags, seen)
+
+    async def _validate(
+        self, name: bytes, found: Entry[bytes] | None, tags: Sequence[str], seen: Tokens
+    ) -> Entry[Tagged] | None:
         entry = await self._if_current(found, tags, seen)
         if found and not entry:
             await self._discard(name, found.version)
@@ -265,11 +277,21 @@ class Recaching:
         """Decode a current result, and pass its tokens to the computations around the caller."""
         if stored.tokens:
             tagging.inherit(stored.tokens)
+        return self._decode(stored.data, function)
+
+    def _use_plain(self, response: Response, function: Callable[[], Any]) -> Any:
+        """Decode a result that needs no check of its tags or its TTL, as most hits do."""
+        if self._refresh_ms or b"ETag" not in response.fields or response.status != 200:
+            return _UNUSABLE
+        data = response.body
+        return _UNUSABLE if data.startswith(TAGGED) else self._decode(data, function)
+
+    def _decode(self, data: bytes, function: Callable[[], Any]) -> Any:
         try:
-            return self.keys.decode(stored.data)
+            return data if (codec := self.keys.codec) is None else codec.loads(data)
         except Exception as error:
             self.warn("stored value ignored", function, "the codec cannot decode it", error)
-            return _UNDECODABLE
+            return _UNUSABLE
 
     async def _compute(self, function: Callable[[], Any], tags: Sequence[str]) -> Any:
         if tags:
@@ -323,8 +345,8 @@ class Recaching:
 
     async def _request_lease(self, claim: _Claim, name: bytes) -> Response:
         """Read a key with ``recache``, and release a lease whose grant may have been lost."""
-        target = key_target(name, b"?recache=%dms&recache_owner=%d" % (self._lease_ms, claim.owner))
-        request = Request(Retry.REPEATABLE, b"GET", target).named("acquire_lease")
+        query = b"?recache=%dms&recache_owner=%d" % (self._lease_ms, claim.owner)
+        request = key_request(Retry.REPEATABLE, b"GET", name, query).named("acquire_lease")
         try:
             response = await self.keys.send(request)
         except BaseException as error:
@@ -361,7 +383,7 @@ class Recaching:
             with contextlib.suppress(Error):
                 # The old value may have been invalidated or have expired since it was read.
                 entry = await self._read(name, tags)
-                if entry and (value := self._use(entry.value, function)) is not _UNDECODABLE:
+                if entry and (value := self._use(entry.value, function)) is not _UNUSABLE:
                     log_warning("refresh failed: key=%r", name, exc_info=error)
                     return value
             raise
@@ -378,7 +400,7 @@ class Recaching:
         ttl_ms = self.keys.ttl_ms
         query = b"?recache_token=%d" % claim.token + (b"&ttl=%dms" % ttl_ms if ttl_ms else b"")
         try:
-            await keys.send(Request(Retry.WITH_KEY, b"PUT", key_target(name, query), body=data))
+            await keys.send(key_request(Retry.WITH_KEY, b"PUT", name, query, body=data))
         except Conflict:
             if keys.driver.monotonic() >= claim.until:
                 log_warning("result not stored: function took longer than its lease: key=%r", name)
@@ -417,8 +439,8 @@ def _name_of(function: Callable[..., Any]) -> str:
 
 
 def _release_request(claim: _Claim, name: bytes) -> Request:
-    target = key_target(name, b"/release?recache_token=0&recache_owner=%d" % claim.owner)
-    request = Request(Retry.REPEATABLE, b"POST", target, body=b"").named("release_lease")
+    suffix = b"/release?recache_token=0&recache_owner=%d" % claim.owner
+    request = key_request(Retry.REPEATABLE, b"POST", name, suffix, body=b"").named("release_lease")
     request.ignores_close = True
     return request
 

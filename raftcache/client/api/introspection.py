@@ -211,7 +211,8 @@ def _matches(seen: _Seen, is_state: bool, allows_base: bool, a: Any, b: Any) -> 
 
 def _has_only_fields(a: Any, b: Any) -> bool:
     """Return whether both are models that hold the same fields and nothing else."""
-    if (fields := _model_fields(type(b))) is None or not (*vars(a),) == (*vars(b),) == fields:
+    kind: Any = type(b)
+    if (fields := _model_fields(kind)) is None or not (*vars(a),) == (*vars(b),) == fields:
         return False
     if not hasattr(b, "__pydantic_private__"):
         return True

@@ -224,7 +224,9 @@ class _Field:
 
     def _plain(self, value: Any) -> str | None:
         kind = type(value)
-        if _beyond_text(value):
+        if kind is int and self.declared is None and not self._spec:
+            return str(value)
+        if kind in (datetime, time) and _beyond_text(value):
             return None
         if self._spec:
             try:
@@ -312,6 +314,8 @@ class KeyFormat:
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the arguments by name, regardless of how they were passed."""
         if self._is_simple:  # ``Signature.bind`` takes longer than the rest of a near cache hit
+            if not kwargs and len(args) == len(self._names):
+                return dict(zip(self._names, args))  # noqa: B905 - the keyword doubles the cost
             passed = dict(zip(self._names, args, strict=False), **kwargs)
             found = self._defaults | passed
             if len(passed) == len(args) + len(kwargs) and found.keys() == {*self._names}:

@@ -29,8 +29,10 @@ from raftcache.client.api.wire import (
     Entry,
     Json,
     batch_request,
+    encode_each,
+    encode_operation,
     error_of,
-    to_base64,
+    ttl_field,
 )
 from raftcache.client.errors import (
     InvalidRequest,
@@ -40,6 +42,7 @@ from raftcache.client.errors import (
     Unavailable,
 )
 from raftcache.client.routing.request import Retry
+from raftcache.client.transport.connection import decode_json
 lazy from raftcache.client.api.key_format import KeyFormat
 lazy from raftcache.client.near.cache import NearCache
 
@@ -57,6 +60,9 @@ MARGIN_LEASES: Final = 2
 MAX_ROUNDS: Final = 4
 """Requests to obtain tokens. More than 2 are needed only if other clients change the same tags."""
 _TOO_MANY: Final = f"a result can have at most {MAX_TAGS} tags"
+_REPEATABLE: Final = "precondition_failed", "date_rejected"
+_PLAIN_FIELDS: Final = frozenset((str, int))
+"""Types that need none of the checks of ``_Formatter``."""
 _NO_TOKENS: Final[Tokens] = {}
 
 
@@ -108,13 +114,17 @@ def tag_format(tags: Tags, key_format: KeyFormat) -> Callable[[Any, Any], list[s
         return lambda args, kwargs: declared(key_format.call(tags, args, kwargs))
     formatter = _Formatter()
     templates = declared(tags)
-    for template in templates:
-        for _, field, _, _ in formatter.parse(template):
-            if field is not None and not key_format.has_field(field):
-                raise TypeError(f"The field {{{field}}} of a tag is not a parameter name.")
+    fields = [x for each in templates for _, x, _, _ in formatter.parse(each) if x is not None]
+    for field in fields:
+        if not key_format.has_field(field):
+            raise TypeError(f"The field {{{field}}} of a tag is not a parameter name.")
 
     def format_tags(args: Any, kwargs: Any) -> list[str]:
         arguments = key_format.bind(args, kwargs)
+        if _PLAIN_FIELDS.issuperset(map(type, map(arguments.get, fields))):
+            texts = [each.format_map(arguments) for each in templates]
+            if all(map(str.isascii, texts)):
+                return [*dict.fromkeys(texts)]
         return texts_of([formatter.vformat(each, (), arguments) for each in templates])
 
     return format_tags if templates else None
@@ -143,7 +153,7 @@ class Tagged(NamedTuple):
             return None if tags else cls(_NO_TOKENS, value)
         header, _, data = value.partition(b"\n")
         try:
-            tokens = json.loads(header[len(TAGGED) :])
+            tokens = decode_json(header[len(TAGGED) :])
             # Another client may have written it.
             is_valid = all(_name(tag) and type(token) is str for tag, token in tokens.items())
         except ValueError, AttributeError, RecursionError:
@@ -197,15 +207,18 @@ def _tokens_of(tags: Iterable[str], entries: Iterable[Entry[bytes] | None]) -> T
 
 
 async def _write_and_read(
-    keys: KeyView[Any], writes: list[Json], names: list[bytes]
+    keys: KeyView[Any], writes: list[bytes], names: list[bytes]
 ) -> list[Entry[bytes] | None]:
     """Apply conditional ``writes`` at most once, and then read ``names`` in the same request."""
-    reads = [{"op": "get", "key_base64": to_base64(name)} for name in names]
-    request = batch_request(Retry.WITH_KEY if writes else Retry.READ, [*writes, *reads])
+    retry = Retry.WITH_KEY if writes else Retry.READ
+    request = batch_request(retry, writes + encode_each(b"get", names), names[0])
     results = (await keys.send(request.named("get_tags"))).json()["results"]
     for result in results:
-        is_repeatable = result["status"] in ("precondition_failed", "date_rejected")
-        if not is_repeatable and (error := error_of(result)):
+        if (
+            result["code"] != 200
+            and result["status"] not in _REPEATABLE
+            and (error := error_of(result))
+        ):
             raise error
     return [*map(_entry_of, results[len(writes) :])]
 
@@ -267,22 +280,23 @@ class Computation:
         ttl_ms = self.keys.ttl_ms
         needed_ms = ttl_ms + MARGIN_LEASES * self._lease_ms
         # With the surplus, a tag that many results share is written only once per lease.
-        lifetime = {"ttl_ms": needed_ms + self._lease_ms} if ttl_ms else {}
+        lifetime = ttl_field(needed_ms + self._lease_ms if ttl_ms else 0)
         names = [*map(_name, tags)]
-        writes: list[Json] = []
+        writes: list[bytes] = []
         for _ in range(MAX_ROUNDS):
             entries = await _write_and_read(keys, writes, names)
             writes = []
             for name, entry in zip(names, entries, strict=True):
-                write: Json = {"key_base64": to_base64(name), **lifetime}
                 if entry is None and create:
-                    token = keys.driver.urandom(16).hex()
-                    writes.append({"op": "set", "value": token, "if_absent": True, **write})
+                    token = keys.driver.urandom(16).hex().encode()
+                    fields = b',"value":"%b","if_absent":true' % token
+                    writes.append(encode_operation(b"set", name, fields + lifetime))
                 elif entry and entry.ttl is not None and not ttl_ms:
-                    writes.append({"op": "expire", "ttl": "never", **write})
+                    writes.append(encode_operation(b"expire", name, b',"ttl":"never"'))
                 elif entry and entry.ttl is not None and entry.ttl * 1000 < needed_ms:
                     # The condition preserves a longer TTL that another client has just set.
-                    writes.append({"op": "expire", "if_version": entry.version, **write})
+                    fields = b',"if_version":%d' % entry.version
+                    writes.append(encode_operation(b"expire", name, fields + lifetime))
             if not writes:
                 break
         return _tokens_of(tags, entries)

@@ -1,7 +1,9 @@
 """The internal side of a namespace, which its methods, locks, transactions and watches share."""
 
 import binascii
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
+from functools import partial
+from io import BytesIO
 from typing import (
     Any,
     Final,
@@ -15,9 +17,10 @@ from raftcache.client.api.wire import (
     entry_of,
     get_many_request,
     if_match,
-    key_target,
+    key_request,
     quote,
     split,
+    version_of,
 )
 from raftcache.client.errors import (
     Conflict,
@@ -69,7 +72,7 @@ class KeyView[V]:
     ) -> KeyView[Any]:
         """Return a view within this one. The arguments are those of ``Namespace.namespace``."""
         child: KeyView[Any] = KeyView(self.dispatcher, self.driver)
-        child.prefix = self.prefix + to_bytes(prefix, "prefix") if prefix != "" else self.prefix
+        child.prefix = self.prefix + to_bytes(prefix, "prefix")
         inner = self.format[0] if codec is None else to_codec(codec)
         compress = self.format[1] if compress is None else compress
         child.format = inner, compress
@@ -98,6 +101,14 @@ class KeyView[V]:
             raise InvalidRequest("The key must not be empty.")
         return name
 
+    def names(self, keys: Collection[Any]) -> list[bytes]:
+        """Like ``name`` for each key, but without a call for each if all are valid text."""
+        try:
+            names = [*map(self.prefix.__add__, map(str.encode, keys))]
+        except TypeError, UnicodeEncodeError:
+            return [*map(self.name, keys)]
+        return names if all(names) else [*map(self.name, keys)]
+
     def key(self, name: bytes) -> str:
         """Return the key relative to this namespace, given its full name in the cluster."""
         return name[len(self.prefix) :].decode("utf-8", "surrogateescape")
@@ -105,6 +116,11 @@ class KeyView[V]:
     def encode(self, value: Any) -> bytes:
         data = value if self.codec is None else self.codec.dumps(value)
         return data if type(data) is bytes else to_bytes(data, "value")
+
+    def encode_all(self, values: Collection[Any]) -> Collection[bytes]:
+        if self.codec is None and {*map(type, values)} == {bytes}:
+            return values
+        return [*map(self.encode, values)]
 
     def decode(self, data: bytes) -> V:
         return data if self.codec is None else self.codec.loads(data)  # type: ignore[return-value]
@@ -133,22 +149,37 @@ class KeyView[V]:
                 return Entry(found.value, found.version, ttl)
             holder = await listener.holder_for(self.driver, name)
         if holder is None:
-            entry = entry_of(await self.send(Request(Retry.READ, b"GET", key_target(name))))
+            entry = entry_of(await self.send(key_request(Retry.READ, b"GET", name)))
         else:
             entry = await self._read_with_lease(near, holder, name)
         if counts:
             self.counters.count_reads(1, entry is not None)
         return entry
 
+    async def get(self, name: bytes, default: Any) -> Any:
+        """Return the decoded value of a key that the near cache has not served, or ``default``."""
+        near = self.near
+        if near is not None and (near.holder is None or name.startswith(near.prefixes)):
+            entry = await self.read(name)
+            return default if entry is None else self.decode(entry.value)
+        response = await self.send(key_request(Retry.READ, b"GET", name))
+        if response.status == 404:
+            self.counters.misses += 1
+            return default
+        if b"ETag" not in response.fields:
+            version_of(response)  # rejects the response of another server
+        self.counters.remote_hits += 1
+        return response.body if self.codec is None else self.codec.loads(response.body)
+
     async def _read_with_lease(
         self, near: NearCache, holder: str, name: bytes
     ) -> Entry[bytes] | None:
         """Read a key from its leader, and keep a copy in the near cache if the leader allows it."""
-        target = key_target(name, b"?holder=" + quote(holder.encode()))
+        request = key_request(Retry.READ, b"GET", name, b"?holder=" + quote(holder.encode()))
         read = near.begin_read(name)
         grant = None
         try:
-            response = await self.send(Request(Retry.READ, b"GET", target))
+            response = await self.send(request)
             if (entry := entry_of(response)) is not None:
                 read.value, read.version, read.ttl = entry
             grant = response.headers.get(b"raftcache-lease")
@@ -161,9 +192,10 @@ class KeyView[V]:
     ) -> Response:
         """Read a key once it no longer has ``version`` (0: missing), or after ``wait`` seconds."""
         headers = b'If-None-Match: "%d"\r\n' % version if version else b""
-        target = key_target(name, b"?wait=%dms" % max(1, wait * 1000))
-        request = Request(Retry.READ, b"GET", target, headers).named("wait")
+        query = b"?wait=%dms" % max(1, wait * 1000)
+        request = key_request(Retry.READ, b"GET", name, query, headers).named("wait")
         request.wait = wait
+        request.needs_call = True
         request.timeout = timeout
         return await self.send(request)
 
@@ -176,15 +208,28 @@ class KeyView[V]:
         try:
             return await steps()
         except OutcomeUnknown as error:
-            process = self.dispatcher.process()
-
-            def retry() -> Any:
-                if self.dispatcher.process() is not process:
-                    raise OutcomeUnknown("A write can be retried only in the process that sent it.")
-                return self.driver.expose(self.resumable(steps))
-
-            make_retryable(error, retry)
+            self._offer_retry(error, partial(self.resumable, steps))
             raise
+
+    async def write[T](self, request: Request, parse: Callable[[Response], T]) -> T:
+        """Like ``resumable``, for a single request."""
+        try:
+            return parse(await self.send(request))
+        except OutcomeUnknown as error:
+            self._offer_retry(error, partial(self.write, request, parse))
+            raise
+
+    def _offer_retry(
+        self, error: OutcomeUnknown, resume: Callable[[], Coroutine[Any, Any, Any]]
+    ) -> None:
+        process = self.dispatcher.process()
+
+        def retry() -> Any:
+            if self.dispatcher.process() is not process:
+                raise OutcomeUnknown("A write can be retried only in the process that sent it.")
+            return self.driver.expose(resume())
+
+        make_retryable(error, retry)
 
     async def handle_conflict(
         self,
@@ -206,15 +251,9 @@ class KeyView[V]:
         interval_s = max(CONFLICT_INTERVAL_FACTOR * commit_s, MIN_CONFLICT_INTERVAL_S)
         await back_off(self.driver, attempts, min(interval_s, MAX_CONFLICT_INTERVAL_S))
 
-    def write[T](self, request: Request, parse: Callable[[Response], T]) -> Coroutine[Any, Any, T]:
-        async def steps() -> T:
-            return parse(await self.send(request))
-
-        return self.resumable(steps)
-
     def put_request(self, name: bytes, data: bytes, ttl_ms: int, headers: bytes) -> Request:
-        target = key_target(name, b"?ttl=%dms" % ttl_ms if ttl_ms else b"")
-        return Request(Retry.WITH_KEY, b"PUT", target, headers, data)
+        query = b"?ttl=%dms" % ttl_ms if ttl_ms else b""
+        return key_request(Retry.WITH_KEY, b"PUT", name, query, headers, data)
 
     def set_request(
         self,
@@ -237,15 +276,16 @@ class KeyView[V]:
             return self.put_request(self.name(key), value, ttl_ms, headers)
         if ttl is not None:
             raise InvalidRequest("keep_ttl cannot be combined with ttl.")
-        target = key_target(self.name(key), b"?keep_ttl=true")
-        return Request(Retry.WITH_KEY, b"PUT", target, headers, value)
+        return key_request(
+            Retry.WITH_KEY, b"PUT", self.name(key), b"?keep_ttl=true", headers, value
+        )
 
     async def list_page(self, prefix: Key, cursor: str) -> tuple[list[str], str | None]:
         """Return one page of a listing, and the cursor of the next page or None."""
         names = self.prefix + to_bytes(prefix, "prefix")
         target = b"/v1/keys?limit=1000&prefix=%b&cursor=%b" % (quote(names), cursor.encode())
         request = Request(Retry.READ, b"GET", target)
-        request.is_slow = True
+        request.is_slow = request.needs_call = True
         request.operation = "keys"
         page = (await self.send(request)).json()
         found = [*map(str.encode, page["keys"]), *map(binascii.a2b_base64, page["keys_base64"])]
@@ -253,7 +293,7 @@ class KeyView[V]:
 
     async def read_many(self, unread: list[bytes]) -> tuple[dict[bytes, bytes], int]:
         """Return the values of the keys that exist, and how many came from the near cache."""
-        found = dict[bytes, bytes]()
+        found: dict[bytes, bytes] = {}
         if (listener := self.dispatcher.near) is not None:
             self.dispatcher.process()  # detects a fork
             copies = {name: listener.cache.get(name) for name in unread}
@@ -263,10 +303,9 @@ class KeyView[V]:
             }
         near_hits = len(found)
         while unread:
-            batches = split(unread, map(len, unread))
-            unread = []
-            for batch in batches:
-                unread += await self._read_batch(batch, found)
+            names, unread = unread, []
+            for part in split(names):
+                unread += await self._read_batch(names[part], found)
         return found, near_hits
 
     async def _read_batch(self, names: list[bytes], found: dict[bytes, bytes]) -> list[bytes]:
@@ -278,17 +317,15 @@ class KeyView[V]:
         reads = [*map(near.begin_read, names)] if near else []
         grants: dict[Copy, bytes] = {}
         try:
-            body = (await self.send(get_many_request(names, holder))).body
-            offset = body.find(b"\n") + 1
+            body = BytesIO((await self.send(get_many_request(names, holder))).body)
+            head = Response(200, {}, body.readline()).json()
             omitted = []
-            head = Response(200, {}, body[:offset]).json()
             for name, length in zip(names, head["lengths"], strict=True):
                 if length == -1:
                     omitted.append(name)
                 elif length is not None:
-                    found[name] = body[offset : offset + length]
-                    offset += length
-            for read, lease in zip(reads, head.get("leases", ()), strict=True):
+                    found[name] = body.read(length)
+            for read, lease in zip(reads, head["leases"], strict=True) if reads else ():
                 if lease is not None:
                     grant, read.version, ttl_ms = lease
                     read.value = found.get(read.key)

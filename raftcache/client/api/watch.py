@@ -139,7 +139,7 @@ class _WatchBase:
         headers = b"Last-Event-ID: %b\r\n" % self._cursor if self._cursor else b""
         request = Request(Retry.READ, b"GET", self._target, headers)
         request.operation = "watch"
-        request.is_stream = True
+        request.is_stream = request.needs_call = True
         request.is_essential = bool(self._cursor)
         self._process = self._keys.dispatcher.process()
         self._partial = bytearray()

@@ -4,14 +4,13 @@ import binascii
 import itertools
 import re
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import (
     Any,
     Final,
     NamedTuple,
 )
-from urllib.parse import quote_from_bytes
-lazy import json
 
 from raftcache.client.errors import (
     Error,
@@ -30,7 +29,11 @@ BATCH_BYTES: Final = 2 * 1024 * 1024
 IF_ABSENT: Final = b"If-None-Match: *\r\n"
 IF_EXISTS: Final = b"If-Match: *\r\n"
 _JSON: Final = b"Content-Type: application/json\r\n"
+to_base64: Final = partial(binascii.b2a_base64, newline=False)
 _is_unreserved: Final = re.compile(rb"[\w:~-][\w:.~-]*").fullmatch
+_QUOTED: Final = [
+    bytes([byte]) if _is_unreserved(bytes([byte])) else b"%%%02X" % byte for byte in range(256)
+]
 
 
 class Entry[V](NamedTuple):
@@ -47,20 +50,26 @@ class Entry[V](NamedTuple):
     ttl: float | None
 
 
-def to_base64(data: bytes) -> str:
-    return binascii.b2a_base64(data, newline=False).decode()
-
-
 def quote(data: bytes) -> bytes:
     """Percent-encode a key or a prefix. Dots are encoded too, or a proxy would resolve ``..``."""
     if _is_unreserved(data):
         return data
-    return quote_from_bytes(data, ":").replace(".", "%2E").encode()
+    return b"".join(map(_QUOTED.__getitem__, data))
 
 
-def key_target(name: bytes, suffix: bytes = b"") -> bytes:
-    """Return the request target for the key ``name``, followed by an action or a query."""
-    return b"/v1/keys/%b%b" % (name if _is_unreserved(name) else quote(name), suffix)
+def key_request(
+    retry: Retry,
+    method: bytes,
+    name: bytes,
+    suffix: bytes = b"",
+    headers: bytes = b"",
+    body: bytes | None = None,
+) -> Request:
+    """Return a request for the key ``name``. ``suffix`` is an action or a query."""
+    target = b"/v1/keys/" + (name if _is_unreserved(name) else quote(name)) + suffix
+    request = Request(retry, method, target, headers, body)
+    request.first_key = name
+    return request
 
 
 def entry_of(response: Response) -> Entry[bytes] | None:
@@ -76,7 +85,8 @@ def version_of(response: Response) -> int:
     """Return the version in the ``ETag`` of a response."""
     try:
         # A proxy that compresses responses may weaken the ETag or add a suffix.
-        return int(response.headers[b"etag"].strip(b'W/"').partition(b"-")[0])
+        etag = response.fields.get(b"ETag") or response.headers[b"etag"]
+        return int(etag.strip(b'W/"').partition(b"-")[0])
     except KeyError, ValueError:
         raise Error("The response has no valid ETag. Check the URL of the cluster.") from None
 
@@ -88,24 +98,49 @@ def if_match(version: int | None) -> bytes:
     return b'If-Match: "%d"\r\n' % version if integer(version, "if_version", 0) else IF_ABSENT
 
 
-def new_ttl(ttl: Duration | None, name: str = "ttl") -> str:
+def new_ttl(ttl: Duration | None, name: str = "ttl") -> bytes:
     """Return the ``ttl`` parameter of ``expire``."""
     ttl_ms = 0 if ttl is None else milliseconds(ttl, name)
-    return f"{ttl_ms}ms" if ttl_ms else "never"
+    return b"%dms" % ttl_ms if ttl_ms else b"never"
 
 
-def json_request(retry: Retry, target: bytes, document: object) -> Request:
-    return Request(retry, b"POST", target, _JSON, json.dumps(document).encode())
+def json_request(retry: Retry, target: bytes, items: Iterable[bytes]) -> Request:
+    """Return a ``POST`` of an array, given the JSON of each item."""
+    return Request(retry, b"POST", target, _JSON, b"[%b]" % b",".join(items))
 
 
-def batch_request(retry: Retry, operations: Sequence[Json], *, atomic: bool = False) -> Request:
-    document = {"operations": operations, "atomic": atomic}
-    request = json_request(retry, b"/v1/batch?encoding=base64", document)
+def batch_request(
+    retry: Retry, operations: Sequence[bytes], first_key: bytes, *, atomic: bool = False
+) -> Request:
+    """Return a batch, given the JSON of each operation. Templates cost a fraction of ``dumps``."""
+    flag = b"true" if atomic else b"false"
+    body = b'{"operations":[%b],"atomic":%b}' % (b",".join(operations), flag)
+    request = Request(retry, b"POST", b"/v1/batch?encoding=base64", _JSON, body)
     request.is_batch = True
     request.batch_size = len(operations)
-    request.operation = "commit" if atomic else operations[0]["op"] + "_many"
-    request.first_key = binascii.a2b_base64(operations[0]["key_base64"])
+    request.first_key = first_key
     return request
+
+
+def encode_operation(op: bytes, name: bytes, fields: bytes = b"") -> bytes:
+    """Return the JSON of an operation. In ``fields``, a comma precedes each further member."""
+    return b'{"op":"%b","key_base64":"%b"%b}' % (op, to_base64(name), fields)
+
+
+def encode_each(op: bytes, names: Iterable[bytes]) -> list[bytes]:
+    """Like ``encode_operation`` for each key, but without a call for each."""
+    template = b'{"op":"%b","key_base64":"%%b"}' % op
+    return [*map(template.__mod__, map(to_base64, names))]
+
+
+def encode_sets(names: Iterable[bytes], values: Iterable[bytes], ttl_ms: int) -> list[bytes]:
+    template = b'{"op":"set","key_base64":"%b","value_base64":"%b"' + ttl_field(ttl_ms) + b"}"
+    pairs = zip(map(to_base64, names), map(to_base64, values), strict=True)
+    return [*map(template.__mod__, pairs)]
+
+
+def ttl_field(ttl_ms: int) -> bytes:
+    return b',"ttl_ms":%d' % ttl_ms if ttl_ms else b""
 
 
 def error_of(result: Json) -> Error | None:
@@ -120,15 +155,19 @@ def error_of(result: Json) -> Error | None:
     return error_for(code, status.replace("_", "-"), message, result)
 
 
-def split[T](items: list[T], sizes: Iterable[int]) -> Iterator[list[T]]:
+def split(items: list[bytes]) -> list[slice]:
     """Divide ``items`` into batches. A larger item than ``BATCH_BYTES`` forms its own."""
-    offsets = [0, *itertools.accumulate(sizes)]
+    if len(items) <= BATCH_OPERATIONS and sum(map(len, items)) <= BATCH_BYTES:
+        return [slice(0, None)] if items else []
+    parts = []
+    offsets = [0, *itertools.accumulate(map(len, items))]
     start = 0
     while start < len(items):
         fitting = bisect_right(offsets, offsets[start] + BATCH_BYTES) - 1
         stop = max(start + 1, min(fitting, start + BATCH_OPERATIONS))
-        yield items[start:stop]
+        parts.append(slice(start, stop))
         start = stop
+    return parts
 
 
 def get_many_request(names: list[bytes], holder: str | None) -> Request:

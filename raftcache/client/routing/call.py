@@ -1,5 +1,10 @@
 """The attempts of one request: failover, hedging and outages.
 
+Most requests end with their first attempt, on an idle connection to a healthy node.
+``attempt_directly`` makes that attempt, because a ``Call`` costs several times the CPU. Unless a
+response settles the request in time, a ``Call`` continues the attempt. Only a ``Call`` retries,
+resolves doubts or gives up.
+
 A sent attempt is never abandoned before the deadline. The next one starts when the latest has
 failed, or when no data has moved for a while, and the first final response wins (hedged requests,
 in Dean and Barroso, "The Tail at Scale", 2013).
@@ -25,10 +30,16 @@ first ``unavailable`` response on. A node holds requests during a normal electio
 
 import math
 from functools import partial
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 from raftcache.client.errors import Error, Forbidden, Unavailable, Unreachable
-from raftcache.client.routing.pool import HANDSHAKE_WAIT_S, RETRY_BURST, Pool, probe_node
+from raftcache.client.routing.pool import (
+    CHECK_AFTER_S,
+    HANDSHAKE_WAIT_S,
+    RETRY_BURST,
+    Pool,
+    probe_node,
+)
 from raftcache.client.routing.request import RejectedError, Request, Retry, get
 from raftcache.client.transport.connection import AttemptError, Connection, Node, Response, describe
 from raftcache.client.transport.drivers import Driver, backoff_s, propagate_interruption
@@ -41,13 +52,9 @@ HEDGE_GROWTH: Final = 3
 """Factor by which further attempts wait longer, so that a slow cluster receives few duplicates."""
 MIN_BYTES_PER_S: Final = 1_000_000
 """Assumed rate at which a body leaves the socket buffers, which looks like silence."""
-LARGE_BODY_BYTES: Final = 65_536
-"""Size from which an upload may outlast the node's default timeout."""
 MAX_RETRY_INTERVAL_S: Final = 0.2
 FIRST_CONTACT_ROUNDS: Final = 3
 """Attempts per URL before a wrong configuration is reported. Each may reach another backend."""
-CHECK_AFTER_S: Final = 0.1
-"""Idle time after which a connection is checked before sending a non-retryable request."""
 PROBE_WAIT_S: Final = 0.2
 """Silence after which a read stops waiting for its probes in an outage. Writes wait twice that."""
 PROBE_INTERVAL_S: Final = 1.0
@@ -59,19 +66,87 @@ ELECTION_WAIT_S: Final = 2.0
 """Time after the return of a node or a group during which calls retry despite an outage."""
 
 
+class Begun(NamedTuple):
+    """An attempt that ``attempt_directly`` passes to a ``Call``."""
+
+    connection: Connection
+    sent_at: float
+    unsent: bytes | memoryview = b""
+    response: Response | None = None
+    failure: str = ""
+    """Why reading the response has failed, if it has."""
+
+
+def patience_s(timeout: float) -> float:
+    return HEDGE_AFTER_S if timeout > 4 * HEDGE_AFTER_S else timeout / 4
+
+
+def _start_within_s(timeout: float) -> float:
+    return timeout - min(HEDGE_AFTER_S / 4, timeout / 10)
+
+
+async def attempt_directly(
+    pool: Pool, driver: Driver, request: Request, started_at: float
+) -> Response | Begun | None:
+    """Return the response of ``request.node`` that settles ``request``.
+
+    Otherwise, return the attempt for a ``Call`` to continue, or None if nothing was sent.
+    """
+    if request.needs_call or request.doubts or not pool.is_healthy:
+        return None
+    sent_at = driver.monotonic()
+    if (connection := pool.take_ready(request, sent_at)) is None:
+        return None
+    timeout = request.timeout or pool.timeout
+    is_timed = request.body is not None and request.needs_node_timeout
+    node_timeout = max(0.001, started_at + _start_within_s(timeout) - sent_at) if is_timed else 0
+    unsent: bytes | memoryview = pool.begin_attempt(request, connection, node_timeout)
+    try:
+        unsent = connection.send_some(unsent)
+    except OSError as error:  # the call then receives the same error
+        propagate_interruption(error)
+    if unsent:
+        return Begun(connection, sent_at, unsent)
+    try:
+        await driver.wait_for_sockets([(connection.socket.fileno(), False)], patience_s(timeout))
+    except BaseException:
+        connection.close()
+        raise
+    try:
+        response = connection.poll(driver)
+    except OSError as error:
+        propagate_interruption(error)
+        return Begun(connection, sent_at, failure=str(error.strerror or error))
+    if response is None or not (connection.reusable and request.is_settled_by(response)):
+        return Begun(connection, sent_at, response=response)
+    if request.needs_quorum:
+        pool.served_at = connection.used_at
+    pool.record_latency(connection.node, request, sent_at, connection.used_at)
+    pool.put_idle(pool.state, connection, request.renewer)
+    return response
+
+
 class Call:
     """One execution of ``request``, until its final response or its deadline."""
 
-    def __init__(self, pool: Pool, driver: Driver, request: Request) -> None:
+    def __init__(
+        self,
+        pool: Pool,
+        driver: Driver,
+        request: Request,
+        started_at: float,
+        begun: Begun | None = None,
+    ) -> None:
         self._pool = pool
+        self._begun = begun
         self._driver = driver
         self._request = request
         self._process = pool.state
         self._timeout = request.timeout or pool.timeout
-        self._patience = min(HEDGE_AFTER_S, self._timeout / 4)
-        self.started_at = request.sent_on.used_at if request.sent_on else driver.monotonic()
+        self._patience = patience_s(self._timeout)
+        self.started_at = started_at
         self.deadline = self.started_at + self._timeout + request.wait
-        self._start_within = self._timeout - min(HEDGE_AFTER_S / 4, self._timeout / 10)
+        self._start_within = _start_within_s(self._timeout)
         self.last_start = self.started_at + self._start_within
         """A later attempt would only leave the request in doubt. Nodes also time out then."""
         self.send_by = self.deadline - self._timeout / 2
@@ -79,7 +154,7 @@ class Call:
         self._attempts: list[Subtask] = []
         self._count = 0
         self._latest: Subtask | None = None
-        self._progress_at, self._delay = self.started_at, 0.0
+        self._progress_at, self._delay = begun.sent_at if begun else started_at, 0.0
         """The next attempt is due ``_delay`` after the last start, failure or transfer of data."""
         self._probe_all_at = self.send_by
         self._probes: list[Subtask] = []
@@ -139,8 +214,8 @@ class Call:
         """Start what is due. Return when more is due, or None if the call has failed."""
         pool = self._pool
         request = self._request
-        if request.sent_on is not None:
-            self._start(request.sent_on.node)
+        if self._begun is not None:
+            self._start(self._begun.connection.node)
             return now
         is_lost = self._lost.issuperset(pool.nodes)
         if is_lost and (self._count >= FIRST_CONTACT_ROUNDS or self._fails_fast):
@@ -468,10 +543,10 @@ class Call:
         while True:
             head = node.head
             has_timeout = request.accepts_timeout
-            sent_on, request.sent_on = request.sent_on, None
-            connection = sent_on or await self._connection(driver, node)
-            sent_at = self.started_at if sent_on else driver.monotonic()
-            response = await self._exchange(driver, connection, is_sent=sent_on is not None)
+            begun, self._begun = self._begun, None
+            connection = begun.connection if begun else await self._connection(driver, node)
+            sent_at = begun.sent_at if begun else driver.monotonic()
+            response = await self._exchange(driver, connection, begun)
             time_us = response.accepted_time_us(is_batch=request.is_batch) if request.session else 0
             if time_us:
                 pool.set_time(time_us)
@@ -493,37 +568,33 @@ class Call:
                 request.check_final(response)
                 node.responded_at = driver.monotonic()
                 if not (request.wait or request.is_lengthy):
-                    if request.retry is not Retry.NEVER:
-                        node.latency_s = node.responded_at - sent_at
-                    pool.observe(node, node.responded_at - sent_at, request)
+                    pool.record_latency(node, request, sent_at, node.responded_at)
                 return response
 
-    async def _exchange(self, driver: Driver, connection: Connection, *, is_sent: bool) -> Response:
-        """Send the request, unless the fast path has done so, and return the response."""
+    async def _exchange(
+        self, driver: Driver, connection: Connection, begun: Begun | None
+    ) -> Response:
+        """Send the request, or what remains of a begun attempt, and return the response."""
         pool = self._pool
         request = self._request
         node = connection.node
         deadline = self.deadline
+        is_sent = False
         try:
-            if not is_sent:
-                cluster = connection.cluster or pool.cluster
-                # The new cluster can have the write's effect from a backup, but not its record.
-                if request.session and request.doubts and request.cluster not in (cluster, b""):
-                    raise RejectedError("The cluster was replaced.")
-                request.cluster = cluster
-                if request.needs_date:
-                    request.session = pool.take_session(self._process)
-                # The doubt also remains if the caller is interrupted from here on.
-                request.doubts += 1
-                data = request.encode(node, request.node_timeout or self._node_timeout())
-                try:
-                    await connection.send(driver, data, deadline)
-                    is_sent = True
-                    if request.is_lengthy:
-                        self._working = node
-                except OSError as error:  # a node rejects a large body and closes the connection
-                    propagate_interruption(error)
-            response = await connection.receive(driver, deadline, stream=request.is_stream)
+            node_timeout = request.node_timeout or self._node_timeout()
+            data = begun.unsent if begun else pool.begin_attempt(request, connection, node_timeout)
+            try:
+                await connection.send(driver, data, deadline)
+                is_sent = True
+                if request.is_lengthy:
+                    self._working = node
+            except OSError as error:  # a node rejects a large body and closes the connection
+                propagate_interruption(error)
+            if begun and begun.failure:
+                raise ConnectionError(begun.failure)
+            response = begun.response if begun else None
+            if response is None:
+                response = await connection.receive(driver, deadline, stream=request.is_stream)
         except OSError as error:
             connection.close()
             failure = describe(error, node, connected=True)
@@ -573,7 +644,6 @@ class Call:
         request = self._request
         if request.is_stream and self._fails_fast:  # a node delays a watch even without a quorum
             return HEDGE_AFTER_S / 2
-        is_plain = request.retry is not Retry.NEVER and len(request.body or b"") < LARGE_BODY_BYTES
-        if is_plain and self._pool.is_healthy and not request.is_slow:
+        if self._pool.is_healthy and not request.needs_node_timeout:
             return 0.0
         return max(0.001, self.last_start - self._driver.monotonic())

@@ -11,18 +11,18 @@ timeout, after which a follow-up waits in its place, and other optional requests
 import contextlib
 import os
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from sys import modules
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcache.client.errors import Error, OutcomeUnknown, Unavailable, log_warning
 from raftcache.client.options import DEFAULT_TIMEOUT_S, Options
-from raftcache.client.routing.call import HEDGE_AFTER_S, Call
+from raftcache.client.routing.call import HEDGE_AFTER_S, Call, attempt_directly, patience_s
 from raftcache.client.routing.pool import MIN_DISCOVERY_INTERVAL_S, Pool, ProcessState
 from raftcache.client.routing.request import Request
 from raftcache.client.transport.connection import Node, Response
-from raftcache.client.transport.drivers import BACKGROUND, Driver
+from raftcache.client.transport.drivers import BACKGROUND, BLOCKING, Driver
 lazy from raftcache.client.near import listener
 lazy from raftcache.client.near.listener import NearListener
 lazy from raftcache.client.routing import tracing
@@ -37,19 +37,17 @@ OPTIONAL_TIMEOUT_S: Final = 2.0
 
 
 class Dispatcher(Pool):
-    """Executes each request as a ``Call``. All threads and loops share it."""
+    """Executes the requests of a client. All threads and loops share it."""
 
     def __init__(
         self, urls: str | Iterable[str] | None, options: Options, driver: Driver | None = None
     ) -> None:
         """The simulator passes a ``driver``, which replaces both threads and asyncio."""
         super().__init__(urls, options, driver or BACKGROUND)
-        self.patience = min(HEDGE_AFTER_S, self.timeout / 4)
-        """Seconds for which the fast path waits for a response."""
         self._asyncio = driver
-        self._tracer_provider = options.get("tracer_provider")
-        self._has_provider = False
-        self._tracer: Tracer | None = None
+        provider = options.get("tracer_provider")
+        self._has_provider = provider is not None
+        self._tracer: Tracer | None = None if provider is None else tracing.create(provider)
         self.warnings: set[object] = set()
         """What ``get_or_compute`` has logged."""
         self.near: NearListener | None = None
@@ -65,12 +63,9 @@ class Dispatcher(Pool):
 
     def tracer(self) -> "Tracer | None":
         """Return the tracer, if any. An application may set its provider at any time."""
-        if not self._has_provider:
-            # ``get_tracer_provider`` would read the environment on every request.
-            provider = getattr(modules.get(TRACING_API), "_TRACER_PROVIDER", None)
-            if provider is None and self._tracer_provider is None:
-                return None
-            self._tracer = tracing.create(self._tracer_provider)
+        # ``get_tracer_provider`` would read the environment on every request.
+        if not self._has_provider and getattr(modules.get(TRACING_API), "_TRACER_PROVIDER", None):
+            self._tracer = tracing.create(None)
             self._has_provider = True
         return self._tracer
 
@@ -78,9 +73,11 @@ class Dispatcher(Pool):
         """Return the ``Request.trace_context`` for background work on behalf of the caller."""
         return tracer.current_context() if (tracer := self.tracer()) else None
 
-    async def traced[T](self, name: str, steps: Callable[[], Awaitable[T]]) -> T:
+    def traced[T](
+        self, name: str, steps: Callable[[], Coroutine[Any, Any, T]]
+    ) -> Coroutine[Any, Any, T]:
         """See ``Tracer.call``."""
-        return await (tracer.call(name, steps) if (tracer := self.tracer()) else steps())
+        return tracer.call(name, steps) if (tracer := self.tracer()) else steps()
 
     def process(self) -> ProcessState:
         """Return the state of the current process."""
@@ -124,16 +121,22 @@ class Dispatcher(Pool):
         on_response: Callable[[Node, Response], None] | None = None,
     ) -> Response:
         if (response := request.response) is None:
-            process = self.process()
-            call = Call(self, driver, request)
+            process = self.state if self.state.pid == os.getpid() else self.process()
+            started_at = driver.monotonic()
             release = None
             # A blocking read must not keep other requests waiting.
-            if not (request.wait or request.is_essential or request.sent_on):
-                release = await driver.admit(max(0.0, call.send_by - self.monotonic()))
+            if driver is not BLOCKING and not (request.wait or request.is_essential):
+                release = await driver.admit((request.timeout or self.timeout) / 2)
                 if release is None:
                     raise request.failure("All max_connections are busy waiting for the cluster.")
             try:
-                node, response = await call.run()
+                outcome = await attempt_directly(self, driver, request, started_at)
+                if isinstance(outcome, Response):
+                    response = outcome
+                    node: Node = request.node  # type: ignore[assignment]
+                else:
+                    node, response = await Call(self, driver, request, started_at, outcome).run()
+                    self._record_response(node, request, response)
             except BaseException as error:
                 self.follow_up(request, error)
                 raise
@@ -142,37 +145,41 @@ class Dispatcher(Pool):
                     release()
             if on_response is not None:
                 on_response(node, response)
-            self._record_response(node, request, response)
             if request.session is not None:
                 # Only a write with a result returns its key. Others may be sent again.
                 request.response = response
                 process.sessions.append(request.session)
-            if (now := self.monotonic()) >= self.discover_at and response.status != 401:
-                self._discovered_at = now
-                self.discover_at = now + MIN_DISCOVERY_INTERVAL_S
-                # Discovery must neither begin just before the deadline nor delay a lock renewal.
-                if now > call.send_by or (request.renewer and driver is self.background):
-                    self._spawn(self._discover(self.background, node, now + self.timeout))
-                else:
-                    limit = HEDGE_AFTER_S + now - call.started_at
-                    try:
-                        await self._discover(driver, node, min(now + limit, call.deadline))
-                    except BaseException as error:
-                        self.follow_up(request, error, discover_from=node)
-                        raise
-        if response.is_success:
+            if node.responded_at >= self._discover_at and response.status != 401:
+                await self._discover_after(driver, request, node, started_at)
+        if response.status < 300 or response.is_success:
             return response
         raise response.error()
+
+    async def _discover_after(
+        self, driver: Driver, request: Request, node: Node, started_at: float
+    ) -> None:
+        now = self._discovered_at = self.monotonic()
+        self._discover_at = now + MIN_DISCOVERY_INTERVAL_S
+        timeout = request.timeout or self.timeout
+        deadline = started_at + timeout + request.wait
+        # Discovery must neither begin just before the deadline nor delay a lock renewal.
+        if now > deadline - timeout / 2 or (request.renewer and driver is self.background):
+            self._spawn(self._discover(self.background, node, now + self.timeout))
+            return
+        limit_s = HEDGE_AFTER_S + now - started_at
+        try:
+            await self._discover(driver, node, min(now + limit_s, deadline))
+        except BaseException as error:
+            self.follow_up(request, error, discover_from=node)
+            raise
 
     async def send_optional(self, driver: Driver, request: Request) -> Response:
         process = self.process()
         started_at = self.monotonic()
-        is_stalled = self.served_at < process.stalled_at and started_at < process.follow_up_until
-        if is_stalled and not request.sent_on:
+        if self.served_at < process.stalled_at and started_at < process.follow_up_until:
             raise request.failure("An earlier request has timed out.")
         timeout = OPTIONAL_TIMEOUT_S * max(1, self.timeout / DEFAULT_TIMEOUT_S)
         request.timeout = min(self.timeout, timeout + 2 * self.nodes[0].latency_s)
-        started_at = request.sent_on.used_at if request.sent_on else started_at
         try:
             return await self.send(driver, request)
         except Unavailable, OutcomeUnknown:
@@ -202,7 +209,7 @@ class Dispatcher(Pool):
                     await self._discover(driver, discover_from, now + self.timeout)
             process.follow_up_until = 0.0
 
-        process.follow_up_until = now + self.timeout + self.patience  # the read starts later
+        process.follow_up_until = now + self.timeout + patience_s(self.timeout)  # it starts later
         self._spawn(read())
 
 

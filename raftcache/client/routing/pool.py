@@ -24,7 +24,14 @@ from raftcache.client.options import (
     seconds,
 )
 from raftcache.client.routing.comparison import COMPARISON_S, LATE_S, is_slower
-from raftcache.client.routing.request import ANY_KEY, WITHOUT_VALUE, Request, get
+from raftcache.client.routing.request import (
+    ANY_KEY,
+    WITHOUT_VALUE,
+    RejectedError,
+    Request,
+    Retry,
+    get,
+)
 from raftcache.client.routing.routes import Routes
 from raftcache.client.stats import Counters
 from raftcache.client.transport.budget import Budget
@@ -35,6 +42,10 @@ from raftcache.client.transport.subtasks import Subtask
 
 MAX_IDLE_S: Final = 50.0
 """Age at which an idle connection is discarded. Many load balancers drop it after 60 seconds."""
+CHECK_AFTER_S: Final = 0.1
+"""Idle time after which a connection is checked before sending a non-retryable request."""
+RECENT_S: Final = 0.001
+"""Idle time up to which a first attempt does not check that its connection is still open."""
 DISCOVERY_INTERVAL_S: Final = 15.0
 MIN_DISCOVERY_INTERVAL_S: Final = 1.0
 DENIED_DISCOVERY_INTERVAL_S: Final = 600.0
@@ -120,7 +131,7 @@ class Pool:
         self.node_returned_at = -math.inf
         self.group_outage_until = self._group_logged_at = -math.inf
         self.served_at = -math.inf
-        """Time of the last success that needed a quorum, apart from those on the fast path."""
+        """Time of the last success that needed a quorum."""
         self.discovery_error = ""
         self.is_healthy = False
         """Whether the last attempt received a final response.
@@ -133,7 +144,7 @@ class Pool:
         """The estimated cluster time at which the monotonic clock read 0."""
         self._synchronized_at = -math.inf
         self._discovered_at = -DISCOVERY_INTERVAL_S
-        self.discover_at = 0.0 if options.get("discover", True) else float("inf")
+        self._discover_at = 0.0 if options.get("discover", True) else float("inf")
         self.state = ProcessState()
         self._routes: Routes | None = None
         self._unrouted = 0
@@ -152,22 +163,21 @@ class Pool:
 
     def route(self, request: Request) -> Node:
         """Set and return ``request.node``. A request never waits for a member's verification."""
-        node = self._preferred(request)
+        node = default = self.nodes[0]
+        stays = request.renewer or request.is_essential or default.path
+        if self._routes is not None and self.is_healthy and request.first_key and not stays:
+            node = self._routes.node_for(request) or default
+            if not (node is default or node.is_verified):
+                self._verify_soon(node)
+                node = default
         request.node = node = self.avoid_if_slow(node) if node.is_slow else node
         return node
 
-    def _preferred(self, request: Request) -> Node:
-        default = self.nodes[0]
-        if self._routes is None or not self.is_healthy or request.renewer or default.path:
-            return default
-        node = self._routes.node_for(request) or default
-        if node is default or node.is_verified:
-            return node
+    def _verify_soon(self, node: Node) -> None:
         self._unrouted += 1
         if self._unrouted > UNROUTED_REQUESTS and (now := self.monotonic()) >= node.verify_at:
             self._defer_verification(node)
             self._spawn(self._verify(node, now + VERIFY_INTERVAL_S))
-        return default
 
     def _defer_verification(self, node: Node) -> None:
         is_direct = node.reached or node.is_seed or any(each.is_verified for each in self.nodes)
@@ -276,8 +286,8 @@ class Pool:
         """Record a failed or silent attempt at ``node``, and prefer all other nodes."""
         node.failures += 1
         self.is_healthy = node.is_verified = False
-        if self.discover_at != float("inf") and not may_be_slow:
-            self.discover_at = self._discovered_at + MIN_DISCOVERY_INTERVAL_S
+        if self._discover_at != float("inf") and not may_be_slow:
+            self._discover_at = self._discovered_at + MIN_DISCOVERY_INTERVAL_S
         nodes = [each for each in self.nodes if each is not node]
         if not (node.is_seed or node.reached):
             # Behind a load balancer, no member may be reachable. Alternate with the seeds.
@@ -297,6 +307,27 @@ class Pool:
             self._group_logged_at = now
             log_warning("some keys unavailable: %s", reason.replace("\n", "; "))
 
+    def begin_attempt(self, request: Request, connection: Connection, node_timeout: float) -> bytes:
+        """Put ``request`` in doubt and return the data to send, or raise ``RejectedError``."""
+        cluster = connection.cluster or self.cluster
+        # The new cluster can have the write's effect from a backup, but not its record.
+        if request.doubts and request.session and request.cluster not in (cluster, b""):
+            raise RejectedError("The cluster was replaced.")
+        request.cluster = cluster
+        if request.retry is Retry.WITH_KEY and request.session is None:
+            request.session = self.take_session(self.state)
+        # The doubt also remains if the caller is interrupted from here on.
+        request.doubts += 1
+        return request.encode(connection.node, node_timeout)
+
+    def record_latency(self, node: Node, request: Request, sent_at: float, now: float) -> None:
+        node.reached = True
+        node.responded_at = now
+        if request.retry is not Retry.NEVER:
+            node.latency_s = now - sent_at
+        if now - sent_at > LATE_S:
+            self.observe(node, now - sent_at, request)
+
     def _record_response(self, node: Node, request: Request, response: Response) -> None:
         """Prefer ``node`` from now on, and end an outage if the response needed a quorum."""
         node.failure = None
@@ -304,9 +335,9 @@ class Pool:
             self.nodes = tuple(sorted(self.nodes, key=lambda each: each is not node))
         if request.needs_quorum and (response.is_success or response.status in (409, 412)):
             self.served_at = self.monotonic()
-            since, self.outage_since = self.outage_since, None
             self.state.probes.clear()
-            if since is not None:
+            if (since := self.outage_since) is not None:
+                self.outage_since = None
                 self.node_returned_at = self.served_at
                 log_warning("cluster available again after %.1f s", self.served_at - since)
         self.is_healthy = self.outage_since is None
@@ -390,6 +421,26 @@ class Pool:
         node.connections = Budget(self.monotonic, 1, CONNECTION_BURST * (2 if node.tls else 1))
         return node
 
+    def take_ready(self, request: Request, now: float) -> Connection | None:
+        """Return an idle connection on which ``request`` can be sent at once, if there is one."""
+        node = self.route(request)
+        if node.failure or (request.retry is Retry.WITH_KEY and self.needs_synchronization):
+            return None
+        try:
+            connection = self.state.idle[node.url].pop()
+        except LookupError:
+            return None
+        idle_s = now - connection.used_at
+        if idle_s <= RECENT_S:
+            return connection
+        if idle_s > CHECK_AFTER_S and request.retry is Retry.NEVER:
+            self.put_idle(self.state, connection)
+        elif idle_s > MAX_IDLE_S or connection.is_stale():
+            connection.close()
+        else:
+            return connection
+        return None
+
     async def take_connection(
         self, driver: Driver, node: Node, deadline: float, renewer: int = 0, used_since: float = 0.0
     ) -> Connection:
@@ -410,15 +461,17 @@ class Pool:
         return await self.connect(driver, node, deadline)
 
     def put_idle(self, process: ProcessState, connection: Connection, renewer: int = 0) -> None:
-        connection.reusable &= connection.cluster in (self.cluster, b"")
-        if renewer and connection.reusable and not self.closed:
+        if self.closed or not connection.reusable or connection.cluster not in (self.cluster, b""):
+            connection.close()
+            return
+        if renewer:
             older = process.reserved.pop(renewer, None)
             process.reserved[renewer] = connection
             if older is None:
                 return
             connection = older
         idle = process.idle.setdefault(connection.node.url, [])
-        if connection.reusable and len(idle) < self.max_connections and not self.closed:
+        if len(idle) < self.max_connections:
             idle.append(connection)
         else:
             connection.close()
@@ -432,7 +485,7 @@ class Pool:
             response = await get(driver, connection, source, b"/v1/cluster", deadline)
         except AttemptError as failure:
             if failure.is_timeout and len(self.nodes) > 1:  # each timeout closes a connection
-                self.discover_at = now + DISCOVERY_INTERVAL_S
+                self._discover_at = now + DISCOVERY_INTERVAL_S
             return
         self.put_idle(process, connection)
         status: Any = None
@@ -440,7 +493,7 @@ class Pool:
             status = response.json()
         if not (isinstance(status, dict) and (cluster_id := status.get("cluster_id"))):
             if response.status < 500:  # for example, the user lacks the permission
-                self.discover_at = now + DENIED_DISCOVERY_INTERVAL_S
+                self._discover_at = now + DENIED_DISCOVERY_INTERVAL_S
                 self.discovery_error = str(response.error()) if response.status == 403 else ""
             return
         cluster = sha256(cluster_id.encode()).hexdigest().encode()
@@ -451,7 +504,7 @@ class Pool:
             self._adopt(source, cluster)
         self.cluster = cluster
         self.discovery_error = ""
-        self.discover_at = now + DISCOVERY_INTERVAL_S
+        self._discover_at = now + DISCOVERY_INTERVAL_S
         # The source comes last, because a seed probably reaches it under another name.
         members = sorted(status["members"], key=lambda member: member["self"])
         scheme = "https:" if self._credentials.tls else "http:"  # never downgrade to plaintext

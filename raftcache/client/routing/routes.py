@@ -4,16 +4,12 @@ Writes go to a group's leader. Reads go to the replica that comes first in a ran
 members, so clients spread over the replicas while each needs few connections.
 """
 
-import re
 from collections.abc import Mapping
-from typing import Any, Final
-from urllib.parse import unquote_to_bytes
+from typing import Any
 
 from raftcache.client.routing.request import Request, Retry
 from raftcache.client.transport.connection import Node
 from raftcache.common.hash_tags import colocating, slot_of
-
-_match_key: Final = re.compile(rb"/v1/keys/([^/?]+)").match
 
 
 class Routes:
@@ -32,13 +28,14 @@ class Routes:
             next((by_id[name] for name in ranked if name in each["replicas"]), None)
             for each in status["placement"]
         ]
+        # In most small clusters, the key does not matter.
+        self._only_leader = self._leaders[0] if len({*self._leaders}) == 1 else None
+        self._only_reader = self._readers[0] if len({*self._readers}) == 1 else None
 
     def node_for(self, request: Request) -> Node | None:
-        key = request.first_key
-        needs_leader = request.retry is not Retry.READ or b"?holder=" in request.target
-        if found := _match_key(request.target):
-            key = unquote_to_bytes(found[1])
-        if not key:
-            return None
-        group = self._groups[slot_of(key, self._hashed_part)]
-        return (self._leaders if needs_leader else self._readers)[group]
+        if request.retry is Retry.READ and b"?holder=" not in request.target:
+            return self._only_reader or self._readers[self._group_of(request.first_key)]
+        return self._only_leader or self._leaders[self._group_of(request.first_key)]
+
+    def _group_of(self, key: bytes) -> int:
+        return self._groups[slot_of(key, self._hashed_part)]

@@ -16,6 +16,8 @@ from raftcache.client.transport.drivers import BLOCKING, Caller, Event, System, 
 
 RECHECK_INTERVAL_S: Final = 0.5
 """Longest wait that an interruption can leave without a wakeup."""
+MAX_WAIT_S: Final = 1.0
+"""Longest single wait for a socket, and so the time for which its timer can outlive it."""
 MAX_WAITING_THREADS: Final = 1024
 """Limits the sockets for which a client can wait at once if the loop lacks ``add_reader``."""
 BACKLOG_S: Final = 0.25
@@ -79,7 +81,12 @@ class AsyncioDriver(System):
     async def wait_for_sockets(self, sockets: Sequence[tuple[int, bool]], timeout: float) -> bool:
         loop = asyncio.get_running_loop()
         ready: asyncio.Future[bool] = loop.create_future()
-        timer = loop.call_later(timeout, _wake, ready)
+        alarm = self._alarm(loop, min(timeout, MAX_WAIT_S))
+
+        def time_out(_: object) -> None:
+            _wake(ready)
+
+        alarm.add_done_callback(time_out)
         try:
             for descriptor, write in sockets:
                 (loop.add_writer if write else loop.add_reader)(descriptor, _wake, ready, True)
@@ -91,7 +98,22 @@ class AsyncioDriver(System):
         finally:
             for descriptor, write in sockets:
                 (loop.remove_writer if write else loop.remove_reader)(descriptor)
-            timer.cancel()
+            alarm.remove_done_callback(time_out)
+
+    def _alarm(self, loop: asyncio.AbstractEventLoop, timeout: float) -> asyncio.Future[bool]:
+        """Return a future that completes after ``timeout``, or up to an eighth earlier.
+
+        Waits share it, because a timer for each is a large part of a request's cost.
+        """
+        deadline = loop.time() + timeout
+        alarm: asyncio.Future[bool] | None
+        alarm, rings_at = getattr(self._thread, "alarm", (None, 0.0))
+        is_suitable = rings_at <= deadline <= rings_at + timeout / 8
+        if alarm is None or not is_suitable or alarm.done() or alarm.get_loop() is not loop:
+            alarm = loop.create_future()
+            loop.call_later(timeout, _wake, alarm)
+            self._thread.alarm = alarm, deadline
+        return alarm
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -113,7 +113,8 @@ def block_until_ready(
 
     ``select`` is inspected on each call, because gevent and eventlet may patch it at any time.
     """
-    timeout = max(0.0, min(timeout, _MAX_WAIT_S))
+    if timeout < 0 or timeout > _MAX_WAIT_S:
+        timeout = max(0.0, min(timeout, _MAX_WAIT_S))
     if hasattr(select, "poll"):
         poller = select.poll()
         for descriptor, write in sockets:
