@@ -6,15 +6,21 @@ The requests follow the endpoint declarations, so a new parameter is covered wit
 import json
 import random
 import re
+import traceback
 from collections import Counter
+from itertools import zip_longest
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
+from jepsen_like.simulation.cluster import HTTP_PORT
+from raftcache.server.http import problems
 from raftcache.server.http.endpoint import ENDPOINTS, Endpoint
 from raftcache.server.http.transport.fastpath import HttpFastPath
+from tests.support.acl.simulated_client import Client
 from tests.support.cluster.stage import Stage
-from tests.support.native.http import HttpClient, create_server
+from tests.support.native.http import HttpClient
 from tests.support.repetitions import EXAMPLES, seeds
 
 VERSION = "<version------->"
@@ -30,6 +36,7 @@ VALUES = {
     "keep_ttl": ["true", "false"],
     "encoding": ["auto", "base64"],
     "wait": ["0"],
+    "holder": ["a" * 32 + ".n1", "b" * 32 + ".n%31", "c" * 31 + ".n1"],
 }
 ODD_VALUES = [
     *("", "0", "-0", "01", "+1", "1.0", "1e3", "null", "True", "%31", "1%20", "never", "stale"),
@@ -56,12 +63,22 @@ OPERATIONS = [
     {"op": "expire", "ttl": "9h"},
     {"op": "incr", "by": 5, "max": 6},
 ]
-SERVED = [each for each in ENDPOINTS if each.plan or each.native]
+COMMANDS = [
+    ["STRLEN", "<key>"],
+    ["GET", "<key>"],
+    ["HINCRBY", "<key>c", "a", 1],
+    ["PING"],
+    ["X"],
+    [],
+]
+SERVED = [each for each in ENDPOINTS if each.plan]
 
 
 def body_for(rng: random.Random, endpoint: Endpoint) -> str:
     if endpoint.path == "/v1/batch/get":
         return json.dumps({"keys_base64": rng.choices(["YQ==", "Yg=="], k=rng.randrange(3))})
+    if endpoint.path == "/v1/commands":
+        return json.dumps(rng.choice(COMMANDS))
     if endpoint.path != "/v1/batch":
         return rng.choice(["5", "5", "", "text", "x" * 9000, "y" * 20_000])
     atomic = rng.random() < 0.4
@@ -108,7 +125,7 @@ class Side:
 
     def __init__(self, native: bool) -> None:
         self.stage = Stage(durable=False, size=1, groups=3, native=native)
-        self.server = create_server(self.stage, native)
+        self.server = Client(self.stage, port=HTTP_PORT).connection.server
 
     def converse(self, chunks: list[tuple[str, int]]) -> list[object]:
         """Send each chunk in two parts. Return the responses, the metrics and the memory in use."""
@@ -151,6 +168,9 @@ def test_fast_path_responds_like_aiohttp(seed: int, monkeypatch: pytest.MonkeyPa
         return planned
 
     monkeypatch.setattr(HttpFastPath, "_plan", count_plan)
+    errors = list[str]()
+    log = SimpleNamespace(exception=lambda *_, **__: errors.append(traceback.format_exc()))
+    monkeypatch.setattr(problems, "_log", log)
     rng = random.Random(seed)
     sides = Side(native=True), Side(native=False)
     for number in range(3 * EXAMPLES):
@@ -162,5 +182,9 @@ def test_fast_path_responds_like_aiohttp(seed: int, monkeypatch: pytest.MonkeyPa
             chunks.append((text, rng.choice([0, 0, 0, len(text) - 1, rng.randrange(len(text))])))
         chunks.append((f"GET /v1/keys/k{number:04} HTTP/1.1\r\nHost: localhost\r\n\r\n", 0))
         fast, complete = (side.converse(chunks) for side in sides)
-        assert fast == complete, [(text[:600], split) for text, split in chunks]
+        assert not errors, errors[0]
+        for lines in zip_longest(fast, complete):
+            if lines[0] != lines[1]:  # pytest would take minutes to explain an assertion
+                sent = [(text[:600], split) for text, split in chunks]
+                pytest.fail(f"{lines[0]!r:.300} is not {lines[1]!r:.300} after {sent}")
     assert outcomes[True] > EXAMPLES and outcomes[False]

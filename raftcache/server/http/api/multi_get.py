@@ -1,19 +1,23 @@
 """``POST /v1/batch/get``: many values in one response, without an object or an encoding per key."""
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated, Any, Final
 
 import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.ops import Get, Result, Status
 from raftcache.cache.result_size import trim_results
 from raftcache.cache.result_views import LeaseGrant
 from raftcache.config.limits import Limits
 from raftcache.server.http.api.leases import HolderId, format_grant, lease_requests
 from raftcache.server.http.api.operations import Base64
+from raftcache.server.http.call import CALL, Call
 from raftcache.server.http.endpoint import EXAMPLE_KEY, Content, endpoint
+from raftcache.server.http.planning import FollowUp, Plan, carry_out
 from raftcache.server.http.problems import (
     BODY_PROBLEMS,
     OPERATION_PROBLEMS,
@@ -23,15 +27,10 @@ from raftcache.server.http.problems import (
     problem_for_result,
 )
 from raftcache.server.http.query import TimeoutQuery, check_key
-from raftcache.server.http.request import (
-    context_of,
-    read_json,
-    reject_if_revoked,
-    require_on_keys,
-    server_of,
-)
-from raftcache.server.http.results import execute_batch
+from raftcache.server.http.request import context_of, read_json, require_json
+from raftcache.server.http.responses import Reply, response_of
 from raftcache.server.http.validation import describe_json_error
+from raftcache.server.net.memory_budget import ACCOUNTING_BYTES
 
 MAX_KEYS: Final = 1024
 _LENGTHS_WITHOUT_VALUE: Final = {Status.NOT_FOUND: None, Status.RESPONSE_TOO_LARGE: -1}
@@ -58,9 +57,20 @@ class GetManyQuery(TimeoutQuery, frozen=True):
 _decode: Final = msgspec.json.Decoder(KeyList).decode
 
 
+def _plan(call: Call, query: GetManyQuery) -> Plan:
+    require_json(call)
+    keys = _parse(call.body, call.connection.server.limits)
+    call.require_on_keys("get", keys)
+    if query.holder:
+        ops = lease_requests(call, keys, query.holder)
+        return Plan(ops, _render_now_or_in_turn, needs_task=True)
+    return Plan([*map(Get, keys)], _render_now_or_in_turn)
+
+
 @endpoint(
     "getMany",
     "POST /v1/batch/get",
+    plan=_plan,
     native="parse_http add_reads put_values",
     acl_command="get",
     any_database=True,
@@ -94,20 +104,38 @@ async def get_many(request: web.Request, query: GetManyQuery) -> web.Response:
     With `holder`, `leases` also has an item per key: `null`, or an array of the values of
     `Raftcache-Lease`, the version and the TTL in milliseconds (-1 for none).
     """
-    server = server_of(request)
-    keys = _parse(await read_json(request, query, ("get",)), server.limits)
-    if server.service.tick.exhausted:
-        await server.service.tick.pause()
-    require_on_keys(request, "get", keys)
-    ops = lease_requests(request, keys, query.holder) if query.holder else [*map(Get, keys)]
-    results = await execute_batch(request, context_of(request, query), ops)
-    if server.service.tick.exhausted:
-        await server.service.tick.pause()
-    reject_if_revoked(request)
+    call = request[CALL]
+    call.query = query
+    call.body = await read_json(request, query, ("get",))
+    tick = call.connection.server.service.tick
+    if tick.exhausted:
+        await tick.pause()
+    plan = _plan(call, query)
+    call.body = b""
+    call.context = context_of(request, query)
+    return response_of(await carry_out(call, plan))
+
+
+def _render_now_or_in_turn(call: Call, results: Sequence[Result]) -> Reply | FollowUp:
+    if total_value_bytes(results) < ACCOUNTING_BYTES:
+        return _render_values(call, results)
+    return partial(_render_in_turn, call, results)
+
+
+async def _render_in_turn(call: Call, results: Sequence[Result]) -> Reply:
+    await call.connection.account.take_turn()
+    tick = call.connection.server.service.tick
+    if tick.exhausted:
+        await tick.pause()
+    return _render_values(call, results)
+
+
+def _render_values(call: Call, results: Sequence[Result]) -> Reply:
+    call.reject_if_revoked()
     if (failure := failure_of(results)) is not None:
         raise problem_for_result(failure)
-    returned = trim_results(results, server.limits.max_response_bytes)
-    return web.Response(headers=_HEADERS, body=_render(returned, leases=bool(query.holder)))
+    returned = trim_results(results, call.connection.server.limits.max_response_bytes)
+    return 200, _HEADERS, _render(returned, leases=bool(call.query.holder))
 
 
 def _parse(body: bytes, limits: Limits) -> list[bytes]:

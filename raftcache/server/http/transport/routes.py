@@ -6,6 +6,7 @@ order, TTLs and tokens clients send, an endpoint has at most a few hundred shape
 their shortcuts needs no eviction.
 """
 
+import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -46,6 +47,8 @@ class Parameter(NamedTuple):
     words: tuple[bytes, ...] = ()
     """At most 2. A parameter with words has no negative numbers."""
     meanings: tuple[object, ...] = ()
+    match: Callable[[str], object] | None = None
+    """Validates a text, which has the state of a positive number. A route has at most one."""
 
 
 class Shortcut(NamedTuple):
@@ -84,8 +87,9 @@ class Shortcuts(dict[int, bytes | None]):
         if not (is_plain and self._has_plain_requests):
             return _PLANNED
         kind = ENDPOINTS.index(endpoint)
-        if endpoint.plan is None:
+        if endpoint is multi_get.get_many:  # C reads the keys from the body
             return bytes(Shortcut(kind))
+        assert endpoint.plan is not None
         no_connection: Any = None
         call = Call(no_connection, endpoint, CIMultiDictProxy(CIMultiDict()))
         try:
@@ -125,13 +129,14 @@ class Route(NamedTuple):
     max_planned_bytes: int
     query_type: type
     check: Callable[..., bool]
-    plan: Callable[..., object] | None
+    plan: Callable[..., object]
 
 
 def parameters_of(endpoint: Endpoint, max_timeout_s: float) -> tuple[Parameter, ...]:
     query: Any = msgspec.inspect.type_info(endpoint.query)
     timeout, *others = filter(None, (_parameter_of(x.name, x.type) for x in query.fields))
     assert timeout.name == "timeout" and len(others) < MAX_PARAMETERS
+    assert sum(each.match is not None for each in others) <= 1
     return timeout._replace(highest=int(max_timeout_s * 1000)), *others
 
 
@@ -151,6 +156,8 @@ def _parameter_of(name: str, kind: msgspec.inspect.Type) -> Parameter | None:
             ge=int(lowest), le=int(highest), gt=None, lt=None, multiple_of=None
         ):
             return Parameter(prefix, name, False, max(lowest, INT64_MIN), min(highest, INT64_MAX))
+        case msgspec.inspect.StrType(pattern=str(pattern), min_length=None, max_length=None):
+            return Parameter(prefix, name, match=re.compile(pattern).search)
         case msgspec.inspect.BoolType():
             return Parameter(prefix, name, words=(b"false", b"true"), meanings=(False, True))
         case msgspec.inspect.LiteralType(values=(str(first), str(second))):
