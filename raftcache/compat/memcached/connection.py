@@ -281,13 +281,12 @@ class MemcachedConnection(ClientConnection):
         """Return whether a command of an authenticated client may be a text login."""
         if command.args[:1] != [b"set"] or command.frame or not self.access.current:
             return False
-        has_login_key = command.args[1:2] == [LOGIN_KEY]
-        if command is self._not_a_login or (self.has_stored and not has_login_key):
+        key = b"".join(command.args[1:2])
+        if command is self._not_a_login or not self.may_be_login(key, command.value):
             return False
-        name, space, _ = command.value.partition(b" ")
-        user = self.access.users.get(name)
+        user = self.access.users.get(command.value.partition(b" ")[0])
         # For a user that takes any password, a value such as "default theme" would be lost.
-        if user is not None and space and (has_login_key or not user.no_password):
+        if user is not None and (key == LOGIN_KEY or not user.no_password):
             return True
         self.has_stored = True
         return False

@@ -111,13 +111,10 @@ static ParseOutcome parse_write(const FastPath *fastpath, Input *input, Input *l
     return input->pos[-2] == '\r' && input->pos[-1] == '\n' ? PARSED : FALLBACK;
 }
 
-/* Return whether Python must decide if ``op`` is a login, whose value has a space (see ``_resembles_login``). */
-static bool may_be_login(Client *client, const Operation *op)
+bool may_be_login(Client *client, Span key, Span value)
 {
-    if (op->code != SET || op->condition != ALWAYS)
-        return false;
-    bool is_candidate = !client->has_stored || same_spans(op->key, text_span("login"));
-    if (is_candidate && memchr(op->value.data, ' ', op->value.length) != NULL)
+    bool may_log_in = !client->has_stored || same_spans(key, text_span("login"));
+    if (may_log_in && memchr(value.data, ' ', value.length) != NULL)
         return true;
     client->has_stored = true;
     return false;
@@ -143,7 +140,8 @@ ParseOutcome parse_memcached(const FastPath *fastpath, Input *input, Pipeline *p
     Operation op = {.code = VERBS[kind].code, .condition = VERBS[kind].condition};
     ParseOutcome outcome = op.code == GET ? parse_get_keys(fastpath, &line, pipeline)
                                           : parse_write(fastpath, input, &line, &op, &noreply);
-    if (outcome == PARSED && may_be_login(pipeline->client, &op))
+    bool is_set = outcome == PARSED && op.code == SET && op.condition == ALWAYS;
+    if (is_set && may_be_login(pipeline->client, op.key, op.value))
         return FALLBACK;
     if (outcome == PARSED && op.code != GET)
         outcome = add_operation(fastpath, pipeline, &op);

@@ -23,6 +23,9 @@ extern const Verb VERBS[];
 /* Number of counters: one per command kind, then one per combination of kind and status. */
 #define MEMCACHED_COUNTERS (MEMCACHED_COMMANDS * (1 + NATIVE_STATUSES))
 
+/* See ``Client.may_be_login`` in ``_core.pyi``. */
+bool may_be_login(Client *client, Span key, Span value);
+
 /* Parse one command, and add it to the pipeline. */
 ParseOutcome parse_memcached(const FastPath *fastpath, Input *input, Pipeline *pipeline);
 
