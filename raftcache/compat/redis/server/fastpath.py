@@ -69,7 +69,6 @@ class RedisFastPath(FastPath):
         "max_memory_clients": "Limits.max_command_bytes",
         "max_response_bytes": "_LargeTransaction.execute _run_in_chunks Limits.max_payload_bytes",
         "max_value_bytes": "Limits.max_payload_bytes",
-        "memory": "Session.charge_reply",
         "sliced": "_LargeTransaction.execute",
         "_shared": "Backend.shared",
         "traces": "SlowLog.__init__",
