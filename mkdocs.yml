@@ -103,7 +103,6 @@ nav:
   - Contributing:
       - Contributing: development/contributing.md
       - Code layout: development/code-layout.md
-      - C shortcuts: development/shortcuts.md
       - Simulator: development/simulator.md
       - Benchmarking: development/benchmarking.md
       - Formats and releases: development/formats.md

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from raftcache.cache import Machine
+from raftcache.cache.command_batch import LIGHT
 from raftcache.cache.engine.registry import OPERATIONS
 from raftcache.cache.engine.transaction import Transaction
 from raftcache.cache.keyspace.store import Cache
-from raftcache.cache.ops import Configure
+from raftcache.cache.ops import Check, Configure, Inspect
 from raftcache.compat.memcached.connection import COMMANDS, Call
 from raftcache.compat.memcached.fastpath import MemcachedFastPath
-from raftcache.compat.redis.commands import Args
 from raftcache.compat.redis.commands.spec import TABLE, CommandSpec
 from raftcache.compat.redis.evaluation.overlay import Overlay
 from raftcache.compat.redis.server import dispatch
@@ -51,23 +51,22 @@ SETTINGS = Settings.model_fields.keys() - AMBIGUOUS
 
 STATE = {
     # C applies these.
-    *("changes", "clock_origin_ms", "found", "key", "meter", "now_ms", "resp3", "size", "table"),
-    *("protected", "scope"),
+    *("changes", "clock_origin_ms", "meter", "size", "table", "protected", "scope"),
     # These affect only operations that fall back to Python.
-    *("command_events", "events", "notifies", "seed", "stored_key"),
+    *("command_events", "events", "notifies", "seed"),
     *("long_replies", "reader", "refresh_leases"),
     # These belong to splits, policy changes and ``Clear``, which have no shortcut.
     *("arc", "changes_known_from", "discarded", "next_rule", "outgoing", "rule"),
 }
-"""The state that any operation or command on a collection may use."""
+"""The state that any operation may use."""
 KNOWN_TO_C = {
     "colocate_prefixes": "Cache.divide",
     "evicts_near_keys": "Cache._set_near_prefixes",
-    "max_value_bytes": "_execute _execute_many",
+    "in_version_6": "Machine._execute Transaction._evaluate Cache._size_ghosts",
     "policy": "Cache.clear",
     "reply_bytes": "charge_entry entry_has_capacity",
+    "sessions": "Machine._execute",
     "shortcuts": "Cache.native",
-    "value_bytes": "_execute _execute_many",
 }
 """The settings of the state machine, and the functions whose use of them C applies or avoids."""
 
@@ -131,7 +130,7 @@ def test_http_fast_path_knows_the_settings_and_counters() -> None:
 def test_redis_fast_path_knows_the_settings_and_counters() -> None:
     stage, server = resp.shared_server(True)
     rules: Rules = [
-        *((spec, spec.handler) for spec in TABLE.values() if spec.native and not spec.kind),
+        *((spec, spec.handler) for spec in TABLE.values() if spec.native),
         (dispatch.plan, dispatch.plan),
     ]
     holders = server.backend, server.context, server.counters
@@ -153,16 +152,16 @@ def test_state_machine_shortcuts_know_the_settings_and_counters() -> None:
     machine = Machine()
     rules: Rules = [
         *((spec, spec.function) for spec in OPERATIONS.values() if spec.native),
-        *((x, (x.handler, x.parse)) for x in TABLE.values() if x.native and x.kind),
+        *((Machine._execute, OPERATIONS[kind].function) for kind in (*LIGHT, Inspect, Check)),
         (Machine._execute, Machine._execute),
         (Transaction._evaluate, Transaction._evaluate),
-        (Overlay._evaluate, Overlay._evaluate_one),
+        (Machine._execute, Overlay._evaluate_one),
     ]
-    names = attributes(machine, machine.cache, Args)
+    names = attributes(machine, machine.cache)
     names |= {*Configure.__struct_fields__, *WorkLimits._fields}
     unknown = {
         (name, function): users
-        for (name, function), users in find_uses(rules, names - STATE, [Cache, Args]).items()
+        for (name, function), users in find_uses(rules, names - STATE, [Cache]).items()
         if function not in KNOWN_TO_C.get(name, "").split() and not function.endswith(".__init__")
     }
     reject(unknown, "KNOWN_TO_C")

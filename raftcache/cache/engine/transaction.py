@@ -408,7 +408,7 @@ def touch_aborted(cache: Cache, op: Atomic, result: Result) -> None:
         cache.touch(key for part in op.ops for key in keys_used(part))
 
 
-# native="evaluate_atomic step_atomic"
+# native="evaluate_atomic"
 def evaluate(
     transaction: Transaction,
     op: Atomic,

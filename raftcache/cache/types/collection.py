@@ -7,11 +7,11 @@ store collections in a more compact form (see ``native/storage/packed.h``).
 """
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
+from typing import Any, ClassVar, Final
 
 import msgspec
 
-from raftcache.cache.types.btree import Elements, walk
+from raftcache.cache.types.btree import walk
 from raftcache.cache.types.meter import charge, join_in_steps
 from raftcache.native import core
 
@@ -27,37 +27,31 @@ TYPES: Final[dict[int, type[Collection]]] = {}
 """All collection types, by type number."""
 
 
-class Collection:
+class Collection(core.Collection):
     """The base class of the collection types.
 
-    Each attribute in a subclass's ``__slots__`` holds an ``Elements`` container. The order of these
-    attributes and the type's ``number`` are part of the snapshot format and must never change.
+    A subclass names its ``parts``, which become attributes that hold ``Elements``. Their order and
+    the type's ``number`` are part of the snapshot format and must never change.
     """
 
-    __slots__: tuple[str, ...] = ()
+    __slots__ = ()
     name: ClassVar[str]
     """The type name that ``TYPE`` returns."""
     number: ClassVar[int]
+    part_names: ClassVar[tuple[str, ...]]
     queue: ClassVar[bool]
     """Whether job queues use this type, so that ``cache-*`` policies pin it unless it has a TTL."""
 
-    def __init_subclass__(cls, name: str, number: int, queue: bool = False) -> None:
+    def __init_subclass__(cls, name: str, number: int, parts: str, queue: bool = False) -> None:
         cls.name = name
         cls.number = number
         cls.queue = queue
+        cls.part_names = tuple(parts.split())
         if TYPES.setdefault(number, cls) is not cls:
             raise ValueError(
                 f"{name}: type number {number} is already used by {TYPES[number].name}"
             )
-        core.declare_collection(cls, number, queue, [vars(cls)[each] for each in cls.__slots__])
-
-    def __init__(self) -> None:
-        for slot in self.__slots__:
-            setattr(self, slot, Elements())
-
-    def __len__(self) -> int:
-        """Return the number of members."""
-        raise NotImplementedError
+        core.declare_collection(cls, number, queue, cls.part_names)
 
     def __eq__(self, other: object) -> bool:
         return type(other) is type(self) and pack(self) == pack(other)
@@ -67,55 +61,19 @@ class Collection:
     def __repr__(self) -> str:
         return f"{type(self).__name__}{[part.items(0, 8) for part in self.parts]}"
 
-    @property
-    def exists(self) -> bool:
-        """Whether to keep the key. As in Redis, only a stream may be empty."""
-        return len(self) > 0
-
     def encoding(self) -> str:
         """Return the encoding that Redis would use (``OBJECT ENCODING``)."""
         raise NotImplementedError
 
-    @property
-    def parts(self) -> list[Elements]:
-        return [getattr(self, slot) for slot in self.__slots__]
-
-    if TYPE_CHECKING:  # ``declare_collection`` defines these in each subclass
-
-        @property
-        def size(self) -> int:
-            """Size in bytes, as counted toward the memory budget.
-
-            It approximates the memory that the table allocates, but depends only on the elements,
-            because all replicas must evict the same entries.
-            """
-
-        @property
-        def changed(self) -> bool:
-            """Whether the collection has been modified since it was created or copied."""
-
-        @property
-        def origin(self) -> bytes | None:
-            """The key whose stored value the splices apply to, or None if untracked."""
-
-        def copy(self) -> Self:
-            """Return an independent copy in constant time."""
-
-        def tracked(self, key: bytes, /) -> Self:
-            """Return a copy of the collection at ``key`` that records its changes as splices."""
-
-        def splices(self, origin: bytes | None, /) -> tuple[bytes, ...]:
-            """Return the changes since the value at ``origin``, or since an empty one for None."""
-
     def patch(self, splices: Sequence[bytes]) -> None:
         """Apply the result of ``splices``, or raise ``ValueError`` if it is malformed."""
-        for slot, each in zip(self.__slots__, splices, strict=True):
+        for part, each in zip(self.parts, splices, strict=True):
             count = _PATCHED_SPLICES if len(each) <= _PACKED_BYTES else 4  # elements may be large
             start = 0
-            offset = getattr(self, slot).patch(each, 0, count) if each else 0
+            offset = part.patch(each, 0, count) if each else 0
             while offset < len(each):
                 charge(count, offset - start)
-                start, offset = offset, getattr(self, slot).patch(each, offset, count)
+                start, offset = offset, part.patch(each, offset, count)
 
 
 def length_of(value: Value) -> int:
@@ -158,7 +116,7 @@ def append_chunk(collection: Collection | None, chunk: Chunk) -> Collection:
     """Append a chunk to ``collection`` or to a new one. Raise ``ValueError`` if it is invalid."""
     number, index, keys, values = chunk
     kind = TYPES.get(number)
-    if kind is None or not 0 <= index < len(kind.__slots__) or len(keys) != len(values):
+    if kind is None or not 0 <= index < len(kind.part_names) or len(keys) != len(values):
         raise ValueError(f"invalid chunk in a serialized collection (type number {number})")
     collection = kind() if collection is None else collection
     if type(collection) is not kind:

@@ -7,10 +7,10 @@ from raftcache.cache.types.collection import Collection
 from raftcache.cache.types.member_map import HASH_BYTES, MemberMap
 
 
-class Hash(MemberMap, Collection, name="hash", number=1):
+class Hash(MemberMap, Collection, name="hash", number=1, parts="small large"):
     """A hash."""
 
-    __slots__ = ("small", "large")  # noqa: RUF023, the order in snapshots
+    __slots__ = ()
     max_small_members = 512
 
     def field_at(self, rank: int) -> bytes:

@@ -8,6 +8,8 @@ valid on any node.
 
 A page cannot end between equal hashes. Collections move between groups and clusters, so the hash
 has no seed. It is cryptographic instead: each member with a given hash takes 2**48 attempts.
+
+``native/storage/members.c`` finds, adds and removes single members.
 """
 
 from collections.abc import Iterator, Mapping
@@ -17,6 +19,7 @@ from typing import ClassVar, Final
 
 from raftcache.cache.types.btree import Element, Elements, walk
 from raftcache.cache.types.runs import append_in_runs, paced, sort_in_runs
+from raftcache.native import core
 
 HASH_BYTES: Final = 6
 """Cursors must be exact as Lua and JavaScript numbers."""
@@ -51,7 +54,7 @@ def page(elements: Elements, cursor: int, count: int) -> tuple[list[Element], in
     return found, 0
 
 
-class MemberMap:
+class MemberMap(core.MemberMap):
     """A mixin that stores the members of a hash or set in either ``small`` or ``large``."""
 
     __slots__ = ()
@@ -61,55 +64,15 @@ class MemberMap:
     """Members by ``scan_key``."""
     max_small_members: ClassVar[int]
 
-    def __len__(self) -> int:
-        return len(self.small) + len(self.large)
-
     def encoding(self) -> str:
         return "hashtable" if self.large else "listpack"
-
-    def get(self, member: bytes) -> bytes | None:
-        if self.large:
-            return self.large.get(scan_key(member))
-        rank = self.small.find(member)
-        return None if rank < 0 else self.small.at(rank)[1]
-
-    def has(self, member: bytes) -> bool:
-        """Return whether a member exists, without copying its value."""
-        return self.large.has(scan_key(member)) if self.large else self.small.find(member) >= 0
-
-    def put(self, member: bytes, value: bytes = b"") -> bool:
-        """Add a member or update its value. Return whether the member is new."""
-        small = self.small
-        if not self.large and len(member) <= SMALL_BYTES >= len(value):
-            if (rank := small.find(member)) >= 0:
-                small.replace(rank, member, value)
-                return False
-            if len(small) < self.max_small_members:
-                small.insert(len(small), member, value)
-                return True
-        if small:
-            self._fill_large(dict(small.items()))
-            small.delete(0, len(small))
-        return self.large.assign(scan_key(member), value)
-
-    def discard(self, member: bytes) -> bool:
-        """Remove a member. Return whether it existed."""
-        if self.large:
-            return self.large.discard(scan_key(member))
-        rank = self.small.find(member)
-        if rank >= 0:
-            self.small.delete(rank, rank + 1)
-        return rank >= 0
 
     def fill(self, members: Mapping[bytes, bytes]) -> None:
         """Populate an empty collection with ``members``."""
         lengths = map(len, chain(members, members.values()))
         if len(members) <= self.max_small_members and max(lengths, default=0) <= SMALL_BYTES:
             self.small.extend(list(members), list(members.values()))
-        else:
-            self._fill_large(members)
-
-    def _fill_large(self, members: Mapping[bytes, bytes]) -> None:
+            return
         keys = sort_in_runs([*map(scan_key, paced(members))])
         append_in_runs(self.large, keys, (members[key[HASH_BYTES:]] for key in keys))
 

@@ -24,10 +24,10 @@ def _decode_number(element: Element) -> Element:
     return b"%d" % (int.from_bytes(element[0]) - 2**63), b""
 
 
-class Set(MemberMap, Collection, name="set", number=3):
+class Set(MemberMap, Collection, name="set", number=3, parts="small large numbers"):
     """A set. A small set of only integers is stored in ``numbers``, like an intset in Redis."""
 
-    __slots__ = ("small", "large", "numbers")  # noqa: RUF023, their order is in snapshots
+    __slots__ = ()
     numbers: Elements
     max_small_members = 128
 
@@ -43,9 +43,6 @@ class Set(MemberMap, Collection, name="set", number=3):
             new.fill(unique)
         return new
 
-    def __len__(self) -> int:
-        return len(self.small) + len(self.large) + len(self.numbers)
-
     def __contains__(self, member: bytes) -> bool:
         return self.has(member)
 
@@ -54,31 +51,6 @@ class Set(MemberMap, Collection, name="set", number=3):
 
     def encoding(self) -> str:
         return "intset" if self.numbers else super().encoding()
-
-    def get(self, member: bytes) -> bytes | None:
-        return b"" if self.has(member) else None
-
-    def has(self, member: bytes) -> bool:
-        if not self.numbers:
-            return super().has(member)
-        key = _number_key(member)
-        return key is not None and self.numbers.has(key)
-
-    def put(self, member: bytes, value: bytes = b"") -> bool:
-        numbers = self.numbers
-        if not (self.small or self.large):
-            key = _number_key(member)
-            if key is not None and (len(numbers) < MAX_INTSET_ENTRIES or member in self):
-                return numbers.assign(key)
-            self.fill(dict(self.items()))
-            numbers.delete(0, len(numbers))
-        return super().put(member)
-
-    def discard(self, member: bytes) -> bool:
-        if not self.numbers:
-            return super().discard(member)
-        key = _number_key(member)
-        return key is not None and self.numbers.discard(key)
 
     def at(self, rank: int) -> Element:
         return _decode_number(self.numbers.at(rank)) if self.numbers else super().at(rank)

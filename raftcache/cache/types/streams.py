@@ -87,23 +87,22 @@ class PendingEntry(NamedTuple):
     deliveries: int
 
 
-class Stream(Collection, name="stream", number=5, queue=True):
+class Stream(
+    Collection,
+    name="stream",
+    number=5,
+    parts="header entries groups consumers pending owned",
+    queue=True,
+):
     """A stream. Unlike other collections, it can exist while empty."""
 
-    __slots__ = ("header", "entries", "groups", "consumers", "pending", "owned")  # noqa: RUF023
+    __slots__ = ()
     header: Elements
     entries: Elements
     groups: Elements
     consumers: Elements
     pending: Elements
     owned: Elements
-
-    def __len__(self) -> int:
-        return len(self.entries)
-
-    @property
-    def exists(self) -> bool:
-        return len(self.header) > 0
 
     def encoding(self) -> str:
         return "stream"
@@ -140,12 +139,6 @@ class Stream(Collection, name="stream", number=5, queue=True):
 
     def id_at(self, rank: int) -> int:
         return unpack_id(self.entries.keys(rank, rank + 1)[0])
-
-    def add(self, entry_id: int, fields: Sequence[bytes]) -> None:
-        """Append an entry and update the header. ``entry_id`` must be greater than ``last_id``."""
-        _, deleted, added = self.read_header()
-        self.append(entry_id, fields)
-        self.write_header(StreamHeader(entry_id, deleted, added + 1))
 
     def append(self, entry_id: int, fields: Sequence[bytes]) -> None:
         """Append an entry without updating the header."""

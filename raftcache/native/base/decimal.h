@@ -12,7 +12,7 @@ static inline bool is_digit(uint8_t byte)
 /* Parse all of ``text`` as an unsigned number of at most 18 digits without leading zeros. Returns false if invalid. */
 bool parse_decimal(Span text, int64_t *number);
 
-/* Parse a signed 64-bit integer in canonical decimal form, like ``integers.parse_integer``. */
+/* Parse a signed 64-bit integer in canonical decimal form, like Redis's ``string2ll``. */
 bool parse_int64(Span text, int64_t *number);
 
 /* Append a number. Returns false if out of memory. */

@@ -6,9 +6,11 @@
 
 // clang-format off
 #define FIELD_NAMES(X) \
-    X(args) X(at_ms) X(before) X(bound) X(by) X(condition) X(edits) X(encoding) X(flags) X(get) X(is_access) \
-    X(keep_ttl) X(key) X(kind) X(match) X(name) X(number) X(parts) X(resp2) X(source) X(splices) X(status) X(step) \
-    X(token) X(ttl_ms) X(value) X(version) X(versions)
+    X(_can_refer) X(_fetch) X(_rebuild) X(_rejection) \
+    X(args) X(at_ms) X(before) X(bound) X(budget) X(by) X(condition) X(cost) \
+    X(edits) X(encoding) X(entry) X(entry_bytes) X(evaluate) X(flags) X(get) X(is_access) X(keep_ttl) X(keeps_lease) \
+    X(key) X(kind) X(match) X(name) X(number) X(parts) X(pinned_bytes) X(resp2) X(source) X(splices) X(status) X(step) \
+    X(token) X(ttl_ms) X(unclassified_bytes) X(undo) X(value) X(version) X(versions)
 // clang-format on
 
 #define DECLARE_NAME(name) PyObject *name;

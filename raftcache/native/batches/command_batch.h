@@ -174,8 +174,9 @@ typedef struct {
     uint16_t parts;
     uint8_t code, condition, group;
     bool resp2, is_inspect, is_check, no_touch, has_bound, keep_ttl;
-    /* The field ``get``, and whether a number is out of range. A ``Record`` has neither. */
-    bool returns_old, is_invalid;
+    /* The field ``get``, whether a number is out of range, and whether ``bound`` holds a number above ``INT64_MAX``.
+     * A ``Record`` has none of them. */
+    bool returns_old, is_invalid, is_bound_unsigned;
     /* Whether the operation is or contains a Redis command or script (``registry.needs_evaluation``). */
     bool evaluated;
     /* Whether the operations that it contains belong to several groups. */

@@ -1,56 +1,42 @@
-/* The common forms of the hash, list, set, sorted set and stream commands that job queues and
- * session stores use most.
+/* The Redis commands that are written in C, because queues, sessions and rate limits use them at high rates.
  *
- * A collection consists of several B+ trees, its "parts". ``compat.redis.commands`` defines the
- * commands' behavior and what each tree holds. The functions here modify the trees of a private copy, which
- * ``storage/collections.h`` provides.
- *
- * Each function adds to ``Call.cost`` about the CPU cost that ``Elements`` counts when Python runs the same command. */
+ * They have no Python implementation. ``compat.redis.commands`` declares them, and ``_core.pyi`` specifies the
+ * functions with which it calls them. ``call.h`` describes how one is written. */
 
 #pragma once
 
-#include "../storage/collections.h"
-#include "../storage/meter.h"
+#include "call.h"
 
-/* Maximum number of arguments after the key. Longer calls fall back to Python. */
+/* Maximum number of arguments after the key that the fast path parses. */
 #define MAX_ARGS 256
 
-typedef struct {
-    /* Command arguments after the key. */
-    Span args[MAX_ARGS];
-    size_t count;
-    /* The B+ trees of the key's collection, in the order of its type's ``__slots__``. */
-    Tree *parts[MAX_SLOTS];
-    uint64_t now_ms;
-    bool resp2;
-    /* Whether the command must run in Python after all, for example to report an error. */
-    bool declined;
-    Buffer reply, scratch;
-    Cost cost;
-} Call;
+/* The declared commands, by ``Record.call``. */
+extern const CallSpec *declared_calls[];
 
-static const Span NO_BYTES = {(const uint8_t *)"", 0};
+/* Return the index in ``declared_calls`` of the command with this lowercase name, or -1. */
+int find_call(Span name);
 
-enum { READS, WRITES };
+static inline bool accepts_count(const CallSpec *spec, size_t count)
+{
+    return spec->arity > 0 ? count + 2 == (size_t)spec->arity : count + 2 >= (size_t)-spec->arity;
+}
 
-typedef struct {
-    const char *name;
-    uint8_t type, effect;
-    /* Returns whether the arguments have a natively supported form. */
-    bool (*is_supported)(const Call *);
-    bool (*execute)(Call *);
-    /* Returns whether the reply is short enough for C. NULL if that does not depend on the collection. */
-    bool (*is_short)(const Call *);
-} CallSpec;
+/* Prepare a call with a tuple of bytes as its arguments. Returns false on a Python error. */
+bool begin_call(Call *call, const CallSpec *spec, PyObject *args);
 
-/* The collection commands that C implements, by ``Record.call``. */
-extern const CallSpec CALLS[];
+/* Run a prepared call on its ``parts``. Returns false after ``refuse``, and on a Python error. */
+bool run_call(Call *call);
 
-/* Return the collection command with the lowercase ``name``, or NULL if C does not implement it. */
-const CallSpec *find_call(Span name);
-
-/* Prepare a ``call`` whose arguments and parts are set. Returns false if the collection requires Python. */
-bool begin_call(Call *call, const CallSpec *spec);
+/* Encode the remaining items of the reply if they are few and short, and return whether it is complete. Also returns
+ * false on a Python error. */
+bool complete_reply(Call *call);
 
 /* Free the buffers of a call, including its reply. */
 void end_call(Call *call);
+
+PyObject *set_command_errors(PyObject *module, PyObject *args);
+PyObject *bind_command(PyObject *module, PyObject *args);
+PyObject *check_command(PyObject *module, PyObject *args);
+PyObject *run_command(PyObject *module, PyObject *args);
+
+extern PyTypeObject CommandReplyType;

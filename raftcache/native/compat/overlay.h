@@ -1,25 +1,21 @@
-/* Evaluation of common operations on an ``Overlay``. ``compat.redis.evaluation.overlay`` defines the behavior, and owns the state.
+/* The keys, the pending changes and the counters of an overlay. ``_core.pyi`` specifies the type.
  *
- * A ``Step`` buffers the changes of one operation, or of all operations of an ``Atomic``. They are applied to the
- * overlay only if every operation succeeds. Otherwise, Python evaluates the operations again, and the only trace of the
- * attempt is that their keys are in the overlay's read set. */
+ * Its Python subclass (``compat.redis.evaluation.overlay``) locates keys, decides what happens when memory is short,
+ * rolls back, and converts the changes to effects. */
 
 #pragma once
 
 #include "../base/fields.h"
 #include "../batches/command_batch.h"
 
-/* ``set_overlay_types(overlay, pending, entry, denyoom, operations)``: register the classes ``Overlay``, ``_Pending``
- * and ``Entry``, the names of the commands that need memory, and the operation types in the order of ``op_layouts``. */
 PyObject *set_overlay_types(PyObject *module, PyObject *args);
 
-/* Return the class of the operations with ``code``, which must be in ``op_layouts``. */
+/* Return the class of the operations with ``code``, which is basic or a call. */
 PyObject *operation_type(Opcode code);
 
-/* ``evaluate(overlay, op)``: like ``Overlay.evaluate``. Returns None if the operation requires Python. */
-PyObject *evaluate_on_overlay(PyObject *module, PyObject *const *args, Py_ssize_t count);
+/* Return ``overlay.evaluate(op)``, without calling Python if possible. Returns NULL on a Python error. */
+PyObject *evaluate_on_overlay(PyObject *overlay, PyObject *op);
 
-/* ``change_of(key, stored, pending, base, time_ms)``: build the ``ops.Change`` that logs a key's uncommitted state,
- * like ``Overlay._change_of``. Only the overlay of a single group may use this. Returns None to fall back to Python:
- * for a deletion, a string that is partly overwritten or refers to a stored value, and a large collection. */
-PyObject *change_of(PyObject *module, PyObject *const *args, Py_ssize_t count);
+PyObject *change_collection_function(PyObject *module, PyObject *const *args, Py_ssize_t count);
+
+extern PyTypeObject OverlayType;

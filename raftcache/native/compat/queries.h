@@ -1,4 +1,4 @@
-/* The ``QueryShortcut`` for the read-only commands of ``commands.c``. ``execute.query`` defines the behavior. */
+/* The ``QueryShortcut`` for the read-only commands of ``commands.c``. It serves successful calls with short replies. */
 
 #pragma once
 

@@ -1,8 +1,7 @@
 #include "replies.h"
 
 #include "../base/decimal.h"
-
-#include <math.h>
+#include "../base/doubles.h"
 
 typedef struct {
     PyObject_HEAD
@@ -47,19 +46,25 @@ static void reply_encoder_dealloc(ReplyEncoder *self)
     Py_TYPE(self)->tp_free((PyObject *)self);
 }
 
-static bool put_bulk_string(Buffer *out, const char *data, size_t length)
+bool put_numbered(Buffer *out, const char *marker, int64_t number)
 {
-    return put_text(out, "$") && put_decimal(out, length) && put_text(out, "\r\n") && put_bytes(out, data, length)
+    return put_bytes(out, marker, 1) && put_signed_decimal(out, number) && put_text(out, "\r\n");
+}
+
+bool put_bulk_string(Buffer *out, Span text)
+{
+    return put_numbered(out, "$", (int64_t)text.length) && put_bytes(out, text.data, text.length)
         && put_text(out, "\r\n");
 }
 
-/* Append a RESP double whose value is an integer, which is true of most sorted set scores. */
-static bool put_integral_double(Buffer *out, long long number, bool resp3)
+bool put_double(Buffer *out, double number, bool resp3)
 {
-    if (resp3)
-        return put_text(out, ",") && put_signed_decimal(out, number) && put_text(out, "\r\n");
-    char text[24];
-    return put_bulk_string(out, text, (size_t)snprintf(text, sizeof text, "%lld", number));
+    char digits[DOUBLE_TEXT_BYTES];
+    Span text = format_double(number, digits);
+    if (text.length == 0)
+        return false;
+    return resp3 ? put_text(out, ",") && put_bytes(out, text.data, text.length) && put_text(out, "\r\n")
+                 : put_bulk_string(out, text);
 }
 
 static bool push_items(ReplyEncoder *self, PyObject *items)
@@ -74,22 +79,18 @@ static bool push_items(ReplyEncoder *self, PyObject *items)
 static bool put_item(ReplyEncoder *self, Buffer *out, PyObject *item)
 {
     if (PyBytes_CheckExact(item))
-        return put_bulk_string(out, PyBytes_AS_STRING(item), (size_t)PyBytes_GET_SIZE(item));
+        return put_bulk_string(out, (Span){(const uint8_t *)PyBytes_AS_STRING(item), (size_t)PyBytes_GET_SIZE(item)});
     if (item == Py_None)
         return put_text(out, self->resp3 ? "_\r\n" : "$-1\r\n");
     if (PyList_CheckExact(item) || PyTuple_CheckExact(item))
-        return put_text(out, "*") && put_decimal(out, (uint64_t)Py_SIZE(item)) && put_text(out, "\r\n")
-            && push_items(self, item);
+        return put_numbered(out, "*", Py_SIZE(item)) && push_items(self, item);
     if (PyLong_CheckExact(item)) {
         int overflow;
         long long number = PyLong_AsLongLongAndOverflow(item, &overflow);
         if (!overflow)
-            return put_text(out, ":") && put_signed_decimal(out, number) && put_text(out, "\r\n");
-    } else if (PyFloat_CheckExact(item)) {
-        double number = PyFloat_AS_DOUBLE(item);
-        if (fabs(number) <= 0x1p62 && number == (double)(long long)number && (number != 0 || !signbit(number)))
-            return put_integral_double(out, (long long)number, self->resp3);
-    }
+            return put_numbered(out, ":", number);
+    } else if (PyFloat_CheckExact(item))
+        return put_double(out, PyFloat_AS_DOUBLE(item), self->resp3);
     PyObject *args[] = {item, self->resp3 ? Py_True : Py_False}, *text, *items;
     PyObject *opened = PyObject_Vectorcall(self->open, args, 2, NULL);
     bool ok = opened != NULL && PyArg_ParseTuple(opened, "SO", &text, &items)

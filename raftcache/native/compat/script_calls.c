@@ -41,9 +41,7 @@ static PyObject *evaluate_called(PyObject *overlay, Operation op, PyObject *comm
 {
     PyObject *key = called_key(PyList_GET_ITEM(command, index), database);
     PyObject *object = key == NULL ? NULL : called_operation(op, key, command);
-    PyObject *result = object == NULL ? NULL : evaluate_on_overlay(NULL, (PyObject *[]){overlay, object}, 2);
-    if (result == Py_None)
-        Py_SETREF(result, PyObject_CallMethod(overlay, "evaluate", "O", object));
+    PyObject *result = object == NULL ? NULL : evaluate_on_overlay(overlay, object);
     Py_XDECREF(key);
     Py_XDECREF(object);
     return result;

@@ -11,7 +11,7 @@
 /* The integer fields of ``ops.Change``. */
 enum { CHANGE_BEFORE, CHANGE_STEP, CHANGE_TTL, CHANGE_KIND, CHANGE_AT, CHANGE_FLAGS, CHANGE_TOKEN, CHANGE_NUMBERS };
 
-PyObject *change_type;
+static PyObject *change_type;
 
 PyObject *set_change_type(PyObject *module, PyObject *type)
 {

@@ -8,10 +8,7 @@
 /* Larger effects fall back to Python, which can be suspended. */
 #define MAX_EFFECTS_SPLICE_BYTES (1024 * 1024)
 
-/* The Python class ``ops.Change``, or NULL before ``set_change_type``. */
-extern PyObject *change_type;
-
-/* ``set_change_type(type)``: register the Python class ``ops.Change``, so that C can read its fields directly. */
+/* ``set_change_type(type)``: register the Python class ``ops.Change``. */
 PyObject *set_change_type(PyObject *module, PyObject *type);
 
 /* Validate the keys of an ``Effects`` that was evaluated at the table's current time and version, and build its new

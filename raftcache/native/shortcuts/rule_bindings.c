@@ -1,7 +1,6 @@
 #include "rule_bindings.h"
 
 #include "../base/fields.h"
-#include "../storage/objects.h"
 
 static const Opcode RULE_CODES[] = {GET, SET, DELETE, INCR, EXPIRE, INSPECT, CHECK};
 /* ``table.Entry``, the members of ``apply.Effect`` in the order of ``Effect``, and the types of ``RULE_CODES``. */
@@ -21,8 +20,29 @@ PyObject *set_rule_types(PyObject *module, PyObject *args)
     Py_RETURN_NONE;
 }
 
-/* Return the code of an operation that has a rule, or ``OTHER``. */
-static Opcode rule_code(PyObject *op)
+PyObject *as_evaluated(Decision decision)
+{
+    bool is_complete = decision.result != NULL && decision.effect != NULL;
+    PyObject *pair = is_complete ? PyTuple_Pack(2, decision.result, decision.effect) : NULL;
+    Py_XDECREF(decision.result);
+    Py_XDECREF(decision.effect);
+    return pair;
+}
+
+PyObject *effect_object(Effect effect)
+{
+    return PyTuple_GET_ITEM(effects, effect);
+}
+
+PyObject *rule_type(Opcode code)
+{
+    size_t i = 0;
+    while (RULE_CODES[i] != code)
+        i++;
+    return PyTuple_GET_ITEM(rule_types, i);
+}
+
+Opcode rule_code(PyObject *op)
 {
     for (size_t i = 0; rule_types != NULL && i < Py_ARRAY_LENGTH(RULE_CODES); i++)
         if (PyTuple_GET_ITEM(rule_types, i) == (PyObject *)Py_TYPE(op))
@@ -51,8 +71,19 @@ static void read_condition(PyObject *condition, Operation *op)
         PyErr_SetString(PyExc_TypeError, "versions must be a tuple");
 }
 
-/* Fill ``op``, which borrows from ``object``. Returns false on a Python error. */
-static bool read_operation(PyObject *object, Operation *op)
+/* MessagePack can encode any signed or unsigned 64-bit bound. */
+static void read_bound(PyObject *bound, Operation *op)
+{
+    int overflow = 0;
+    op->has_bound = bound != Py_None;
+    op->bound = op->has_bound ? PyLong_AsLongLongAndOverflow(bound, &overflow) : 0;
+    op->is_invalid |= overflow < 0;
+    op->is_bound_unsigned = overflow > 0;
+    if (op->is_bound_unsigned)
+        op->bound = (int64_t)PyLong_AsUnsignedLongLongMask(bound);
+}
+
+bool read_operation(PyObject *object, Operation *op)
 {
     Opcode code = rule_code(object);
     *op = (Operation){.code = code, .is_inspect = code == INSPECT, .is_check = code == CHECK};
@@ -79,10 +110,33 @@ static bool read_operation(PyObject *object, Operation *op)
     if (code == INCR) {
         op->number = checked_number(op, FIELD_OF(object, by), INT64_MIN, INT64_MAX);
         op->initial_ttl_ms = checked_number(op, FIELD_OF(object, ttl_ms), 0, MAX_TTL_MS);
-        PyObject *bound = FIELD_OF(object, bound);
-        op->has_bound = bound != Py_None;
-        op->bound = op->has_bound ? checked_number(op, bound, INT64_MIN, INT64_MAX) : 0;
+        read_bound(FIELD_OF(object, bound), op);
     }
+    return !PyErr_Occurred();
+}
+
+bool view_entry(PyObject *entry, Content *content)
+{
+    PyObject *const *fields = PyTuple_Check(entry) && PyTuple_GET_SIZE(entry) == 6 ? PySequence_Fast_ITEMS(entry)
+                                                                                   : NULL;
+    const CollectionType *kind = fields == NULL ? NULL : kind_of(fields[0]);
+    if (fields == NULL || (kind == NULL && !PyBytes_Check(fields[0]))) {
+        PyErr_SetString(PyExc_TypeError, "expected an Entry");
+        return false;
+    }
+    *content = (Content){
+        .object = fields[0],
+        .is_collection = kind != NULL,
+        .version = PyLong_AsUnsignedLongLongMask(fields[1]),
+        .deadline = PyLong_AsLongLong(fields[2]),
+        .flags = (uint32_t)PyLong_AsUnsignedLongMask(fields[3]),
+        .date = PyLong_AsLongLong(fields[4]),
+        .token = PyLong_AsUnsignedLongLongMask(fields[5]),
+    };
+    if (kind == NULL)
+        as_key(fields[0], &content->value);
+    else
+        content->value.length = size_of_collection(fields[0], kind);
     return !PyErr_Occurred();
 }
 
@@ -132,35 +186,39 @@ static PyObject *stored_value(PyObject *object, Opcode code, const Content *entr
     return Py_NewRef(code == SET ? FIELD_OF(object, value) : entry->object);
 }
 
+bool decide_rule(const RuleContext *ctx, PyObject *object, const Operation *op, const Content *old, Decision *out)
+{
+    Evaluated evaluated;
+    Effect effect = apply_rule(ctx, op, old, &evaluated);
+    if ((out->result = new_result(evaluated.result, old)) == NULL)
+        return false;
+    if (effect == EFFECT_STORE)
+        out->effect = new_python_entry(stored_value(object, op->code, &evaluated.entry), &evaluated.entry);
+    else
+        out->effect = Py_NewRef(effect_object(effect));
+    return out->effect != NULL;
+}
+
 PyObject *apply_rule_function(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
     Operation op;
     Content view;
     RuleContext ctx;
     if (!check_arg_count(6, count) || !read_operation(args[0], &op)
-        || (args[1] != Py_None && !as_content(args[1], &view)) || PyLong_AsUInt64(args[2], &ctx.next_version) < 0
+        || (args[1] != Py_None && !view_entry(args[1], &view)) || PyLong_AsUInt64(args[2], &ctx.next_version) < 0
         || PyLong_AsInt64(args[3], &ctx.time_ms) < 0 || PyLong_AsInt64(args[4], &ctx.clock_origin_ms) < 0
         || PyLong_AsUInt64(args[5], &ctx.lease_token) < 0)
         return NULL;
-    const Content *old = args[1] == Py_None ? NULL : &view;
-    Evaluated out;
-    Effect effect = apply_rule(&ctx, &op, old, &out);
-    PyObject *result = new_result(out.result, old);
-    if (result == NULL)
-        return NULL;
-    PyObject *change = effect == EFFECT_STORE ? new_python_entry(stored_value(args[0], op.code, &out.entry), &out.entry)
-                                              : Py_NewRef(PyTuple_GET_ITEM(effects, effect));
-    PyObject *evaluated = change == NULL ? NULL : PyTuple_Pack(2, result, change);
-    Py_DECREF(result);
-    Py_XDECREF(change);
-    return evaluated;
+    Decision out = {0};
+    decide_rule(&ctx, args[0], &op, args[1] == Py_None ? NULL : &view, &out);
+    return as_evaluated(out);
 }
 
 PyObject *read_entry_function(PyObject *module, PyObject *const *args, Py_ssize_t count)
 {
     Content entry;
     int64_t now_ms, clock_origin_ms;
-    if (!check_arg_count(3, count) || !as_content(args[0], &entry) || PyLong_AsInt64(args[1], &now_ms) < 0
+    if (!check_arg_count(3, count) || !view_entry(args[0], &entry) || PyLong_AsInt64(args[1], &now_ms) < 0
         || PyLong_AsInt64(args[2], &clock_origin_ms) < 0)
         return NULL;
     OpResult res = bare_result(OK);

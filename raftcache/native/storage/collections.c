@@ -1,5 +1,8 @@
 #include "collections.h"
 
+#include "../base/bindings.h"
+#include "meter.h"
+
 CollectionType collection_types[TYPE_COUNT];
 
 /* Memory overheads in bytes, of an element beyond its key and value and of a nonempty part. They are replicated state:
@@ -12,20 +15,11 @@ CollectionType collection_types[TYPE_COUNT];
 #define LEAF_PART_BYTES 512
 #define LEAF_BYTES 64
 
-const CollectionType *kind_of(PyObject *value)
-{
-    const CollectionType *kind = collection_types + HASH_TYPE, *end = collection_types + TYPE_COUNT;
-    while (kind < end && kind->type != Py_TYPE(value))
-        kind++;
-    for (size_t i = 0; kind < end && i < kind->slots; i++)
-        if (part_of(value, kind, i) == NULL || !Py_IS_TYPE(part_of(value, kind, i), &ElementsType))
-            return NULL;
-    return kind < end ? kind : NULL;
-}
-
 PyObject *copy_parts(const CollectionType *kind, PyObject *old, PyObject *origin)
 {
-    PyObject *copy = kind->type->tp_alloc(kind->type, 0);
+    Collection *copy = (Collection *)kind->type->tp_alloc(kind->type, 0);
+    if (copy != NULL)
+        copy->kind = kind;
     for (size_t i = 0; copy != NULL && i < kind->slots; i++) {
         PyObject *part;
         if (old == NULL)
@@ -34,53 +28,41 @@ PyObject *copy_parts(const CollectionType *kind, PyObject *old, PyObject *origin
             part = elements_copy(part_of(old, kind, i), NULL);
         else
             part = elements_tracked(part_of(old, kind, i), origin);
-        if ((*slot_in(copy, kind, i) = part) == NULL)
+        if ((copy->parts[i] = (Elements *)part) == NULL)
             Py_CLEAR(copy);
     }
-    return copy;
+    return (PyObject *)copy;
+}
+
+void open_parts(Parts *parts, PyObject *collection)
+{
+    const Collection *self = (Collection *)collection;
+    parts->type = (TypeNumber)(self->kind - collection_types);
+    parts->scratch = (Buffer){0};
+    for (size_t i = 0; i < self->kind->slots; i++)
+        parts->trees[i] = &self->parts[i]->tree;
+}
+
+size_t count_members(const Parts *parts)
+{
+    Tree *const *trees = parts->trees;
+    switch (parts->type) {
+    case HASH_TYPE:
+        return trees[SMALL_PART]->count + trees[LARGE_PART]->count;
+    case SET_TYPE:
+        return trees[SMALL_PART]->count + trees[LARGE_PART]->count + trees[NUMBERS_PART]->count;
+    case STREAM_TYPE:
+        return trees[ENTRIES_PART]->count;
+    default:
+        return trees[0]->count;
+    }
 }
 
 bool has_members(PyObject *collection, const CollectionType *kind)
 {
-    size_t first = part_of(collection, kind, 0)->tree.count, type = (size_t)(kind - collection_types);
-    if (type == HASH_TYPE || type == SET_TYPE)
-        return first + part_of(collection, kind, LARGE_PART)->tree.count > 0
-            || (type == SET_TYPE && part_of(collection, kind, NUMBERS_PART)->tree.count > 0);
-    return first > 0;
-}
-
-/* -- the methods of ``Collection`` */
-
-static PyObject *invalid_parts(void)
-{
-    return PyErr_Format(PyExc_TypeError, "each part of a collection must be an Elements object");
-}
-
-static PyObject *collection_copy(PyObject *self, PyObject *unused)
-{
-    const CollectionType *kind = kind_of(self);
-    return kind == NULL ? invalid_parts() : copy_parts(kind, self, NULL);
-}
-
-PyObject *collection_tracked(PyObject *self, PyObject *key)
-{
-    const CollectionType *kind = kind_of(self);
-    return kind == NULL ? invalid_parts() : copy_parts(kind, self, key);
-}
-
-PyObject *collection_splices(PyObject *self, PyObject *origin)
-{
-    const CollectionType *kind = kind_of(self);
-    if (kind == NULL)
-        return invalid_parts();
-    PyObject *all = PyTuple_New((Py_ssize_t)kind->slots);
-    for (size_t i = 0; all != NULL && i < kind->slots; i++) {
-        PyObject *splices = elements_splices(part_of(self, kind, i), origin);
-        PyTuple_SET_ITEM(all, (Py_ssize_t)i, splices);
-        if (splices == NULL)
-            Py_CLEAR(all);
-    }
-    return all;
+    Parts parts;
+    open_parts(&parts, collection);
+    return (parts.type == STREAM_TYPE ? parts.trees[HEADER_PART]->count : count_members(&parts)) > 0;
 }
 
 size_t size_of_collection(PyObject *collection, const CollectionType *kind)
@@ -96,12 +78,6 @@ size_t size_of_collection(PyObject *collection, const CollectionType *kind)
     return size;
 }
 
-static PyObject *collection_size(PyObject *self, void *unused)
-{
-    const CollectionType *kind = kind_of(self);
-    return kind == NULL ? invalid_parts() : PyLong_FromSize_t(size_of_collection(self, kind));
-}
-
 bool has_changed(PyObject *collection, const CollectionType *kind)
 {
     for (size_t i = 0; i < kind->slots; i++)
@@ -110,63 +86,188 @@ bool has_changed(PyObject *collection, const CollectionType *kind)
     return false;
 }
 
-static PyObject *collection_changed(PyObject *self, void *unused)
+/* -- operations on the trees */
+
+bool prefixed_key(Parts *parts, const void *head, size_t length, Span member, Span *key)
 {
-    const CollectionType *kind = kind_of(self);
-    return kind == NULL ? invalid_parts() : PyBool_FromLong(has_changed(self, kind));
+    Buffer *scratch = &parts->scratch;
+    scratch->used = 0;
+    if (!put_bytes(scratch, head, length) || !put_bytes(scratch, member.data, member.length))
+        return out_of_memory();
+    *key = span_of(scratch);
+    return true;
 }
 
-PyObject *collection_origin(PyObject *self, void *unused)
+bool splice_part(Tree *part, size_t start, size_t stop, const Element *new)
 {
-    const CollectionType *kind = kind_of(self);
-    for (size_t i = 0; kind != NULL && i < kind->slots; i++)
-        if (part_of(self, kind, i)->origin != NULL)
-            return Py_NewRef(part_of(self, kind, i)->origin);
-    return kind == NULL ? invalid_parts() : Py_NewRef(Py_None);
+    Elements *owner = (Elements *)((char *)part - offsetof(Elements, tree));
+    return (start == stop && new == NULL) || splice_elements(owner, start, stop, new);
 }
+
+int put_at(Tree *part, size_t rank, Span old, Element new)
+{
+    if (!charge(1, element_bytes(&new)))
+        return FAILED;
+    if (old.data != NULL && same_spans(old, new.value))
+        return 0;
+    return splice_part(part, rank, rank + (old.data != NULL), &new) ? old.data == NULL : FAILED;
+}
+
+int put_key(Tree *part, Span key, Span value)
+{
+    size_t rank;
+    Span old = search_tree(part, key, &rank);
+    return put_at(part, rank, old, (Element){key, value});
+}
+
+int remove_key(Tree *part, Span key)
+{
+    size_t rank;
+    if (!charge(1, key.length))
+        return FAILED;
+    if (search_tree(part, key, &rank).data == NULL)
+        return 0;
+    return splice_part(part, rank, rank + 1, NULL) ? 1 : FAILED;
+}
+
+bool find_key(const Tree *part, Span key, size_t skip, Py_ssize_t *rank)
+{
+    *rank = find_in_tree(part, key, 0, part->count, false, skip);
+    Cost cost = cost_of_find(*rank < 0 ? part->count : (size_t)*rank + 1, key.length, part->bytes);
+    return charge(cost.steps, cost.bytes);
+}
+
+/* -- the type ``Collection`` */
+
+static PyObject *collection_new(PyTypeObject *type, PyObject *args, PyObject *keywords)
+{
+    for (int number = HASH_TYPE; number < TYPE_COUNT; number++)
+        if (collection_types[number].type == type)
+            return copy_parts(&collection_types[number], NULL, NULL);
+    return PyErr_Format(PyExc_TypeError, "%N is not a declared collection type", type);
+}
+
+static void collection_dealloc(Collection *self)
+{
+    for (size_t i = 0; i < self->kind->slots; i++)
+        Py_XDECREF(self->parts[i]);
+    Py_TYPE(self)->tp_free((PyObject *)self);
+}
+
+static Py_ssize_t collection_length(PyObject *self)
+{
+    Parts parts;
+    open_parts(&parts, self);
+    return (Py_ssize_t)count_members(&parts);
+}
+
+static PyObject *collection_copy(Collection *self, PyObject *unused)
+{
+    return copy_parts(self->kind, (PyObject *)self, NULL);
+}
+
+PyObject *collection_splices(Collection *self, PyObject *origin)
+{
+    PyObject *all = PyTuple_New((Py_ssize_t)self->kind->slots);
+    for (size_t i = 0; all != NULL && i < self->kind->slots; i++) {
+        PyObject *splices = elements_splices(self->parts[i], origin);
+        PyTuple_SET_ITEM(all, (Py_ssize_t)i, splices);
+        if (splices == NULL)
+            Py_CLEAR(all);
+    }
+    return all;
+}
+
+static PyObject *collection_tracked(Collection *self, PyObject *key)
+{
+    return copy_parts(self->kind, (PyObject *)self, key);
+}
+
+static PyObject *collection_parts(Collection *self, void *unused)
+{
+    return PyTuple_FromArray((PyObject **)self->parts, (Py_ssize_t)self->kind->slots);
+}
+
+static PyObject *collection_size(Collection *self, void *unused)
+{
+    return PyLong_FromSize_t(size_of_collection((PyObject *)self, self->kind));
+}
+
+static PyObject *collection_exists(Collection *self, void *unused)
+{
+    return PyBool_FromLong(has_members((PyObject *)self, self->kind));
+}
+
+static PyObject *collection_changed(Collection *self, void *unused)
+{
+    return PyBool_FromLong(has_changed((PyObject *)self, self->kind));
+}
+
+PyObject *origin_of(PyObject *collection)
+{
+    const Collection *self = (Collection *)collection;
+    for (size_t i = 0; i < self->kind->slots; i++)
+        if (self->parts[i]->origin != NULL)
+            return self->parts[i]->origin;
+    return Py_None;
+}
+
+static PyObject *collection_origin(PyObject *self, void *unused)
+{
+    return Py_NewRef(origin_of(self));
+}
+
+static PySequenceMethods collection_as_sequence = {.sq_length = collection_length};
 
 static PyMethodDef collection_methods[] = {
-    {"copy", collection_copy, METH_NOARGS, NULL},
-    {"tracked", collection_tracked, METH_O, NULL},
-    {"splices", collection_splices, METH_O, NULL},
+    {"copy", (PyCFunction)collection_copy, METH_NOARGS, NULL},
+    {"tracked", (PyCFunction)collection_tracked, METH_O, NULL},
+    {"splices", (PyCFunction)collection_splices, METH_O, NULL},
+    {NULL, NULL, 0, NULL},
 };
 
 static PyGetSetDef collection_properties[] = {
-    {"size", collection_size, NULL, NULL, NULL},
-    {"changed", collection_changed, NULL, NULL, NULL},
-    {"origin", collection_origin, NULL, NULL, NULL},
+    {"parts", (getter)collection_parts, NULL, NULL, NULL},   {"size", (getter)collection_size, NULL, NULL, NULL},
+    {"exists", (getter)collection_exists, NULL, NULL, NULL}, {"changed", (getter)collection_changed, NULL, NULL, NULL},
+    {"origin", collection_origin, NULL, NULL, NULL},         {NULL, NULL, NULL, NULL, NULL},
 };
 
-/* Set an attribute of a class, stealing the reference to ``descriptor``. Returns false on a Python error. */
-static bool override(PyTypeObject *type, const char *name, PyObject *descriptor)
-{
-    bool ok = descriptor != NULL && PyObject_SetAttrString((PyObject *)type, name, descriptor) == 0;
-    Py_XDECREF(descriptor);
-    return ok;
-}
+PyTypeObject CollectionBaseType = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftcache.native._core.Collection",
+    .tp_basicsize = sizeof(Collection),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE,
+    .tp_doc = "The parts of a hash, list, set, sorted set or stream.",
+    .tp_new = collection_new,
+    .tp_dealloc = (destructor)collection_dealloc,
+    .tp_methods = collection_methods,
+    .tp_getset = collection_properties,
+    .tp_as_sequence = &collection_as_sequence,
+};
 
 PyObject *declare_collection(PyObject *module, PyObject *args)
 {
+    static PyMemberDef members[TYPE_COUNT][MAX_SLOTS];
     CollectionType kind = {0};
-    PyObject *slots;
+    PyObject *names;
     int number;
-    if (!PyArg_ParseTuple(args, "O!ipO!", &PyType_Type, &kind.type, &number, &kind.queue, &PyList_Type, &slots))
+    if (!PyArg_ParseTuple(args, "O!ipO!", &PyType_Type, &kind.type, &number, &kind.queue, &PyTuple_Type, &names))
         return NULL;
     if (number < HASH_TYPE || number >= TYPE_COUNT)
         return PyErr_Format(PyExc_ValueError, "add the collection type %d to TypeNumber", number);
-    for (; kind.slots < (size_t)PyList_GET_SIZE(slots); kind.slots++) {
-        PyObject *slot = PyList_GET_ITEM(slots, (Py_ssize_t)kind.slots);
-        if (kind.slots == MAX_SLOTS || !Py_IS_TYPE(slot, &PyMemberDescr_Type))
-            return PyErr_Format(PyExc_ValueError, "a collection must have at most %d slots", MAX_SLOTS);
-        kind.offsets[kind.slots] = ((PyMemberDescrObject *)slot)->d_member->offset;
+    kind.slots = (size_t)PyTuple_GET_SIZE(names);
+    if (!PyType_IsSubtype(kind.type, &CollectionBaseType) || kind.slots > MAX_SLOTS)
+        return PyErr_Format(PyExc_ValueError, "expected a Collection with at most %d parts", MAX_SLOTS);
+    for (size_t i = 0; i < kind.slots; i++) {
+        PyObject *name = PyTuple_GET_ITEM(names, i);
+        PyMemberDef *member = &members[number][i];
+        Py_ssize_t offset = (Py_ssize_t)(offsetof(Collection, parts) + i * sizeof(Elements *));
+        *member = (PyMemberDef){PyUnicode_AsUTF8(Py_NewRef(name)), Py_T_OBJECT_EX, offset, Py_READONLY, NULL};
+        PyObject *descriptor = member->name == NULL ? NULL : PyDescr_NewMember(kind.type, member);
+        bool ok = descriptor != NULL && PyObject_SetAttr((PyObject *)kind.type, name, descriptor) == 0;
+        Py_XDECREF(descriptor);
+        if (!ok)
+            return NULL;
     }
-    for (size_t i = 0; i < Py_ARRAY_LENGTH(collection_methods); i++)
-        if (!override(kind.type, collection_methods[i].ml_name, PyDescr_NewMethod(kind.type, &collection_methods[i])))
-            return NULL;
-    for (size_t i = 0; i < Py_ARRAY_LENGTH(collection_properties); i++)
-        if (!override(kind.type, collection_properties[i].name,
-                      PyDescr_NewGetSet(kind.type, &collection_properties[i])))
-            return NULL;
     Py_INCREF(kind.type);
     collection_types[number] = kind;
     Py_RETURN_NONE;

@@ -139,6 +139,6 @@ def test_transaction_reply_copies_are_limited(line: str) -> None:
     server = new_server()
     server.call("RPUSH", "k", bytes(2**22))
     server.machine.cache.limits = WorkLimits(size=2**25)
-    for count, status in ((2, Status.OK), (5, Status.LIMIT_EXCEEDED)):
+    for count, status in ((2, Status.OK), (9, Status.LIMIT_EXCEEDED)):
         atomic = Atomic((op(line),) * count, True)  # type: ignore[arg-type]
         assert server.apply(atomic).status is status

@@ -1,4 +1,4 @@
-"""Tests that the C implementations of collection commands match the Python ones."""
+"""Tests of the commands that are written in C. ``same_as_valkey`` checks their replies."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,7 +10,6 @@ import pytest
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import CommandBatch, decode_commands
-from raftcache.cache.engine.effects import build_changes
 from raftcache.cache.engine.long_replies import resolve_placeholders
 from raftcache.cache.keyspace.eviction import RULES
 from raftcache.cache.ops import (
@@ -27,13 +26,9 @@ from raftcache.cache.ops import (
 )
 from raftcache.cache.types.collection import pack
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
-from raftcache.compat.redis.commands.context import Keys
 from raftcache.config.limits import WorkLimits
 from tests.support.cache import overlay
-from tests.support.cache.snapshots import restore_machine
-from tests.support.cache.strategies import snapshot_of
 from tests.support.native.memory import live_blocks
-from tests.support.native.shortcuts import comparing
 from tests.support.repetitions import seeds
 
 CLOCK_ORIGIN_MS = 1_800_000_000_000
@@ -70,19 +65,14 @@ NATIVE_COMMANDS = {
     "zrangebyscore": "-inf (5 LIMIT 0 10",
     "zremrangebyrank": "0 -101",
     "zremrangebyscore": "0 +inf",
+    "zrevrangebylex": "+ [a",
+    "zremrangebylex": "- (a",
 }
-"""Commands implemented in C, each with arguments in a supported form."""
-SMALL_COLLECTIONS = {
-    "h": "hset f v 1 2 -1 text -2 9223372036854775807",
-    "l": "rpush a 1 -1",
-    "s": "sadd a 1 -1",
-    "z": "zadd 0 a 1 1 2.5 -1 1 -2",
-    "x": "xadd * f v",
-}
+"""Commands that are written in C, each with valid arguments."""
 SCORES = b"0 -0 1 -1 2.5 .5 5. 007 1700000000.123456789 -99999999999999999999999 1e3 inf . - 1.2.3"
 IDS = [b"*"] * 20 + [b"5-*", b"%d-%d" % (CLOCK_ORIGIN_MS + 9_000, 2**64 - 3)]
 RANKS = b"0 0 1 5 127 128 300 -1 -1 -2 -130 01 x -9223372036854775808 9223372036854775807".split()
-ZADD_OPTIONS = [b"", b"", b"NX", b"xx", b"GT", b"lt", b"XX GT", b"CH", b"GT LT"]
+ZADD_OPTIONS = [b"", b"", b"NX", b"xx", b"GT", b"lt", b"XX GT", b"CH", b"GT LT", b"INCR"]
 TRIMS = [b""] * 6 + [b"MAXLEN 3", b"maxlen ~ 2", b"MAXLEN ~ 0", b"MAXLEN = 90", b"MAXLEN -1"]
 
 
@@ -97,10 +87,10 @@ class OperationGenerator:
     encodings.
     """
 
-    def __init__(self, seed: int, small: bool = False) -> None:
+    def __init__(self, seed: int) -> None:
         self.random = random = Random(seed)
-        self._members = 5 if small else random.choice((5, 200, 2000))
-        self._max_args = 3 if small else random.choice((1, 3, 140))
+        self._members = random.choice((5, 200, 2000))
+        self._max_args = random.choice((1, 3, 140))
         self._string_share = random.choice((0, 0.001, 0.5))
         self._long_share = random.choice((0, 0.001, 0.1))
 
@@ -136,6 +126,9 @@ class OperationGenerator:
             scores = random.choices([*SCORES.split(), b"-inf", b"-INF", b"+inf", b""], k=2)
             bounds = [random.choice((b"", b"", b"(")) + score for score in scores]
             return [*bounds, *random.choice(((), (b"limit", *random.choices(RANKS, k=2))))]
+        if name.endswith("bylex"):
+            bounds = b"-", b"+", b"[" + self.member(), b"(" + self.member(), b""
+            return random.choices(bounds, k=2)
         if name.endswith("range"):
             return [*random.choices(RANKS, k=2), *random.choice(((), (b"withScores",), (b"REV",)))]
         if not COMMANDS_BY_NAME[name].writes or name.endswith("pop"):
@@ -182,7 +175,7 @@ def read(machine: Machine, now_ms: int, ops: list[Op]) -> tuple[list[Result], bo
 
 
 def compare(seed: int, entries: int) -> None:
-    """Apply random entries to a C and a Python leader, each with a follower of the other kind."""
+    """Apply random entries to a leader with and one without shortcuts, each with a follower of the other kind."""
     generator = OperationGenerator(seed)
     random = generator.random
     now_ms = 1
@@ -218,33 +211,6 @@ def compare(seed: int, entries: int) -> None:
     assert len({b"".join(machine.snapshot()) for machine in machines}) == 1, seed
 
 
-@pytest.mark.parametrize(
-    "name",
-    [name for name, x in COMMANDS_BY_NAME.items() if x.native and x.kind not in (None, Keys)],
-)
-def test_shortcut_command_matches_python(name: str) -> None:
-    """Each call meets a missing key and a small collection, which one machine builds for both."""
-    native = Machine()
-    python = Machine(shortcuts=False)
-    generator = OperationGenerator(0, small=True)
-    fill, *elements = SMALL_COLLECTIONS[name[0].replace("r", "l")].split()
-    filling = call(fill, b"k", *map(str.encode, elements))
-    samples = [
-        NATIVE_COMMANDS[name].encode().split(),
-        *(generator.args_for(name) for _ in range(30)),
-    ]
-    for number, args in enumerate(samples):
-        with comparing(build_changes):
-            apply(native, 1, Delete(b"k"), Delete(b"new"), *[filling] * 4, followers=[python])
-            assert snapshot_of(native) == snapshot_of(python)
-        ops = [call(name, key, *args, resp3=number % 2 == 0) for key in (b"k", b"new")]
-        reads = [op for op in ops if type(op) is Query]
-        with comparing(COMMANDS_BY_NAME[name]):
-            assert apply(native, 1, *ops) == apply(python, 1, *ops), args
-            assert read(native, 1, reads) == read(python, 1, reads), args
-            assert snapshot_of(native) == snapshot_of(python), args
-
-
 @pytest.mark.parametrize("seed", seeds(8, 16))
 @pytest.mark.compat
 def test_collection_results_and_snapshots_match_python(seed: int) -> None:
@@ -257,25 +223,28 @@ def test_collection_results_and_snapshots_match_python_exhaustive(seed: int) -> 
     compare(seed, 400)
 
 
-@pytest.mark.parametrize("count", [0, 1, 127, 128, 129, 511, 512, 513])
-@pytest.mark.parametrize("last", [b"1", b"-7", b"word", b"x" * 65])
-def test_encoding_conversion_matches_python(count: int, last: bytes) -> None:
+@pytest.mark.parametrize("count", [1, 127, 128, 129, 511, 512, 513])
+@pytest.mark.parametrize("last", [b"-7", b"word", b"x" * 65])
+def test_encoding_changes_at_the_limits_of_redis(count: int, last: bytes) -> None:
+    def expected(limit: int) -> str:
+        return "listpack" if count < limit and len(last) <= 64 else "hashtable"
+
     numbers = [b"%d" % number for number in range(count)]
-    strings = [b"m" + number for number in numbers]
-    machines = Machine(), Machine(shortcuts=False)
-    for op in (
-        call("sadd", b"numbers", *numbers),
-        call("sadd", b"words", *strings),
-        call("hset", b"hash", *(word for word in numbers for _ in "fv")),
-        *(call(name, key, last) for name in ("sadd", "srem") for key in (b"numbers", b"words")),
-        call("hset", b"hash", last, last),
-        call("hdel", b"hash", last),
+    words = [b"m" + number for number in numbers]
+    machine = Machine()
+    for name, key, members, encoding in (
+        ("sadd", b"numbers", numbers, "intset" if count < 512 and last == b"-7" else expected(128)),
+        ("sadd", b"words", words, expected(128)),
+        ("hset", b"hash", numbers, expected(512)),
     ):
-        assert apply(machines[0], 1, op) == apply(machines[1], 1, op)
-        assert b"".join(machines[0].snapshot()) == b"".join(machines[1].snapshot()), op
+        width = 2 if name == "hset" else 1
+        apply(machine, 1, call(name, key, *(x for x in (*members, last) for _ in range(width))))
+        value = machine.cache.table.get(key).value
+        assert value.encoding() == encoding
+        assert {member for member, _ in value.items()} == {*members, last}
 
 
-def test_work_limit_rejects_same_commands_as_python() -> None:
+def test_work_limit_rejects_long_elements() -> None:
     long = bytes(2**21)
     machines = (Machine(), Machine(shortcuts=False))
     writes = call("rpush", b"l", long), call("zadd", b"z", b"1", long), call("lpop", b"l")
@@ -285,22 +254,19 @@ def test_work_limit_rejects_same_commands_as_python() -> None:
         assert {result.status for result in apply(machine, 1, *writes)} == {Status.LIMIT_EXCEEDED}
 
 
-@pytest.mark.parametrize(("count", "size"), [(250, 1), (250, 100), (9, 5000), (10_150, 1)])
-def test_stream_trimming_matches_python(count: int, size: int) -> None:
-    native = Machine()
-    apply(native, 1, *[call("xadd", b"x", b"*", b"f", bytes(size))] * count)
-    python = restore_machine(b"".join(native.snapshot()), shortcuts=False)
+@pytest.mark.parametrize(
+    ("count", "size", "remaining"), [(250, 1, 51), (250, 100, 20), (9, 5000, 5), (10_150, 1, 151)]
+)
+def test_approximate_trimming_removes_whole_nodes(count: int, size: int, remaining: int) -> None:
+    machine = Machine()
+    apply(machine, 1, *[call("xadd", b"x", b"*", b"f", bytes(size))] * count)
     ops = call("xadd", b"x", *b"MAXLEN ~ 5 * f v".split()), call("xlen", b"x")
-    results = apply(native, 1, *ops)
-    assert results == apply(python, 1, *ops)
-    assert int((results[1].value or b"")[1:]) < count
+    assert apply(machine, 1, *ops)[1].value == b":%d\r\n" % remaining
 
 
-def test_supported_commands_do_not_fall_back_to_python(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first queue is an exception, because it enables eviction protection in the cache."""
+def test_commands_run_without_python(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = Machine()
     python_calls = Counter[str]()
-    apply(machine, 1, call("lpush", b"first", b"a"))
     for name, known in COMMANDS_BY_NAME.items():
         counting = replace(known, handler=lambda _, args, *more: python_calls.update([args.name]))
         monkeypatch.setitem(COMMANDS_BY_NAME, name, counting)

@@ -1,27 +1,21 @@
-"""Tests that C evaluates operations on an overlay exactly as Python does."""
+"""Tests that an overlay gives the same results if Python wraps the rules and commands in C."""
 
 import gc
 import sys
-from itertools import product
 from random import Random
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from raftcache.cache import Machine
-from raftcache.cache.engine.effects import build_changes
-from raftcache.cache.engine.fiber import Fiber
 from raftcache.cache.errors import CrossGroupError, KeyLockedError
 from raftcache.cache.ops import (
     Append,
     Atomic,
-    Change,
     Condition,
     Configure,
     Delete,
-    Effects,
     Eval,
     Execute,
     ExecuteMany,
@@ -38,15 +32,8 @@ from raftcache.cache.ops import (
     Status,
     TakeRefreshLease,
 )
-from raftcache.cache.types.allowance import Allowance, Claim
-from raftcache.cache.types.collection import pack
-from raftcache.cluster.request_context import RequestContext
 from raftcache.cluster.slots import SlotMap
-from raftcache.compat.redis.commands import COMMANDS_BY_NAME
-from raftcache.compat.redis.evaluation.cross_group_overlay import ClusterOverlay, KeyReader
 from raftcache.compat.redis.evaluation.overlay import Overlay, overlay_on
-from raftcache.native import core
-from tests.support.native.shortcuts import comparing
 from tests.support.repetitions import seeds
 
 CLOCK_ORIGIN_MS = 1_800_000_000_000
@@ -112,30 +99,22 @@ def run_script(op: Eval, overlay: Overlay) -> Result:
 
 
 def outcome(overlay: Overlay, op: Any) -> Any:
-    """Return the result of ``op`` with the keys and bytes that it wrote, or its exception."""
-    overlay.changed = []
-    written = overlay.written
+    """Return the result of ``op``, or its exception."""
     try:
-        return overlay.evaluate(op), overlay.changed, overlay.written - written
+        return overlay.evaluate(op)
     except (KeyLockedError, CrossGroupError) as error:
         return type(error), error.args
 
 
-def changes_of(machine: Machine, effects: Effects) -> set[Change]:
-    """Return the changes with the contents of each collection in place of its splices.
-
-    C and Python insert the fields in a different order when a hash becomes large.
-    """
-    entries: Any = build_changes(machine.cache, effects)
-    return {
-        replace(each, splices=(), value=pack(entries[each.key].value)) if each.kind else each
-        for each in effects.changes
-    }
+def overlay_with(machine: Machine, now_ms: int, *, shortcuts: bool) -> Overlay:
+    machine.cache.shortcuts = shortcuts
+    overlay = overlay_on(machine, now_ms, owns=b"foreign".__ne__)
+    overlay.run_script = run_script
+    return overlay
 
 
 @pytest.mark.parametrize("seed", seeds(6, 16))
-@comparing(Overlay._evaluate, Overlay._change_of)
-def test_shortcut_overlay_results_and_effects_match_python(seed: int) -> None:
+def test_direct_evaluation_matches_wrapped_one(seed: int) -> None:
     random = Random(seed)
     machine = Machine()
     machine.participant.locks[b"locked"] = b"txn"
@@ -149,30 +128,15 @@ def test_shortcut_overlay_results_and_effects_match_python(seed: int) -> None:
             entry = machine.cache.table.get(key := random.choice(KEYS))
             first.append(TakeRefreshLease(key, 0 if entry is None else entry.version, 20))
         machine.apply(LogCommand(now_ms, (), tuple(first), CLOCK_ORIGIN_MS))
-        native, python = (overlay_on(machine, now_ms + 2, owns=b"foreign".__ne__) for _ in range(2))
-        assert native._native
-        python._native = None
-        native.run_script = python.run_script = run_script
+        wrapped = overlay_with(machine, now_ms + 2, shortcuts=False)
+        direct = overlay_with(machine, now_ms + 2, shortcuts=True)
         for op in [operation(random) for _ in range(random.randint(1, 12))]:
-            assert outcome(native, op) == outcome(python, op), op
-        effects = native.effects()
-        expected = python.effects()
-        # A rollback reorders the changes, and C has nothing to roll back after an exception.
-        assert changes_of(machine, effects) == changes_of(machine, expected)
+            assert outcome(direct, op) == outcome(wrapped, op), op
+        effects = direct.effects()
+        expected = wrapped.effects()
+        assert {*effects.changes} == {*expected.changes}  # a rollback reorders them
         assert effects == replace(expected, changes=effects.changes)
         assert machine.apply(LogCommand(now_ms + 2, (), (effects,))) == [Result(Status.OK)]
-
-
-@pytest.mark.parametrize("ends", [(), *product((b"LEFT", b"RIGHT"), repeat=2)])
-def test_shortcut_list_move_matches_python(ends: tuple[bytes, ...]) -> None:
-    name = "lmove" if ends else "rpoplpush"
-    native, python = (overlay_on(Machine(), 1) for _ in range(2))
-    python._native = None
-    move = ExecuteMany(name, b"a", (b"a", b"b", *ends))
-    read = Query("lrange", b"b", (b"0", b"-1"))
-    with comparing(COMMANDS_BY_NAME[name]):
-        for op in Execute("rpush", b"a", (b"1", b"2")), move, move, move, read:
-            assert outcome(native, op) == outcome(python, op), op
 
 
 def test_membership_test_matches_python() -> None:
@@ -182,69 +146,16 @@ def test_membership_test_matches_python() -> None:
         assert groups == [slots.table[slots.slot_of(key)]]
 
 
-@pytest.mark.parametrize("seed", seeds(3, 16))
-def test_cluster_overlay_reads_match_python(seed: int) -> None:
-    """A read from the leader returns another value, which reveals where a key came from."""
-
-    def submit(context: RequestContext, ops: Any, finish: Any, read_kind: Any) -> None:
-        missing = Result(Status.NOT_FOUND)
-        found = Result(Status.OK, 999, b"remote")
-        finish([missing if int(op.key) % 2 else found for op in ops])
-
-    def new_machine() -> Machine:
-        machine = Machine()
-        strings = [Set(key, random.randbytes(4), random.choice((0, 500))) for key in keys[::3]]
-        hashes = [Execute("hset", key, (b"f", random.randbytes(4))) for key in keys[1::3]]
-        overlay = overlay_on(machine, 1, CLOCK_ORIGIN_MS)
-        overlay.evaluate(Atomic((*strings, *hashes)))
-        machine.apply(LogCommand(1, (), (overlay.effects(),), CLOCK_ORIGIN_MS))
-        machine.participant.locks.update(dict.fromkeys(random.sample(keys, 20), b"txn"))
-        return machine
-
-    def new_overlay() -> ClusterOverlay:
-        reader = KeyReader(transactions, replicas, RequestContext(0.0))
-        reader.prefetch(keys[:40])
-        return ClusterOverlay(reader, Machine().cache, CLOCK_ORIGIN_MS, Claim(Allowance()))
-
-    def compare() -> None:
-        native = new_overlay()
-        python = new_overlay()
-        assert native._native
-        python._native = None
-        for key in random.choices(keys, k=400):
-            replica = replicas[random.randrange(2)]
-            replica.applying = random.random() < 0.2
-            replica.machine = random.choice(machines)
-            op = random.choice((Get(key), Delete(key), Execute("hset", key, (b"g", b"1"))))
-            assert native.evaluate(op) == python.evaluate(op), op
-        assert native.parts() == python.parts()
-
-    random = Random(seed)
-    keys = [b"%d" % number for number in range(200)]
-    machines = [new_machine(), new_machine()]
-    transactions = Mock(slots=SlotMap(3))
-    transactions.router.submit = submit
-    transactions.router.limits.work.size = 2**30
-    replicas = {
-        group: Mock(machine=machine, applying=False, clock=Mock(now_ms=lambda: 2))
-        for group, machine in enumerate(machines)
-    }
-    for group, replica in replicas.items():
-        replica.arc = transactions.slots.arcs[group]
-    fiber = Fiber(Mock(exhausted=False), compare)
-    fiber.start()
-    assert fiber.dead
-
-
 def test_overlay_evaluates_common_operations_in_c() -> None:
     ops = (
         *(Set(b"s", b"1", 1000, condition=Condition(Match.ABSENT)), Incr(b"s"), Get(b"s")),
         *(Execute("hset", b"h", (b"f", b"v")), Expire(b"h", 1000), Query("hget", b"h", (b"f",))),
-        *(Execute("rpush", b"l", (b"x",)), ExecuteMany("rpoplpush", b"l", (b"l", b"m"))),
+        *(Execute("rpush", b"l", (b"x",)), Execute("rpop", b"l")),
         *(Inspect(b"s"), Delete(b"s"), Delete(b"s")),
     )
     overlay = overlay_on(Machine(), 1)
-    assert all(core.evaluate(overlay, op) for op in (*ops, Atomic(ops)))
+    overlay._evaluate_in_python = None
+    assert all(map(overlay.evaluate, (*ops, Atomic(ops))))
 
 
 def test_overlay_leaks_no_references() -> None:

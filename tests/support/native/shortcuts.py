@@ -1,4 +1,4 @@
-"""Lookup of the shortcuts that a Python rule declares (docs/development/shortcuts.md)."""
+"""Lookup of the shortcuts that a Python rule declares."""
 
 import inspect
 import re
@@ -10,7 +10,7 @@ from typing import Any, Final
 from tests.support.paths import ROOT
 
 DECLARATION: Final = re.compile(r'\bnative="([^"]+)"')
-GUIDE: Final = "See docs/development/shortcuts.md."
+GUIDE: Final = "See docs/development/code-layout.md#what-exists-twice."
 _DEFINITION: Final = re.compile(r"^\w[^;{=\n]*?(\w+)\([^;{]*\)\n\{", re.MULTILINE)
 
 

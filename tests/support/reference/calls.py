@@ -13,7 +13,6 @@ from raftcache.cache.databases import PREFIXES, database_of, name_of
 from raftcache.cache.errors import RedisError
 from raftcache.cache.keyspace.table import Edit, Entry
 from raftcache.cache.ops import Call, Execute, ExecuteMany, Query
-from raftcache.cache.types.btree import Elements
 from raftcache.cache.types.collection import Collection
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, CommandSpec, StringUpdate
 from raftcache.compat.redis.commands.context import WRONG_TYPE, Args, Expiry, Keys
@@ -158,8 +157,6 @@ def deep_copy(value: Any) -> Any:
     if not isinstance(value, Collection):
         return value
     other = type(value)()
-    for slot, part in zip(value.__slots__, value.parts, strict=True):
-        elements = Elements()
+    for elements, part in zip(other.parts, value.parts, strict=True):
         elements.extend(part.keys(), part.values())
-        setattr(other, slot, elements.copy())
-    return other
+    return other.copy()

@@ -7,7 +7,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftcache.cache.ops import Change, Effects, Stage
-from raftcache.cache.types.btree import Elements
 from raftcache.cache.types.collection import TYPES
 
 
@@ -34,13 +33,11 @@ def new_value(change: Change, source: Any) -> Any:
             text[offset : offset + len(new)] = new
         return bytes(text)
     value = TYPES[change.kind]()
-    for slot, splices in zip(value.__slots__, change.splices, strict=True):
+    for slot, splices in zip(value.part_names, change.splices, strict=True):
         items = [] if change.source is None else getattr(source, slot).items()
         apply_splices(items, splices)
-        elements = Elements()
-        elements.extend([key for key, _ in items], [text for _, text in items])
-        setattr(value, slot, elements.copy())
-    return value
+        getattr(value, slot).extend([key for key, _ in items], [text for _, text in items])
+    return value.copy()
 
 
 def apply_splices(items: list[tuple[bytes, bytes]], splices: bytes) -> None:

@@ -6,9 +6,12 @@ lists it::
 
     command = partial(CommandSpec, "hash")
 
-    @command("hset", -4, "write denyoom fast", Hash, summary="Sets fields of a hash.")
-    def hset(fields: Hash, args: Args) -> int:
-        return sum(fields.put(field, value) for field, value in args.pairs())
+    @command("hlen", 2, "readonly fast", Hash, summary="Returns the number of fields in a hash.")
+    def hlen(fields: Hash, args: Args) -> int:
+        return len(fields)
+
+A declaration that ends with ``.in_c()`` has no Python handler. Its only implementation is in
+``native/compat/*_commands.c``, because Python is too slow for it.
 
 The handler's first parameter depends on the command's ``kind``:
 
@@ -32,7 +35,7 @@ Command families: ``keys``, ``strings``, ``lcs``, ``bitmaps``, ``hashes``,
 ``sets``, ``lists``, ``sorted_sets``, ``streams``, ``geo``, ``hyperloglogs``, ``sort``, ``dump``
 with ``rdb`` (its format), and ``blocking`` (one attempt of each blocking command).
 
-They share ``spec`` (the registry), ``arguments`` (validation),
+They share ``spec`` (the registry), ``arguments`` (validation), ``compiled`` (calls into C),
 ``context`` (handler inputs), ``replies`` (handler outputs), ``plans`` and ``rendering`` (operations
 and the replies to them) and ``sampling`` (cursors and random members).
 """

@@ -7,7 +7,7 @@ from raftcache.cache.databases import DATABASES
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import MAX_TTL_MS
 from raftcache.cache.types.integers import parse_integer
-from raftcache.compat.redis.commands.encodings.floats import parse_double
+from raftcache.native import core
 
 SYNTAX: Final = "ERR syntax error"
 NOT_INTEGER: Final = "ERR value is not an integer or out of range"
@@ -39,7 +39,7 @@ def integer_at_least(minimum: int, text: bytes, message: str) -> int:
 
 def double_argument(text: bytes, message: str = NOT_FLOAT) -> float:
     """Parse a double, which may be infinite, or raise ``RedisError`` with ``message``."""
-    number = parse_double(text)
+    number = core.parse_double(text)
     if number is None:
         raise RedisError(message)
     return number

@@ -17,10 +17,10 @@ from raftcache.cache.types.lists import List
 from raftcache.cache.types.sorted_sets import SortedSet
 from raftcache.cache.types.streams import Stream, unpack_id
 from raftcache.compat.redis.commands import Args, Keys, lists
-from raftcache.compat.redis.commands.encodings.floats import parse_double
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Reply
 from raftcache.compat.redis.commands.sorted_sets import members
 from raftcache.compat.redis.commands.spec import CommandSpec
+from raftcache.native import core
 
 MAX_TIMEOUT_MS: Final = INT64_MAX - 2**41
 """Maximum timeout. Redis rejects a timeout whose deadline overflows a 64-bit Unix time."""
@@ -28,7 +28,7 @@ MAX_TIMEOUT_MS: Final = INT64_MAX - 2**41
 
 def timeout_ms(text: bytes) -> int:
     """Parse a timeout in seconds and return it in milliseconds. 0 means no timeout."""
-    seconds = parse_double(text)
+    seconds = core.parse_double(text)
     if seconds is None:
         raise RedisError("ERR timeout is not a float or out of range")
     if seconds * 1000 > MAX_TIMEOUT_MS:

@@ -6,7 +6,7 @@ An index is a sorted set whose scores encode coordinates (see ``encodings.geohas
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -16,6 +16,7 @@ from raftcache.cache.types.runs import paced, sort_in_runs
 from raftcache.cache.types.sorted_sets import SortedSet
 from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.arguments import SYNTAX, double_argument, integer_argument
+from raftcache.compat.redis.commands.compiled import run_in_c
 from raftcache.compat.redis.commands.encodings import geohash
 from raftcache.compat.redis.commands.encodings.geohash import (
     MAX_LATITUDE,
@@ -25,7 +26,6 @@ from raftcache.compat.redis.commands.encodings.geohash import (
 )
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Double, Reply
 from raftcache.compat.redis.commands.sorted_sets.common import store
-from raftcache.compat.redis.commands.sorted_sets.members import ZaddArgs, zadd
 from raftcache.compat.redis.commands.spec import CommandSpec
 
 command = partial(CommandSpec, "geo")
@@ -66,14 +66,16 @@ def _format_distance(length: float) -> bytes:
     return b"%d.%04d" % divmod(round(length * 10_000), 10_000)
 
 
-def _parse_geoadd(args: Args) -> ZaddArgs:
+def _parse_geoadd(args: Args) -> list[bytes]:
+    """Return the arguments of the equivalent ``ZADD``."""
     options = list(takewhile((b"NX", b"XX", b"CH").__contains__, map(bytes.upper, args)))
     rest = args[len(options) :]
     if not rest or len(rest) % 3 or (b"NX" in options and b"XX" in options):
         raise RedisError(SYNTAX)
     charge(_POSITION_STEPS * (len(rest) // 3), 0)
-    scores = map(float, map(geohash.encode, map(_parse_position, paced(rest[::3]), rest[1::3])))
-    return ZaddArgs(frozenset(options), list(zip(rest[2::3], scores, strict=True)))
+    positions = map(_parse_position, paced(rest[::3]), rest[1::3])
+    scores = (b"%d" % geohash.encode(position) for position in positions)
+    return [*options, *chain.from_iterable(zip(scores, rest[2::3], strict=True))]
 
 
 command(
@@ -85,7 +87,7 @@ command(
     options="NX XX CH",
     key_flags="RW update",
     summary="Adds locations to a geospatial index.",
-)(zadd)
+)(partial(run_in_c, "zadd"))
 
 
 def _positions_of(zset: SortedSet, members: Sequence[bytes]) -> Iterator[Position | None]:

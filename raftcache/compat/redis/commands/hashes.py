@@ -1,12 +1,9 @@
 """Hash commands (https://redis.io/docs/latest/commands/?group=hash)."""
 
-from collections.abc import Iterator
 from functools import partial
 from itertools import chain
 
 from raftcache.cache.errors import RedisError
-from raftcache.cache.ops import INT64_MAX, INT64_MIN
-from raftcache.cache.types.btree import Element
 from raftcache.cache.types.hashes import Hash
 from raftcache.compat.redis.commands import Args
 from raftcache.compat.redis.commands.arguments import (
@@ -16,7 +13,7 @@ from raftcache.compat.redis.commands.arguments import (
     integer_at_least,
 )
 from raftcache.compat.redis.commands.encodings.floats import FloatError, add_floats, is_float
-from raftcache.compat.redis.commands.replies import Array, Map, Pairs, Reply
+from raftcache.compat.redis.commands.replies import Array, Pairs, Reply
 from raftcache.compat.redis.commands.sampling import (
     cursor_argument,
     filter_matching,
@@ -33,26 +30,10 @@ _write_command = partial(command, flags="write denyoom fast", kind=Hash)
 _read_command = partial(command, flags="readonly fast", kind=Hash)
 
 
-@_write_command(
-    "hset",
-    -4,
-    parse=Args.pairs,
-    key_flags="RW update",
-    native="call_hset",
-    summary="Sets fields of a hash.",
-)
-@_write_command(
-    "hmset",
-    -4,
-    parse=Args.pairs,
-    key_flags="RW update",
-    native="call_hmset",
-    summary="Sets fields of a hash and returns OK.",
-)
-def hset(fields: Hash, args: Args, pairs: Iterator[Element]) -> Reply:
-    new = sum(fields.put(field, value) for field, value in pairs)
-    args.notify("hset")
-    return new if args.name == "hset" else "OK"
+_write_command("hset", -4, key_flags="RW update", summary="Sets fields of a hash.").in_c()
+_write_command(
+    "hmset", -4, key_flags="RW update", summary="Sets fields of a hash and returns OK."
+).in_c()
 
 
 @_write_command(
@@ -70,19 +51,9 @@ def hsetnx(fields: Hash, args: Args) -> int:
     return 1
 
 
-@_write_command(
-    "hdel",
-    -3,
-    flags="write fast",
-    key_flags="RW delete",
-    native="call_hdel",
-    summary="Deletes fields from a hash.",
-)
-def hdel(fields: Hash, args: Args) -> int:
-    removed = sum(fields.discard(field) for field in args)
-    if removed:
-        args.notify("hdel")
-    return removed
+_write_command(
+    "hdel", -3, flags="write fast", key_flags="RW delete", summary="Deletes fields from a hash."
+).in_c()
 
 
 def _parse_fields(args: Args) -> list[bytes]:
@@ -114,21 +85,7 @@ def hgetdel(fields: Hash, args: Args, names: list[bytes]) -> Reply:
     return values
 
 
-@_write_command(
-    "hincrby",
-    4,
-    parse=lambda args: integer_argument(args[1]),
-    native="call_hincrby",
-    summary="Increments the integer in a hash field.",
-)
-def hincrby(fields: Hash, args: Args, by: int) -> int:
-    old = fields.get(args[0])
-    total = by + (0 if old is None else integer_argument(old, "ERR hash value is not an integer"))
-    if not INT64_MIN <= total <= INT64_MAX:
-        raise RedisError("ERR increment or decrement would overflow")
-    fields.put(args[0], b"%d" % total)
-    args.notify("hincrby")
-    return total
+_write_command("hincrby", 4, summary="Increments the integer in a hash field.").in_c()
 
 
 def _parse_increment(args: Args) -> bytes:
@@ -159,27 +116,13 @@ def hincrbyfloat(fields: Hash, args: Args, by: bytes) -> bytes:
     return total
 
 
-@_read_command("hget", 3, native="call_hget", summary="Returns the value of a hash field.")
-def hget(fields: Hash, args: Args) -> Reply:
-    return fields.get(args[0])
+_read_command("hget", 3, summary="Returns the value of a hash field.").in_c()
 
 
-@_read_command(
-    "hmget", -3, native="call_hmget", summary="Returns the values of several hash fields."
-)
-def hmget(fields: Hash, args: Args) -> Reply:
-    return Array(len(args), map(fields.get, args))
+_read_command("hmget", -3, summary="Returns the values of several hash fields.").in_c()
 
 
-@_read_command(
-    "hexists",
-    3,
-    key_flags="RO",
-    native="call_hexists",
-    summary="Checks whether a hash field exists.",
-)
-def hexists(fields: Hash, args: Args) -> int:
-    return int(fields.has(args[0]))
+_read_command("hexists", 3, key_flags="RO", summary="Checks whether a hash field exists.").in_c()
 
 
 @_read_command("hstrlen", 3, key_flags="RO", summary="Returns the length of a hash field's value.")
@@ -212,16 +155,7 @@ def hlen(fields: Hash, args: Args) -> int:
     return len(fields)
 
 
-@command(
-    "hgetall",
-    2,
-    "readonly",
-    Hash,
-    native="call_hgetall",
-    summary="Returns all fields and values of a hash.",
-)
-def hgetall(fields: Hash, args: Args) -> Reply:
-    return Map(len(fields), fields.items())
+command("hgetall", 2, "readonly", Hash, summary="Returns all fields and values of a hash.").in_c()
 
 
 @command("hkeys", 2, "readonly", Hash, summary="Returns all fields of a hash.")

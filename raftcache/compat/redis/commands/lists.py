@@ -7,10 +7,8 @@ from typing import Final, NamedTuple
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.ops import INT64_MAX, INT64_MIN
-from raftcache.cache.types.btree import walk
 from raftcache.cache.types.lists import List
 from raftcache.cache.types.meter import charge
-from raftcache.cache.types.runs import paced
 from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.arguments import (
     SYNTAX,
@@ -18,7 +16,7 @@ from raftcache.compat.redis.commands.arguments import (
     integer_at_least,
     options,
 )
-from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Reply
+from raftcache.compat.redis.commands.replies import NULL_ARRAY, Reply
 from raftcache.compat.redis.commands.spec import CommandSpec
 
 command = partial(CommandSpec, "list")
@@ -65,83 +63,35 @@ def is_left(arg: bytes) -> bool:
 _push_command = partial(command, key_flags="RW insert")
 
 
-@_push_command(
-    "lpush",
-    -3,
-    "write denyoom fast",
-    List,
-    native="call_lpush",
-    summary="Prepends elements to a list.",
-)
-@_push_command(
-    "rpush",
-    -3,
-    "write denyoom fast",
-    List,
-    native="call_rpush",
-    summary="Appends elements to a list.",
-)
-@_push_command(
+_push_command(
+    "lpush", -3, "write denyoom fast", List, summary="Prepends elements to a list."
+).in_c()
+_push_command("rpush", -3, "write denyoom fast", List, summary="Appends elements to a list.").in_c()
+_push_command(
     "lpushx",
     -3,
     "write denyoom fast",
     List,
     summary="Prepends elements to a list if the list exists.",
-)
-@_push_command(
+).in_c()
+_push_command(
     "rpushx",
     -3,
     "write denyoom fast",
     List,
     summary="Appends elements to a list if the list exists.",
-)
-def push(elements: List, args: Args) -> int:
-    if args.found or not args.name.endswith("x"):
-        left = args.name.startswith("l")
-        for element in args:
-            elements.push(element, left)
-        args.notify("lpush" if left else "rpush")
-    return len(elements)
+).in_c()
 
 
-def _parse_pop(args: Args) -> int | None:
-    if len(args) > 1:
-        raise RedisError(f"ERR wrong number of arguments for '{args.name}' command")
-    return (
-        integer_at_least(0, args[0], "ERR value is out of range, must be positive")
-        if args
-        else None
-    )
+_pop_command = partial(command, options="count", key_flags="RW access delete")
 
 
-_pop_command = partial(command, parse=_parse_pop, options="count", key_flags="RW access delete")
-
-
-@_pop_command(
-    "lpop",
-    -2,
-    "write fast",
-    List,
-    native="call_lpop",
-    summary="Removes and returns the first elements of a list.",
-)
-@_pop_command(
-    "rpop",
-    -2,
-    "write fast",
-    List,
-    native="call_rpop",
-    summary="Removes and returns the last elements of a list.",
-)
-def pop(elements: List, args: Args, count: int | None) -> Reply:
-    if not args.found:
-        return None if count is None else NULL_ARRAY
-    if count == 0:
-        return []
-    args.spend(min(count or 1, len(elements)))
-    popped = elements.pop(count or 1, left=args.name == "lpop")
-    args.notify(args.name)
-    return popped[0] if count is None else [*popped]
+_pop_command(
+    "lpop", -2, "write fast", List, summary="Removes and returns the first elements of a list."
+).in_c()
+_pop_command(
+    "rpop", -2, "write fast", List, summary="Removes and returns the last elements of a list."
+).in_c()
 
 
 class ListPopArgs(NamedTuple):
@@ -198,7 +148,6 @@ _move_command = partial(command, keys_at=(1, 2, 1), key_flags="RW access delete,
     Keys,
     options="LEFT RIGHT",
     cross_group="move",
-    native="step_move",
     summary="Moves an element from one list to another.",
 )
 @_move_command(
@@ -207,7 +156,6 @@ _move_command = partial(command, keys_at=(1, 2, 1), key_flags="RW access delete,
     "write denyoom",
     Keys,
     cross_group="move",
-    native="step_move",
     summary="Moves the last element of a list to the start of another.",
 )
 def lmove(keys: Keys, args: Args) -> Reply:
@@ -225,89 +173,35 @@ def lmove(keys: Keys, args: Args) -> Reply:
 # -- access by index
 
 
-@command(
-    "llen",
-    2,
-    "readonly fast",
-    List,
-    key_flags="RO",
-    native="call_length",
-    summary="Returns the length of a list.",
-)
-def llen(elements: List, args: Args) -> int:
-    return len(elements)
+command(
+    "llen", 2, "readonly fast", List, key_flags="RO", summary="Returns the length of a list."
+).in_c()
 
 
-@command(
-    "lindex",
-    3,
-    "readonly",
-    List,
-    native="call_lindex",
-    summary="Returns the list element at an index.",
-)
-def lindex(elements: List, args: Args) -> Reply:
-    rank = elements.rank(integer_argument(args[0])) if args.found else None
-    return None if rank is None else elements.items.at(rank)[0]
+command("lindex", 3, "readonly", List, summary="Returns the list element at an index.").in_c()
 
 
-@command(
+command(
     "lset",
     4,
     "write denyoom",
     List,
     key_flags="RW update",
-    native="call_lset",
     summary="Replaces the list element at an index.",
-)
-def lset(elements: List, args: Args) -> Reply:
-    if not args.found:
-        raise RedisError("ERR no such key")
-    rank = elements.rank(integer_argument(args[0]))
-    if rank is None:
-        raise RedisError("ERR index out of range")
-    elements.items.replace(rank, args[1])
-    args.notify("lset")
-    return "OK"
+).in_c()
 
 
-def _parse_indexes(args: Args) -> list[int]:
-    return [integer_argument(index) for index in args]
+command("lrange", 4, "readonly", List, summary="Returns a range of list elements.").in_c()
 
 
-@command(
-    "lrange",
-    4,
-    "readonly",
-    List,
-    parse=_parse_indexes,
-    native="call_lrange",
-    summary="Returns a range of list elements.",
-)
-def lrange(elements: List, args: Args, indexes: list[int]) -> Reply:
-    span = elements.span(*indexes)
-    if not span:
-        return []
-    return Array(len(span), (key for key, _ in walk(elements.items, span.start, span.stop)))
-
-
-@command(
+command(
     "ltrim",
     4,
     "write",
     List,
-    parse=_parse_indexes,
     key_flags="RW delete",
-    native="call_ltrim",
     summary="Removes the list elements outside a range.",
-)
-def ltrim(elements: List, args: Args, indexes: list[int]) -> Reply:
-    if args.found:
-        kept = elements.span(*indexes) or range(0)
-        elements.items.delete(kept.stop, len(elements))
-        elements.items.delete(0, kept.start)
-        args.notify("ltrim")
-    return "OK"
+).in_c()
 
 
 # -- access by value
@@ -341,24 +235,14 @@ def linsert(elements: List, args: Args, after: bool) -> int:
     return len(elements)
 
 
-@command(
+command(
     "lrem",
     4,
     "write",
     List,
-    parse=lambda args: _parse_signed(args[0]),
     key_flags="RW delete",
-    native="call_lrem",
     summary="Removes occurrences of an element from a list.",
-)
-def lrem(elements: List, args: Args, count: int) -> int:
-    """Remove ``count`` occurrences of an element: from the right if negative, or all if 0."""
-    ranks = [*islice(_search(elements, args[1], args, reverse=count < 0), abs(count) or None)]
-    for rank in paced(ranks if count < 0 else ranks[::-1]):
-        elements.items.delete(rank, rank + 1)
-    if ranks:
-        args.notify("lrem")
-    return len(ranks)
+).in_c()
 
 
 class _LposOptions(NamedTuple):

@@ -25,62 +25,34 @@ command = partial(CommandSpec, "set")
 # -- single-set commands
 
 
-@command(
-    "sadd",
-    -3,
-    "write denyoom fast",
-    Set,
-    key_flags="RW insert",
-    native="call_sadd",
-    summary="Adds members to a set.",
-)
-def sadd(members: Set, args: Args) -> int:
-    added = sum(map(members.put, args))
-    if added:
-        args.notify("sadd")
-    return added
+command(
+    "sadd", -3, "write denyoom fast", Set, key_flags="RW insert", summary="Adds members to a set."
+).in_c()
 
 
-@command(
-    "srem",
-    -3,
-    "write fast",
-    Set,
-    key_flags="RW delete",
-    native="call_srem",
-    summary="Removes members from a set.",
-)
-def srem(members: Set, args: Args) -> int:
-    removed = sum(map(members.discard, paced(args)))
-    if removed:
-        args.notify("srem")
-    return removed
+command(
+    "srem", -3, "write fast", Set, key_flags="RW delete", summary="Removes members from a set."
+).in_c()
 
 
-@command(
+command(
     "scard",
     2,
     "readonly fast",
     Set,
     key_flags="RO",
-    native="call_scard",
     summary="Returns the number of members in a set.",
-)
-def scard(members: Set, args: Args) -> int:
-    return len(members)
+).in_c()
 
 
-@command(
+command(
     "sismember",
     3,
     "readonly fast",
     Set,
     key_flags="RO",
-    native="call_sismember",
     summary="Checks whether a set contains a member.",
-)
-def sismember(members: Set, args: Args) -> int:
-    return int(args[0] in members)
+).in_c()
 
 
 @command(

@@ -22,9 +22,9 @@ from raftcache.cache.types.sorted_sets import SortedSet
 from raftcache.compat.redis.commands import Args, Keys
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
 from raftcache.compat.redis.commands.context import require_type
-from raftcache.compat.redis.commands.encodings.floats import parse_double
 from raftcache.compat.redis.commands.replies import Reply
 from raftcache.compat.redis.commands.spec import CommandSpec
+from raftcache.native import core
 
 command = partial(CommandSpec, "generic")
 
@@ -140,7 +140,7 @@ def _members(source: List | Set | SortedSet, ranks: range, args: Args) -> list[b
 
 
 def _parse_score(text: bytes | None) -> float:
-    number = parse_double(text or b"0")
+    number = core.parse_double(text or b"0")
     if number is None:
         raise RedisError("ERR One or more scores can't be converted into double")
     return number

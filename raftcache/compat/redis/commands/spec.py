@@ -7,6 +7,7 @@ declarations.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
+from functools import partial
 from typing import Any, Final, Literal
 
 from raftcache.cache.databases import PREFIXES
@@ -14,6 +15,7 @@ from raftcache.cache.errors import ArityError, LimitError, RedisError
 from raftcache.cache.keyspace.glob import MAX_PATTERN_BYTES
 from raftcache.cache.ops import Execute, ExecuteMany, Get, Query, Result
 from raftcache.cache.types.integers import parse_integer
+from raftcache.compat.redis.commands.compiled import check_in_c, run_in_c
 from raftcache.compat.redis.commands.context import Args, Keys
 from raftcache.compat.redis.commands.plans import (
     Caller,
@@ -31,6 +33,7 @@ from raftcache.compat.redis.commands.rendering import (
 )
 from raftcache.compat.redis.commands.replies import encode_reply
 from raftcache.config.limits import MAX_ATOMIC_OPERATIONS, MAX_TRANSACTION_KEYS
+from raftcache.native import core
 
 MAX_OPTIONS: Final = 32
 """Default limit on the number of arguments of a variadic command (``CommandSpec.max_args``)."""
@@ -207,6 +210,11 @@ class CommandSpec:
             raise ValueError(f"the command {spec.name} is already declared")
         TABLE[spec.name.upper().encode()] = spec
         return handler
+
+    def in_c(self) -> None:
+        """Register a command on one collection that is written in C."""
+        core.bind_command(self.name, self.kind, self.arity, self.writes, "denyoom" in self.flags)
+        replace(self, parse=partial(check_in_c, self.name))(partial(run_in_c, self.name))
 
     @property
     def is_cheap(self) -> bool:

@@ -83,8 +83,6 @@ class KeyReader:
         """For each key, the result of a ``Get`` and the value, if the key exists."""
         self._single_reads = [0] * transactions.slots.groups
         self._recent: list[Replica | None] = [None] * transactions.slots.groups
-        self.native = transactions.slots.native, self._recent, self.found
-        """The state that ``native/compat/overlay.c`` reads."""
         self._guessed: list[bytes] = []
         self._guessing_runs = 0
         self.bytes = 0
@@ -288,9 +286,6 @@ class ClusterOverlay(Overlay):
         """The keys that were read or written."""
         return self._stored.keys()
 
-    def _native_keys(self) -> object:
-        return self._reader.native
-
     def _temporary_bytes(self) -> int:
         return super()._temporary_bytes() + self._reader.bytes
 
@@ -319,7 +314,7 @@ class ClusterOverlay(Overlay):
         return KeyRead(read).missing_since
 
     def _can_refer(self, key: bytes, source: bytes) -> bool:
-        return source == key or self._reader.group_of(key) == self._reader.group_of(source)
+        return self._reader.group_of(key) == self._reader.group_of(source)
 
     def _change_of(self, key: bytes, pending: Any) -> Change:
         change = super()._change_of(key, pending)

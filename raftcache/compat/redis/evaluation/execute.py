@@ -45,7 +45,6 @@ HANDLER_BUGS: Final = (
     struct.error,
 )
 """Exceptions that are caught so that a bug in one command cannot crash every replica."""
-_OK: Final = Status.OK  # looking up an enum member is about 10 times slower
 _ARGUMENTS_PER_STEP: Final = 4
 _KEY_STEPS: Final = 3
 
@@ -177,7 +176,7 @@ def _fits(cache: Cache, key: bytes, value: Value) -> bool:
 # -- operation handlers
 
 
-@operation(Execute, needs_memory=_needs_memory, copies=_copies, native="step_command")
+@operation(Execute, needs_memory=_needs_memory, copies=_copies)
 def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Evaluated:
     old = None if entry is None else entry[0]
     unix_ms = cache.time_ms + cache.clock_origin_ms
@@ -194,20 +193,10 @@ def _execute(cache: Cache, op: Execute, entry: Entry | None, version: int) -> Ev
         return _change_string(cache, op.key, entry, version, outcome, reply)
     if declaration.kind is bytes:
         return Result(Status.OK, value=reply), Effect.NONE
-    return _change_collection(cache, op.key, entry, version, reply, value)
-
-
-def _change_collection(
-    cache: Cache, key: bytes, entry: Entry | None, version: int, reply: bytes, value: Value
-) -> Evaluated:
-    """Return the result and the new entry, given the copy on which a command has run."""
-    if not value.changed:
-        return Result(_OK, 0 if entry is None else entry[1], reply), Effect.NONE
-    if not value.exists:
-        return Result(_OK, 0, reply), Effect.NONE if entry is None else Effect.REMOVE
-    if not _fits(cache, key, value):
+    result, effect = core.change_collection(entry, version, reply, value)
+    if type(effect) is Entry and not _fits(cache, op.key, value):
         return failed(Status.TOO_LARGE)
-    return Result(_OK, version, reply), _entry(value, version, entry)
+    return result, effect
 
 
 def _change_string(
@@ -238,7 +227,6 @@ def _change_string(
 
 @operation(
     ExecuteMany,
-    native="step_move",
     multi_key=True,
     keys=_keys,
     reads_other_keys=_reads_other_keys,
@@ -361,7 +349,6 @@ def _stored_bytes(op: Query, live: EntryLookup) -> int:
 
 @operation(
     Query,
-    native="step_command serve_query",
     multi_key=True,
     reads=True,
     keys=_keys,

@@ -243,14 +243,14 @@ async def test_command_memory_and_work_are_bounded_exhaustive(probe: Probe, mode
 @with_low_limits
 async def test_script_work_is_summed_and_cannot_be_caught(probe: Probe) -> None:
     script = "redis.call('SET', '{a}w', 1) " + SCRIPT
-    reply = await probe.wire.call("EVAL", script, 0, 99, "HINCRBY", "{a}fullH", "f", 1)
+    reply = await probe.wire.call("EVAL", script, 0, 99, "HINCRBYFLOAT", "{a}fullH", "f", 1)
     assert b"max_memory_clients" in reply
     assert await probe.wire.call("EXISTS", "{a}w") == b":0\r\n"
 
 
 @with_low_limits
 async def test_failed_commands_count_toward_the_transaction(probe: Probe) -> None:
-    failing = [("HINCRBY", "{a}fullH", "f", 1)] * 99
+    failing = [("HINCRBYFLOAT", "{a}fullH", "f", 1)] * 99
     *_, reply = await probe.wire.pipeline(("MULTI",), ("SET", "{a}w", 1), *failing, ("EXEC",))
     assert reply.startswith(b"-EXECABORT") and b"max_memory_clients" in reply
     assert await probe.wire.call("EXISTS", "{a}w") == b":0\r\n"

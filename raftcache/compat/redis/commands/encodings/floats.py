@@ -13,7 +13,6 @@ never converts to or from large integers.
 import re
 from decimal import MAX_EMAX, MIN_EMIN, ROUND_HALF_EVEN, Context, Decimal
 from functools import cache, lru_cache
-from math import isinf, isnan
 from typing import Final
 
 MAX_TEXT_BYTES: Final = 5 * 1024 - 1
@@ -145,25 +144,3 @@ def add_floats(text: bytes, by: bytes) -> bytes:
         format(_EXACT.quantize(total, _LAST_DECIMAL), "f").encode().rstrip(b"0").rstrip(b".")
     )
     return b"0" if formatted == b"-0" else formatted
-
-
-def parse_bound(text: bytes) -> float | None:
-    """Parse a double as the bound of a score range, or return None if it is invalid.
-
-    Overflow yields infinity. Underflow and an empty string yield 0.
-    """
-    if len(text) > MAX_TEXT_BYTES and text.translate(None, b"0123456789+-.eE"):
-        return None  # ``float`` would take 10 ms per MB to quote the text in its error
-    try:
-        number = float(text or b"0")
-    except ValueError:
-        return None
-    return None if isnan(number) or b"_" in text or text.strip() != text else number
-
-
-def parse_double(text: bytes) -> float | None:
-    """Parse a double. Return None if it is invalid, overflows or underflows."""
-    number = parse_bound(text) if text else None
-    if number == 0:
-        return None if text.lower().partition(b"e")[0].strip(b"+-.0") else number
-    return None if number and isinf(number) and _INFINITE.match(text) is None else number

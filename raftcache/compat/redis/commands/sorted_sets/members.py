@@ -3,47 +3,18 @@
 from collections.abc import Sequence
 from functools import partial
 from itertools import takewhile
-from math import isnan
 from typing import Final, NamedTuple
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.member_map import page
-from raftcache.cache.types.runs import drained, paced, release
+from raftcache.cache.types.runs import drained
 from raftcache.cache.types.sorted_sets import SCORE_BYTES, Scored, SortedSet, unpack_score
 from raftcache.compat.redis.commands import Args, Keys, sampling
-from raftcache.compat.redis.commands.arguments import SYNTAX, double_argument, integer_at_least
+from raftcache.compat.redis.commands.arguments import SYNTAX, integer_at_least
 from raftcache.compat.redis.commands.replies import NULL_ARRAY, Array, Pairs, Reply, format_double
 from raftcache.compat.redis.commands.sorted_sets.common import command, members_reply
 
 ADD_OPTIONS: Final = frozenset(b"NX XX GT LT CH INCR".split())
-
-
-class ZaddArgs(NamedTuple):
-    options: frozenset[bytes]
-    scored: list[Scored]
-
-
-def _parse_zadd(args: Args) -> ZaddArgs:
-    flags = list(takewhile(ADD_OPTIONS.__contains__, map(bytes.upper, args)))
-    options = frozenset(flags)
-    rest = args[len(flags) :]
-    if not rest or len(rest) % 2:
-        raise RedisError(SYNTAX)
-    if {b"NX", b"XX"} <= options:
-        raise RedisError("ERR XX and NX options at the same time are not compatible")
-    if len(options & {b"NX", b"GT", b"LT"}) > 1:
-        raise RedisError("ERR GT, LT, and/or NX options at the same time are not compatible")
-    if b"INCR" in options and len(rest) > 2:
-        raise RedisError("ERR INCR option supports a single increment-element pair")
-    scores = map(double_argument, paced(rest[::2]))
-    return ZaddArgs(options, list(zip(rest[1::2], scores, strict=True)))
-
-
-def _parse_zincrby(args: Args) -> ZaddArgs:
-    """Redis parses this like ``ZADD``, so a ``ZADD`` option is a syntax error."""
-    if args[0].upper() in ADD_OPTIONS:
-        raise RedisError(SYNTAX)
-    return ZaddArgs(frozenset([b"INCR"]), [(args[1], double_argument(args[0]))])
 
 
 def _has_incr_option(args: Sequence[bytes]) -> bool:
@@ -51,87 +22,39 @@ def _has_incr_option(args: Sequence[bytes]) -> bool:
     return b"INCR" in takewhile(ADD_OPTIONS.__contains__, (arg[:5].upper() for arg in args[2:]))
 
 
-@command(
+command(
     "zadd",
     -4,
     "write denyoom fast",
     SortedSet,
-    parse=_parse_zadd,
     options="NX XX GT LT CH INCR",
     key_flags="RW update",
     reveals=_has_incr_option,
-    native="call_zadd",
     summary="Adds members to a sorted set or updates their scores.",
-)
-@command(
-    "zincrby",
-    4,
-    "write denyoom fast",
-    SortedSet,
-    parse=_parse_zincrby,
-    summary="Increments the score of a member.",
-)
-def zadd(zset: SortedSet, args: Args, parsed: ZaddArgs) -> Reply:
-    options = parsed.options
-    added = 0
-    updated = 0
-    increments = b"INCR" in options
-    score = None
-    for member, operand in parsed.scored:
-        old = zset.score(member)
-        score = _new_score(old, operand, options)
-        if score is not None and score != old:
-            zset.put(member, score)
-            added += old is None
-            updated += old is not None
-    if added or updated:
-        args.notify("zincr" if increments else "zadd")
-    release(parsed.scored)
-    if increments:
-        return score
-    return added + updated if b"CH" in options else added
+).in_c()
+command(
+    "zincrby", 4, "write denyoom fast", SortedSet, summary="Increments the score of a member."
+).in_c()
 
 
-def _new_score(old: float | None, operand: float, options: frozenset[bytes]) -> float | None:
-    """Return the member's new score, or None if the options prevent the update."""
-    if old is None:
-        return None if b"XX" in options else operand
-    if b"NX" in options:
-        return None
-    score = old + operand if b"INCR" in options else operand
-    if isnan(score):
-        raise RedisError("ERR resulting score is not a number (NaN)")
-    rejected = (b"GT" in options and score <= old) or (b"LT" in options and score >= old)
-    return None if rejected else score
-
-
-@command(
+command(
     "zrem",
     -3,
     "write fast",
     SortedSet,
     key_flags="RW delete",
-    native="call_zrem",
     summary="Removes members from a sorted set.",
-)
-def zrem(zset: SortedSet, args: Args) -> int:
-    removed = sum(map(zset.remove, args))
-    if removed:
-        args.notify("zrem")
-    return removed
+).in_c()
 
 
-@command(
+command(
     "zcard",
     2,
     "readonly fast",
     SortedSet,
     key_flags="RO",
-    native="call_length",
     summary="Returns the number of members in a sorted set.",
-)
-def zcard(zset: SortedSet, args: Args) -> int:
-    return len(zset)
+).in_c()
 
 
 @command("zscore", 3, "readonly fast", SortedSet, summary="Returns the score of a member.")
@@ -194,7 +117,7 @@ def pop(
     args.spend(count)
     ranks = range(len(zset) - count, len(zset)) if highest else range(count)
     popped = list(zset.scored(ranks, reverse=highest))
-    zset.delete(ranks)
+    zset.delete(ranks.start, ranks.stop)
     args.notify("zpopmax" if highest else "zpopmin", name)
     return popped
 

@@ -22,12 +22,12 @@ from raftcache.compat.redis.commands.streams.common import (
 )
 from raftcache.compat.redis.commands.streams.ids import (
     format_id,
-    id_or_none,
     parse_bound,
     parse_id,
     parse_start,
 )
 from raftcache.compat.redis.commands.streams.reading import MAX_DELIVERED
+from raftcache.native import core
 
 command = partial(CommandSpec, "stream")
 
@@ -235,7 +235,7 @@ def xclaim(stream: Stream, args: Args) -> Reply:
     group = existing_group(stream, args.key, args[0])
     claim = _parse_claim(args)
     args.spend(len(args))
-    ids = [*takewhile(lambda arg: id_or_none(arg) is not None, paced(args[3:]))]
+    ids = [*takewhile(lambda arg: core.parse_stream_id(arg, 0) is not None, paced(args[3:]))]
     force, last_id = _claim_options(claim, args[3 + len(ids) :], args.now_ms)
     if last_id > group.last_id:
         group.set_position(last_id, group.position[1])

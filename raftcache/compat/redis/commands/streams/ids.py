@@ -1,32 +1,18 @@
 """Parsing and formatting of stream entry IDs."""
 
-import re
 from typing import Final
 
 from raftcache.cache.errors import RedisError
 from raftcache.cache.types.streams import MAX_ID
+from raftcache.native import core
 
 MAX_PART: Final = 2**64 - 1
 INVALID: Final = "ERR Invalid stream ID specified as stream command argument"
 
-_ID: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
-"""Redis parses both parts with ``strtoull``, which allows leading spaces and a sign."""
-_MAX_ID_LENGTH: Final = 127
-
-
-def id_or_none(text: bytes, sequence: int = 0) -> int | None:
-    """Parse ``ms-sequence``, or ``ms`` with ``sequence`` as the default."""
-    match = _ID.fullmatch(text) if len(text) <= _MAX_ID_LENGTH else None
-    if match is None:
-        return None
-    ms = int(match[1])
-    sequence = int(match[2] or sequence)
-    return ms << 64 | sequence if max(ms, sequence) <= MAX_PART else None
-
 
 def parse_id(text: bytes, sequence: int = 0) -> int:
-    """Parse an ID like ``id_or_none``, but raise ``RedisError`` if it is invalid."""
-    parsed = id_or_none(text, sequence)
+    """Parse ``ms-sequence``, or ``ms`` with ``sequence`` as default, or raise ``RedisError``."""
+    parsed = core.parse_stream_id(text, sequence)
     if parsed is None:
         raise RedisError(INVALID)
     return parsed
