@@ -43,7 +43,7 @@ KEY = "key:{%06d}:%03d"
 PIPELINE = 1000
 """The keys of a pipeline share a hash tag, so that they need only one log entry."""
 CONNECTIONS = 6
-FULL_BYTES_PER_KEY = 130
+FULL_BYTES_PER_KEY = 96
 """Slightly less than a string uses."""
 SPLIT_SIZES = {4000: 8 * 2**20, 1000: 2**20, 40: 10_000}
 """Maps n to the value size of every nth request during a split."""

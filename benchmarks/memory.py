@@ -33,12 +33,20 @@ from typing import Any
 import redis
 from cachetools import LRUCache
 from measuring.prerequisites import program
-from measuring.shapes import SHAPES, apply_logged, charged_bytes, commands_for_keys, fill, key_name
+from measuring.shapes import (
+    SHAPES,
+    apply_logged,
+    charged_bytes,
+    commands_for_keys,
+    configured,
+    fill,
+    key_name,
+)
 from measuring.stats import Runs, print_tables
 from measuring.systems import start_valkey
 
 from raftcache.cache import Machine
-from raftcache.cache.ops import Configure, LogCommand, Set
+from raftcache.cache.ops import LogCommand, Set
 from raftcache.native import core
 from raftcache.tools.loadgen.protocols import resp_command
 
@@ -74,8 +82,8 @@ def measure_shape(shape: str, megabytes: int) -> tuple[int, float, float]:
     """Return the number of keys stored, and the resident and the charged bytes per key."""
     commands = SHAPES[shape]()
     keys = max(1, megabytes * 2**20 // charged_bytes(commands))
-    first = Machine()
-    machine = Machine()
+    first = configured(Machine())
+    machine = configured(Machine())
     fill(first, commands, keys // 4 + 1)  # uses up the free memory that the process has inherited
     base = resident_bytes()
     fill(machine, commands, keys)
@@ -118,7 +126,7 @@ def measure_churn(policy: str, entries: int, value: int, ttl: bool) -> None:
     gc.freeze()
     gc.set_threshold(100_000, 50, 100)
     rng = random.Random(1)
-    machine = Machine()
+    machine = configured(Machine())
     blob = os.urandom(value)
     base = resident_bytes()
 
@@ -139,11 +147,11 @@ def measure_churn(policy: str, entries: int, value: int, ttl: bool) -> None:
         )
 
     apply([])
-    apply_logged(machine, LogCommand(0, (), (Configure(0, policy, 1000, 1000),)))
+    configured(machine, 0, policy)
     for start in range(0, entries, 100):
         apply(list(range(start, start + 100)))
     report("filled")
-    apply_logged(machine, LogCommand(0, (), (Configure(machine.stats.bytes, policy, 1000, 1000),)))
+    configured(machine, machine.stats.bytes, policy)
     for start in range(entries, 2 * entries, 100):
         oldest = start - entries // 2
         apply(
@@ -157,14 +165,13 @@ def measure_churn(policy: str, entries: int, value: int, ttl: bool) -> None:
 
 def table_writer(entries: int, value: int) -> Callable[[bytes, bytes], object]:
     """Return a function that writes to a state machine with space for ``entries`` keys."""
-    machine = Machine()
+    machine = configured(Machine())
 
     def write(key: bytes, data: bytes) -> None:
         apply_logged(machine, LogCommand(0, (), (Set(key, data),)))
 
     write(b"key:%012d" % 0, bytes(value))
-    budget_bytes = entries * machine.stats.bytes
-    apply_logged(machine, LogCommand(0, (), (Configure(budget_bytes, "allkeys-lru", 1000, 1000),)))
+    configured(machine, entries * machine.stats.bytes, "allkeys-lru")
     return write
 
 

@@ -8,9 +8,10 @@ from typing import Final
 
 from raftcache.cache import Machine
 from raftcache.cache.command_batch import decode_entry
-from raftcache.cache.ops import Expire, LogCommand, Op, Set, Status, encode_command
+from raftcache.cache.ops import Configure, Expire, LogCommand, Op, Set, Status, encode_command
 from raftcache.compat.redis.commands import COMMANDS_BY_NAME, operation_for
 from raftcache.compat.redis.evaluation.overlay import overlay_on
+from raftcache.runtime.cluster_version import CLUSTER_VERSION
 
 Commands = list[list[bytes]]
 """Redis commands, in which ``KEY`` stands for the name of the key."""
@@ -142,9 +143,16 @@ def fill(machine: Machine, commands: Commands, keys: int) -> None:
         apply_logged(machine, entry)
 
 
+def configured(machine: Machine, budget_bytes: int = 0, policy: str = "cache-lru") -> Machine:
+    """Give ``machine`` settings with the current cluster version, and return it."""
+    settings = Configure(budget_bytes, policy, 1000, 1000, cluster_version=CLUSTER_VERSION)
+    apply_logged(machine, LogCommand(0, (), (settings,)))
+    return machine
+
+
 def charged_bytes(commands: Commands) -> int:
     """Return the bytes charged to the memory budget for one key."""
-    machine = Machine()
+    machine = configured(Machine())
     fill(machine, commands, 1)
     return machine.stats.bytes
 

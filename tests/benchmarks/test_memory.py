@@ -5,7 +5,7 @@ import tracemalloc
 
 import pytest
 
-from benchmarks.measuring.shapes import SHAPES, charged_bytes, fill
+from benchmarks.measuring.shapes import SHAPES, charged_bytes, configured, fill
 from raftcache.cache import Machine
 from raftcache.native import core
 from tests.support.native.memory import live_blocks
@@ -26,7 +26,7 @@ def allocated_bytes() -> int:
 @pytest.mark.parametrize("shape", [name for name in SHAPES if "0,000" not in name])
 def test_charge_is_within_20_percent_of_allocated_memory(shape: str) -> None:
     commands = SHAPES[shape]()
-    machine = Machine()
+    machine = configured(Machine())
     keys = 1 + min(700, 200_000 // charged_bytes(commands), 8000 // len(commands))
     live_blocks()
     slab_bytes = core.slab_block_bytes()

@@ -24,9 +24,10 @@ def test_encoded_types_are_unchanged(version: int) -> None:
 def test_constants_are_unchanged(version: int) -> None:
     old, new = recorded(version, "constants.json"), definitions.constants()
     for name in old:  # a later version may have taken over the name
-        own_name = f"cache.version_{version}.{name.rpartition('.')[2]}"
-        if own_name in new:
-            new[name] = new[own_name]
+        for last in reversed(range(version, CLUSTER_VERSION)):
+            own_name = f"cache.version_{last}.{name.rpartition('.')[2]}"
+            if own_name in new:
+                new[name] = new[own_name]
     assert {name: new.get(name, value) for name, value in old.items()} == old, ADVICE
 
 

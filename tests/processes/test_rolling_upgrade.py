@@ -22,6 +22,7 @@ from redis.retry import Retry
 
 import raftcache
 from jepsen_like.mutants.mutant import Hunk, Mutant, parse_hunks
+from raftcache.cache.keyspace.store import ENTRY_BYTES, entry_bytes_at
 from raftcache.runtime.cluster_version import CLUSTER_VERSION, RELEASES
 from raftcache.testing.local_cluster import ClusterSpec, LocalCluster, cluster_status, is_ready
 from tests.support.paths import ROOT
@@ -331,3 +332,39 @@ async def test_baseline_is_upgraded_and_rolled_back(
             assert all(group["verified_index"] for group in operator.status(position)["groups"])
             assert missing(cluster.urls[position], operator.written) == []
             operator.assert_no_mismatch()
+
+
+@pytest.mark.nightly
+async def test_full_baseline_evicts_nothing_and_then_holds_more_keys(
+    baseline: Path, tmp_path: Path, http: aiohttp.ClientSession
+) -> None:
+    operator = Operator(new_release(tmp_path), http, baseline, settings=SMALL)
+
+    def total(field: str) -> int:
+        return sum(group[field] for group in operator.status(0)["groups"])
+
+    def write(prefix: str, count: int) -> None:
+        with operator.client(0) as client, client.pipeline(transaction=False) as pipeline:
+            for number in range(count):
+                pipeline.set(f"{prefix}:{number:016}", bytes(50), ex=3600)
+            pipeline.execute()
+
+    with operator.cluster as cluster:
+        cluster.wait_until_ready()
+        old_bytes = entry_bytes_at(operator.status(0)["cluster_version"])
+        if old_bytes == ENTRY_BYTES:
+            pytest.skip("the baseline already has the current charge")
+        write("old", 60_000)
+        assert all(group["evictions"] for group in operator.status(0)["groups"])
+        for position in range(2):
+            operator.stop(position)
+            operator.start(position, NEW)
+            assert operator.check()[0] == 0
+        keys = total("entries")
+        assert total("bytes") == keys * (old_bytes + 70)
+        operator.stop(2)
+        operator.start(2, NEW)
+        wait_until(lambda: total("bytes") == keys * (ENTRY_BYTES + 70), "the charge has fallen")
+        write("new", keys // 5)
+        assert total("entries") == keys + keys // 5
+        operator.assert_no_mismatch()

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftcache.cache.keyspace.ring import parent_of, weights
+from raftcache.cache.keyspace.store import entry_bytes_at
 from raftcache.cache.ops import Configure
 from raftcache.cluster.control import budget_planner
 from raftcache.cluster.control.budget_planner import GroupView
@@ -122,7 +123,7 @@ class Budgets:
         return self._limits[self._grantee(group)]
 
     def would_fit(self, group: int, size: int | None) -> bool:
-        """Return whether a write of ``size`` bytes would fit if the other groups were empty.
+        """Return whether ``size`` bytes of key and value would fit if the other groups were empty.
 
         An unknown size fits if the other groups reduce the attainable budget by more than 1/16.
         """
@@ -131,7 +132,9 @@ class Budgets:
             empty = [x._replace(demand=Demand(), budget=0, frozen=False) for x in views]
             self._empty_limits = budget_planner.limits(self._capacities(views), empty)
         most = self._empty_limits[self._grantee(group)][0]
-        return self.limit(group)[0] < most - most // 16 if size is None else size <= most
+        if size is None:
+            return self.limit(group)[0] < most - most // 16
+        return size + entry_bytes_at(self._topology.member_list.cluster_version) <= most
 
     def expected_budget(self, group: int, demand: Demand) -> int:
         """Predict the budget for ``demand``, or return 0 if it cannot change for now."""

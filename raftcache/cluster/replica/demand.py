@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from raftcache.cache import Machine
 from raftcache.cache.engine.cost import ENTRY_WORK
-from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.ops import Configure
 from raftcache.cluster.messages import Allocation, Demand, Grant, Keep
 from raftcache.cluster.replica.idle_times import IdleTimes
@@ -81,9 +80,9 @@ def granted_budget(grant: Grant, budget: int, used: int, pinned: int) -> int:
     return max(grant.budget, min(budget, kept))
 
 
-def entry_overhead(work: int) -> int:
+def entry_overhead(work: int, entry_bytes: int) -> int:
     """Estimate the bytes needed beyond keys and values, from the writes' CPU cost."""
-    return work // ENTRY_WORK * ENTRY_BYTES
+    return work // ENTRY_WORK * entry_bytes
 
 
 class DemandTracker:

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.memory_errors import (
     MEMORY_ERRORS,
     as_out_of_memory,
@@ -26,9 +25,9 @@ from raftcache.runtime.counters import GroupMetrics
 
 
 def _needed_bytes(op: Op | None) -> int | None:
-    """Return the size of the entry that ``op`` stores, or None if it depends on the stored data."""
+    """Return the size of the key and value of ``op``, or None if it depends on the stored data."""
     write = op.op if isinstance(op, Idempotent) else op
-    return len(write.key) + len(write.value) + ENTRY_BYTES if isinstance(write, Set) else None
+    return len(write.key) + len(write.value) if isinstance(write, Set) else None
 
 
 class MemoryRejections:

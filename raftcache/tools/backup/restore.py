@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftcache.cache import version_9
 from raftcache.cache.databases import name_of
 from raftcache.cache.engine.records import (
     Record,
@@ -27,7 +28,6 @@ from raftcache.cache.engine.records import (
     longest_value,
 )
 from raftcache.cache.keyspace.ring import POINTS, parent_of
-from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cluster.control.budget_planner import UNITS_PER_SHARE
 from raftcache.cluster.slots import SlotMap
 from raftcache.common.units import format_bytes
@@ -184,6 +184,7 @@ class RestoreRequirements:
     def __init__(self, target: Mapping[str, Any]) -> None:
         self._slots = SlotMap(POINTS, target["colocate_prefixes"])
         self._now_ms = target["time_ms"]
+        self._entry_bytes = target.get("entry_bytes", version_9.ENTRY_BYTES)  # 0.1 omits it
         self._bytes: Counter[int] = Counter()
         """Required memory by group of the finest map, because groups may split before ``check``."""
         self._max_key_bytes = self._max_value_bytes = self._max_page_bytes = 0
@@ -202,7 +203,7 @@ class RestoreRequirements:
         groups = self._slots.groups_of([each.key for each in live])
         for group, record in zip(groups, live, strict=True):
             size = len(record.value) if isinstance(record, StringRecord) else record.size
-            self._bytes[group] += ENTRY_BYTES + len(record.key) + size
+            self._bytes[group] += self._entry_bytes + len(record.key) + size
             if len(record.key) > self._max_key_bytes:
                 self._max_key_bytes = max(self._max_key_bytes, len(name_of(record.key)))
 

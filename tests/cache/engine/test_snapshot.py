@@ -210,7 +210,7 @@ def test_time_out_of_range_is_rejected(field: str, value: int) -> None:
         machine.cache.store(b"key", Entry(b"value", 1, value))
     else:
         setattr(machine.cache if field == "clock_origin_ms" else machine.cache.table, field, value)
-    with pytest.raises(SnapshotError, match="Expected `int`"):
+    with pytest.raises(SnapshotError, match=r"Expected `int`|malformed frame"):
         restore_machine(snapshot_of(machine))
 
 

@@ -97,9 +97,9 @@ def test_sweep_is_invisible(before: list[Any], during: list[Any]) -> None:
 
 
 def test_divided_table_has_interface_of_table() -> None:
-    used_on_halves = {"add", "change_policy", "defragment", "drop", "forget", "shrink"}
+    used_on_halves = {"add", "change_policy", "defragment", "drop", "forget", "load"}
     used_on_halves |= {"evict_unclassified", "survey", "unclassified_pinned"}
-    used_on_halves |= {"expected", "ghosts", "older_bytes", "removals", "unclassified_pinned_bytes"}
+    used_on_halves |= {"ghosts", "older_bytes", "removals", "unclassified_pinned_bytes"}
     used_on_halves |= {"on_eviction", "unreported_evictions"}
     missing = {name for name in dir(Table) if name[0] != "_"} - {*dir(DividedTable)}
     assert missing == used_on_halves | {"copy_records", "oldest"}

@@ -9,11 +9,12 @@ from cachetools import LRUCache
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from msgspec.structs import replace
 
 from raftcache.cache import Machine
 from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.keyspace.table import MAX_DROPPED_GHOSTS, Ghosts
-from raftcache.cache.ops import Configure, Delete, Get, Incr, LogCommand, Set
+from raftcache.cache.ops import Delete, Get, Incr, LogCommand, Set
 from tests.support.cache.access_trace import load_trace, machine_hits, reference_hits, served_hits
 from tests.support.cache.machine import apply_command
 from tests.support.cache.snapshots import restore_machine
@@ -217,7 +218,7 @@ def test_policy_change_keeps_every_entry(policy: str, log: list[tuple[str, int]]
         op = Delete(KEYS[number]) if action == "d" else Set(KEYS[number], b"%d" % number)
         apply_command(machine, LogCommand(0, (KEYS[number],), (op,)))
     before = contents(machine)
-    apply_command(machine, LogCommand(0, (), (Configure(0, to, 10_000, 1000),)))
+    apply_command(machine, LogCommand(0, (), (replace(machine.settings, policy=to),)))
     assert contents(machine) == before
     assert snapshot_of(restore_machine(snapshot_of(machine))) == snapshot_of(machine)
 
@@ -227,7 +228,7 @@ def test_policies_keep_frequently_read_keys(policy: str) -> None:
     machine = configured(policy)
     apply_command(machine, LogCommand(0, (), tuple(Set(key, b"v") for key in KEYS[:20])))
     apply_command(
-        machine, LogCommand(0, (), (Configure(machine.stats.bytes, policy, 10_000, 1000),))
+        machine, LogCommand(0, (), (replace(machine.settings, budget_bytes=machine.stats.bytes),))
     )
     for key in KEYS[20:38]:
         apply_command(machine, LogCommand(0, (KEYS[0], KEYS[0]), (Set(key, b"v"),)))

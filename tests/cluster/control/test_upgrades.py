@@ -154,7 +154,15 @@ def test_new_member_is_compared_after_it_has_received_replicas() -> None:
 
 def test_different_entry_cost_is_found_without_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     stage = Rollout(durable=False)
-    monkeypatch.setattr(store, "ENTRY_BYTES", store.ENTRY_BYTES + 12)
+    replicas = [x for name in ("n1", "n3") for x in stage.node(name).replicas.values()]
+    configure = store.Cache.configure
+
+    def configure_with_higher_cost(cache: store.Cache, settings) -> None:
+        configure(cache, settings)
+        if all(cache is not each.machine.cache for each in replicas):
+            cache.table.entry_bytes += 12
+
+    monkeypatch.setattr(store.Cache, "configure", configure_with_higher_cost)
     stage.install("n2", BAD)
     assert not stage.passes()
 

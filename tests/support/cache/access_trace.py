@@ -17,6 +17,7 @@ from raftcache.cluster.messages import Allocation, Demand
 from raftcache.cluster.replica.demand import CHECKS_PER_BUDGET
 from raftcache.cluster.replica.idle_times import IdleTimes
 from raftcache.cluster.replica.touches import Recency, TokenBucket
+from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.support.cache.machine import apply_command
 from tests.support.paths import ROOT
 
@@ -39,6 +40,10 @@ class Trace(NamedTuple):
         ]
 
 
+def _settings(budget: int, policy: str) -> Configure:
+    return Configure(budget, policy, 1000, 1000, cluster_version=CLUSTER_VERSION)
+
+
 def load_trace() -> Trace:
     """Load 100,000 requests from a Twitter cluster (see data/README.md)."""
     raw = lzma.decompress(TRACE.read_bytes())
@@ -53,7 +58,7 @@ def machine_hits(trace: Trace, policy: str, budget: int) -> int:
     hits.
     """
     machine = Machine()
-    apply_command(machine, LogCommand(0, (), (Configure(budget, policy, 1000, 1000),)))
+    apply_command(machine, LogCommand(0, (), (_settings(budget, policy),)))
 
     def apply(op: Op) -> Status:
         return apply_command(machine, LogCommand(0, (), (op,)))[0].status
@@ -85,7 +90,7 @@ def served_hits(trace: Trace, policy: str, budget: int, rate: int) -> int:
     """
     machine = Machine()
     clock = VirtualClock()
-    apply_command(machine, LogCommand(0, (), (Configure(budget, policy, 1000, 1000),)))
+    apply_command(machine, LogCommand(0, (), (_settings(budget, policy),)))
     recency = Recency(clock.now, TOUCH_INTERVAL_S, TokenBucket(TOUCH_INTERVAL_S))
     hits = 0
     for start in range(0, len(trace.requests), CLIENTS):
@@ -118,9 +123,7 @@ def grouped_hits(trace: Trace, groups: Sequence[int], capacity: int) -> tuple[in
     allocation = Allocation()
     machines = [Machine() for _ in range(count)]
     for machine in machines:
-        apply_command(
-            machine, LogCommand(0, (), (Configure(capacity // count, "cache-lru", 1000, 1000),))
-        )
+        apply_command(machine, LogCommand(0, (), (_settings(capacity // count, "cache-lru"),)))
     samples = [IdleTimes(machine.cache, 0.0) for machine in machines]
 
     def view(group: int, now: float, waiting: int) -> GroupView:

@@ -33,6 +33,7 @@ from raftcache.cache.engine.sessions import ATTEMPT_PREFIX, fingerprint
 from raftcache.cache.errors import LimitError, RedisError
 from raftcache.cache.keyspace.protection import BUILT_IN_NAMES, BUILT_IN_PREFIXES
 from raftcache.cache.keyspace.ring import FULL_ARC, NO_ARC, Arc
+from raftcache.cache.keyspace.store import entry_bytes_at
 from raftcache.cache.keyspace.table import Edit
 from raftcache.cache.ops import (
     INT64_MAX,
@@ -152,7 +153,7 @@ _INHERITED: Final = (
         "cleared",
         "refresh_leases",
     ),
-    *("sessions", "large_results", "horizons", "started_us", "seed", "_unplaced"),
+    *("sessions", "large_results", "horizons", "started_us", "seed", "_unplaced", "_overhead"),
 )
 """The attributes of ``ReferenceModel`` that a child takes unchanged from the handoff."""
 
@@ -236,6 +237,7 @@ class ReferenceModel(SessionModel):
         self._events: list[Event] = []
         """The keyspace notifications of the current operation."""
         self.used = 0
+        self._overhead = entry_bytes_at(0)
         """Total size of all entries that are not condemned, in bytes."""
         self.condemned: dict[bytes, int] = {}
         """The sizes of the near keys that were selected for eviction."""
@@ -927,7 +929,7 @@ class ReferenceModel(SessionModel):
                 deadline = max(1, min(unix_ms - self.clock_origin_ms, self.time_ms + MAX_TTL_MS))
             value = new_value(change, sources.get(change.source))
             token = change.token + (version - op.version) * (change.token > op.version)
-            size = entry_bytes(key, value)
+            size = entry_bytes(key, value, self._overhead)
             self.entries[key] = ReferenceEntry(
                 value, version + change.step, change.flags, deadline, unix_ms, size, token
             )
@@ -1073,6 +1075,7 @@ class ReferenceModel(SessionModel):
         return self._apply_settings(new)
 
     def _apply_settings(self, op: Configure) -> Result:
+        self._set_overhead(entry_bytes_at(op.cluster_version))
         old, self.settings = self.settings, op
         differs = (old.policy, old.no_evict_prefixes) != (op.policy, op.no_evict_prefixes)
         if differs and self._divided_with is None:
@@ -1081,6 +1084,25 @@ class ReferenceModel(SessionModel):
         self._drop_sessions()
         self._drop_outcomes()
         return Result(Status.OK)
+
+    def _set_overhead(self, overhead: int) -> None:
+        """Charge all entries anew."""
+        if not (added := overhead - self._overhead):
+            return
+        self._overhead = overhead
+
+        def charged(entries: dict[bytes, Any]) -> dict[bytes, Any]:
+            return {key: x and x._replace(size=x.size + added) for key, x in entries.items()}
+
+        self.prepared = {
+            txn: x._replace(writes=charged(x.writes)) for txn, x in self.prepared.items()
+        }
+        unplaced = [key for key, x in self._unplaced.items() if self.entries.get(key) is x]
+        self.entries = charged(self.entries)
+        self._unplaced = {key: self.entries[key] for key in unplaced}
+        self.condemned = {key: size + added for key, size in self.condemned.items()}
+        self.used += added * (len(self.entries) - len(self.condemned))
+        self.protected_bytes += added * len(self._protected)
 
     def _revive_all(self) -> None:
         self.used += sum(self.condemned.values())
@@ -1232,7 +1254,7 @@ class ReferenceModel(SessionModel):
             self._invalidated.add(key)
         status = Status.OK if key in self.entries else Status.CREATED
         self.version += 1
-        size = entry_bytes(key, value)
+        size = entry_bytes(key, value, self._overhead)
         entry = ReferenceEntry(value, self.version, flags, deadline, unix_ms, size, token)
         self.entries[key] = entry
         self._writes.pop(key, None)
@@ -1404,7 +1426,9 @@ class ReferenceModel(SessionModel):
                     restored[key] = value if value.exists else None, record
         except ValueError:
             return Result(Status.INVALID)
-        needed = sum(entry_bytes(key, x) for key, (x, _) in restored.items() if x is not None)
+        needed = sum(
+            entry_bytes(key, x, self._overhead) for key, (x, _) in restored.items() if x is not None
+        )
         needed -= sum(self.entries[key].size for key in restored if key in self.entries)
         used = self.used + self._headroom(self.used - self.protected_bytes) + self._headroom(needed)
         if not op.evict and needed > 0 and 0 < self.settings.budget_bytes < used + needed:

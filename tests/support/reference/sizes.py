@@ -5,7 +5,6 @@ their consequences: which writes are rejected and when entries are evicted.
 """
 
 from raftcache.cache.keyspace import table
-from raftcache.cache.keyspace.store import ENTRY_BYTES
 from raftcache.cache.types.collection import Collection
 
 ELEMENT_BYTES = 4
@@ -14,9 +13,9 @@ LEAF_PART_BYTES = 512
 LEAF_BYTES = 64
 
 
-def entry_bytes(key: bytes, value: bytes | Collection) -> int:
+def entry_bytes(key: bytes, value: bytes | Collection, overhead: int) -> int:
     """Return the number of bytes that an entry counts toward the memory budget."""
-    return ENTRY_BYTES + len(key) + value_bytes(value)
+    return overhead + len(key) + value_bytes(value)
 
 
 def value_bytes(value: bytes | Collection) -> int:

@@ -608,7 +608,8 @@ class CommandEvaluator(Evaluator):
                         return
                     logged: Any = op
                     if batch.kind is BatchKind.WRITE:
-                        admitted = leader.demand.admit(_growth_of(op), size_of(op))
+                        growth = _growth_of(op, leader.machine.cache.table.entry_bytes)
+                        admitted = leader.demand.admit(growth, size_of(op))
                     else:
                         overlay = self._overlay(evaluation)
                         logged = self._evaluate_prepare(overlay, logged)
@@ -994,9 +995,9 @@ def _receipts(pipelines: Sequence[Pipeline], version: int) -> Iterator[WriteRece
         yield WriteReceipt(receipt.attempt, receipt.select([*by_index]), encoded, version)
 
 
-def _growth_of(op: Op) -> int:
+def _growth_of(op: Op, entry_bytes: int) -> int:
     """Estimate the bytes by which committing ``op``, a ``Prepare``, increases memory usage."""
-    return size_of(op) + entry_overhead(WorkEstimator(lambda _: 0).estimate(op))
+    return size_of(op) + entry_overhead(WorkEstimator(lambda _: 0).estimate(op), entry_bytes)
 
 
 def _has_large_effects(batch: Batch) -> bool:

@@ -21,6 +21,7 @@ from raftcache.cache.databases import DATABASES, name_of
 from raftcache.cache.engine.records import Record, decode_page, encode_page, longest_value
 from raftcache.cache.engine.sessions import RESTORE_PREFIX
 from raftcache.cache.keyspace.ring import Arc
+from raftcache.cache.keyspace.store import entry_bytes_at
 from raftcache.cache.memory_errors import group_name
 from raftcache.cache.ops import (
     ARC_SPLIT,
@@ -198,6 +199,8 @@ class RestoreTarget(msgspec.Struct):
     """The nodes that host replicas."""
     colocate_prefixes: list[str]
     """The cluster's ``colocate_prefixes``, which determine the group of each key."""
+    entry_bytes: int
+    """Bytes that each key counts toward the capacity, in addition to its name and value."""
     max_key_bytes: int
     """Maximum length of a key, in bytes."""
     max_value_bytes: int
@@ -481,6 +484,7 @@ async def restore_target(request: web.Request, query: TimeoutQuery) -> web.Respo
             for node in hosted(placement)
         ],
         [*service.topology.colocate_prefixes],
+        entry_bytes_at(service.topology.member_list.cluster_version),
         limits.max_key_bytes,
         limits.max_value_bytes,
         _max_page_bytes(limits),

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 
-from raftcache.cache.keyspace.store import ENTRY_BYTES
+from raftcache.cache.keyspace.store import entry_bytes_at
 from raftcache.cache.ops import Get, Result, Status
 from raftcache.cache.result_views import KeyRead
 from raftcache.compat.redis.commands.arguments import SYNTAX, integer_argument
@@ -57,6 +57,7 @@ def _usage(session: Session, args: list[bytes]) -> Plan:
         raise RedisError(SYNTAX)
     key = args[2]
     resp3 = session.resp3
+    entry_bytes = entry_bytes_at(session.backend.topology.member_list.cluster_version)
 
     def render(results: Sequence[Result]) -> bytes:
         result = checked_any_type(results[0])
@@ -64,7 +65,7 @@ def _usage(session: Session, args: list[bytes]) -> Plan:
             return NULL[resp3]
         read = KeyRead(result)
         size = read.string_length if result.status is Status.OK else read.collection_bytes
-        return integer(ENTRY_BYTES + len(key) + size)
+        return integer(entry_bytes + len(key) + size)
 
     return OpsPlan((Get(key, is_access=False),), render)
 
