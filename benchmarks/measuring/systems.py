@@ -42,14 +42,16 @@ class System:
     """Whether a write is replicated before its reply only if ``WAIT`` follows it."""
 
 
-def wait_for(description: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + START_TIMEOUT_S
+def wait_for(
+    description: str, condition: Callable[[], object], timeout_s: float = START_TIMEOUT_S
+) -> None:
+    deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         with contextlib.suppress(OSError, KeyError, redis.ConnectionError):
             if condition():
                 return
         time.sleep(0.05)
-    raise BenchmarkError(f"timed out after {START_TIMEOUT_S:.0f} s waiting for {description}")
+    raise BenchmarkError(f"timed out after {timeout_s:.0f} s waiting for {description}")
 
 
 def group_leaders(cluster: LocalCluster) -> list[str]:
@@ -89,7 +91,7 @@ def start_raftcache(
     return System(protocol, cluster.pids, ports)
 
 
-def _spawn(stack: ExitStack, program: str, options: str) -> int:
+def spawn(stack: ExitStack, program: str, options: str) -> int:
     """Start a server in a temporary directory. The kernel kills it if this process crashes."""
     process = subprocess.Popen(
         ["setpriv", "--pdeathsig", "KILL", program, *options.split()],
@@ -110,7 +112,7 @@ def start_etcd(stack: ExitStack, round_trip_ms: float = 0, program: str = "") ->
     advertised = {peer: url(delayed(peer, round_trip_ms)) for peer in peers}
     members = ",".join(f"{peer}={address}" for peer, address in advertised.items())
     pids = [
-        _spawn(
+        spawn(
             stack,
             program or prerequisites.program("etcd"),
             f"""--name={peer} --initial-cluster={members} --log-level=error
@@ -143,7 +145,7 @@ def start_valkey(
                 --maxmemory {VALKEY_CAPACITY} --maxmemory-policy allkeys-lru"""
         if pids:
             options += f" --replicaof {HOST} {delayed(ports[0], round_trip_ms)}"
-        pids.append(_spawn(stack, program or prerequisites.program("valkey-server"), options))
+        pids.append(spawn(stack, program or prerequisites.program("valkey-server"), options))
     with redis.Redis(HOST, ports[0], retry=None) as client:
         wait_for(
             "Valkey", lambda: client.set("ready", 1) and client.wait(replicas, 100) == replicas
