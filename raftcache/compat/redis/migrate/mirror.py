@@ -11,6 +11,8 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import chain, groupby
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from hiredis import ReplyError
@@ -414,7 +416,9 @@ class Mirror:
         database = batch.database
         different = {}
         kinds = [found.kind if isinstance(found, RedisValue) else None for found in batch.found]
-        target_values = await values.read(self.target, database, batch.names, kinds)
+        pairs = zip(batch.names, batch.found, strict=True)
+        persistent = {name for name, x in pairs if type(x) is RedisValue and x.expires is None}
+        target_values = await values.read(self.target, database, batch.names, kinds, persistent)
         now_ms = self.source.now_ms() + min(self._skew_ms, MAX_SKEW_MS) + 50
         exact = self.source.supports_expiretime and self.target.supports_expiretime
         # A leader change can postpone the end of a relative TTL, which tracking does not report.
@@ -424,6 +428,8 @@ class Mirror:
         ):
             if isinstance(source_value, Unreadable):
                 self.skipped[database, name] = source_value.reason
+            elif source_value == target_value:
+                continue
             elif source_value is not None or (database, name) not in self._preserved:
                 difference = values.difference(
                     source_value, target_value, now_ms, 0 if exact else values.EXPIRY_TOLERANCE_MS
@@ -486,15 +492,15 @@ class Mirror:
         ]
         if any(value is not None for value in writes.values()):
             new = {*new_keys}
-            await self._check_capacity(sum(_stored_bytes(x) for name, x in jobs if name in new))
+            creating = [command for name, commands in jobs if name in new for command in commands]
+            await self._check_capacity(len(new) * KEY_OVERHEAD_BYTES + _stored_bytes(creating))
         rejected = {}
         for name, replies in zip(writes, await self.target.run(database, jobs), strict=True):
-            errors = [reply for reply in replies if isinstance(reply, ReplyError)]
-            if errors:
-                rejected[name] = errors[0]
+            if ReplyError in map(type, replies):
+                rejected[name] = next(x for x in replies if isinstance(x, ReplyError))
             else:
                 self._record_write((database, name))
-        self.progress.written_bytes += sum(_payload_bytes(commands) for _, commands in jobs)
+        self.progress.written_bytes += _payload_bytes(x for _, commands in jobs for x in commands)
         # Delete rejected keys, so that neither a partial nor a stale value remains.
         await self.target.run(database, [(name, [("UNLINK", name)]) for name in rejected])
         for name, error in rejected.items():
@@ -595,16 +601,17 @@ def format_key(key: Key) -> str:
     return f"{text} in database {database}" if database else text
 
 
-def _payload_bytes(commands: Sequence[Command]) -> int:
-    return sum(len(arg) for command in commands for arg in command if type(arg) is bytes)
+def _payload_bytes(commands: Iterable[Command]) -> int:
+    return sum([len(arg) for arg in chain.from_iterable(commands) if type(arg) is bytes])
 
 
 def _stored_bytes(commands: Sequence[Command]) -> int:
-    """Estimate a key's memory use on the target, given the ``commands`` that create it."""
-    size = float(KEY_OVERHEAD_BYTES)
-    for command in commands:
-        factor, overhead = ELEMENT_COSTS.get(command[0], (1, 0))
-        size += factor * _payload_bytes([command]) + overhead * (len(command) - 2)
+    """Estimate the memory that the arguments of ``commands`` use on the target."""
+    size = 0.0
+    for name, run in groupby(commands, itemgetter(0)):
+        factor, overhead = ELEMENT_COSTS.get(name, (1, 0))
+        alike = [*run]
+        size += factor * _payload_bytes(alike) + overhead * (sum(map(len, alike)) - 2 * len(alike))
     return int(size)
 
 

@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, chain
 from typing import Any, Final, NamedTuple, cast
 
 import hiredis
@@ -414,7 +415,7 @@ class RedisServer:
         Return their replies and their transient errors by index, or a message if the connection
         failed.
         """
-        commands = [command for job in jobs for command in job]
+        commands = [*chain.from_iterable(jobs)]
         try:
             connection = await self._connection(address)
             select_error: Any = None
@@ -438,10 +439,8 @@ class RedisServer:
             if address in self._connections:
                 self._connections.pop(address).close()
             return _describe_error(error, address)
-        job_replies = []
-        end = 0
-        for job in jobs:
-            job_replies.append(flat[end : (end := end + len(job))])
+        ends = [*accumulate(map(len, jobs))]
+        job_replies = [*map(flat.__getitem__, map(slice, [0, *ends], ends))]
         if ReplyError not in set(map(type, flat)):
             return job_replies, {}
         errors = (next(filter(is_transient, job_reply), None) for job_reply in job_replies)

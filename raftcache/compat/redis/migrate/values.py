@@ -5,7 +5,7 @@ can share each round trip. A value that is modified while being read may be inco
 tracking reports the modification, and the key is read again.
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -88,11 +88,46 @@ def is_large(value: RedisValue | None) -> bool:
 
 
 async def read(
-    server: RedisServer, database: int, keys: Sequence[bytes], kinds: Sequence[Any]
+    server: RedisServer,
+    database: int,
+    keys: Sequence[bytes],
+    kinds: Sequence[Any],
+    persistent: Container[bytes] = (),
 ) -> list[ReadResult]:
-    """Read ``keys``, given the expected ``TYPE`` of each, or None where it is unknown."""
-    readers = [_read_value(server, key, kind) for key, kind in zip(keys, kinds, strict=True)]
-    return await _run_readers(server, database, keys, readers)
+    """Read ``keys``, given the expected ``TYPE`` of each, or None where it is unknown.
+
+    ``persistent`` has the keys that are expected to have no TTL.
+    """
+    kind_of = dict(zip(keys, kinds, strict=True))
+    strings = [key for key, kind in kind_of.items() if kind == b"string"]
+    found = await _read_strings(server, database, strings, persistent)
+    others = [key for key in kind_of if key not in found]
+    readers = [_read_value(server, key, kind_of[key]) for key in others]
+    found.update(zip(others, await _run_readers(server, database, others, readers), strict=True))
+    return [*map(found.__getitem__, keys)]
+
+
+async def _read_strings(
+    server: RedisServer, database: int, keys: Sequence[bytes], persistent: Container[bytes]
+) -> dict[bytes, ReadResult]:
+    """Return the strings among ``keys`` that one round trip reads, without a reader for each.
+
+    ``PTTL`` confirms the lack of a TTL, because ``PEXPIRETIME`` costs raftcache 6 times as much.
+    """
+    expiry_command = b"PEXPIRETIME" if server.supports_expiretime else b"PTTL"
+    jobs = [
+        (key, ((b"GET", key), (b"PTTL" if key in persistent else expiry_command, key)))
+        for key in keys
+    ]
+    replies = await server.run(database, jobs)
+    base_ms = 0 if server.supports_expiretime else server.now_ms()
+    found: dict[bytes, ReadResult] = {}
+    for key, (data, expiry) in zip(keys, replies, strict=True):
+        if type(data) is bytes and expiry == -1:
+            found[key] = RedisValue(b"string", data)
+        elif type(data) is bytes and type(expiry) is int and expiry >= 0 and key not in persistent:
+            found[key] = RedisValue(b"string", data, base_ms + expiry)
+    return found
 
 
 async def fingerprints(

@@ -112,8 +112,10 @@ def test_verification_reports_all_differences_without_overwriting(
     cluster: LocalCluster, other: RedisServer
 ) -> None:
     fill(other.port, databases=(0, 15), large=1500)
+    execute(other.port, "SET", "persistent", "v")
     port = port_of(cluster)
     damage = {
+        "'persistent' has a different expiration time": ("PEXPIRE", "persistent", 3_700_000),
         "'empty' is missing": ("DEL", "empty"),
         "'new' exists only on": ("SET", "new", 1),
         "'dated' has a different expiration time": ("PEXPIRE", "dated", 3_700_000),
@@ -130,11 +132,11 @@ def test_verification_reports_all_differences_without_overwriting(
             execute(port, *args)
         execute(port, "SET", "stray", 1, database=4)
         assert command.switch_over() == 1
-        for text in (*damage, "'stray' in database 4 exists only on", "10 different"):
+        for text in (*damage, "'stray' in database 4 exists only on", "11 different"):
             assert text in command.output
     damaged = contents(port)
     status, output = run(cluster, "import", other.url, "--compare")
-    assert (status, "10 different" in output, execute(port, "GET", "new")) == (1, True, b"1")
+    assert (status, "11 different" in output, execute(port, "GET", "new")) == (1, True, b"1")
     status, output = run(cluster, "import", other.url)
     assert (status, "the target is not empty" in output) == (2, True)
     assert contents(port) == damaged
