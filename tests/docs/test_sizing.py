@@ -1,14 +1,19 @@
 """Tests the figures of the sizing guide against the code."""
 
+import tomllib
+
+from msgspec.structs import replace
+
+from jepsen_like.live.large.contained import SMALL_LIMITS
+from raftcache.cache import Machine
 from raftcache.cluster.control.splitter import automatic_target
 from raftcache.common.units import parse_size
-from raftcache.config import memory
+from raftcache.config import Settings, memory
+from raftcache.runtime.cluster_version import CLUSTER_VERSION
 from tests.support.docs.pages import read
 
 MB = 1024**2
 GB = 1024**3
-PAYLOAD_SHARES = (0.94, 70 / 178)
-"""The part of the capacity that is payload, with mixed and with small values."""
 
 
 def table(start: str) -> list[list[str]]:
@@ -28,38 +33,40 @@ def test_guide_starts_with_the_table_of_containers() -> None:
     assert text.index("|") == text.index("| Container") < text.index("\n## ")
 
 
+def entry_bytes() -> int:
+    machine = Machine()
+    machine.cache.configure(replace(machine.settings, cluster_version=CLUSTER_VERSION))
+    return machine.cache.cost(b"", 0)
+
+
+def test_formula_and_its_example_use_the_charge_of_a_key() -> None:
+    text = read("docs/operate/sizing.md")
+    assert f"a key and its value + {entry_bytes()})" in text
+    assert f"values of 50 need {megabytes(10**7 * (70 + entry_bytes()))}" in text
+
+
 def test_container_table_follows_the_division_of_memory() -> None:
-    for container, *found in table("Container")[1:]:
-        size = parse_size(container)
-        capacity = memory.capacity_bytes(size)
-        payloads = [share * capacity for share in PAYLOAD_SHARES]
-        assert found == [
-            megabytes(capacity),
-            *(f"{payload / MB:,.0f} MB ({payload / size:.0%})" for payload in payloads),
-            f"{4 * size // GB} GB",
-        ]
-
-
-def test_parts_add_up_to_max_memory() -> None:
-    _, _, *columns = zip(*table("Part"), strict=True)
-    for heading, *found in columns:
-        size = parse_size(heading.removeprefix("In "))
-        capacity = memory.capacity_bytes(size)
-        parts = [capacity, memory.default_pool_bytes(size), memory.reserve_bytes(capacity)]
-        rest = size - sum(part // MB * MB for part in parts)
-        assert found == [megabytes(part) for part in (*parts, rest)]
+    header, *rows = table("Container")
+    sizes = [int(cell.split()[2].replace(",", "")) + entry_bytes() for cell in header[2:-1]]
+    for container, *found in rows:
+        limit = parse_size(container)
+        capacity = memory.capacity_bytes(limit)
+        keys = (f"{capacity // size // 1000 * 1000:,}" for size in sizes)
+        assert found == [megabytes(capacity), *keys, f"{4 * limit // GB} GB"]
 
 
 def test_examples_follow_the_division_of_memory() -> None:
-    text = " ".join(read("docs/operate/sizing.md").split())
-    reduced = memory.capacity_bytes(
-        GB, memory.overhead_bytes(192 * MB, memory.MIN_CONNECTION_BYTES)
-    )
-    assert f'`max_memory_clients = "192mb"` leaves a capacity of {megabytes(reduced)}' in text
+    text = read("docs/operate/sizing.md")
+    limits = tomllib.loads(text.partition("```toml")[2].partition("```")[0])
+    assert limits == SMALL_LIMITS
+    members = "n1=127.0.0.1:1/127.0.0.1:2"
+    node = Settings(node="n1", members=members, memory=True, max_memory=GB, **limits)
+    assert f"the capacity of 1 GB to {megabytes(node.capacity_bytes)}" in text
+    overhead = memory.default_overhead_bytes(256 * MB)
+    assert f"keeps at least {megabytes(overhead)}" in text
     small = memory.capacity_bytes(256 * MB)
-    assert f"`256mb` has a capacity of {megabytes(small)}" in text
-    bound = memory.resident_bound(small, memory.default_overhead_bytes(256 * MB))
-    assert f"in this case {bound / MB:.0f} MB" in text
+    bound = memory.resident_bound(small, overhead)
+    assert f"has a capacity of {megabytes(small)}, but can need {megabytes(bound)}" in text
 
 
 def test_group_table_matches_the_splitter() -> None:
@@ -68,10 +75,3 @@ def test_group_table_matches_the_splitter() -> None:
         assert {automatic_target(2, (GB,) * int(x), 3) for x in counts.split(" or ")} == {
             int(expected)
         }
-
-
-def test_connection_table_follows_the_division_of_memory() -> None:
-    for node, *found in table("Size")[1:]:
-        size = parse_size(node.removeprefix("Up to "))
-        costs = memory.CLIENT_BYTES, memory.TLS_CLIENT_BYTES
-        assert found == [f"{memory.default_max_clients(size, cost):,}" for cost in costs]
