@@ -3,9 +3,11 @@
 They are planned and rendered by the same handlers, in a session that lasts for this one request.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
+from raftcache.cache.command_batch import total_value_bytes
 from raftcache.cache.engine.registry import needs_evaluation
 from raftcache.cache.ops import Read, Result, Write
 from raftcache.compat.redis.commands.spec import TABLE
@@ -14,7 +16,7 @@ from raftcache.compat.redis.server.backend import Backend
 from raftcache.compat.redis.server.commands.admin.slowlog import SlowLog
 from raftcache.compat.redis.server.connection import PendingReply, ReplyAllowance
 from raftcache.compat.redis.server.plans import OpsPlan
-from raftcache.compat.redis.server.replies import join_chunks
+from raftcache.compat.redis.server.replies import RedisError, join_chunks
 from raftcache.compat.redis.server.session import Session
 from raftcache.server.net.connection import ClientConnection
 from raftcache.server.net.memory_budget import MIN_PIPELINE_READS
@@ -76,6 +78,24 @@ class DirectCommands:
         self._names.append(command.name)
         return session.user.unrestricted or dispatch.is_allowed(session, command, args)
 
+    def _split(self, results: Sequence[Result]) -> Iterator[tuple[OpsPlan, Sequence[Result]]]:
+        start = 0
+        for plan in self._plans:
+            yield plan, results[start : start + len(plan.ops)]
+            start += len(plan.ops)
+
+    def replies_fit(self, results: Sequence[Result], max_bytes: int) -> bool:
+        """Return whether the replies are short. That of ``STRLEN`` is, even for a large value."""
+        if total_value_bytes(results) <= max_bytes:
+            return True
+        for plan, own in self._split(results):
+            with suppress(RedisError):
+                reply = plan.render(own)
+                max_bytes -= len(reply) if isinstance(reply, bytes) else sum(map(len, reply))
+            if max_bytes < 0:
+                return False
+        return True
+
     def finish(self, results: Sequence[Result]) -> tuple[bytes, str]:
         """Count the commands, and return their RESP3 replies and the kind of the first error.
 
@@ -92,11 +112,7 @@ class DirectCommands:
             log.add(self._commands[0], len(self._commands) - 1, seconds, session)
         allowance = ReplyAllowance(session.limits)
         replies = []
-        start = 0
-        for plan in self._plans:
-            stop = start + len(plan.ops)
-            reply = PendingReply(plan, results[start:stop], backend, allowance).render()
-            replies.append(join_chunks(reply))
+        for plan, own in self._split(results):
+            replies.append(join_chunks(PendingReply(plan, own, backend, allowance).render()))
             allowance.remaining -= len(replies[-1])
-            start = stop
         return b"".join(replies), allowance.first_error

@@ -125,6 +125,7 @@ def test_long_reply_waits_for_its_turn(stage, monkeypatch):
     monkeypatch.setattr(
         HttpMemoryAccount, "take_turn", lambda x: sizes.append(x.unencoded_bytes) or take_turn(x)
     )
+    assert post(client, ["STRLEN", "long"]) == (200, {"result": 20_001})
     assert len(post(client, ["GET", "long"])[1]["result"]) == 20_001
     assert sizes == [20_001] and not client.connection.account.unencoded_bytes
     client.close()
