@@ -34,6 +34,7 @@ from raftcache.cache.ops import (
 )
 from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.evaluation.overlay import Overlay, overlay_on
+from tests.support.cache.machine import apply_command
 from tests.support.repetitions import seeds
 
 CLOCK_ORIGIN_MS = 1_800_000_000_000
@@ -127,7 +128,7 @@ def test_direct_evaluation_matches_wrapped_one(seed: int) -> None:
         if random.random() < 0.1:
             entry = machine.cache.table.get(key := random.choice(KEYS))
             first.append(TakeRefreshLease(key, 0 if entry is None else entry.version, 20))
-        machine.apply(LogCommand(now_ms, (), tuple(first), CLOCK_ORIGIN_MS))
+        apply_command(machine, LogCommand(now_ms, (), tuple(first), CLOCK_ORIGIN_MS))
         wrapped = overlay_with(machine, now_ms + 2, shortcuts=False)
         direct = overlay_with(machine, now_ms + 2, shortcuts=True)
         for op in [operation(random) for _ in range(random.randint(1, 12))]:
@@ -136,7 +137,7 @@ def test_direct_evaluation_matches_wrapped_one(seed: int) -> None:
         expected = wrapped.effects()
         assert {*effects.changes} == {*expected.changes}  # a rollback reorders them
         assert effects == replace(expected, changes=effects.changes)
-        assert machine.apply(LogCommand(now_ms + 2, (), (effects,))) == [Result(Status.OK)]
+        assert apply_command(machine, LogCommand(now_ms + 2, (), (effects,))) == [Result(Status.OK)]
 
 
 def test_membership_test_matches_python() -> None:
