@@ -1,7 +1,7 @@
 """Transactions on keys of several groups.
 
 - ``sequencer``: schedules the transactions of all nodes, and merges them into epochs.
-- ``epochs``: commits several transactions as one.
+- ``epochs``: commits several transactions as one, except those whose condition fails.
 - ``evaluator``: the interface for operations whose effects depend on several groups.
 - ``coordinator``: two-phase commit, and recovery after a coordinator fails.
 - ``resolver``: determines the results that another node's sequencer did not return.
