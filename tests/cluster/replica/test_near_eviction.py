@@ -71,7 +71,7 @@ class Scene(Stage):
         )
         self.lead(0, "n1")
         self.wait(LEASE_S)
-        self.capacity = self.table.budget // (len(VALUE) + 120)
+        self.capacity = self.table.budget // (len(VALUE) + self.table.entry_bytes + 12)
 
     @property
     def replica(self) -> Replica:
