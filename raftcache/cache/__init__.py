@@ -17,7 +17,7 @@ Shared modules:
 - ``command_batch``: encoded batches of operations for one group, and their results.
 - ``result_size``: enforces the size limit of results.
 - ``memory_errors``: the results and messages for writes that fail for lack of memory.
-- ``version_6``: the rules by which logs of cluster version 6 replay.
+- ``version_6``, ``version_9``: the rules by which the logs of those cluster versions replay.
 - ``databases``: Redis databases, implemented as key prefixes.
 - ``errors``: ``RedisError``.
 
