@@ -16,6 +16,7 @@ from .stats import (
     Runs,
     cost_table,
     error_messages,
+    format_rate,
     format_spread,
     markdown_table,
     metric_table,
@@ -383,25 +384,23 @@ def render_readme(results: Json, readme: str) -> str:
     def rounds(section: str, workload: str, name: str = labels.QUORUM) -> list[Any]:
         return _runs(results, section).get(workload, {}).get(name, [])
 
-    def median_ratio(own: list[Any], theirs: list[Any], metric: str) -> str:
-        dividends = metric_values(own, metric)
-        divisors = metric_values(theirs, metric)
-        if not (dividends and divisors):
-            return "n/a"
-        return f"{statistics.median(dividends) / statistics.median(divisors):#.2g}".rstrip(".")
+    def median(values: list[float]) -> str:
+        """Format a figure as the page's tables do."""
+        return format_rate(statistics.median(values)) if values else "n/a"
 
     def ratio(workload: str, other: str, mode: str = labels.QUORUM) -> str:
-        """Return the ratio of two bars of the chart."""
         own = rounds("throughput", workload, mode)
-        return median_ratio(own, rounds("throughput", workload, other), "ops_per_s")
+        return median(round_ratios(own, rounds("throughput", workload, other), "ops_per_s"))
 
-    def moderate_ratio(metric: str) -> str:
-        own = rounds("moderate", "93% reads")
-        return median_ratio(own, rounds("moderate", "93% reads", labels.ETCD), metric)
+    def moderate(metric: str, unit: str) -> str:
+        own, etcd, valkey = (
+            median(metric_values(rounds("moderate", "93% reads", name), metric))
+            for name in (labels.QUORUM, labels.ETCD, labels.VALKEY)
+        )
+        return f"{own} {unit} (etcd: {etcd}, Valkey: {valkey})"
 
     def pause_ms(failure: str) -> str:
-        gaps = metric_values(rounds("failover", failure), "gap_ms")
-        return f"{statistics.median(gaps):.0f}" if gaps else "n/a"
+        return median(metric_values(rounds("failover", failure), "gap_ms"))
 
     etcd = labels.ETCD
     valkey = labels.VALKEY
@@ -409,8 +408,8 @@ def render_readme(results: Json, readme: str) -> str:
         {ratio("Writes", etcd)} times its writes. Against Valkey (a Redis fork) with `WAIT 1`, the
         ratios are {ratio("Reads", valkey)} ({ratio("Reads", valkey, labels.LEASE)} with optional
         [*lease* reads](docs/operate/read-modes.md)) and {ratio("Writes", valkey)}. At moderate
-        load, raftcache has {moderate_ratio("p50_ms")} times etcd's median latency and
-        {moderate_ratio("server_cpu_us_per_op")} times its CPU time. Writes resume
+        load, the median latency is {moderate("p50_ms", "ms")}, and the CPU time per request
+        {moderate("server_cpu_us_per_op", "µs")}. Writes resume
         {pause_ms("Crash (SIGKILL)")} ms after the leader's process crashes, and
         {pause_ms("Unresponsive (SIGSTOP)")} ms after it goes silent. In these [benchmarks]({PAGE}),
         servers and clients share {results["machine"]["cores"]} cores. *Routed* clients use only the

@@ -55,16 +55,18 @@ def test_page_shows_median_and_range_and_marks_missing_sections() -> None:
     assert "unreliable" in page.render_readme(results, read(page.README))
 
 
-def test_readme_compares_the_moderate_load_with_etcd() -> None:
+def test_readme_compares_the_moderate_load_with_etcd_and_valkey() -> None:
     results = results_with_failover()
     systems = {
         labels.RAFTCACHE: [{"p50_ms": 1.0, "server_cpu_us_per_op": 300.0}],
         labels.ETCD: [{"p50_ms": 2.0, "server_cpu_us_per_op": 200.0}],
+        labels.VALKEY: [{"p50_ms": 0.25, "server_cpu_us_per_op": 50.0}],
     }
     sections = results["sections"]
     sections["moderate"] = sections["failover"] | {"runs": {"93% reads": systems}}
     text = " ".join(page.render_readme(results, read(page.README)).split())
-    assert "0.50 times etcd's median latency and 1.5 times its CPU time" in text
+    assert "latency is 1.00 ms (etcd: 2.00, Valkey: 0.250)" in text
+    assert "per request 300 µs (etcd: 200, Valkey: 50.0)" in text
 
 
 def test_operations_show_the_cost_of_etcd_divided_by_ours() -> None:
