@@ -12,6 +12,8 @@ from raftcache.config.tuning import MAX_WORK_STEPS, Tuning
 from raftcache.config.types import Duration, Size, setting
 
 MAX_GROUPS: Final = 256
+BUDGET_UNITS_PER_SHARE: Final = 16
+"""Every group keeps at least one *unit* of memory, and smaller amounts are not redistributed."""
 MAX_ATOMIC_OPERATIONS: Final = 4096
 """Maximum number of operations that a replica applies without yielding, about 10 ms of work.
 

@@ -28,9 +28,9 @@ from raftcache.cache.engine.records import (
     longest_value,
 )
 from raftcache.cache.keyspace.ring import POINTS, parent_of
-from raftcache.cluster.control.budget_planner import UNITS_PER_SHARE
 from raftcache.cluster.slots import SlotMap
 from raftcache.common.units import format_bytes
+from raftcache.config.limits import BUDGET_UNITS_PER_SHARE
 from raftcache.tools.backup import storage
 from raftcache.tools.backup.file import BackupHeader, BackupReader
 from raftcache.tools.backup.nodes import MIN_BYTES_PER_S, FailoverClient, check_response
@@ -240,7 +240,7 @@ class RestoreRequirements:
         for node in target["nodes"]:
             capacity = node["capacity_bytes"]
             groups = node["groups"]
-            least = capacity // len(groups) // UNITS_PER_SHARE  # even an empty group keeps this
+            least = capacity // len(groups) // BUDGET_UNITS_PER_SHARE  # even for an empty group
             yield node["id"], sum(max(least, sizes[group]) for group in groups), capacity
 
 
