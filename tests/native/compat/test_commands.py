@@ -175,7 +175,7 @@ def read(machine: Machine, now_ms: int, ops: list[Op]) -> tuple[list[Result], bo
 
 
 def compare(seed: int, entries: int) -> None:
-    """Apply random entries to a leader with and one without shortcuts, each with a follower of the other kind."""
+    """Apply random entries to leaders and followers with and without shortcuts."""
     generator = OperationGenerator(seed)
     random = generator.random
     now_ms = 1
