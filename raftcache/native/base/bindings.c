@@ -42,19 +42,3 @@ bool as_key(PyObject *object, Span *key)
     *key = (Span){(const uint8_t *)PyBytes_AS_STRING(object), (size_t)PyBytes_GET_SIZE(object)};
     return true;
 }
-
-bool find_offsets(PyObject *type, const char *const *names, int count, Py_ssize_t *offsets)
-{
-    for (int i = 0; i < count; i++) {
-        PyObject *member = PyObject_GetAttrString(type, names[i]);
-        bool ok = member != NULL && Py_TYPE(member) == &PyMemberDescr_Type;
-        if (ok)
-            offsets[i] = ((PyMemberDescrObject *)member)->d_member->offset;
-        Py_XDECREF(member);
-        if (!ok) {
-            PyErr_Format(PyExc_TypeError, "the attribute %s must be a slot", names[i]);
-            return false;
-        }
-    }
-    return true;
-}

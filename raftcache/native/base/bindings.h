@@ -44,13 +44,3 @@ static inline bool as_natural(PyObject *object, int64_t *number)
     *number = PyLong_Check(object) ? PyLong_AsLongLongAndOverflow(object, &overflow) : -1;
     return *number >= 0 && !overflow;
 }
-
-/* Store the offsets of ``count`` slots of a Python class in ``offsets``. Returns false on a Python error. */
-bool find_offsets(PyObject *type, const char *const *names, int count, Py_ssize_t *offsets);
-
-/* Return a borrowed reference to the slot of ``object`` at ``offset``. An empty slot yields None. */
-static inline PyObject *field_at(PyObject *object, Py_ssize_t offset)
-{
-    PyObject *value = *(PyObject **)((char *)object + offset);
-    return value == NULL ? Py_None : value;
-}
