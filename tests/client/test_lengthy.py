@@ -75,7 +75,7 @@ def test_request_is_repeated_after_unknown_outcome(node, name, status):
 def test_repeat_supersedes_the_first_attempt(node, hang):
     hung, healthy = hang(node()), node()
     connect(hung, healthy).delete_prefix("p")
-    first, second = (writes(x)[0].headers["Raftcache-Attempt"] for x in (hung, healthy))
+    first, second = (writes(x)[0].headers["Deletion-Attempt"] for x in (hung, healthy))
     assert (first[-2:], second) == ("/0", first[:-1] + "1")
 
 
