@@ -66,8 +66,7 @@ class DirectCommands:
                 return False
             self._plans.append(plan)
             self.ops += plan.ops
-        # A task submits evaluated commands later, when a split may separate a plan's operations.
-        return len(self.ops) == len(plans) or not self.is_evaluated
+        return True
 
     def _admit(self, args: list[bytes]) -> bool:
         session = self._session

@@ -1,12 +1,15 @@
 """``POST /v1/commands`` on the fast path, which must behave like the internal connection."""
 
+import asyncio
 import json
 import re
 
 import pytest
 
+from raftcache.cluster.slots import SlotMap
 from raftcache.compat.redis.server.internal_client import InternalClient
 from raftcache.runtime.tick import Tick
+from raftcache.server.http.transport import fastpath
 from raftcache.server.http.transport.memory_account import HttpMemoryAccount
 from tests.support.acl.code_paths import basic
 from tests.support.acl.simulated_client import Client, set_user
@@ -183,3 +186,38 @@ def test_waiting_command_ends_with_its_permission(connections, monkeypatch, body
         set_user(stage, "writer", "+@all ~b:*")
     assert client.receive().startswith(b"HTTP/1.1 503") and not connections
     assert post(client, ["EXISTS", "a:1"]) == (200, {"result": 0})
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [
+        ("SUNIONSTORE a b|SCARD a", [1, 1]),
+        ("SMOVE b a x|SCARD b", [1, 0]),
+        ("SUNIONSTORE a b|SREM b x|SCARD a", [1, 1, 1]),
+        ("SREM b x|MGET a b|SUNION a b", [1, [None, None], []]),
+    ],
+)
+def test_commands_stay_in_order_if_a_split_precedes_their_task(
+    connections, monkeypatch, commands, expected
+):
+    stage = Stage(durable=False, native=True, size=1, groups=1)
+    stage.slots = SlotMap(2)
+    keys = {"a": stage.key_of(0).decode(), "b": stage.key_of(1).decode()}
+    client = connect(stage)
+    post(client, ["SADD", keys["b"], "x"])
+    carry_out = fastpath.carry_out
+
+    async def carry_out_after_split(call, plan):
+        while stage.node().topology.member_list.owners < 2:
+            await asyncio.sleep(0.01)
+        call.context.restart(stage.node().now())
+        return await carry_out(call, plan)
+
+    monkeypatch.setattr(fastpath, "carry_out", carry_out_after_split)
+    body = [[keys.get(word, word) for word in line.split()] for line in commands.split("|")]
+    client.send("POST", "/v1/commands", JSON, body=json.dumps(body))
+    stage.cluster.raise_groups(2)
+    stage.until(lambda: not client.connection.busy, 30.0)
+    results = json.loads(client.receive().partition(b"\r\n\r\n")[2])["results"]
+    assert results == [{"result": each} for each in expected]
+    assert not connections
