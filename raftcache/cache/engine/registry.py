@@ -38,7 +38,11 @@ class OperationSpec(NamedTuple):
     """The handler and properties of an operation type."""
 
     function: Callable[..., Any]
-    """An ``apply.Evaluate`` or, if ``multi_key`` is set, a function of (transaction, operation)."""
+    """Takes the cache, the operation, the unexpired entry and the next version, and returns an
+    ``apply.Evaluated``. It reads only the time, the budget and the refresh leases from the cache.
+
+    If ``multi_key`` is set, it takes the transaction and the operation.
+    """
     native: str = ""
     """The shortcuts that usually run instead of the handler (see ``raftcache.native``)."""
     reads: bool = False
