@@ -18,6 +18,7 @@ def is_stale(flags: int) -> bool:
 
 def flags_of(result: Result) -> int:
     """Return the flags that the client stored, without any marker."""
-    if result.flags == PLACEHOLDER:
-        return 0
-    return result.flags - STALE if is_stale(result.flags) else result.flags
+    flags = result.flags
+    if flags < STALE:
+        return flags
+    return flags - STALE if flags < PLACEHOLDER else 0
