@@ -67,7 +67,7 @@ class AtMostOnceChecker:
             if result.status <= Status.CREATED and not self._is_replay(op, result):
                 self._applied[op] += 1
                 self._check(op)
-        elif result.status is not Status.LOCKED:
+        elif result.status not in (Status.LOCKED, Status.SESSIONS_FULL):
             self._applied[op] += 1
             self._check(op)
 

@@ -237,9 +237,8 @@ def test_reduced_budget_is_reached_over_several_batches(policy: str) -> None:
     apply_command(machine, LogCommand(0, (), tuple(Set(b"%04d" % n, b"v") for n in range(count))))
     budget = machine.stats.bytes // count * 10
     used = machine.stats.bytes
-    apply_command(
-        machine, LogCommand(0, (), (Configure(budget, policy, 10_000, 1000), Set(b"new.", b"v")))
-    )
+    reduced = replace(machine.settings, budget_bytes=budget)
+    apply_command(machine, LogCommand(0, (), (reduced, Set(b"new.", b"v"))))
     assert machine.stats.entries >= count - PURGES_PER_BATCH - 2 * EVICTIONS_PER_OPERATION
     while machine.stats.bytes > budget:
         assert machine.next_deadline_ms() == 0

@@ -68,7 +68,7 @@ def full_stage(durable: bool = False) -> Stage:
     )
     stage.submit(ConfigOverride(memory_limit=2**20), 0)
     stage.until(lambda: stage.node().budgets.is_in_effect(2**20))
-    stage.batch([Set(b"%d" % n, b"") for n in range(10_000)])
+    stage.batch([Set(b"%d" % n, b"") for n in range(15_000)])
     assert stage.node().replicas[0].machine.stats.evictions
     return stage
 

@@ -774,14 +774,15 @@ class ReferenceModel(SessionModel):
                 self.users = op.value
                 return Result(Status.OK)
             case RevokeRefreshLeases():
+                if op.attempt and op.attempt.number:
+                    use = ATTEMPT_PREFIX + op.attempt.name, op.attempt.number, bytes(16)
+                    if (known := self._check_session(*use)) is None:
+                        self._remember(*use, Result(Status.OK))
+                    elif known.status is not Status.OK:
+                        return known
                 for key in [*self.refresh_leases]:
                     if key.startswith(op.prefix) and not database_of(key):
                         del self.refresh_leases[key]
-                if op.attempt and op.attempt.number:
-                    use = ATTEMPT_PREFIX + op.attempt.name, op.attempt.number, bytes(16)
-                    if known := self._check_session(*use):
-                        return known
-                    self._remember(*use, Result(Status.OK))
                 return Result(Status.OK)
             case ReleaseRefreshLease():
                 if op.token == self._lease_token(op.key) or self._owns_lease(op):
