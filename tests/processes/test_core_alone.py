@@ -36,7 +36,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     shutil.copytree(ROOT / "raftcache", package)
     shutil.rmtree(package / "compat")
     serve = package / "cli/serve.py"
-    statement = "from raftcache.compat.install import install"
+    statement = "lazy from raftcache.compat.install import install"
     serve.write_text(serve.read_text().replace(statement, "install = lambda *_: None"))
     return {"PYTHONPATH": str(package.parent), "PYTHONSAFEPATH": "1"}
 

@@ -90,6 +90,7 @@ RETAINED = {
         LuaRunner._isolated _WorkerPool._idle _WorkerPool._create* Interpreter.* Json.*
         ScriptLimits.* LuaWatchdog.used
     """,
+    "Declarations, which a route refers to after its first use": "Content.headers*",
     "Effects of operator commands": "Backend.settings timer:Pause.* *MemcachedBackend._flush*",
 }
 """Patterns of each ``Holding.location`` that may grow, by reason."""
@@ -101,6 +102,7 @@ BOUNDS: dict[str, Callable[[Any], int]] = {
     Forwarder._read_at RoundTrips.slow_links
     """: lambda _: NODES * GROUPS,
     "RoundTrips._histories*": lambda _: (NODES - 1) * HISTORY_INTERVALS,
+    "Route.shortcuts": lambda _: 1000,  # one per shape of a query
     "CommitHistory._recent": lambda _: int(MAX_LAG_S / 0.02),  # one sample per heartbeat timer
     "file:group-N file:group-N/state open:log/journal-N": lambda _: GROUPS,
     "file:group-N/snapshot-N": lambda _: 2 * GROUPS,

@@ -70,10 +70,10 @@ def test_backup_that_needs_the_headroom_evicts_little_and_reports_it(tmp_path):
     path = str(tmp_path / "backup")
     with running({}) as (client, nodes):
         write(client, "kept:", 1000)
-        write(client, "page:", 4500)
+        write(client, "page:", 4700)
         kept = protected_keys(client)
         create_backup(nodes, path, QUIET)
     with running(LEASE) as (client, nodes):
         assert "The cache is full" in restore(nodes, path, RestoreOptions(), QUIET)
-        assert 5100 < client.dbsize() < 5500
+        assert 5300 < client.dbsize() < 5700
         assert protected_keys(client) == kept
