@@ -45,6 +45,7 @@ from jepsen_like.simulation.workloads.target import SimTarget
 from raftcache.cluster.control.health import DEGRADED_S
 from raftcache.cluster.problems import StopVerdict
 from raftcache.config import Settings
+from raftcache.raft.replication.lag import MAX_LAG_S
 
 SERVICE_S: Final = 5.0
 """Expected time until service resumes, in addition to three election timeouts."""
@@ -113,7 +114,12 @@ class _Target(SimTarget):
 
 
 def _not_ready_reason(cluster: Cluster, name: str) -> str | None:
-    return cluster.nodes[name].not_ready_reason() if name in cluster.nodes else "it is down"
+    if name not in cluster.nodes:
+        return "it is down"
+    reason = cluster.nodes[name].not_ready_reason()
+    # Two such syncs exceed the permitted lag. Readiness would let a rollout stop the next node.
+    cannot_keep_up = 2 * cluster.disks[name].sync_seconds[1] > MAX_LAG_S
+    return None if cannot_keep_up and f"{reason}".startswith("restoring redundancy") else reason
 
 
 class LastingRun:

@@ -11,17 +11,26 @@ from tests.support.cluster.stage import Stage
 from tests.support.server.connections import MEMCACHED_PORT, PortClient
 
 READS = {
-    HTTP_PORT: (
-        b"GET /v1/keys/%b?consistency=linearizable HTTP/1.1\r\nHost: a\r\n\r\n",
-        "raftcache.server.http.api.keys.flags_of",
+    "aiohttp": (
+        HTTP_PORT,
+        b"GET /v1/keys/%b HTTP/1.1\r\nHost: a\r\nMax-Forwards: 9\r\n\r\n",
+        "raftcache.server.http.api.keys.read_status",
         b"500 Internal Server Error",
     ),
-    RESP_PORT: (
+    "planned": (
+        HTTP_PORT,
+        b"GET /v1/keys/%b?recache=1s HTTP/1.1\r\nHost: a\r\n\r\n",
+        "raftcache.server.http.api.keys.read_status",
+        b"500 Internal Server Error",
+    ),
+    "redis": (
+        RESP_PORT,
         b"GET %b\r\n",
         "raftcache.compat.redis.commands.strings.value_or_null",
         b"-ERR internal error",
     ),
-    MEMCACHED_PORT: (
+    "memcached": (
+        MEMCACHED_PORT,
         b"get %b\n",
         "raftcache.compat.memcached.text.flags_of",
         b"SERVER_ERROR internal error",
@@ -34,14 +43,14 @@ def broken(*_: object) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("port", READS)
-def test_reply_failure_affects_only_its_client(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("path", READS)
+def test_reply_failure_affects_only_its_client(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Other clients in the same tick and the node that sent the results are unaffected."""
     stage = Stage(groups=1, durable=False, memcached_bind=f"n1:{MEMCACHED_PORT}")
     stage.lead(0, "n2")
     stage.set(b"k", b"v")
     node = stage.node("n1")
-    sent, function, error = READS[port]
+    port, sent, function, error = READS[path]
     client = PortClient(stage, port)
     monkeypatch.setattr(function, broken)
     node.process.call_soon(client.connection.data_received, sent % b"k")
