@@ -40,6 +40,7 @@ an OpenAPI 3.1 document with its own limits at `/openapi.json`, and an interacti
 
 - **Routing.** Any node accepts a request for any key.
 - **Durations** are a number followed by `ms`, `s`, `m`, `h` or `d`. The default unit is seconds.
+  In JSON, they are strings.
   Terms can be combined, as in `1m30s`. The result is rounded down to milliseconds.
 - **Query parameters** that are unknown or repeated are rejected with status 400, except by
   `/metrics`. So are unknown JSON fields. If an object repeats a field, the last value applies.

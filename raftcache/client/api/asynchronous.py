@@ -303,7 +303,8 @@ class AsyncClient(AsyncNamespace[bytes]):
             score is `b"inf"` or `b"-inf"`. `float` converts both finite and infinite scores.
 
         Raises:
-            CommandFailed: The command returned an error.
+            WrongType: A key has another type.
+            CommandFailed: The command returned any other error.
             OutcomeUnknown: The command may have been executed. The error is not `retryable`.
         """
         if not arguments:
